@@ -38,25 +38,25 @@ from rich.live import Live
 from rich.text import Text
 
 from kvstore.client.login import parse_addresses
-from kvstore.client.screen import ArgumentParser, escaped, print_error, print_text, steady
+from kvstore.client.screen import ArgumentParser, escaped, print_error, print_text, safe_printer
 from kvstore.manager.backups import verify
-from kvstore.manager.local_nodes import NODES_DEFAULT, Record
+from kvstore.manager.local_nodes import NODES_DEFAULT, ClusterRecord
 from kvstore.manager.manager import BASE_PORT_DEFAULT, SERVER_SCRIPT, ClusterManager
 from kvstore.manager.node_client import current_login, use_login
-from kvstore.manager.point_in_time import PastState
+from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.remote_cluster import START_TIMEOUT_S, ClusterOperator
 from kvstore.manager.status import ClusterStatus
-from kvstore.manager.status_table import picture
+from kvstore.manager.status_table import render_status
 from kvstore.manual import MANUAL, HelpFormatter
-from kvstore.node.host import RECORD_NAME, open_standard_streams, others_files
+from kvstore.node.host import RECORD_NAME, foreign_files_hint, open_standard_streams
 from kvstore.reporting import ClusterBusyError, ManagerError, Report, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
-from kvstore.startup import explained
+from kvstore.startup import explain_import_error
 
 __all__ = ["ClusterBusyError", "ClusterManager", "ManagerError", "main", "verify"]
 
-WATCH_S: Final = 0.5
+WATCH_INTERVAL_S: Final = 0.5
 EXIT_INTERRUPTED: Final = 128 + signal.SIGINT
 
 
@@ -65,17 +65,19 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
     open_standard_streams()
     # The nodes outlive this program. Python would warn about that with -X dev.
     warnings.filterwarnings("ignore", "subprocess [0-9]+ is still running", ResourceWarning)
-    options, server_args = _parse(sys.argv[1:] if argv is None else argv)
+    options, server_args = _parse_args(sys.argv[1:] if argv is None else argv)
     try:
         if options.action == "verify":
-            _say(f"{options.file} is intact: {verify(options.file)}.")
+            _print_line(f"{options.file} is intact: {verify(options.file)}.")
             return 0
         if options.action == "certs":
             return _make_certificates(options)
         if options.endpoints:
-            return _operate(ClusterOperator(options.endpoints, timeout_s=options.timeout), options)
+            return _run_remote_action(
+                ClusterOperator(options.endpoints, timeout_s=options.timeout), options
+            )
         base_port = options.base_port
-        if base_port is None and Record.load(options.data_dir / RECORD_NAME) is None:
+        if base_port is None and ClusterRecord.load(options.data_dir / RECORD_NAME) is None:
             base_port = BASE_PORT_DEFAULT
         manager = ClusterManager(
             options.nodes,
@@ -86,12 +88,12 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
             server_script=server_script,
             start_timeout_s=options.timeout,
         )
-        return _manage(manager, options)
+        return _run_local_action(manager, options)
     except ConfigError as error:
         print_error(f"cluster_manager: {error}\nTry --help.")
         return 2
     except (ManagerError, psutil.Error, OSError) as error:
-        print_error(f"cluster_manager: {_explained(error, options.data_dir)}")
+        print_error(f"cluster_manager: {_describe_error(error, options.data_dir)}")
         return 1
     except KeyboardInterrupt:
         hint = "--action status shows which nodes run"
@@ -101,23 +103,23 @@ def main(argv: Sequence[str] | None = None, server_script: Path = SERVER_SCRIPT)
         return EXIT_INTERRUPTED
 
 
-def _explained(error: Exception, data_dir: Path) -> str:
+def _describe_error(error: Exception, data_dir: Path) -> str:
     """The text of an error; if files are another user's, also how to get them back."""
     if not isinstance(error, OSError) or not error.filename:
         return str(error)
     path = Path(error.filename)
     hint = ""
     if isinstance(error, PermissionError) and data_dir in (path, *path.parents):
-        hint = others_files(data_dir)
+        hint = foreign_files_hint(data_dir)
     return hint or f"{path}: {error.strerror}"
 
 
 # ---- Actions -------------------------------------------------------------------------------------
 
 
-def _manage(manager: ClusterManager, options: argparse.Namespace) -> int:
+def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> int:
     """Run an action on this host's processes and files, or pass it to ``_run_remote_action``."""
-    report, progress = _say, _progress()
+    report, progress = _print_line, _progress_printer()
     if options.action == "start":
         manager.start(report, progress)
     elif options.action == "stop":
@@ -142,56 +144,62 @@ def _manage(manager: ClusterManager, options: argparse.Namespace) -> int:
     elif options.action == "restore" and not (options.keys or options.to):
         _restore(manager, options)
     else:
-        return _operate(manager, options)
+        return _run_remote_action(manager, options)
     return 0
 
 
 def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:
-    report, progress = _say, _progress()
+    report, progress = _print_line, _progress_printer()
     if not options.at:
         manager.restore(Path(getattr(options, "from")), options.force, report, progress)
     else:
-        manager.restore_past(options.at, _places(options), options.force, report, progress)
+        manager.restore_to_time(
+            options.at, _source_directories(options), options.force, report, progress
+        )
 
 
-def _restore_beside(operator: ClusterOperator, options: argparse.Namespace) -> None:
+def _restore_online(operator: ClusterOperator, options: argparse.Namespace) -> None:
     """Run a restore that leaves the cluster running: of single keys, or to a file."""
-    report, progress = _say, _progress()
-    places = _places(options) or operator.restore_places or [options.data_dir]
+    report, progress = _print_line, _progress_printer()
+    directories = _source_directories(options) or operator.restore_places or [options.data_dir]
     if options.keys:
-        operator.put_back(options.keys, options.at, places, report, progress)
+        operator.restore_keys(options.keys, options.at, directories, report, progress)
     else:
-        past = PastState(places, options.at, report, progress, options.endpoints or ())
-        past.write(_new_file(options), report)
+        past = PointInTimeRestore(
+            directories, options.at, report, progress, options.endpoints or ()
+        )
+        past.write_backup(_output_path(options), report)
         report(f"{options.to} holds {verify(Path(options.to))}.")
 
 
-def _places(options: argparse.Namespace) -> list[Path]:
+def _source_directories(options: argparse.Namespace) -> list[Path]:
     """The directories that --from names for a point-in-time restore."""
-    return [Path(place) for place in (getattr(options, "from") or "").split(",") if place]
+    return [
+        Path(directory) for directory in (getattr(options, "from") or "").split(",") if directory
+    ]
 
 
 def _make_certificates(options: argparse.Namespace) -> int:
     try:
         from kvstore.manager import certificates
     except ImportError as error:
-        why = explained(error) or f"a package does not fit: {error}"
+        why = explain_import_error(error) or f"a package does not fit: {error}"
         raise ManagerError(f"no certificates can be made: {why}") from None
     directory = Path(options.to)
     if directory.exists() and not directory.is_dir():
         raise ManagerError(f"{directory} is a file: --to names the directory for the certificates")
-    certificates.make(directory, options.hosts or (), _say)
+    certificates.write_certificates(directory, options.hosts or (), _print_line)
     return 0
 
 
-def _operate(operator: ClusterOperator, options: argparse.Namespace) -> int:
+def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -> int:
     """Run an action that needs only the nodes' client ports."""
-    report, progress = _say, _progress()
+    report, progress = _print_line, _progress_printer()
     if options.action == "status":
         status = operator.await_ready(progress=progress) if options.wait else None
         if options.watch:
-            return _watch(operator)
-        return _show(status or operator.judged_status(), options)
+            return _watch_status(operator)
+        return _print_status(status or operator.health(), options)
     elif options.action == "monitor":
         _monitor(operator)
     elif options.action == "remove":
@@ -199,28 +207,28 @@ def _operate(operator: ClusterOperator, options: argparse.Namespace) -> int:
     elif options.action == "failover":
         operator.failover(options.to, report, progress)
     elif options.action == "backup" and options.from_node:
-        operator.rescue(options.from_node, _new_file(options), report, progress)
+        operator.backup_from_survivor(options.from_node, _output_path(options), report, progress)
     elif options.action == "backup":
-        operator.backup(_new_file(options), report, progress)
+        operator.backup(_output_path(options), report, progress)
     elif options.action == "export":
-        operator.export(_new_file(options), report, progress)
+        operator.export(_output_path(options), report, progress)
     elif options.action == "move":
-        _move(operator, options)
+        _migrate(operator, options)
     elif options.action == "import":
-        operator.take_over(getattr(options, "from"), report, force=options.force)
+        operator.import_from_redis(getattr(options, "from"), report, force=options.force)
     elif options.action == "restore":
-        _restore_beside(operator, options)
+        _restore_online(operator, options)
     return 0
 
 
-def _move(operator: ClusterOperator, options: argparse.Namespace) -> None:
+def _migrate(operator: ClusterOperator, options: argparse.Namespace) -> None:
     if options.back:
-        operator.move_back(options.to, _say)
+        operator.move_back(options.to, _print_line)
     else:
-        operator.move(options.to, _say, only_look=options.dry_run)
+        operator.move(options.to, _print_line, only_look=options.dry_run)
 
 
-def _new_file(options: argparse.Namespace) -> Path:
+def _output_path(options: argparse.Namespace) -> Path:
     """The file to write. Raises ManagerError if it can't be made."""
     path = Path(options.to)
     if path.is_dir() or not path.parent.is_dir():
@@ -231,13 +239,13 @@ def _new_file(options: argparse.Namespace) -> Path:
     return path
 
 
-def _watch(operator: ClusterOperator) -> int:
+def _watch_status(operator: ClusterOperator) -> int:
     """Show the status again and again until Ctrl-C. It changes nothing, unlike the monitor."""
     console = _console()
     with suppress(KeyboardInterrupt), Live(console=console, auto_refresh=False) as live:
         while True:
-            live.update(picture(operator.judged_status(), console.width), refresh=True)
-            time.sleep(WATCH_S)
+            live.update(render_status(operator.health(), console.width), refresh=True)
+            time.sleep(WATCH_INTERVAL_S)
     return 0
 
 
@@ -251,14 +259,16 @@ def _monitor(operator: ClusterOperator) -> None:
         if console.is_terminal:
             console.print(Text(escaped(line)))
         else:
-            _say(line)
+            _print_line(line)
 
     try:
         if console.is_terminal:
             with Live(console=console, auto_refresh=False) as live:
                 operator.monitor(
                     report,
-                    show=lambda status: live.update(picture(status, console.width), refresh=True),
+                    show=lambda status: live.update(
+                        render_status(status, console.width), refresh=True
+                    ),
                 )
         else:
             operator.monitor(report)
@@ -270,13 +280,13 @@ def _monitor(operator: ClusterOperator) -> None:
 # ---- Output --------------------------------------------------------------------------------------
 
 
-def _show(status: ClusterStatus, options: argparse.Namespace) -> int:
+def _print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
     """Print the status; returns the matching exit status."""
     if options.json:
         print_text(json.dumps({**asdict(status), "degraded": status.degraded}, indent=2))
     else:
         console = _console()
-        console.print(picture(status, console.width))
+        console.print(render_status(status, console.width))
         here = [node for node in status.nodes if node.managed]
         if not all(node.alive for node in here):
             print_text("Start the nodes that are down here: --action start")
@@ -290,29 +300,29 @@ def _console() -> Console:
     return Console() if sys.stdout.isatty() else Console(width=80)
 
 
-def _say(text: str) -> None:
+def _print_line(text: str) -> None:
     """Print a line. If output fails, the work continues without it."""
     try:
         print_text(text)
     except OSError as error:  # a pipe that nobody reads, a full disk, a terminal that is gone
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(error, BrokenPipeError):
-            _say_aside(
+            _print_stderr(
                 f"cluster_manager: no more output ({error.strerror}), but the work continues"
             )
 
 
-_say_aside = steady(print_error)
+_print_stderr = safe_printer(print_error)
 
 
-def _progress() -> Report:
+def _progress_printer() -> Report:
     """A callback that prints progress when it changes: on stderr, and on a terminal only."""
     said = ""
 
     def progress(text: str) -> None:
         nonlocal said
         if text != said:
-            _say_aside(f"  {text}")
+            _print_stderr(f"  {text}")
         said = text
 
     return progress if sys.stderr.isatty() else silent
@@ -431,23 +441,23 @@ Exit status:
 """
 
 
-def _parse(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | None]:
+def _parse_args(argv: Sequence[str]) -> tuple[argparse.Namespace, list[str] | None]:
     """The options, and the flags for the servers: what follows ``--``, or None without it.
 
     Invalid arguments exit with status 2.
     """
-    words = list(argv)
-    split = words.index("--") if "--" in words else len(words)
-    parser = _parser()
-    options, unknown = parser.parse_known_args(words[:split])
+    args = list(argv)
+    split = args.index("--") if "--" in args else len(args)
+    parser = _build_parser()
+    options, unknown = parser.parse_known_args(args[:split])
     if unknown:
         hint = "flags for the servers go after --"
         parser.error(f"unrecognized arguments: {' '.join(unknown)} ({hint})")
-    _check_options(parser, options, words[split:])
-    return options, words[split + 1 :] if "--" in words else None
+    _check_options(parser, options, args[split:])
+    return options, args[split + 1 :] if "--" in args else None
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = ArgumentParser(
         usage="%(prog)s --action ACTION [--nodes N] [--base-port PORT] [--data-dir DIR] "
         "[-- SERVER-FLAGS]\n       %(prog)s --action ACTION --endpoints HOST:PORT,...",
@@ -460,15 +470,15 @@ def _parser() -> argparse.ArgumentParser:
     add("--version", action="version", version=f"%(prog)s {VERSION}")
     add("--action", required=True, choices=ACTIONS, metavar="ACTION", help="One of the above.")
     limit = "How long to wait for a node or a change. (default: %(default)g)"
-    add("--timeout", type=_seconds, default=START_TIMEOUT_S, metavar="SECONDS", help=limit)
-    _add_places(parser)
+    add("--timeout", type=_parse_seconds, default=START_TIMEOUT_S, metavar="SECONDS", help=limit)
+    _add_cluster_options(parser)
     _add_node_options(parser)
     _add_status_options(parser)
     _add_data_options(parser)
     return parser
 
 
-def _add_places(parser: argparse.ArgumentParser) -> None:
+def _add_cluster_options(parser: argparse.ArgumentParser) -> None:
     """Add the options that select the cluster."""
     add = parser.add_argument_group("Which cluster").add_argument
     before = "as when the cluster was created, else"
@@ -485,7 +495,7 @@ def _add_places(parser: argparse.ArgumentParser) -> None:
         "Manage a cluster on any machines: name one or more of its nodes. Works with status, monitor, "
         "failover, remove, backup, export, import, move, and restore with --keys or --to. monitor then restarts nothing."
     )
-    add("--endpoints", type=_endpoints, metavar="HOST:PORT,...", help=where)
+    add("--endpoints", type=_parse_endpoints, metavar="HOST:PORT,...", help=where)
 
 
 def _add_node_options(parser: argparse.ArgumentParser) -> None:
@@ -538,26 +548,26 @@ def _add_data_options(parser: argparse.ArgumentParser) -> None:
     )
     add("--force", action="store_true", help=force)
     one_of = group.add_mutually_exclusive_group()
-    look = "With move: only check what does not fit, and what your programs must change."
-    one_of.add_argument("--dry-run", action="store_true", help=look)
+    dry_run = "With move: only check what does not fit, and what your programs must change."
+    one_of.add_argument("--dry-run", action="store_true", help=dry_run)
     back = "With move: undo it. Refused if the new store has been written to since."
     one_of.add_argument("--back", action="store_true", help=back)
     hosts = (
         "With certs: names or addresses of the machines. (default: all that have a certificate, or this "
         "machine)"
     )
-    add("--hosts", type=_hosts, metavar="HOST,...", help=hosts)
+    add("--hosts", type=_parse_hosts, metavar="HOST,...", help=hosts)
     add("file", metavar="FILE", type=Path, nargs="?", help="With verify: the backup to check.")
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     with suppress(ValueError):
         if 0 < (seconds := float(text)) < float("inf"):
             return seconds
     raise argparse.ArgumentTypeError(f"expected seconds, more than 0, not {text!r}")
 
 
-def _hosts(text: str) -> list[str]:
+def _parse_hosts(text: str) -> list[str]:
     """Parse host names or IP addresses. Anything else would give a certificate that fails."""
     hosts = [host.strip() for host in text.split(",")]
     for host in hosts:
@@ -571,7 +581,7 @@ def _hosts(text: str) -> list[str]:
     return hosts
 
 
-def _endpoints(text: str) -> tuple[Address, ...]:
+def _parse_endpoints(text: str) -> tuple[Address, ...]:
     """Parse addresses or URLs such as ``rediss://HOST:PORT``, and adopt the URLs' login."""
     try:
         addresses, login = parse_addresses(text.split(","), current_login())

@@ -40,7 +40,7 @@ from kvstore.client.prompt import interact
 from kvstore.client.screen import ArgumentParser, print_error, print_text
 from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.manual import MANUAL, HelpFormatter
-from kvstore.startup import explained
+from kvstore.startup import explain_import_error
 from kvstore.version import VERSION
 
 if TYPE_CHECKING:
@@ -126,7 +126,7 @@ def wait_until(holds: Callable[[], bool], timeout_s: float) -> bool:
 
 
 @contextmanager
-def own_keys(client: KVStoreClient) -> Iterator[str]:
+def temporary_key_prefix(client: KVStoreClient) -> Iterator[str]:
     """A unique key prefix. Its keys are deleted afterwards."""
     prefix = f"demo:{secrets.token_hex(4)}:"
     try:
@@ -142,7 +142,7 @@ def own_keys(client: KVStoreClient) -> Iterator[str]:
 
 def demo_basic(client: KVStoreClient) -> None:
     """Values by key: store, read, count, compare and set, expire, delete."""
-    with own_keys(client) as prefix:
+    with temporary_key_prefix(client) as prefix:
         name, visits, session = prefix + "name", prefix + "visits", prefix + "session"
 
         say("SET, GET, EXISTS")
@@ -185,7 +185,7 @@ def demo_basic(client: KVStoreClient) -> None:
 
 def demo_collections(client: KVStoreClient) -> None:
     """A session, a queue, a leaderboard and a log: values that change in part."""
-    with own_keys(client) as prefix:
+    with temporary_key_prefix(client) as prefix:
         say("A hash is a dict: here a session, which ends after half an hour")
         session = client.hash_at(prefix + "session")
         session.update(user="Ada", cart=["tea"])
@@ -231,7 +231,7 @@ def demo_json(client: KVStoreClient) -> None:
         "list": [1, "1", 1.5, [], None],
         "document": {"user": {"name": "Ada", "tags": ["math", "engine"]}, "active": True},
     }
-    with own_keys(client) as prefix:
+    with temporary_key_prefix(client) as prefix:
         for name, value in samples.items():
             client.set(prefix + name, value)
             back = client.get(prefix + name, "missing")
@@ -252,7 +252,7 @@ def demo_json(client: KVStoreClient) -> None:
 def demo_concurrent(client: KVStoreClient) -> None:
     """Many threads share one client and lose no update."""
     threads, rounds = 8, 25
-    with own_keys(client) as prefix, ThreadPoolExecutor(threads) as pool:
+    with temporary_key_prefix(client) as prefix, ThreadPoolExecutor(threads) as pool:
         counter, account = prefix + "counter", prefix + "account"
 
         say(f"{threads} threads count to {rounds} each on one counter")
@@ -291,7 +291,7 @@ def _deposit(client: KVStoreClient, account: str) -> int:
 
 def demo_replication(client: KVStoreClient) -> None:
     """All nodes hold the same data, and each of them serves clients."""
-    with own_keys(client) as prefix:
+    with temporary_key_prefix(client) as prefix:
         say("100 keys are written through the primary")
         for number in range(100):
             client.set(f"{prefix}{number}", {"number": number})
@@ -299,7 +299,7 @@ def demo_replication(client: KVStoreClient) -> None:
         say("Every node is asked how far it is and for the hash of all its data")
         claim(
             "every node that answers has applied the same entries and holds the same data",
-            wait_until(lambda: _same_everywhere(client), SETTLE_TIMEOUT_S),
+            wait_until(lambda: _nodes_converged(client), SETTLE_TIMEOUT_S),
         )
         _print_nodes(client)
 
@@ -319,7 +319,7 @@ def demo_replication(client: KVStoreClient) -> None:
             say("  This cluster has one node: there is no secondary to ask.")
 
 
-def _same_everywhere(client: KVStoreClient) -> bool:
+def _nodes_converged(client: KVStoreClient) -> bool:
     answers = [status for status in client.statuses().values() if status]
     return bool(answers) and len({(a["applied_index"], a["state_hash"]) for a in answers}) == 1
 
@@ -378,7 +378,7 @@ def _fail_over(cluster: ClusterManager) -> None:
         claim(
             "it is a secondary with the same data as the others",
             wait_until(lambda: client.statuses().get(killed) is not None, SETTLE_TIMEOUT_S)
-            and wait_until(lambda: _same_everywhere(client), SETTLE_TIMEOUT_S),
+            and wait_until(lambda: _nodes_converged(client), SETTLE_TIMEOUT_S),
         )
         _print_nodes(client)
 
@@ -404,7 +404,7 @@ def run_demos(client: KVStoreClient, names: Sequence[str]) -> None:
 # ---- Command line --------------------------------------------------------------------------------
 
 
-def _check_that_one_answers(client: KVStoreClient) -> None:
+def _require_reachable_node(client: KVStoreClient) -> None:
     """Raise NoPrimaryError if no node answers, before the prompt fails on every command."""
     why = ""
     for node in client.nodes:
@@ -425,7 +425,7 @@ def _node_list(text: str) -> list[str]:
         raise argparse.ArgumentTypeError(str(error)) from None
 
 
-def _parser() -> argparse.ArgumentParser:
+def _build_parser() -> argparse.ArgumentParser:
     parser = ArgumentParser(description=_DESCRIPTION, epilog=_EPILOG, formatter_class=HelpFormatter)
     parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
     action = parser.add_mutually_exclusive_group(required=True)
@@ -457,18 +457,18 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    parser = _parser()
+    parser = _build_parser()
     options = parser.parse_args(arguments)
     if options.key_field and not options.load:
         parser.error("--key-field belongs to --load")
-    _tolerate_any_text()
+    _configure_stream_encodings()
     timeout_s = LOAD_TIMEOUT_S if options.load else CALL_TIMEOUT_S
     try:
         with KVStoreClient(options.nodes, timeout_s=timeout_s) as client:
             if options.load:
                 return 0 if load(client, options.load, options.key_field, say) else 1
             if options.demo == "interactive":
-                _check_that_one_answers(client)
+                _require_reachable_node(client)
                 # The prompt escapes what it shows, and then adds colors of its own.
                 lines = None if sys.stdin.isatty() else sys.stdin
                 interact(client, lines, partial(print, flush=True))
@@ -482,14 +482,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         goes_on = options.load and isinstance(error, KVError)
         return _fail(f"{error}\n{CONTINUE_HINT}" if goes_on else str(error))
     except ImportError as error:
-        return _fail(explained(error) or str(error))
+        return _fail(explain_import_error(error) or str(error))
     except KeyboardInterrupt:
         _fail(f"Interrupted. {CONTINUE_HINT if options.load else ''}".rstrip())
         return EXIT_INTERRUPTED
     return 0
 
 
-def _tolerate_any_text() -> None:
+def _configure_stream_encodings() -> None:
     """Accept input that is not UTF-8, and escape characters that the terminal does not have."""
     for stream, errors in ((sys.stdin, "surrogateescape"), (sys.stdout, "backslashreplace")):
         if isinstance(stream, io.TextIOWrapper):

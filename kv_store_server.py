@@ -43,32 +43,32 @@ sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves i
 from kvstore import manual
 from kvstore.handlers import cluster_config
 from kvstore.handlers.admin_commands import NodeRole
-from kvstore.handlers.advertised_master import Announcer
+from kvstore.handlers.advertised_master import MasterAdvertiser
 from kvstore.node import log_output
 from kvstore.node.backup_schedule import BackupSchedule
-from kvstore.node.cluster_secret import ProofRule, SecretFile, SecretFileError
+from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
 from kvstore.node.health import HealthChecks
 from kvstore.node.host import (
     fit_to_host,
+    foreign_files_hint,
     logout_warning,
     open_standard_streams,
-    others_files,
-    port_user,
+    port_owner,
     root_warning,
 )
 from kvstore.node.joining import (
-    Caller,
+    AdminClient,
+    BootstrapListener,
     JoinError,
-    Lobby,
-    as_newcomer,
     check_address_unchanged,
     check_not_restored,
     enter_cluster,
+    joining_member,
     open_identity,
-    other_role,
+    wrong_role_error,
 )
-from kvstore.server.executor import answer_peer
-from kvstore.server.http.port import HttpPort
+from kvstore.server.executor import answer_admin_request
+from kvstore.server.http.port import HttpServer
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError
 from kvstore.service.service import Service
@@ -93,9 +93,9 @@ from raft.core.config import NodeConfig
 from raft.core.errors import RaftError, StateError
 from raft.core.membership import Identity, new_id
 from raft.core.membership import Member as NodeInfo
-from raft.driver.bootstrap import fit_log, open_log
+from raft.driver.bootstrap import open_log, reconcile_log
 from raft.node import RaftNode
-from raft.storage.disk import DISK_FAULTS
+from raft.storage.disk import RECOVERABLE_DISK_ERRORS
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import (
     CorruptLogError,
@@ -105,7 +105,7 @@ from raft.storage.wal_format import (
     RoleError,
 )
 from raft.transport.listener import PeerListener
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import AddressError, AddressMissingError, PortTakenError
 from raft.transport.tls import CertificateError, Certificates
 
@@ -121,16 +121,16 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # Sent when a terminal is closed or a log was rotated. By default they would kill the process.
 OTHER_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PAUSE_S: Final = 0.5
-IN_USE_S: Final = 10.0  # how long to wait for a process that is about to exit
+IN_USE_TIMEOUT_S: Final = 10.0  # how long to wait for a process that is about to exit
 
 # The GIL switch interval. Python's default of 5 ms is as long as ten writes take: next to a client
 # that lists keys, the others then wait three times as long.
-SWITCH_S: Final = 0.0005
+GIL_SWITCH_INTERVAL_S: Final = 0.0005
 
 # Why a node can't start. A process that holds its port or directory will exit eventually; the rest
 # needs an operator.
-IN_USE: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
-CANT_START: Final = (JoinError, DataDirError, StateDbError, StateError, AddressError)
+IN_USE_ERRORS: Final = (PortTakenError, SocketTakenError, DataDirLockedError)
+STARTUP_ERRORS: Final = (JoinError, DataDirError, StateDbError, StateError, AddressError)
 
 
 def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = None) -> int:
@@ -145,13 +145,13 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     threading.current_thread().name = "main"
     os.umask(0o077)  # only this user may read the data
     threading.stack_size(1024 * 1024)
-    sys.setswitchinterval(SWITCH_S)
+    sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     # Blocked in every thread, so that ``main`` can wait for them. A handler would run only when
     # main wakes, and a signal that the kernel gives to another thread does not wake it.
     signal.pthread_sigmask(signal.SIG_BLOCK, (*STOP_SIGNALS, *OTHER_SIGNALS))
-    log_output.set_up(settings)
+    log_output.configure_logging(settings)
     log.info("starting version=%s python=%s", PROGRAM.version, sys.version.split()[0])
-    _warn_of_choices(settings)
+    _warn_of_unsafe_settings(settings)
     for name in service_links(environ):
         log.info("ignored %s=%s: Kubernetes sets it for a service", name, environ[name])
     exit_status = _run(settings)
@@ -163,7 +163,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     return exit_status
 
 
-def _warn_of_choices(settings: Settings) -> None:
+def _warn_of_unsafe_settings(settings: Settings) -> None:
     if settings.fsync == "no":
         log.warning("--fsync no: a power failure can lose writes that were answered OK")
     if settings.replication == "async":
@@ -184,17 +184,17 @@ def _warn_of_choices(settings: Settings) -> None:
 def _run(settings: Settings) -> int:
     try:
         server = Server(fit_to_host(settings))
-    except IN_USE as error:
-        log.error("can't start: %s", _with_user(error))
+    except IN_USE_ERRORS as error:
+        log.error("can't start: %s", _with_port_owner(error))
         return EXIT_FAULT
-    except CANT_START as error:
-        log.error("%s", _with_section(error))
+    except STARTUP_ERRORS as error:
+        log.error("%s", _with_manual_link(error))
         return EXIT_CONFIG
     except (ConfigError, PasswordFileError, SecretFileError, CertificateError) as error:
         log.error("%s", error)
         return EXIT_USAGE
     except OSError as error:
-        log.error("can't start: %s", _explained(error, settings.data_dir))
+        log.error("can't start: %s", _explain_os_error(error, settings.data_dir))
         return EXIT_FAULT
     return server.run()
 
@@ -213,14 +213,14 @@ class Server:
         self._boot_id = new_id()
         self._exit_status = 0
         # Peer authentication.
-        self._proofs = ProofRule(settings.data_dir)
+        self._auth_policy = PeerAuthPolicy(settings.data_dir)
         self._secret = SecretFile(settings.cluster_secret_file, settings.data_dir)
         log.info("cluster secret file=%s", self._secret.path)
         hint = " (cluster_manager.py --action certs)"
         certificates = None if settings.tls is None else Certificates(settings.tls, hint=hint)
-        self._trust = Trust(
-            self._secret.known,
-            self._proofs.are_needed,
+        self._auth = PeerAuth(
+            self._secret.secrets,
+            self._auth_policy.is_required,
             certificates,
             is_tls_optional=settings.access_optional,
             hint=(
@@ -249,18 +249,18 @@ class Server:
                 )
             else:
                 check_file("--restore-from", settings.restore_from)
-        self._caller = Caller(identity, self._boot_id, self._trust)
+        self._admin_client = AdminClient(identity, self._boot_id, self._auth)
         # A witness never learns from the log that peer authentication is required.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
-            self._proofs.demand()
+            self._auth_policy.require()
         # The ports.
         self._clients = wait_for_host(lambda: TCPServer(settings.host, settings.port))
         self._peers = wait_for_host(self._open_peer_port)
         if (path := settings.unix_socket) is not None:
             wait_for_host(lambda: self._clients.open_unix_socket(path))
-        self._http: HttpPort | None = None
+        self._http: HttpServer | None = None
         if settings.http_port is not None:
-            self._http = wait_for_host(lambda: HttpPort(settings, certificates))
+            self._http = wait_for_host(lambda: HttpServer(settings, certificates))
             self._http.start()
         # The cluster.
         if not identity.cluster_id:
@@ -268,7 +268,7 @@ class Server:
             self._reopen_log()
         machine = StoreMachine(self._state)  # that of a witness stays empty
         replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
-        if fit_log(self._disk, replicated.position):
+        if reconcile_log(self._disk, replicated.position):
             self._reopen_log()
         self._node = RaftNode(
             node_config(settings),
@@ -279,24 +279,29 @@ class Server:
             address=(settings.advertise_host, settings.advertise_peer_port),
             boot_id=self._boot_id,
             on_step_down=self._clients.step_down,
-            on_fatal=self._die,
-            on_notice=lambda notice: self._service.hear(notice),
-            upkeep=lambda: self._service.proposals.due_payloads(self._announcer.due),
+            on_fatal=self._crash,
+            on_notice=lambda message: self._service.on_app_message(message),
+            upkeep=lambda: self._service.proposer.cron_payloads(self._announcer.due_master),
         )
         self._service = Service(settings, self._node, machine)
-        cluster_config.begin(self._service)
+        cluster_config.start(self._service)
         self._service.certificates = certificates
-        self._service.ask_node = self._caller.ask
-        self._announcer = Announcer(self._service)
-        self._peers.on_question = partial(answer_peer, self._service)
+        self._service.query_node = self._admin_client.request
+        self._announcer = MasterAdvertiser(self._service)
+        self._peers.on_admin_request = partial(answer_admin_request, self._service)
         self._backups = BackupSchedule(self._service)
-        self._watch = HealthChecks(
-            self._service, self._state, self._caller, self._proofs, self._secret, self._end
+        self._health_checks = HealthChecks(
+            self._service,
+            self._state,
+            self._admin_client,
+            self._auth_policy,
+            self._secret,
+            self._request_exit,
         )
 
     def _open_directory(self) -> ReplicationLog:
         if self._settings.in_memory:
-            _forget(self._settings.data_dir)
+            _remove_stale_memory_dir(self._settings.data_dir)
         return self._open_log()
 
     def _open_log(self) -> ReplicationLog:
@@ -311,7 +316,7 @@ class Server:
                 is_witness=settings.witness,
             )
         except RoleError as error:
-            raise other_role(settings) from error
+            raise wrong_role_error(settings) from error
 
     def _reopen_log(self) -> None:
         self._disk.close()
@@ -323,26 +328,28 @@ class Server:
             self._settings.peer_port,
             boot_id=self._boot_id,
             lease_reads=self._settings.read_mode == "lease",
-            on_fatal=self._die,
-            program=PROGRAM,
-            trust=self._trust,
+            on_fatal=self._crash,
+            own_version=PROGRAM,
+            auth=self._auth,
         )
 
     def _enter_cluster(self, identity: Identity) -> Identity:
         """Join or bootstrap a cluster. Meanwhile both ports report what this node waits for."""
-        lobby = Lobby(as_newcomer(identity, self._settings), self._caller, self._settings)
-        self._peers.on_question = lobby.answer_question
+        bootstrap_listener = BootstrapListener(
+            joining_member(identity, self._settings), self._admin_client, self._settings
+        )
+        self._peers.on_admin_request = bootstrap_listener.handle_admin_request
         if self._http is not None:
-            self._http.waits_for = lambda: lobby.waits_for
-        self._peers.introduce(identity)
-        lobby.open(*self._clients.sockets)
+            self._http.startup_status = lambda: bootstrap_listener.waits_for
+        self._peers.start_accepting(identity)
+        bootstrap_listener.open(*self._clients.sockets)
         try:
-            return enter_cluster(self._disk, self._state, lobby, _pause)
+            return enter_cluster(self._disk, self._state, bootstrap_listener, _pause)
         except BaseException:  # also SystemExit, if this node is stopped while it waits
             self._clients.remove_unix_socket()
             raise
         finally:
-            lobby.close()
+            bootstrap_listener.close()
 
     def run(self) -> int:
         """Serve until SIGTERM or SIGINT; returns the exit status."""
@@ -350,8 +357,8 @@ class Server:
         if self._http is not None:
             self._http.service = self._service
         self._node.start()
-        self._clients.serve(self._service, self._die)
-        threading.Thread(target=self._run_watch, name="node-watch", daemon=True).start()
+        self._clients.serve(self._service, self._crash)
+        threading.Thread(target=self._run_health_checks, name="node-watch", daemon=True).start()
         self._backups.start()
         # The loaded objects stay, so the garbage collector need not scan them repeatedly. Since
         # Python 3.14 it would scan each key: 0.1 s for a million.
@@ -374,19 +381,19 @@ class Server:
         self._stop()
         return self._exit_status
 
-    def _run_watch(self) -> None:
+    def _run_health_checks(self) -> None:
         try:
-            self._watch.run()
+            self._health_checks.run()
         except BaseException as error:
-            self._die(error)
+            self._crash(error)
             raise
 
     def _stop(self) -> None:
         log.info("stopping")
-        self._clients.service.feeds.changes.mark_all()
+        self._clients.service.feeds.changes.send_final_progress()
         if self._http is not None:
             self._http.shutdown()
-        self._watch.stop()
+        self._health_checks.stop()
         self._backups.stop()
         with suppress(RaftError):
             # Clients then wait briefly, instead of for an election.
@@ -395,25 +402,25 @@ class Server:
         self._clients.server_close()
         self._clients.close_clients()
         self._clients.await_clients()
-        self._clients.service.deliveries.settle()
+        self._clients.service.pop_acks.drain()
         self._node.stop()
         self._state.close()
         self._disk.close()
 
-    def _end(self, exit_status: int) -> None:
+    def _request_exit(self, exit_status: int) -> None:
         """Make ``main`` stop the node and exit with this status. From any thread."""
         self._exit_status = exit_status
-        self._watch.stop()
+        self._health_checks.stop()
         os.kill(os.getpid(), signal.SIGTERM)
 
-    def _die(self, error: BaseException) -> None:
+    def _crash(self, error: BaseException) -> None:
         """Exit at once: a thread has died, so the node's replies can't be trusted."""
         if isinstance(error, FileNotFoundError) and (path := self._disk.missing_file()):
             error = FilesGoneError(path)
         if isinstance(error, DataDirError):
-            log.critical("the process exits: %s", _with_section(error))
-        elif isinstance(error, OSError) and error.errno in (*DISK_FAULTS, errno.EIO):
-            log.critical("the process exits: %s", _explained(error, self._settings.data_dir))
+            log.critical("the process exits: %s", _with_manual_link(error))
+        elif isinstance(error, OSError) and error.errno in (*RECOVERABLE_DISK_ERRORS, errno.EIO):
+            log.critical("the process exits: %s", _explain_os_error(error, self._settings.data_dir))
         else:
             log.critical("the process exits: a thread died of %r", error, exc_info=error)
         logging.shutdown()
@@ -433,7 +440,7 @@ def node_config(settings: Settings) -> NodeConfig:
     )
 
 
-def _forget(directory: Path) -> None:
+def _remove_stale_memory_dir(directory: Path) -> None:
     """Remove the in-memory data directory of an earlier process, unless that still runs."""
     with suppress(FileNotFoundError), (directory / "lock").open("rb") as lock:
         try:
@@ -452,20 +459,20 @@ def wait_for_host(attempt: Callable[[], T]) -> T:
     At boot an address or a name may appear arbitrarily late. A port or a directory may be held by a
     process that is about to exit: after IN_USE_TIMEOUT_S the error is raised.
     """
-    until_s = time.monotonic() + IN_USE_S
-    said = ""
+    until_s = time.monotonic() + IN_USE_TIMEOUT_S
+    last_logged = ""
     while True:
         try:
             return attempt()
         except AddressMissingError as error:
             text = f"waiting until this host has the address: {error}. If it never will, correct --host"
-        except IN_USE as error:
+        except IN_USE_ERRORS as error:
             if time.monotonic() > until_s:
                 raise
-            text = f"waiting for up to {IN_USE_S:g} s: {_with_user(error)}"
-        if text != said:
+            text = f"waiting for up to {IN_USE_TIMEOUT_S:g} s: {_with_port_owner(error)}"
+        if text != last_logged:
             log.info("%s", text)
-            said = text
+            last_logged = text
         _pause()
 
 
@@ -477,24 +484,24 @@ def _pause() -> None:
         raise SystemExit(0)  # nothing runs yet that has to be stopped
 
 
-def _with_user(error: Exception) -> str:
+def _with_port_owner(error: Exception) -> str:
     """The text of an error; if a port is in use, also by which process."""
     if isinstance(error, PortTakenError):
-        return f"{error} by {port_user(error.port)}"
+        return f"{error} by {port_owner(error.port)}"
     return str(error)
 
 
-def _with_section(error: Exception) -> str:
+def _with_manual_link(error: Exception) -> str:
     """The text of an error; if the log of this node is lost, also the section about that."""
     is_lost = isinstance(error, (CorruptLogError, FilesGoneError))
     return f"{error} See {manual.REBUILD}" if is_lost else str(error)
 
 
-def _explained(error: OSError, data_dir: Path) -> str:
+def _explain_os_error(error: OSError, data_dir: Path) -> str:
     """The text of an error; if a disk is full or broken, or files are another user's, also what to do."""
     if data_dir.is_file():
         return f"--data-dir: {data_dir} is not a directory"
-    if hint := others_files(data_dir):
+    if hint := foreign_files_hint(data_dir):
         return f"{hint} ({error})"
     if error.errno == errno.EIO:
         return (
@@ -502,7 +509,7 @@ def _explained(error: OSError, data_dir: Path) -> str:
             "the disk and start the node with the same command: it copies all data from the other "
             f"nodes ({error})"
         )
-    why = DISK_FAULTS.get(error.errno or 0)
+    why = RECOVERABLE_DISK_ERRORS.get(error.errno or 0)
     if why is None:
         return str(error)
     return (

@@ -10,7 +10,7 @@ Rule 4: no test measures the machine. To show that something happens at once, a 
 that are far longer than it waits.
 Rule 5: a test shows its logs, and those of its nodes, only if it fails.
 
-``tests/`` has the tests of the parts, and ``tests/support/cluster.py`` starts the nodes.
+``tests/`` has the unit tests, and ``tests/support/cluster.py`` starts the nodes.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ from raft.transport.listener import PeerListener
 from tests.support.cluster import (
     CLIENT_S,
     ENDLESS_TIMERS,
-    PATIENCE_S,
     SHORT_TIMERS,
+    WAIT_TIMEOUT_S,
     Answer,
     Cluster,
     LineConnection,
@@ -60,7 +60,7 @@ with contextlib.suppress(ImportError):  # unittest is enough to run this file
 
 # A client turns to another node after a third of this time, so that it gets away from a hung
 # primary.
-IMPATIENT_S: Final = 4.5
+SHORT_TIMEOUT_S: Final = 4.5
 
 
 class ClusterTestCase(unittest.TestCase):
@@ -97,7 +97,7 @@ class ClusterTestCase(unittest.TestCase):
             return all(status and status["applied_index"] >= index for status in statuses)
 
         self.cluster.eventually(applied, f"index {index} is applied by all")
-        self.cluster.in_step()
+        self.cluster.await_in_sync()
 
     def stale_reads(self, node_id: str, *argv: str) -> object:
         """The answer from the node's own memory, for which it does not ask the primary."""
@@ -205,7 +205,7 @@ class TestKVStoreReplication(ClusterTestCase):
         with self.cluster.resp(self.primary) as connection:
             self.assertEqual(connection.ask(b"SET", b"binary\x00key", value), "OK")
             self.assertEqual(connection.ask(b"GET", b"binary\x00key"), value)
-        self.cluster.in_step()
+        self.cluster.await_in_sync()
         for node_id in self.secondaries:
             self.assertEqual(self.stale_reads(node_id, "GET", "binary\x00key"), value)
 
@@ -225,7 +225,7 @@ class TestKVStoreReplication(ClusterTestCase):
             list(pool.map(lambda name: self.client.set(name, name), names))
 
         self.assertEqual(self.client.mget(names), names)
-        self.cluster.in_step()
+        self.cluster.await_in_sync()
         for node_id in self.secondaries:
             stored = self.stale_reads(node_id, "MGET", *names)
             self.assertEqual(stored, [name.encode() for name in names])
@@ -265,7 +265,7 @@ class TestKVStoreReplication(ClusterTestCase):
 
         self.cluster.eventually(gone, "the key has expired everywhere")
         self.assertIsNone(self.client.get("fleeting"))
-        self.cluster.in_step()
+        self.cluster.await_in_sync()
 
     def test_restarted_secondary_catches_up_with_what_it_missed(self) -> None:
         victim = self.secondaries[0]
@@ -313,7 +313,7 @@ class TestFailoverAtOnce(ClusterTestCase):
         process.terminate()
 
         self.cluster.primary(among=self.secondaries)
-        self.assertEqual(process.wait(PATIENCE_S), 0)
+        self.assertEqual(process.wait(WAIT_TIMEOUT_S), 0)
 
     def test_cluster_that_was_down_serves_at_once(self) -> None:
         """All nodes have just started, so none of them can have a leader."""
@@ -344,7 +344,7 @@ class TestLeaderElection(ClusterTestCase):
         self.assertEqual(self.stale_reads(self.primary, "MGET", "before", "after"), [b"1", b"2"])
 
     def test_primary_that_hung_answers_nothing_old_when_it_is_back(self) -> None:
-        """It takes itself for the primary until it hears of the new one."""
+        """The old primary believes that it leads until it learns of the new one."""
         self.client.set("owner", "old")
         address = self.cluster.address(self.primary)
         with LineConnection(address) as reader, LineConnection(address) as writer:
@@ -364,7 +364,7 @@ class TestLeaderElection(ClusterTestCase):
             self.assertNotEqual(read.get("value"), "old")
         if written is not None:
             self.assertNotEqual(written["status"], "OK")
-        self.cluster.in_step()
+        self.cluster.await_in_sync()
         self.assertEqual(self.cluster.ask(self.primary, "STATUS")["role"], "SECONDARY")
         self.assertEqual(self.client.get("owner"), "new")
 
@@ -424,24 +424,24 @@ class TestLeaderElection(ClusterTestCase):
         electorate = self.enterContext(Electorate())
         a, b = electorate.candidates
 
-        self.assertTrue(a.asks_for_vote(term=7).granted)
-        self.assertFalse(b.asks_for_vote(term=7).granted)
+        self.assertTrue(a.request_vote(term=7).granted)
+        self.assertFalse(b.request_vote(term=7).granted)
 
         electorate.restart_voter()
 
-        past = b.asks_for_vote(term=6)
+        past = b.request_vote(term=6)
         self.assertEqual((past.granted, past.term), (False, 7), "it tells the present term")
-        self.assertFalse(b.asks_for_vote(term=7).granted)
-        self.assertTrue(a.asks_for_vote(term=7).granted, "it may repeat its vote")
-        self.assertTrue(b.asks_for_vote(term=8).granted, "a new term is a new vote")
+        self.assertFalse(b.request_vote(term=7).granted)
+        self.assertTrue(a.request_vote(term=7).granted, "it may repeat its vote")
+        self.assertTrue(b.request_vote(term=8).granted, "a new term is a new vote")
 
     def test_node_votes_for_no_candidate_whose_log_is_behind_its_own(self) -> None:
         """Paper 5.4.1: the later last term wins, then the longer log."""
         a, b = self.enterContext(Electorate()).candidates
 
-        self.assertFalse(a.asks_for_vote(term=7, last_term=2, last_index=99).granted)
-        self.assertFalse(a.asks_for_vote(term=7, last_term=3, last_index=1).granted)
-        self.assertTrue(b.asks_for_vote(term=7, last_term=3, last_index=2).granted)
+        self.assertFalse(a.request_vote(term=7, last_term=2, last_index=99).granted)
+        self.assertFalse(a.request_vote(term=7, last_term=3, last_index=1).granted)
+        self.assertTrue(b.request_vote(term=7, last_term=3, last_index=2).granted)
 
 
 class Electorate:
@@ -466,7 +466,7 @@ class Electorate:
         disk.close()
         self._manager.start_node(node.node_id)
         for candidate in self.candidates:
-            candidate.begin(cluster_id, voter)
+            candidate.connect(cluster_id, voter)
         return self
 
     def __exit__(self, *error: object) -> None:
@@ -502,7 +502,7 @@ class Candidate:
             self._link.close()
         self._listener.close()
 
-    def begin(self, cluster_id: str, voter: Member) -> None:
+    def connect(self, cluster_id: str, voter: Member) -> None:
         """Listen, and dial the node."""
         self.identity = self.identity._replace(cluster_id=cluster_id)
         self._listener.start(self)
@@ -520,7 +520,7 @@ class Candidate:
         )
         self._link.start()
 
-    def asks_for_vote(self, term: int, last_index: int = 100, last_term: int = 6) -> VoteReply:
+    def request_vote(self, term: int, last_index: int = 100, last_term: int = 6) -> VoteReply:
         """The node's reply. A link may lose messages, so the request is repeated."""
         assert self._link is not None
         link, me = self._link, self.member.member_id
@@ -541,7 +541,7 @@ class Candidate:
     def on_messages(self, messages: Sequence[Message]) -> None:
         self._replies += [m for m in messages if isinstance(m, VoteReply) and not m.pre_vote]
 
-    def on_bytes(self, member_id: MemberId) -> None:
+    def on_partial_message(self, member_id: MemberId) -> None:
         """A long message is on its way."""
 
     @staticmethod
@@ -558,7 +558,7 @@ class Load:
     CLIENTS = 4
     PAUSE_S = 0.003  # between writes, so that nodes that start get their share of the machine
 
-    def __init__(self, cluster: Cluster, name: str, timeout_s: float = IMPATIENT_S) -> None:
+    def __init__(self, cluster: Cluster, name: str, timeout_s: float = SHORT_TIMEOUT_S) -> None:
         self._cluster = cluster
         self._timeout_s = timeout_s
         self._name = name
@@ -614,7 +614,7 @@ class TestClusterConsistency(ClusterTestCase):
         self.assertGreater(len(wanted), 0)
         for chunk in _chunks(wanted, 500):
             self.assertEqual(self.client.mget(chunk), chunk, "acknowledged writes are lost")
-        self.cluster.in_step()
+        self.cluster.await_in_sync()
         for node_id in self.cluster.node_ids:
             self.assertIsNone(self.cluster.ask(node_id, "STATUS")["trouble"], node_id)
             for chunk in _chunks(wanted, 500):
@@ -690,7 +690,7 @@ class TestClusterConsistency(ClusterTestCase):
         reads: list[int] = []
 
         def write() -> None:
-            with self.cluster.client(IMPATIENT_S) as client:
+            with self.cluster.client(SHORT_TIMEOUT_S) as client:
                 for number in itertools.count(1):
                     if stop.is_set():
                         return

@@ -1,5 +1,5 @@
-"""Measurements of this store, and of others under the same load. Each program is a module."""
+"""Benchmarks of this store, and of other systems under the same load. Each one is a module."""
 
 from kvstore.startup import explain_errors
 
-explain_errors()  # before a program imports what is missing
+explain_errors()  # before a benchmark imports a missing package

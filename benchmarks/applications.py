@@ -3,10 +3,11 @@
     python -m benchmarks.applications --record
     python -m benchmarks.applications --before ../before --only bullmq
 
-The applications are as npm, PyPI and Debian have them. ``application_celery.py`` and its like do the jobs
-of one in a server without keys, and print how long each took.
+The applications are unmodified, from npm, PyPI and Debian. Each ``clients/application_*`` script
+runs the jobs of one application against an empty server, and prints how long each took.
 
-Redis has ``appendfsync always`` and two replicas. Applications send no ``WAIT``, so Redis promises less
+Redis has ``appendfsync always`` and two replicas. Applications send no ``WAIT``, so Redis promises
+less
 here than this store. The program measures what ``WAIT 1`` would add to each request.
 """
 
@@ -29,7 +30,7 @@ from typing import Any, Final, NamedTuple
 import redis
 
 from benchmarks.harness import doc_tables
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import (
     HOST,
     ROOT,
@@ -37,7 +38,7 @@ from benchmarks.harness.systems import (
     RedisReplicas,
     missing_program,
     primary_of,
-    require,
+    require_programs,
     scratch_directory,
 )
 from benchmarks.harness.workload import LoadError
@@ -51,11 +52,11 @@ WAITS: Final = 500
 
 
 class Application(NamedTuple):
-    """The command that does the jobs of an application."""
+    """The command that runs an application's jobs, and what it requires."""
 
     command: Callable[[Path], Sequence[str]]  # takes a directory of its own
-    program: str = ""  # that neither pip nor npm installs
-    package: str = ""  # Debian's, with this program
+    program: str = ""  # a required executable that neither pip nor npm installs
+    package: str = ""  # the Debian package with that executable
 
 
 def _bullmq(directory: Path) -> Sequence[str]:
@@ -81,20 +82,20 @@ APPLICATIONS: Final = {
 }
 
 
-def installed(names: Sequence[str], directory: Path) -> dict[str, Sequence[str]]:
-    """The commands of those applications that are installed."""
+def installed_commands(names: Sequence[str], directory: Path) -> dict[str, Sequence[str]]:
+    """Return the commands of the applications that are installed."""
     commands = {}
     for name in names:
         application = APPLICATIONS[name]
         if application.program and (missing := missing_program(application.program)):
-            say(f"{name} is left out: {missing}: apt-get install {application.package}")
+            print_progress(f"{name} is left out: {missing}: apt-get install {application.package}")
         else:
             commands[name] = application.command(directory)
     return commands
 
 
-def do_jobs(command: Sequence[str], port: int, log: Path) -> Mapping[str, Any]:
-    """What the program says: the application's version, and the seconds of each job."""
+def run_jobs(command: Sequence[str], port: int, log: Path) -> Mapping[str, Any]:
+    """Run an application's jobs. Returns its version and the seconds that each job took."""
     with redis.Redis(host=HOST, port=port) as client:
         client.flushall()
     with log.open("ab") as errors:
@@ -112,27 +113,27 @@ def do_jobs(command: Sequence[str], port: int, log: Path) -> Mapping[str, Any]:
     except subprocess.TimeoutExpired:
         output = b""
     finally:
-        with suppress(ProcessLookupError):  # it has left none
+        with suppress(ProcessLookupError):  # no process is left
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
     if not output:
         raise LoadError(log.read_text(errors="replace")[-1000:])
-    said: Mapping[str, Any] = json.loads(output)
-    return said
+    result: Mapping[str, Any] = json.loads(output)
+    return result
 
 
 # ---- The systems ---------------------------------------------------------------------------------
 
 
 def _ports(cluster: KVCluster) -> tuple[int, int]:
-    """Of the primary and of a secondary."""
+    """Return the ports of the primary and of a secondary."""
     primary = primary_of(cluster.manager)
     secondary = next(node for node in cluster.manager.nodes if node != primary)
     return primary.port, secondary.port
 
 
-def wait_ms(port: int) -> float:
-    """How long Redis' clients wait longer if each write is followed by WAIT 1."""
+def measure_wait_ms(port: int) -> float:
+    """Measure the median latency that WAIT 1 adds to a write in Redis."""
     times_ms = []
     with redis.Redis(host=HOST, port=port) as client:
         for number in range(WAITS):
@@ -159,21 +160,21 @@ def measure(
             systems = list(ports())
             first = number % len(systems)
             for system in systems[first:] + systems[:first]:
-                say(f"round {number + 1} of {rounds}: {name}, {system}")
-                said = do_jobs(command, ports()[system], log)
-                for job, job_s in said["seconds"].items():
-                    title = f"{name} {said['version']}: {job}"
+                print_progress(f"round {number + 1} of {rounds}: {name}, {system}")
+                result = run_jobs(command, ports()[system], log)
+                for job, job_s in result["seconds"].items():
+                    title = f"{name} {result['version']}: {job}"
                     run = runs.setdefault(title, {"application": name, "job": title, "seconds": {}})
                     run["seconds"].setdefault(system, []).append(job_s and round(job_s, 3))
     return list(runs.values())
 
 
-def with_recorded(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """These runs, and the recorded ones of other applications."""
+def merge_with_recorded(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+    """Return these runs, plus the recorded runs of other applications."""
     measured = {run["application"] for run in runs}
     others = [
         run
-        for run in doc_tables.recorded("applications")["runs"]
+        for run in doc_tables.load_results("applications")["runs"]
         if run["application"] not in measured
     ]
     return sorted([*others, *runs], key=lambda run: str(run["application"]))
@@ -186,11 +187,11 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     add_record_option(parser)
     args = parser.parse_args()
-    require("redis-server")
+    require_programs("redis-server")
     with scratch_directory() as directory, ExitStack() as stack:
         load, _, _ = os.getloadavg()  # of other programs
         machine = machine_facts(directory)
-        commands = installed(args.only, directory)
+        commands = installed_commands(args.only, directory)
         real = RedisReplicas()
         clusters = {"": KVCluster()}
         if args.before:
@@ -212,9 +213,9 @@ def main() -> None:
         versions += (f"{name}kv {cluster.version()}" for name, cluster in clusters.items())
         note = (
             f"Load average before: {load:.1f}. Versions: {', '.join(versions)}. Medians of {args.rounds} "
-            f"runs, interleaved. `WAIT 1` after a write takes another {wait_ms(real.port):.2f} ms."
+            f"runs, interleaved. `WAIT 1` after a write takes another {measure_wait_ms(real.port):.2f} ms."
         )
-    figures = {"runs": with_recorded(runs) if args.record else runs}
+    figures = {"runs": merge_with_recorded(runs) if args.record else runs}
     report("applications", machine, figures, is_recorded=args.record, note=note)
 
 

@@ -1,4 +1,4 @@
-"""Measures what a change of a value in blocks costs, in a long string, a hash and a sorted set."""
+"""Measures the cost of changing a value stored in blocks: a long string, a hash, a sorted set."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ MILLION: Final = 1_000_000
 
 
 def new_store() -> KeyValueStore:
-    """An empty state at the latest level."""
+    """Return an empty store at the latest cluster level."""
     store = KeyValueStore()
     store.apply(1, encode_payload(0, [b"LEVEL", b"%d" % PROGRAM.level, b"test"]))
     return store
 
 
-def write(store: KeyValueStore, *words: bytes) -> None:
+def write(store: KeyValueStore, *args: bytes) -> None:
     """Apply a command as the next entry of the log."""
-    store.apply(store.applied_index + 1, encode_payload(0, words))
+    store.apply(store.applied_index + 1, encode_payload(0, args))
 
 
 def _measure_strings() -> None:
@@ -99,22 +99,22 @@ def _measure_hash() -> None:
 
 
 def _measure_sorted_set() -> None:
-    store, chance = new_store(), random.Random(1)
+    store, rng = new_store(), random.Random(1)
     members = SortedSet(store.keys.blocks)
-    members.fill((b"member:%d" % number, chance.randrange(MILLION)) for number in range(MILLION))
+    members.fill((b"member:%d" % number, rng.randrange(MILLION)) for number in range(MILLION))
     store.keys.replace(b"a", SORTED_SET, members.parts, "zadd")
     for _ in range(MILLION // 10):  # not all blocks are full in a set that is in use
-        score, number = chance.choices(range(MILLION), k=2)
+        score, number = rng.choices(range(MILLION), k=2)
         write(store, b"ZADD", b"a", b"%d" % score, b"member:%d" % number)
     writes = ("ZADD a {} member:{}", "ZINCRBY a 1 member:{}", "ZPOPMIN a")
     reads = ("ZSCORE a member:{}", "ZRANK a member:{}", "ZRANGE a 0 9", "ZRANGE a -10 -1")
     for command in (*writes, *reads):
-        numbers = (chance.choices(range(MILLION), k=2) for _ in range(10_000))
+        numbers = (rng.choices(range(MILLION), k=2) for _ in range(10_000))
         requests = iter([command.format(*pair).encode().split() for pair in numbers])
         if command in writes:
             do = partial(lambda left: write(store, *next(left)), requests)
         else:
-            do = partial(lambda left: store.read_run([next(left)], 0, []), requests)
+            do = partial(lambda left: store.read_commands([next(left)], 0, []), requests)
         times_s = timeit.repeat(do, timer=time.thread_time, number=20, repeat=500)
         us = statistics.median(times_s) / 20 * 1e6
         print(f"a sorted set of a million members: {us:.1f} us for {command.split()[0]}")

@@ -1,4 +1,4 @@
-"""What a change did to the speed: two trees of this project in turns, on this machine.
+"""Compares the speed of two source trees of this project, alternating between them.
 
     git worktree add ../before HEAD~3
     python -m benchmarks.change ../before .
@@ -24,8 +24,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.harness.doc_tables import markdown, short
-from benchmarks.harness.report import say
+from benchmarks.harness.doc_tables import format_number, markdown_table
+from benchmarks.harness.report import print_progress
 from benchmarks.harness.systems import KVCluster, scratch_directory
 from benchmarks.harness.workload import IN_SESSION, WORKLOADS, Cost, LoadError, Workload
 from cluster_manager import ManagerError
@@ -41,14 +41,14 @@ Pair = tuple[Cost, Cost]  # the old and the new tree in one round
 
 
 def main() -> int:
-    args = _arguments()
+    args = _parse_args()
     try:
-        if reason := KVCluster().missing():
+        if reason := KVCluster().missing_dependency():
             raise LoadError(f"{reason} (on Debian it comes with redis-tools)")
         with scratch_directory() as directory, ExitStack() as stack:
             clusters = []
             for name, tree in (("old", args.old), ("new", args.new)):
-                say(f"three nodes start with the code in {tree}, and get {KEYS:,} keys")
+                print_progress(f"three nodes start with the code in {tree}, and get {KEYS:,} keys")
                 cluster = KVCluster(tree=tree)
                 stack.callback(cluster.stop)
                 cluster.start(directory / name)
@@ -58,32 +58,34 @@ def main() -> int:
     except (LoadError, ManagerError, OSError) as error:
         print(f"change: {error}", file=sys.stderr)
         return 1
-    print(table(pairs))
+    print(format_table(pairs))
     return 0 if pairs else 1
 
 
 def measure(
     clusters: Sequence[KVCluster], workloads: Sequence[Workload], rounds: int, seconds: float
 ) -> Mapping[Workload, Sequence[Pair]]:
-    """Load the old and the new cluster in turns, in each round the other one first."""
+    """Load the old and the new cluster alternately, swapping their order each round."""
     pairs: dict[Workload, list[Pair]] = {}
     for number in range(rounds):
         for workload in workloads:
-            turns = clusters if number % 2 == 0 else clusters[::-1]
+            order = clusters if number % 2 == 0 else clusters[::-1]
             try:
-                costs = {c: c.measure_cost(workload, KEYS, seconds) for c in turns}
+                costs = {c: c.measure_cost(workload, KEYS, seconds) for c in order}
             except LoadError as error:
-                say(f"round {number + 1} of {rounds}: {workload.title} is left out: {error}")
+                print_progress(
+                    f"round {number + 1} of {rounds}: {workload.title} is left out: {error}"
+                )
                 continue
             old, new = (costs[cluster] for cluster in clusters)
             pairs.setdefault(workload, []).append((old, new))
             rps = f"{old.rps:,.0f} -> {new.rps:,.0f} requests/s"
-            say(f"round {number + 1} of {rounds}: {workload.title}: {rps}")
+            print_progress(f"round {number + 1} of {rounds}: {workload.title}: {rps}")
     return pairs
 
 
-def table(pairs: Mapping[Workload, Sequence[Pair]]) -> str:
-    """Markdown: each figure of the old tree, of the new tree, and their ratio."""
+def format_table(pairs: Mapping[Workload, Sequence[Pair]]) -> str:
+    """Format each figure of the old tree, of the new tree, and their ratio as Markdown."""
     heads = ["old -> new"]
     for title in FIGURES.values():
         heads += [title, "ratio"]
@@ -93,13 +95,13 @@ def table(pairs: Mapping[Workload, Sequence[Pair]]) -> str:
         for name in FIGURES:
             olds, news = ([getattr(pair[tree], name) for pair in rounds] for tree in (0, 1))
             ratio = statistics.median(n / o if o else 1 for o, n in zip(olds, news, strict=True))
-            old, new = (short(statistics.median(figures)) for figures in (olds, news))
+            old, new = (format_number(statistics.median(figures)) for figures in (olds, news))
             row += [f"{old} -> {new}", f"{ratio:.2f}"]
         rows.append(row)
-    return markdown(heads, rows)
+    return markdown_table(heads, rows)
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_args() -> argparse.Namespace:
     names = " ".join(workload.name for workload in ALL_WORKLOADS)
 
     def tree(text: str) -> Path:
@@ -111,7 +113,7 @@ def _arguments() -> argparse.Namespace:
             )
         return path
 
-    def some_workloads(word: str) -> list[Workload]:
+    def matching_workloads(word: str) -> list[Workload]:
         found = [workload for workload in ALL_WORKLOADS if word in workload.name]
         if not found:
             raise argparse.ArgumentTypeError(f"{word!r} is in none of: {names}")
@@ -131,7 +133,7 @@ def _arguments() -> argparse.Namespace:
     )
     parser.add_argument(
         "--only",
-        type=some_workloads,
+        type=matching_workloads,
         default=list(ALL_WORKLOADS),
         metavar="WORD",
         help="workloads with WORD in the name (default: all)",

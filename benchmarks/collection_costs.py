@@ -1,17 +1,19 @@
-"""What collections cost: requests beside SET and GET, memory beside Redis, and a start.
+"""Measures collections: throughput relative to SET and GET, memory relative to Redis, startup.
 
     python -m benchmarks.collection_costs requests memory start
     python -m benchmarks.collection_costs --record
 
 **Requests**: three nodes hold a hash, a list, a set and a sorted set of a million elements.
 redis-benchmark sends requests of one kind after the other over 50 connections, round after round. A
-ratio is that of requests per second to those of SET, or GET, in the same round. The processor time is
+ratio is that of requests per second to those of SET, or GET, in the same round. The processor time
+is
 that of the primary.
 
-**Memory**: what a new process grows by when it gets the elements, in no order. Redis is one process. This
-store is one without the node around it, whose log and caches do not depend on the type.
+**Memory**: how much a new process grows when it gets the elements in random order. Redis is one
+process. This store is measured without the node around it, whose log and caches do not depend on
+the type.
 
-**Start**: a saved state of many elements is loaded, and checked to the last one.
+**Start**: a saved state of many elements is loaded and fully verified.
 """
 
 from __future__ import annotations
@@ -32,47 +34,47 @@ import psutil
 import redis
 
 from benchmarks.blocks import MILLION, new_store, write
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import (
     HOST,
     KVCluster,
+    cpu_time_s,
     primary_of,
     processes_of,
-    require,
+    require_programs,
     run_redis_benchmark,
     scratch_directory,
-    used_s,
     wait_until,
 )
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_schema import StateHeader
 
 
-class Kind(NamedTuple):
-    """A type: how elements are added, and read. # stands for a number, and @ for a value."""
+class DataType(NamedTuple):
+    """A data type's commands to add and read elements. # stands for a number, and @ for a value."""
 
     name: str
     add: str
     element: str
     reads: tuple[str, ...] = ()
-    together: int = 1000  # so many elements may be added by one command
-    size: int = MILLION  # how many there are while requests are measured
+    elements_per_command: int = 1000  # at most
+    size: int = MILLION  # number of elements while requests are measured
 
 
-STRINGS: Final = Kind("strings", "SET", "string:# @#", ("GET string:#",), 1, MILLION // 10)
+STRINGS: Final = DataType("strings", "SET", "string:# @#", ("GET string:#",), 1, MILLION // 10)
 COLLECTIONS: Final = (
-    Kind("hash", "HSET hash", "field:# @#", ("HGET hash field:#",)),
-    Kind("list", "LPUSH list", "@#", ("LRANGE list 0 9",)),
-    Kind("set", "SADD set", "@#", ("SISMEMBER set @#",)),
-    Kind("sorted set", "ZADD zset", "# @#", ("ZRANGE zset 0 9",)),
-    Kind("stream", "XADD stream *", "field @#", (), 1, MILLION // 10),
+    DataType("hash", "HSET hash", "field:# @#", ("HGET hash field:#",)),
+    DataType("list", "LPUSH list", "@#", ("LRANGE list 0 9",)),
+    DataType("set", "SADD set", "@#", ("SISMEMBER set @#",)),
+    DataType("sorted set", "ZADD zset", "# @#", ("ZRANGE zset 0 9",)),
+    DataType("stream", "XADD stream *", "field @#", (), 1, MILLION // 10),
 )
-SMALL_HASHES: Final = Kind(
+SMALL_HASHES: Final = DataType(
     "hashes of 5 fields",
     "HSET",
     "hash:# a @ b @ c @ d @ e @",
     ("HGETALL hash:#",),
-    together=1,
+    elements_per_command=1,
     size=MILLION // 10,
 )
 KINDS: Final = (STRINGS, *COLLECTIONS, SMALL_HASHES)
@@ -84,14 +86,14 @@ MEMORY_COUNT: Final = MILLION // 4
 _STRIDE: Final = 7919  # a prime: its multiples visit all numbers below a million, in no order
 
 
-def commands(
-    kind: Kind, count: int, value_bytes: int = 8, stride: int = 1
+def add_commands(
+    kind: DataType, count: int, value_bytes: int = 8, stride: int = 1
 ) -> Iterator[list[bytes]]:
-    """The commands that add so many elements, in the order of names or by strides."""
+    """Yield the commands that add ``count`` elements, in the order of names or by strides."""
     value = "." * value_bytes
     head, element = kind.add.encode().split(), kind.element.replace("@", value)
-    for start in range(0, count, kind.together):
-        numbers = range(start, min(start + kind.together, count))
+    for start in range(0, count, kind.elements_per_command):
+        numbers = range(start, min(start + kind.elements_per_command, count))
         texts = [element.replace("#", f"{n * stride % count:012}") for n in numbers]
         yield [*head, *" ".join(texts).encode().split()]
 
@@ -107,18 +109,18 @@ def measure_requests(directory: Path, rounds: int, seconds: float) -> dict[str, 
         primary = primary_of(cluster.manager)
         process = processes_of(cluster.manager)[primary.node_id]
         for kind in KINDS:
-            say(f"{kind.name}: {kind.size:,} elements")
-            _send(redis.Redis(HOST, primary.port), commands(kind, kind.size))
+            print_progress(f"{kind.name}: {kind.size:,} elements")
+            _send_pipelined(redis.Redis(HOST, primary.port), add_commands(kind, kind.size))
         runs: dict[str, list[tuple[float, float, float, float]]] = {}
         for _ in range(rounds):
             for is_read in (False, True):
-                usual = None
+                baseline = None
                 for request, count in _requests(is_read=is_read):
                     found = _load(primary.port, process, request, count, seconds)
-                    usual = usual or found
-                    shares = found[0] / usual[0], found[1] / usual[1]
+                    baseline = baseline or found
+                    shares = found[0] / baseline[0], found[1] / baseline[1]
                     runs.setdefault(request.split()[0], []).append((*found, *shares))
-                    say(f"{request}: {found[0]:,.0f}/s, {found[1]:.0f} us")
+                    print_progress(f"{request}: {found[0]:,.0f}/s, {found[1]:.0f} us")
         return {
             name: [round(statistics.median(each), 2) for each in zip(*found, strict=True)]
             for name, found in runs.items()
@@ -128,7 +130,7 @@ def measure_requests(directory: Path, rounds: int, seconds: float) -> dict[str, 
 
 
 def _requests(*, is_read: bool) -> list[tuple[str, int]]:
-    """Each with the number of names that it draws from. The usual one comes first."""
+    """Return each request with the number of names it draws from. The baseline comes first."""
     if is_read:
         return [(read, kind.size) for kind in KINDS for read in kind.reads]
     # Half of the names that are written are new.
@@ -138,24 +140,23 @@ def _requests(*, is_read: bool) -> list[tuple[str, int]]:
 def _load(
     port: int, process: psutil.Process, request: str, keys: int, seconds: float
 ) -> tuple[float, float]:
-    """Requests per second, and microseconds of the process for each."""
-    words = request.replace("@", "........").replace("#", "__rand_int__").split()
+    """Run one request. Returns requests per second, and the process's microseconds for each."""
+    argv = request.replace("@", "........").replace("#", "__rand_int__").split()
 
     def run(count: int) -> float:
-        return run_redis_benchmark(port, words, CONNECTIONS, count, keys).rps
+        return run_redis_benchmark(port, argv, CONNECTIONS, count, keys).rps
 
     count = int(run(2000) * seconds)
-    before_s = used_s(process)
+    before_s = cpu_time_s(process)
     rps = run(count)
-    return rps, (used_s(process) - before_s) / count * 1e6
+    return rps, (cpu_time_s(process) - before_s) / count * 1e6
 
 
-def _send(client: redis.Redis, all_commands: Iterator[list[bytes]]) -> None:
-    """Send these in pipelines."""
+def _send_pipelined(client: redis.Redis, all_commands: Iterator[list[bytes]]) -> None:
     with client, client.pipeline(transaction=False) as pipeline:
-        for words in all_commands:
-            pipeline.execute_command(*words)  # type: ignore[no-untyped-call]
-            if len(pipeline) * len(words) > 5000:
+        for argv in all_commands:
+            pipeline.execute_command(*argv)  # type: ignore[no-untyped-call]
+            if len(pipeline) * len(argv) > 5000:
                 pipeline.execute()
         pipeline.execute()
 
@@ -164,18 +165,18 @@ def _send(client: redis.Redis, all_commands: Iterator[list[bytes]]) -> None:
 
 
 def measure_memory() -> dict[str, list[float]]:
-    """By type and size of values: MiB here, MiB in Redis, and their ratio."""
+    """Measure memory by type and value size: MiB here, MiB in Redis, and their ratio."""
     found = {}
     for kind in KINDS:
         for value_bytes in VALUES_BYTES:
             ours = _in_new_process(_growth_bytes, kind, value_bytes) / 2**20
             with _redis_server() as (client, process):
                 before = process.memory_info().rss
-                _send(client, commands(kind, MEMORY_COUNT, value_bytes, _STRIDE))
+                _send_pipelined(client, add_commands(kind, MEMORY_COUNT, value_bytes, _STRIDE))
                 theirs = (process.memory_info().rss - before) / 2**20
             name = f"{kind.name}, {value_bytes} bytes"
             found[name] = [round(each, 2) for each in (ours, theirs, ours / theirs)]
-            say(f"{name}: {ours:.0f} MiB, Redis {theirs:.0f}: {ours / theirs:.2f}")
+            print_progress(f"{name}: {ours:.0f} MiB, Redis {theirs:.0f}: {ours / theirs:.2f}")
     return found
 
 
@@ -184,17 +185,17 @@ def _in_new_process(do: Callable[..., float], *arguments: object) -> float:
         return pool.submit(do, *arguments).result()
 
 
-def _growth_bytes(kind: Kind, value_bytes: int) -> float:
+def _growth_bytes(kind: DataType, value_bytes: int) -> float:
     store, process = new_store(), psutil.Process()
     before = process.memory_info().rss
-    for words in commands(kind, MEMORY_COUNT, value_bytes, _STRIDE):
-        write(store, *words)
+    for argv in add_commands(kind, MEMORY_COUNT, value_bytes, _STRIDE):
+        write(store, *argv)
     return float(process.memory_info().rss - before)
 
 
 @contextmanager
 def _redis_server() -> Iterator[tuple[redis.Redis, psutil.Process]]:
-    """A server without a port: nobody else can take it for theirs, or be taken for it."""
+    """Run Redis on a Unix socket only, so that it can't be confused with another server."""
     with scratch_directory() as directory:
         path = directory / "redis"
         child = subprocess.Popen(
@@ -213,16 +214,18 @@ def _redis_server() -> Iterator[tuple[redis.Redis, psutil.Process]]:
 
 
 def measure_start(directory: Path, millions: int) -> dict[str, float]:
-    """The seconds that a state takes to load."""
+    """Measure the seconds that a saved state takes to load."""
     directory.mkdir()
     _in_new_process(_save, directory, millions)
-    seconds = _in_new_process(_start_s, directory)
+    seconds = _in_new_process(_measure_load_s, directory)
     count = millions * MILLION * len(_SAVED)
-    say(f"a start with {count:,} elements: {seconds:.1f} s")
+    print_progress(f"a start with {count:,} elements: {seconds:.1f} s")
     return {"elements": count, "seconds": round(seconds, 1)}
 
 
-_SAVED: Final = [kind for kind in COLLECTIONS if kind.together > 1]  # the others take long to add
+_SAVED: Final = [
+    kind for kind in COLLECTIONS if kind.elements_per_command > 1
+]  # the others take long to add
 
 
 def _save(directory: Path, millions: int) -> float:
@@ -230,15 +233,15 @@ def _save(directory: Path, millions: int) -> float:
     for kind in _SAVED:
         for number in range(millions):
             first, _, rest = kind.add.partition(" ")
-            for words in commands(kind._replace(add=f"{first} {number}{rest}"), MILLION):
-                write(store, *words)
+            for argv in add_commands(kind._replace(add=f"{first} {number}{rest}"), MILLION):
+                write(store, *argv)
     with closing(StateDb(directory, fsync=False)) as file:
         flush = store.begin_flush()
         file.save(StateHeader.of(flush, 1, b"", 0), flush.slices(nullcontext()))
     return 0.0
 
 
-def _start_s(directory: Path) -> float:
+def _measure_load_s(directory: Path) -> float:
     with closing(StateDb(directory, fsync=False)) as file:
         began_s = time.perf_counter()
         file.load()
@@ -246,9 +249,9 @@ def _start_s(directory: Path) -> float:
 
 
 def main() -> int:
-    args = _arguments()
+    args = _parse_args()
     if "memory" in args.parts:
-        require("redis-server")
+        require_programs("redis-server")
     parts: dict[str, object] = {}
     with scratch_directory() as directory:
         machine = machine_facts(directory)
@@ -262,7 +265,7 @@ def main() -> int:
     return 0
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.collection_costs",
         description=__doc__,

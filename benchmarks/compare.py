@@ -1,4 +1,4 @@
-"""This cluster, etcd and Redis under the same load, in one run, on this machine.
+"""Compares this store, etcd and Redis under the same load, in one run, on this machine.
 
     python -m benchmarks.compare --quick
     python -m benchmarks.compare --only set-50c --systems kv,redis
@@ -6,12 +6,14 @@
 
 **What it measures**: requests per second and their latency (p50, p99), as seen by one load process
 that is connected to the primary. Each system has three nodes, and syncs every write to disk on a
-majority before it answers, except for ``redis-everysec``, which is Redis as most people run it. Keys
-and values have 16 bytes. The systems take turns, round after round, so that a slow minute of the machine hits all of them, and the table shows medians.
+majority before it answers, except for ``redis-everysec``, which is Redis as most people run it.
+Keys
+and values have 16 bytes. The systems alternate in each round, so that a slow minute of the machine
+hits all of them, and the table shows medians.
 
 **The load**: every load tool uses one thread. redis-benchmark asks this cluster, and Redis for GET,
 with random keys. h2load asks etcd over gRPC, with one key for each run. ``wait_load.py`` asks Redis
-for SET, with a WAIT 1 after each SET or each pipeline. "Pipelined" means 16 requests under way on
+for SET, with a WAIT 1 after each SET or each pipeline. "Pipelined" means 16 requests in flight on
 each connection, for etcd 16 streams.
 
 **What it does not measure**: a network, because clients, nodes and disks share one machine. The
@@ -35,9 +37,9 @@ from typing import NamedTuple
 from benchmarks.harness.report import (
     add_record_option,
     machine_facts,
+    print_progress,
     report,
     rounded,
-    say,
 )
 from benchmarks.harness.systems import SYSTEMS, KVCluster, RedisWaitaof, System, scratch_directory
 from benchmarks.harness.workload import WORKLOADS, LoadError, Sample, Workload, median
@@ -45,7 +47,7 @@ from cluster_manager import ManagerError
 
 
 class Effort(NamedTuple):
-    """How much to measure."""
+    """How much to measure: the number of rounds, their duration, and the number of keys."""
 
     rounds: int
     seconds: float  # of each run
@@ -60,13 +62,13 @@ Samples = dict[tuple[Workload, str], list[Sample]]  # by workload and system
 
 
 def main() -> int:
-    args = _arguments()
+    args = _parse_args()
     effort = QUICK if args.quick else FULL
     workloads = [workload for workload in WORKLOADS if args.only in workload.name]
     if args.waitaof:
         args.systems = [KVCluster.name, RedisWaitaof.name]
         workloads = [workload for workload in workloads if workload.op in RedisWaitaof.ops]
-    if args.record and (missing := left_out(args.systems)):
+    if args.record and (missing := describe_unavailable(args.systems)):
         sys.exit(f"{missing}. Install what is missing first, or compare without --record")
     with scratch_directory() as directory:
         machine = machine_facts(directory)
@@ -88,16 +90,16 @@ def main() -> int:
     return 1 if failed or not samples else 0
 
 
-def left_out(names: Sequence[str]) -> str:
-    """Which of these systems can't be measured here, and why; "" if all can."""
-    reasons = {make.name: make().missing() for make in SYSTEMS if make.name in names}
+def describe_unavailable(names: Sequence[str]) -> str:
+    """Say which of these systems can't be measured here, and why; "" if all can."""
+    reasons = {make.name: make().missing_dependency() for make in SYSTEMS if make.name in names}
     return "; ".join(f"{name} is left out: {reason}" for name, reason in reasons.items() if reason)
 
 
 def measure(
     names: Sequence[str], workloads: Sequence[Workload], effort: Effort, directory: Path
 ) -> tuple[Samples, list[str], bool]:
-    """Load the systems in turns. Also returns their versions, and whether a measurement failed."""
+    """Load the systems alternately. Also returns their versions, and whether a measurement failed."""
     samples: Samples = {}
     versions: list[str] = []
     failed = False
@@ -105,40 +107,40 @@ def measure(
     with ExitStack() as stack:
         systems: list[System] = []
         for system in (make() for make in SYSTEMS if make.name in names and ops & set(make.ops)):
-            if reason := system.missing():
-                say(f"{system.name} is left out: {reason}.")
+            if reason := system.missing_dependency():
+                print_progress(f"{system.name} is left out: {reason}.")
                 continue
-            say(f"{system.name} starts and is filled with {effort.keys:,} keys")
+            print_progress(f"{system.name} starts and is filled with {effort.keys:,} keys")
             stack.callback(system.stop)
             try:
                 system.start(directory / system.name)
                 system.fill(effort.keys)
             except (LoadError, ManagerError, OSError) as error:
-                say(f"{system.name} is left out: {error}")
+                print_progress(f"{system.name} is left out: {error}")
                 failed = True
                 continue
             systems.append(system)
             version = f"{system.name.partition('-')[0]} {system.version()}"
             versions += [version] if version not in versions else []
-        turns = itertools.product(range(1, effort.rounds + 1), workloads, systems)
-        for number, workload, system in turns:
+        schedule = itertools.product(range(1, effort.rounds + 1), workloads, systems)
+        for number, workload, system in schedule:
             if workload.op not in system.ops:
                 continue
             try:
                 sample = system.measure(workload, effort.keys, effort.seconds)
             except LoadError as error:
-                say(f"{system.name}, {workload.title}: {error}")
+                print_progress(f"{system.name}, {workload.title}: {error}")
                 failed = True
                 continue
             samples.setdefault((workload, system.name), []).append(sample)
-            say(f"round {number}: {system.name}, {workload.title}: {sample.rps:,.0f} /s")
+            print_progress(f"round {number}: {system.name}, {workload.title}: {sample.rps:,.0f} /s")
     return samples, versions, failed
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_args() -> argparse.Namespace:
     names = [system.name for system in SYSTEMS if system is not RedisWaitaof]
 
-    def some_systems(text: str) -> list[str]:
+    def parse_systems(text: str) -> list[str]:
         chosen = text.split(",")
         if unknown := set(chosen) - set(names):
             raise argparse.ArgumentTypeError(f"{', '.join(sorted(unknown))} not in {names}")
@@ -152,7 +154,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="one round of one second")
     parser.add_argument(
         "--systems",
-        type=some_systems,
+        type=parse_systems,
         default=names,
         metavar="NAME,...",
         help=f"which of {','.join(names)}",

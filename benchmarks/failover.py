@@ -1,4 +1,4 @@
-"""How long writes stop when the primary's process is killed.
+"""Measures how long writes stop when the primary's process is killed.
 
     python -m benchmarks.failover --kills 20 --record
 
@@ -14,8 +14,13 @@ import argparse
 import time
 from pathlib import Path
 
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
-from benchmarks.harness.systems import primary_of, scratch_directory, silent, start_kv_cluster
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.systems import (
+    discard_report,
+    primary_of,
+    scratch_directory,
+    start_kv_cluster,
+)
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
@@ -32,12 +37,12 @@ def measure_failovers(directory: Path, kills: int) -> list[float]:
             samples_s: list[float] = []
             for number in range(1, kills + 1):
                 samples_s.append(_kill_once(manager, client, number))
-                say(f"kill {number} of {kills}: {samples_s[-1]:.2f} s")
-                manager.start(report=silent)
-                _check_kept(client, number)
+                print_progress(f"kill {number} of {kills}: {samples_s[-1]:.2f} s")
+                manager.start(report=discard_report)
+                _check_no_write_lost(client, number)
         return samples_s
     finally:
-        manager.stop(report=silent)
+        manager.stop(report=discard_report)
 
 
 def _kill_once(manager: ClusterManager, client: KVStoreClient, number: int) -> float:
@@ -51,7 +56,7 @@ def _kill_once(manager: ClusterManager, client: KVStoreClient, number: int) -> f
     return time.monotonic() - start_s
 
 
-def _check_kept(client: KVStoreClient, kills: int) -> None:
+def _check_no_write_lost(client: KVStoreClient, kills: int) -> None:
     """Check that no acknowledged write was lost. Otherwise a short failover is worth nothing."""
     for number in range(1, kills + 1):
         for when in ("before", "after"):

@@ -1,4 +1,4 @@
-"""How the cost of a request grows with connections, values, nodes and keys.
+"""Measures how the cost of a request grows with connections, values, nodes and keys.
 
     python -m benchmarks.growth --quick
     python -m benchmarks.growth --record
@@ -9,7 +9,7 @@ Large values get fewer keys, so that all of them together have at most 64 MiB.
 
 The table shows requests per second, the processor time that a request takes on the primary, and the
 primary's memory after the run. All nodes share this machine: the more there are, the less of it has
-each. A run opens its connections anew, and that counts too.
+each. Each run opens new connections, and that time counts too.
 """
 
 from __future__ import annotations
@@ -22,15 +22,21 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from benchmarks.harness.report import add_record_option, machine_facts, report, rounded, say
+from benchmarks.harness.report import (
+    add_record_option,
+    machine_facts,
+    print_progress,
+    report,
+    rounded,
+)
 from benchmarks.harness.systems import (
     KVCluster,
+    cpu_time_s,
     processes_of,
     scratch_directory,
-    used_s,
     wait_until,
 )
-from benchmarks.harness.workload import USUAL, LoadError, Workload
+from benchmarks.harness.workload import BASELINE, LoadError, Workload
 from cluster_manager import ManagerError
 
 VALUES_BYTES_MAX = 64 * 2**20  # of all keys together
@@ -48,20 +54,23 @@ Point = Mapping[str, int]  # the conditions of one measurement: the fields of US
 
 
 def main() -> int:
-    args = _arguments()
+    args = _parse_args()
     seconds = 0.5 if args.quick else 3.0
-    points = [USUAL, *(USUAL | {name: n} for name, numbers in SERIES.items() for n in numbers)]
+    points = [
+        BASELINE,
+        *(BASELINE | {name: n} for name, numbers in SERIES.items() for n in numbers),
+    ]
     if args.quick:
         points = [point for point in points if point["keys"] <= QUICK_KEYS_MAX]
     found = []
     with scratch_directory() as directory:
         machine = machine_facts(directory)
         for number, point in enumerate(points, start=1):
-            say(f"{number} of {len(points)}: {point}")
+            print_progress(f"{number} of {len(points)}: {point}")
             try:
                 found.append({**point, **measure(point, seconds, directory / str(number))})
             except (LoadError, ManagerError, OSError) as error:
-                say(f"  left out: {error}")
+                print_progress(f"  left out: {error}")
     note = f"Runs of {seconds:g} s."
     report("growth", machine, {"points": found}, is_recorded=args.record, note=note)
     return 0 if len(found) == len(points) else 1
@@ -84,12 +93,12 @@ def measure(point: Point, seconds: float, directory: Path) -> dict[str, dict[str
 def _is_idle(cluster: KVCluster) -> bool:
     """Whether no node still applies, or saves, what it was filled with."""
     processes = processes_of(cluster.manager).values()
-    before_s = sum(map(used_s, processes))
+    before_s = sum(map(cpu_time_s, processes))
     time.sleep(IDLE_S)
-    return sum(map(used_s, processes)) - before_s < IDLE_SHARE_MAX * IDLE_S * len(processes)
+    return sum(map(cpu_time_s, processes)) - before_s < IDLE_SHARE_MAX * IDLE_S * len(processes)
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.growth",
         description=__doc__,

@@ -29,24 +29,24 @@ from pathlib import Path
 
 import psutil
 
-from benchmarks.harness.background_writers import ClosedLoop, OpenLoop, Write, key, value
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.background_writers import ClosedLoop, OpenLoop, Write, make_key, make_value
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import (
     NODES,
     ROOT,
+    cpu_time_s,
+    discard_report,
     primary_of,
     processes_of,
     scratch_directory,
-    silent,
-    used_s,
     wait_until,
 )
 from benchmarks.harness.workload import LoadError, percentile
 from cluster_manager import ClusterManager, ManagerError, verify
 from kvstore.client import KVStoreClient
 from kvstore.errors import KVError
-from kvstore.manager.local_nodes import Node
-from kvstore.manager.node_client import ask
+from kvstore.manager.local_nodes import LocalNode
+from kvstore.manager.node_client import query_node
 from kvstore.protocol.resp import encode_request
 
 KEYS = 1_000_000
@@ -91,19 +91,19 @@ class Cluster:
             self.stop()
             self._server_args = server_args
             self.manager = self._manager(None)
-        self.manager.start(report=silent)
+        self.manager.start(report=discard_report)
 
     def stop(self) -> None:
-        self.manager.stop(report=silent)
+        self.manager.stop(report=discard_report)
 
     @property
     def addresses(self) -> list[str]:
         return [f"{host}:{port}" for host, port in self.manager.addresses]
 
-    def primary(self) -> Node:
+    def primary(self) -> LocalNode:
         return primary_of(self.manager)
 
-    def secondaries(self) -> list[Node]:
+    def secondaries(self) -> list[LocalNode]:
         primary = self.primary()
         return [node for node in self.manager.nodes if node != primary]
 
@@ -111,26 +111,26 @@ class Cluster:
         return processes_of(self.manager)
 
 
-def _number(node: Node, name: str) -> int:
+def _status_number(node: LocalNode, name: str) -> int:
     """A number in the node's STATUS. Raises OSError if the node does not answer."""
-    return int(str(ask(node.address, "STATUS")[name]))
+    return int(str(query_node(node.address, "STATUS")[name]))
 
 
-def _serves(node: Node, committed: int) -> bool:
+def _serves(node: LocalNode, committed: int) -> bool:
     """Whether the node votes, follows a primary, and has applied what was committed."""
-    status = ask(node.address, "STATUS")
+    status = query_node(node.address, "STATUS")
     return status["role"] == "SECONDARY" and int(str(status["applied_index"])) >= committed
 
 
 def _roles(manager: ClusterManager) -> list[object]:
-    """The role of each node, in its own words. Raises OSError if one does not answer."""
-    return [ask(node.address, "STATUS")["role"] for node in manager.nodes]
+    """Return the role that each node reports. Raises OSError if one does not answer."""
+    return [query_node(node.address, "STATUS")["role"] for node in manager.nodes]
 
 
 def _pause(seconds: float, what: str) -> tuple[float, float]:
     """Wait. Returns the beginning and the end of the time."""
     begin_s = time.monotonic()
-    say(f"{what} for {seconds:.0f} s")
+    print_progress(f"{what} for {seconds:.0f} s")
     time.sleep(seconds)
     return begin_s, time.monotonic()
 
@@ -140,11 +140,11 @@ def _pause(seconds: float, what: str) -> tuple[float, float]:
 
 def measure_load(cluster: Cluster) -> Rows:
     """Load the keys in random order, with the bulk loader of ``example_client.py``."""
-    say(f"writing a file of {cluster.keys:,} records")
+    print_progress(f"writing a file of {cluster.keys:,} records")
     path = cluster.directory / "load.jsonl"
     with path.open("w") as file:
         for number in random.sample(range(cluster.keys), cluster.keys):
-            file.write(json.dumps({"key": key(number), "value": value(number)}) + "\n")
+            file.write(json.dumps({"key": make_key(number), "value": make_value(number)}) + "\n")
     loader = [sys.executable, "example_client.py", f"--nodes={','.join(cluster.addresses)}"]
     begin_s = time.monotonic()
     done = subprocess.run([*loader, f"--load={path}"], cwd=ROOT, stdout=sys.stderr)
@@ -162,15 +162,15 @@ def measure_load(cluster: Cluster) -> Rows:
 
 def measure_restart(cluster: Cluster) -> Rows:
     manager, node = cluster.manager, cluster.secondaries()[0]
-    committed = _number(cluster.primary(), "commit_index")
-    say(f"{node.node_id} is killed and started again")
+    committed = _status_number(cluster.primary(), "commit_index")
+    print_progress(f"{node.node_id} is killed and started again")
     begin_s = time.monotonic()
     manager.kill_node(node.node_id)
     manager.start_node(node.node_id)
     wait_until(lambda: _serves(node, committed), node.node_id)
     one_s = time.monotonic() - begin_s
 
-    say("all are killed and started again")
+    print_progress("all are killed and started again")
     for node in manager.nodes:
         manager.kill_node(node.node_id)
     begin_s = time.monotonic()
@@ -186,7 +186,7 @@ def measure_restart(cluster: Cluster) -> Rows:
 # ---- Latency -------------------------------------------------------------------------------------
 
 
-def latency(writes: Sequence[Write], begin_s: float, end_s: float) -> str:
+def format_latency(writes: Sequence[Write], begin_s: float, end_s: float) -> str:
     """The p99 and the longest latency of the writes that were due in a period."""
     latencies_ms = [w.latency_s * 1000 for w in writes if begin_s <= w.due_s < end_s]
     if not latencies_ms:
@@ -211,9 +211,9 @@ def measure_write_latency(cluster: Cluster) -> Rows:
 
     return {
         "a node that has lost its disk: start until it votes": f"{rejoin[1] - rejoin[0]:.1f} s",
-        "SET, p99 (longest): alone": latency(writes, *alone),
-        "SET, p99 (longest): while that node catches up": latency(writes, *rejoin),
-        "SET, p99 (longest): while nodes save their state": latency(saving_writes, *saving),
+        "SET, p99 (longest): alone": format_latency(writes, *alone),
+        "SET, p99 (longest): while that node catches up": format_latency(writes, *rejoin),
+        "SET, p99 (longest): while nodes save their state": format_latency(saving_writes, *saving),
     }
 
 
@@ -222,31 +222,31 @@ def _wipe_and_rejoin(cluster: Cluster) -> tuple[float, float]:
     node, primary = cluster.secondaries()[0], cluster.primary()
     cluster.manager.kill_node(node.node_id)
     shutil.rmtree(node.directory)
-    say(f"{node.node_id} starts with an empty directory")
+    print_progress(f"{node.node_id} starts with an empty directory")
     begin_s = time.monotonic()
     cluster.manager.start_node(node.node_id)
-    # The goal has to stand still: under load no secondary is ever level with the primary.
+    # The target must be fixed: under load no secondary is ever level with the primary.
     wait_until(lambda: _serves(node, 0), node.node_id)
-    committed = _number(primary, "commit_index")
+    committed = _status_number(primary, "commit_index")
     wait_until(lambda: _serves(node, committed), node.node_id)
     return begin_s, time.monotonic()
 
 
-# ---- Hand-over -----------------------------------------------------------------------------------
+# ---- Leadership transfer -------------------------------------------------------------------------
 
 
-def measure_hand_over(cluster: Cluster) -> Rows:
+def measure_leadership_transfer(cluster: Cluster) -> Rows:
     return {
-        "longest pause of a client at a `FAILOVER`": _pause_of_clients(
+        "longest pause of a client at a `FAILOVER`": _longest_client_pause(
             cluster, _fail_over, FAILOVERS
         ),
-        "longest pause when the primary gets SIGTERM": _pause_of_clients(
+        "longest pause when the primary gets SIGTERM": _longest_client_pause(
             cluster, _stop_primary, STOPS
         ),
     }
 
 
-def _pause_of_clients(
+def _longest_client_pause(
     cluster: Cluster, change: Callable[[Cluster, int], tuple[float, float]], times: int
 ) -> str:
     """The longest time without an answer while the primary changes that often."""
@@ -272,9 +272,9 @@ def _fail_over(cluster: Cluster, number: int) -> tuple[float, float]:
     """Have another node lead. Returns the time from the command until the clients have settled."""
     primary = cluster.primary()
     begin_s = time.monotonic()
-    ask(primary.address, "FAILOVER", COMMAND_S_MAX)
+    query_node(primary.address, "FAILOVER", COMMAND_S_MAX)
     took_s = time.monotonic() - begin_s
-    say(f"FAILOVER {number} of {FAILOVERS}: answered after {took_s * 1000:.0f} ms")
+    print_progress(f"FAILOVER {number} of {FAILOVERS}: answered after {took_s * 1000:.0f} ms")
     time.sleep(SETTLE_S)
     return begin_s, time.monotonic()
 
@@ -285,16 +285,16 @@ def _stop_primary(cluster: Cluster, number: int) -> tuple[float, float]:
     process = cluster.processes()[primary.node_id]
     begin_s = time.monotonic()
     process.terminate()
-    wait_until(lambda: _has_ended(process), f"the end of {primary.node_id}")
+    wait_until(lambda: _has_exited(process), f"the exit of {primary.node_id}")
     took_s = time.monotonic() - begin_s
-    say(f"SIGTERM {number} of {STOPS}: {primary.node_id} has ended after {took_s:.1f} s")
+    print_progress(f"SIGTERM {number} of {STOPS}: {primary.node_id} exited after {took_s:.1f} s")
     time.sleep(SETTLE_S)
     end_s = time.monotonic()
     cluster.start()
     return begin_s, end_s
 
 
-def _has_ended(process: psutil.Process) -> bool:
+def _has_exited(process: psutil.Process) -> bool:
     # A process that we have started and not reaped yet is a zombie.
     return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
 
@@ -305,7 +305,7 @@ def _has_ended(process: psutil.Process) -> bool:
 def measure_lag(cluster: Cluster) -> Rows:
     with ExitStack() as stack:
 
-        def connect(node: Node) -> socket.socket:
+        def connect(node: LocalNode) -> socket.socket:
             connection = stack.enter_context(socket.create_connection(node.address))
             connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             return connection
@@ -314,7 +314,7 @@ def measure_lag(cluster: Cluster) -> Rows:
         secondaries = [connect(node) for node in cluster.secondaries()]
         for secondary in secondaries:
             _expect(b"+OK", _exchange(secondary, b"READONLY"))
-        say(f"{LAG_WRITES} writes, each looked for on the secondaries")
+        print_progress(f"{LAG_WRITES} writes, each looked for on the secondaries")
         names = [f"lag:{number}".encode() for number in range(LAG_WRITES)]
         lags_ms: list[float] = []
         for name in names:
@@ -327,9 +327,9 @@ def measure_lag(cluster: Cluster) -> Rows:
     }
 
 
-def _exchange(connection: socket.socket, *words: bytes) -> bytes:
-    """The reply to one request. It is short enough to come in one piece."""
-    connection.sendall(encode_request(words))
+def _exchange(connection: socket.socket, *args: bytes) -> bytes:
+    """Send one request and return its reply, which is short enough for one read."""
+    connection.sendall(encode_request(args))
     return connection.recv(4096)
 
 
@@ -355,10 +355,10 @@ def measure_idle_processor(cluster: Cluster) -> Rows:
     processes = cluster.processes()
     _pause(SAVE_INTERVAL_S, "waiting for what was written to be saved")
 
-    before_s = {node_id: used_s(process) for node_id, process in processes.items()}
+    before_s = {node_id: cpu_time_s(process) for node_id, process in processes.items()}
     begin_s, end_s = _pause(IDLE_S, "leaving the nodes alone")
     seconds = end_s - begin_s
-    percent = [(used_s(p) - before_s[n]) / seconds * 100 for n, p in processes.items()]
+    percent = [(cpu_time_s(p) - before_s[n]) / seconds * 100 for n, p in processes.items()]
     found = f"{min(percent):.2f} to {max(percent):.2f} % of a core"
     return {"processor time of an idle node": found}
 
@@ -371,10 +371,10 @@ def measure_backup(cluster: Cluster) -> Rows:
     with OpenLoop(cluster.primary().port, cluster.keys) as load:
         _pause(WARM_UP_S, "warming up")
         begin_s = time.monotonic()
-        cluster.manager.backup(path, report=say)
+        cluster.manager.backup(path, report=print_progress)
         end_s = time.monotonic()
         writes = load.finish()
-    say("checking the backup")
+    print_progress("checking the backup")
     verified_s = time.monotonic()
     verify(path)
     verify_s = time.monotonic() - verified_s
@@ -382,7 +382,7 @@ def measure_backup(cluster: Cluster) -> Rows:
         keys = client.dbsize()
     cluster.stop()  # it would take the restored cluster's share of the machine
     return {
-        "SET, p99 (longest): during a backup": latency(writes, begin_s, end_s),
+        "SET, p99 (longest): during a backup": format_latency(writes, begin_s, end_s),
         "backup": f"{end_s - begin_s:.1f} s, {path.stat().st_size / 2**20:.0f} MiB",
         "check of a backup": f"{verify_s:.1f} s",
         "restore, until three nodes vote": f"{_restore(path, cluster, keys):.1f} s",
@@ -394,26 +394,28 @@ def _restore(path: Path, cluster: Cluster, keys: int) -> float:
     restored = ClusterManager(NODES, None, cluster.directory / "restored", ())
     try:
         begin_s = time.monotonic()
-        restored.restore(path, report=say)
+        restored.restore(path, report=print_progress)
         seconds = time.monotonic() - begin_s
         with KVStoreClient([f"{host}:{port}" for host, port in restored.addresses]) as client:
             some = random.sample(range(cluster.keys), min(CHECKED_KEYS, cluster.keys))
             is_whole = client.dbsize() == keys
-            if not is_whole or client.mget([key(n) for n in some]) != [value(n) for n in some]:
+            if not is_whole or client.mget([make_key(n) for n in some]) != [
+                make_value(n) for n in some
+            ]:
                 raise LoadError("the restored cluster does not hold what was backed up")
     finally:
-        restored.stop(report=silent)
+        restored.stop(report=discard_report)
     return seconds
 
 
-# ---- The program ---------------------------------------------------------------------------------
+# ---- Command line --------------------------------------------------------------------------------
 
 LOAD = "load"
 MEASUREMENTS: Mapping[str, Callable[[Cluster], Rows]] = {
     LOAD: measure_load,
     "restart": measure_restart,
     "latency": measure_write_latency,
-    "hand-over": measure_hand_over,
+    "hand-over": measure_leadership_transfer,
     "lag": measure_lag,
     "idle-processor": measure_idle_processor,
     "backup": measure_backup,
@@ -421,7 +423,7 @@ MEASUREMENTS: Mapping[str, Callable[[Cluster], Rows]] = {
 
 
 def main() -> int:
-    args = _arguments()
+    args = _parse_args()
     rows: Rows = {}
     failed = False
     with scratch_directory() as directory:
@@ -429,7 +431,7 @@ def main() -> int:
         cluster = Cluster(directory, args.keys)
         try:
             for name in args.only:
-                say(f"---- {name}")
+                print_progress(f"---- {name}")
                 try:
                     cluster.start()
                     rows |= MEASUREMENTS[name](cluster)
@@ -442,8 +444,8 @@ def main() -> int:
     return 1 if failed else 0
 
 
-def _arguments() -> argparse.Namespace:
-    def some_measurements(text: str) -> list[str]:
+def _parse_args() -> argparse.Namespace:
+    def parse_measurements(text: str) -> list[str]:
         chosen = text.split(",")
         if unknown := set(chosen) - MEASUREMENTS.keys():
             known = ", ".join(MEASUREMENTS)
@@ -455,7 +457,7 @@ def _arguments() -> argparse.Namespace:
     parser.add_argument("--keys", type=int, default=KEYS, metavar="N")
     parser.add_argument(
         "--only",
-        type=some_measurements,
+        type=parse_measurements,
         default=list(MEASUREMENTS),
         metavar="NAME,...",
         help=f"which of {', '.join(MEASUREMENTS)}; {LOAD} is always done",

@@ -1,11 +1,14 @@
 """Measures how long others wait while one client works on a collection of a million elements.
 
-For each command: how long Redis takes, and of our store the longest time in which no other thread can
-have the store, or Python's interpreter. All in processor time, so that other programs hardly matter.
+For each command: how long Redis takes, and of our store the longest time in which no other thread
+can
+have the store, or Python's interpreter. All in processor time, so that other programs hardly
+matter.
 
     python -m benchmarks.pauses PORT [WORD ...]
 
-PORT is that of a Redis that may be emptied, or 0 for none. WORD stands in the commands to measure.
+PORT is that of a Redis that may be emptied, or 0 for none. Only commands that contain a WORD are
+measured.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ from typing import Final
 import redis
 
 from benchmarks.blocks import MILLION, new_store, write
-from kvstore.protocol.resp import encode_pieces
+from kvstore.protocol.resp import encode_chunked
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import KeyValueStore
 
@@ -31,10 +34,10 @@ _STEP: Final = 1000  # elements that one request adds
 _REPEATS: Final = 3
 _TICK_S: Final = 0.0005
 
-# In a request, ``s*1000`` is that word a thousand times, and ``names:1000`` stands for so many of the
-# elements, spread over the collection, ``new:1000`` for others between them. ``pairs`` have values, and
-# ``scores`` stand before the names. ``ids`` are those of the first entries of a stream, and ``gets`` are
-# ``GET #``.
+# In a request, ``s*1000`` is that argument a thousand times, and ``names:1000`` stands for so many
+# of the elements, spread over the collection, ``new:1000`` for others between them. ``pairs`` have
+# values, and ``scores`` come before the names. ``ids`` are those of the first entries of a stream,
+# and ``gets`` are ``GET #``.
 READS: Final = """
 HGETALL h; HKEYS h; HVALS h; HRANDFIELD h 1000; HSCAN h 0; SMEMBERS s; HMGET h names:10000
 SRANDMEMBER s 1000; SRANDMEMBER s 10000; SMISMEMBER s names:10000; SINTER s s2; SINTER s*1000 s3
@@ -71,21 +74,21 @@ def _names(start: int, stop: int, step: int = 1) -> list[bytes]:
     return [b"element:%07d" % number for number in range(start, stop, step)]
 
 
-def _in_turns(one: Iterable[bytes], other: Iterable[bytes]) -> list[bytes]:
-    return [word for pair in zip(one, other, strict=False) for word in pair]
+def _interleave(one: Iterable[bytes], other: Iterable[bytes]) -> list[bytes]:
+    return [arg for pair in zip(one, other, strict=False) for arg in pair]
 
 
 def _elements(*command: bytes, value: bytes = b"") -> _Requests:
     """Add a million elements, with a value or without."""
     for start in range(0, MILLION, _STEP):
         names = _names(start, start + _STEP)
-        yield [*command, *(_in_turns(names, repeat(value)) if value else names)]
+        yield [*command, *(_interleave(names, repeat(value)) if value else names)]
 
 
 def _scores(key: bytes, factor: int, limit: int = 2**52) -> _Requests:
     for start in range(0, MILLION, _STEP):
         scores = (b"%d" % (number * factor % limit) for number in range(start, start + _STEP))
-        yield [b"ZADD", key, *_in_turns(scores, _names(start, start + _STEP))]
+        yield [b"ZADD", key, *_interleave(scores, _names(start, start + _STEP))]
 
 
 def _stream() -> _Requests:
@@ -95,10 +98,10 @@ def _stream() -> _Requests:
     yield b"XREADGROUP", b"GROUP", b"g", b"c", b"COUNT", b"100000", b"STREAMS", b"q", b">"
 
 
-def _texts() -> _Requests:
+def _strings() -> _Requests:
     """For SORT, a key for each element of ``s2``."""
     yield b"SET", b"t", b"text" * 10
-    yield b"MSET", *_in_turns([b"t:" + name for name in _names(0, MILLION, 100)], repeat(b"7"))
+    yield b"MSET", *_interleave([b"t:" + name for name in _names(0, MILLION, 100)], repeat(b"7"))
 
 
 # The requests that make each collection.
@@ -110,29 +113,29 @@ _FILLS: Final[Mapping[str, Callable[[], _Requests]]] = {
     "s3": lambda: iter([[b"SADD", b"s3", *_names(0, 10)]]),
     "z": lambda: _scores(b"z", 1),
     "y": lambda: _scores(b"y", 7919, MILLION),  # the same scores, in no order
-    "g": lambda: _scores(b"g", 2**52 // MILLION),  # as places all over the world
+    "g": lambda: _scores(b"g", 2**52 // MILLION),  # as points all over the world
     "q": _stream,
-    "t": _texts,
+    "t": _strings,
     "p": lambda: iter([[b"PFADD", b"p", *_names(0, 10_000)]]),
 }
 _COPIED: Final = ("h", "l", "s", "z", "y", "q")  # before each write
 
 
-def _made(word: str) -> list[bytes]:
-    """What a word of a request stands for."""
-    if repeated := re.fullmatch(r"(.+)\*(\d+)", word):
+def _expand(arg: str) -> list[bytes]:
+    """Expand one argument of a request into the arguments that it stands for."""
+    if repeated := re.fullmatch(r"(.+)\*(\d+)", arg):
         return [repeated[1].encode()] * int(repeated[2])
-    kind, _, count = word.partition(":")
+    kind, _, count = arg.partition(":")
     if kind not in ("names", "new", "pairs", "scores", "ids", "gets"):
-        return [word.encode()]
+        return [arg.encode()]
     names = _names(0, MILLION, MILLION // int(count))
     match kind:
         case "new":
             return [name + b"+" for name in names]
         case "pairs":
-            return _in_turns(names, repeat(b"changed"))
+            return _interleave(names, repeat(b"changed"))
         case "scores":
-            return _in_turns(map(b"%d".__mod__, count_from(7)), names)
+            return _interleave(map(b"%d".__mod__, count_from(7)), names)
         case "ids":
             return [b"%d-1" % number for number in range(1, 1 + int(count))]
         case "gets":
@@ -141,16 +144,16 @@ def _made(word: str) -> list[bytes]:
 
 
 def _argv(request: str) -> list[bytes]:
-    return [made for word in request.split() for made in _made(word)]
+    return [made for arg in request.split() for made in _expand(arg)]
 
 
 def _keys(request: str) -> set[str]:
     """The collections that a request is about."""
-    return {re.split(r"[*:]", word)[0] for word in request.split()} & {*_FILLS}
+    return {re.split(r"[*:]", arg)[0] for arg in request.split()} & {*_FILLS}
 
 
 class _Ticker:
-    """Finds how long a thread works without leaving the interpreter to another one."""
+    """Measures the longest time for which a thread holds the GIL."""
 
     def __init__(self) -> None:
         self._clock = time.pthread_getcpuclockid(threading.get_ident())
@@ -160,9 +163,9 @@ class _Ticker:
     def _run(self) -> None:
         while True:
             time.sleep(_TICK_S)
-            self._look()
+            self._sample()
 
-    def _look(self) -> None:
+    def _sample(self) -> None:
         now_s = time.clock_gettime(self._clock)
         self._worst_s = max(self._worst_s, now_s - self._last_s)
         self._last_s = now_s
@@ -170,11 +173,11 @@ class _Ticker:
     def longest_ms(self, work: Callable[[], object]) -> float:
         self._last_s, self._worst_s = time.clock_gettime(self._clock), 0.0
         work()
-        self._look()
+        self._sample()
         return 1000 * self._worst_s
 
 
-def _taken_ms(work: Callable[[], object]) -> float:
+def _thread_time_ms(work: Callable[[], object]) -> float:
     began_s = time.thread_time()
     work()
     return 1000 * (time.thread_time() - began_s)
@@ -183,13 +186,13 @@ def _taken_ms(work: Callable[[], object]) -> float:
 def _measure_read(store: KeyValueStore, ticker: _Ticker, argv: list[bytes]) -> tuple[float, float]:
     """How long the store is held, and then the interpreter, to make the reply."""
     results: list[tuple[object, int]] = []
-    held_ms = _taken_ms(lambda: store.read_run([argv], 0, results))  # type: ignore[arg-type]
+    held_ms = _thread_time_ms(lambda: store.read_commands([argv], 0, results))  # type: ignore[arg-type]
     reply = results[0][0]
-    return held_ms, ticker.longest_ms(lambda: [len(x) for x in encode_pieces(reply)])  # type: ignore[arg-type]
+    return held_ms, ticker.longest_ms(lambda: [len(x) for x in encode_chunked(reply)])  # type: ignore[arg-type]
 
 
 def _redis_ms(server: redis.Redis, argv: list[bytes]) -> float:
-    """By Redis' own clock."""
+    """Return a command's duration in Redis, by Redis' own statistics."""
     server.config_resetstat()
     server.execute_command(*argv)  # type: ignore[no-untyped-call]
     stats = server.info("commandstats")
@@ -203,7 +206,7 @@ def _measure_write(store: KeyValueStore, copied: Iterable[str], argv: list[bytes
     for name in copied:
         write(store, b"COPY", name.encode() + b"0", name.encode(), b"REPLACE")
     data = encode_payload(0, argv)
-    return _taken_ms(lambda: store.apply(store.applied_index + 1, data))
+    return _thread_time_ms(lambda: store.apply(store.applied_index + 1, data))
 
 
 def _fill(store: KeyValueStore, server: redis.Redis | None, name: str) -> None:
@@ -219,8 +222,8 @@ def _fill(store: KeyValueStore, server: redis.Redis | None, name: str) -> None:
 
 
 def main() -> None:
-    """Print a table of all commands, or of those that have one of the words."""
-    port, *words = sys.argv[1:]
+    """Print a table of all commands, or of those that match one of the filters."""
+    port, *filters = sys.argv[1:]
     server = redis.Redis(port=int(port)) if int(port) else None
     sys.setswitchinterval(_TICK_S)
     ticker = _Ticker()
@@ -229,7 +232,7 @@ def main() -> None:
         server.flushall()
 
     def is_asked(request: str) -> bool:
-        return not words or any(word in request for word in words)
+        return not filters or any(arg in request for arg in filters)
 
     reads, writes = (
         [*filter(is_asked, re.split(r"; |\n", text.strip()))] for text in (READS, WRITES)

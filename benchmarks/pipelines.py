@@ -1,9 +1,10 @@
-"""How long pipelines of scripts and transactions take: two trees of this project in turns, on this machine.
+"""Measures pipelines of scripts and transactions, alternating between two source trees.
 
     git worktree add ../before HEAD~3
     python -m benchmarks.pipelines ../before .
 
-For each tree it starts three nodes with default settings. The table shows the milliseconds from the first byte sent
+For each tree it starts three nodes with default settings. The table shows the milliseconds from the
+first byte sent
 to the last reply, as medians over the rounds, and how many times as fast the new tree is.
 """
 
@@ -20,23 +21,23 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import KVCluster, primary_of, scratch_directory
 from cluster_manager import ManagerError
 from kvstore.errors import KVError
 from kvstore.protocol.resp import ReplyParser, encode_request
 
-Words = Sequence[str]
+Args = Sequence[str]
 
 INCREMENT: Final = "return redis.call('INCR', KEYS[1])"
-PATIENCE_S: Final = 60.0  # old versions need seconds for a pipeline
+TIMEOUT_S: Final = 60.0  # old versions need seconds for a pipeline
 READ: Final = "return redis.call('GET', KEYS[1])"
 _SET: Final = ("SET", "plain", "1")
 _TRANSACTION: Final = (("MULTI",), _SET, ("EXEC",))
 
 
-def pipelines(increment: str, read: str) -> Mapping[str, Sequence[Words]]:
-    """What is sent in one go. The scripts are named by their SHA-1."""
+def build_pipelines(increment: str, read: str) -> Mapping[str, Sequence[Args]]:
+    """Return the requests of each pipeline, by title. The scripts are named by their SHA-1."""
     call = "EVALSHA", increment, "1", "counter"
     return {
         "1 EVALSHA that reads": [("EVALSHA", read, "1", "plain")],
@@ -47,9 +48,9 @@ def pipelines(increment: str, read: str) -> Mapping[str, Sequence[Words]]:
     }
 
 
-def seconds(client: socket.socket, requests: Sequence[Words]) -> float:
-    """Until the last reply has come."""
-    data = b"".join(encode_request([word.encode() for word in words]) for words in requests)
+def time_pipeline(client: socket.socket, requests: Sequence[Args]) -> float:
+    """Send the requests, and return the seconds until the last reply."""
+    data = b"".join(encode_request([arg.encode() for arg in args]) for args in requests)
     parser, count = ReplyParser(), 0
     began_s = time.perf_counter()
     client.sendall(data)
@@ -70,23 +71,23 @@ def measure(clusters: Sequence[KVCluster], rounds: int) -> Mapping[str, Sequence
         other = next(port for _, port in cluster.manager.addresses if port != first)
         clients.append(
             {
-                node: socket.create_connection(("127.0.0.1", port), PATIENCE_S)
+                node: socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
                 for node, port in (("the primary", first), ("a secondary", other))
             }
         )
         for client in clients[-1].values():  # 0.5.0 keeps scripts at the node that got them
-            seconds(client, [_SET, *(("SCRIPT", "LOAD", code) for code in (INCREMENT, READ))])
+            time_pipeline(client, [_SET, *(("SCRIPT", "LOAD", code) for code in (INCREMENT, READ))])
     times: dict[str, list[list[float]]] = {}
     for number in range(rounds):
-        for title, requests in pipelines(*map(sha_of, (INCREMENT, READ))).items():
+        for title, requests in build_pipelines(*map(sha_of, (INCREMENT, READ))).items():
             for node in ("the primary", "a secondary"):
                 row = times.setdefault(f"{title}, at {node}", [[], []])
-                for place in (0, 1) if number % 2 == 0 else (1, 0):
+                for side in (0, 1) if number % 2 == 0 else (1, 0):
                     repeats = 20 if len(requests) == 1 else 1
-                    client = clients[place][node]
-                    took = [seconds(client, requests) for _ in range(repeats)]
-                    row[place].append(1000 * statistics.median(took))
-        say(f"round {number + 1} of {rounds}")
+                    client = clients[side][node]
+                    took = [time_pipeline(client, requests) for _ in range(repeats)]
+                    row[side].append(1000 * statistics.median(took))
+        print_progress(f"round {number + 1} of {rounds}")
     return times
 
 
@@ -95,7 +96,7 @@ def sha_of(code: str) -> str:
 
 
 def medians(old: Sequence[float], new: Sequence[float]) -> Mapping[str, float]:
-    """The ratio is that of each round, so that a slow minute does not count."""
+    """Return the median times, and the median of the per-round ratios, which ignores a slow minute."""
     ratios = [before / after for before, after in zip(old, new, strict=True)]
     found = {"old_ms": old, "new_ms": new, "ratio": ratios}
     return {name: round(statistics.median(each), 1) for name, each in found.items()}

@@ -1,4 +1,4 @@
-"""Which tasks of queues are lost, or done twice, while the primary is killed again and again.
+"""Counts the queue tasks that are lost or run twice while the primary is killed repeatedly.
 
     python -m benchmarks.queues --record
 
@@ -7,8 +7,9 @@ the primary is killed ten times, and started again after each. ``queue_celery.py
 these programs, set up as the documentation of the libraries says.
 
 A task adds a line to a file, of which no server under test knows. **Lost** is one whose call has
-returned without an error, and that was not done: all nodes ran again, the workers had nothing to do,
-and QUIET_S had passed. A worker that ends is started again, as process managers do.
+returned without an error, and that was not done: all nodes ran again, the workers had nothing to
+do,
+and QUIET_S had passed. A worker that exits is started again, as process managers do.
 
 The libraries come from PyPI and npm.
 """
@@ -42,17 +43,17 @@ from benchmarks.harness.failing_clusters import (
     RedisWithSentinel,
     ThisStore,
 )
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
-from benchmarks.harness.systems import ROOT, require, scratch_directory, wait_until
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.systems import ROOT, require_programs, scratch_directory, wait_until
 from benchmarks.redis_clients import kill
 
 CLIENTS: Final = Path(__file__).with_name("clients")
 WORKERS: Final = 6  # of each library
-ROUND_S: Final = 24.0  # from one kill to the next, at least: Redis needs so long to be whole again
+ROUND_S: Final = 24.0  # from one kill to the next, at least: Redis needs that long to recover
 CALM_S: Final = 1.0  # before each kill
 # Longer than any of the libraries needs to bring back a task that a worker took and did not do.
 QUIET_S: Final = 160.0
-RESTART_S: Final = 1.0  # before a worker that ended is started again
+RESTART_S: Final = 1.0  # before a worker that exited is restarted
 
 Run = Mapping[str, str | int | float]  # what became of a library's tasks, as in JSON
 
@@ -145,15 +146,15 @@ LIBRARIES: Final[Mapping[str, Callable[[Path], Library]]] = {
 }
 
 
-# ---- The programs --------------------------------------------------------------------------------
+# ---- Workers and producers -----------------------------------------------------------------------
 
 
 class Worker(threading.Thread):
-    """A library's worker, which is started again whenever it ends."""
+    """A library's worker, which is restarted whenever it exits."""
 
     def __init__(self, command: Sequence[str], environ: Mapping[str, str], log: Path) -> None:
         super().__init__()
-        self.has_ended = False  # since that was last asked
+        self.has_exited = False  # since the last check
         self._command = command
         self._environ = environ
         self._log = log
@@ -169,7 +170,7 @@ class Worker(threading.Thread):
                     pass
                 if self._stopping.is_set():
                     break
-                self.has_ended = True
+                self.has_exited = True
                 self._stopping.wait(RESTART_S)
         if process.poll() is None:
             for each in (*process.children(recursive=True), process):
@@ -181,15 +182,15 @@ class Worker(threading.Thread):
         self.join()
 
 
-class Done(NamedTuple):
-    """A task that was done."""
+class CompletedTask(NamedTuple):
+    """The time and number of a completed task."""
 
     at_s: float
     number: int
 
 
-class Trial:
-    """A library at work: its workers, and a program that sends a task for each number."""
+class QueueTrial:
+    """One library under test: its workers, and a producer that sends a task for each number."""
 
     def __init__(self, library: Library, urls: Sequence[str], directory: Path) -> None:
         directory.mkdir()
@@ -219,41 +220,41 @@ class Trial:
                 text=True,
             )
 
-    def give(self, numbers: Sequence[int]) -> None:
+    def feed_producer(self, numbers: Sequence[int]) -> None:
         """Give the producer these numbers, evenly over ROUND_S."""
         assert self._producer.stdin is not None
         began_s = time.monotonic()
-        for place, number in enumerate(numbers):
-            time.sleep(max(0.0, began_s + ROUND_S * place / len(numbers) - time.monotonic()))
+        for position, number in enumerate(numbers):
+            time.sleep(max(0.0, began_s + ROUND_S * position / len(numbers) - time.monotonic()))
             self._given_s.append(time.monotonic())
             self._producer.stdin.write(f"{number}\n")
             self._producer.stdin.flush()
 
-    def count_ended(self) -> None:
-        """Count the workers that have ended since the last kill.
+    def count_exited_workers(self) -> None:
+        """Count the workers that have exited since the last kill.
 
-        One that finds no primary ends again and again, but it is the same failure.
+        A worker that finds no primary exits repeatedly, but that is one failure.
         """
         for worker in self._workers:
-            self._ended += worker.has_ended
-            worker.has_ended = False
+            self._ended += worker.has_exited
+            worker.has_exited = False
 
-    def done(self) -> list[Done]:
+    def completed_tasks(self) -> list[CompletedTask]:
         lines = (line.split() for line in self._done.read_text().splitlines())
-        return sorted(Done(float(at_s), int(number)) for at_s, number in lines)
+        return sorted(CompletedTask(float(at_s), int(number)) for at_s, number in lines)
 
     def finish(self) -> None:
         """Wait until the producer has sent all."""
         self._producer.communicate()
 
     def result(self, end_s: float) -> Run:
-        """What has become of the tasks until now."""
+        """Count the refused, lost and duplicated tasks so far."""
         answers = [line.split(" ", 1) for line in self._answers.read_text().splitlines()]
         accepted = {int(number) for number, problem in answers if not problem}
         problems = Counter(problem for _, problem in answers if problem)
         for problem, count in problems.most_common(3):
-            say(f"    {self.library.name}, {count} times: {problem}")
-        done = self.done()
+            print_progress(f"    {self.library.name}, {count} times: {problem}")
+        done = self.completed_tasks()
         times = Counter(each.number for each in done)
         return {
             "library": self.library.name,
@@ -272,7 +273,7 @@ class Trial:
             worker.stop()
 
 
-def longest_pause_s(done: Sequence[Done], given_s: Sequence[float], end_s: float) -> float:
+def longest_pause_s(done: Sequence[CompletedTask], given_s: Sequence[float], end_s: float) -> float:
     """The longest time in which the producer was given tasks, and nothing was done."""
     pauses_s = []
     for before_s, after_s in itertools.pairwise([*(each.at_s for each in done), end_s]):
@@ -295,20 +296,20 @@ def measure(
         stack.callback(cluster.stop)
         trials = []
         for library in libraries:
-            trials.append(Trial(library, setup.urls(cluster), directory / library.name))
+            trials.append(QueueTrial(library, setup.urls(cluster), directory / library.name))
             stack.callback(trials[-1].stop)
         for number in range(kills):
             share = range(tasks * number // kills, tasks * (number + 1) // kills)
             with ThreadPoolExecutor(len(trials)) as pool:
-                giving = [pool.submit(trial.give, share) for trial in trials]
-                wait_until(lambda: all(trial.done() for trial in trials), "a worker")
+                giving = [pool.submit(trial.feed_producer, share) for trial in trials]
+                wait_until(lambda: all(trial.completed_tasks() for trial in trials), "a worker")
                 time.sleep(CALM_S)
                 kill(cluster)
-                cluster.revive()
-                say(f"{setup.name}: kill {number + 1} of {kills}")
+                cluster.restart_stopped_nodes()
+                print_progress(f"{setup.name}: kill {number + 1} of {kills}")
             for each, trial in zip(giving, trials, strict=True):
                 each.result()  # raises what went wrong
-                trial.count_ended()
+                trial.count_exited_workers()
         for trial in trials:
             trial.finish()
         end_s = await_quiet(trials)
@@ -318,18 +319,18 @@ def measure(
         ]
 
 
-def await_quiet(trials: Sequence[Trial]) -> float:
-    """The time, as soon as nothing has been done for QUIET_S."""
+def await_quiet(trials: Sequence[QueueTrial]) -> float:
+    """Wait until no task has completed for QUIET_S, and return the time."""
     began_s = now_s = time.monotonic()
-    while now_s - max(began_s, *(trial.done()[-1].at_s for trial in trials)) < QUIET_S:
+    while now_s - max(began_s, *(trial.completed_tasks()[-1].at_s for trial in trials)) < QUIET_S:
         time.sleep(1)
         now_s = time.monotonic()
     return now_s
 
 
-def with_recorded(runs: Sequence[Run]) -> list[Run]:
+def merge_with_recorded(runs: Sequence[Run]) -> list[Run]:
     """These runs, and the recorded ones that they do not replace."""
-    recorded = doc_tables.recorded("queues")["runs"]
+    recorded = doc_tables.load_results("queues")["runs"]
     by_name = {(str(run["system"]), str(run["library"])): run for run in (*recorded, *runs)}
     return [by_name[name] for name in sorted(by_name)]
 
@@ -342,7 +343,7 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=10)
     add_record_option(parser)
     args = parser.parse_args()
-    require("npm", "redis-server")
+    require_programs("npm", "redis-server")
     with scratch_directory() as directory:
         machine = machine_facts(directory)
         libraries = [LIBRARIES[name](directory) for name in args.library]
@@ -351,7 +352,7 @@ def main() -> None:
             for name in args.system
             for run in measure(SETUPS[name], libraries, args.tasks, args.kills, directory / name)
         ]
-    figures = {"runs": with_recorded(runs) if args.record else runs}
+    figures = {"runs": merge_with_recorded(runs) if args.record else runs}
     report("queues", machine, figures, is_recorded=args.record)
 
 

@@ -1,11 +1,11 @@
-"""What programs that use Redis' libraries notice while the primary fails.
+"""Measures what applications that use Redis' client libraries see while the primary fails.
 
     python -m benchmarks.redis_clients --record
     python -m benchmarks.redis_clients --only learner,sentinel --record
 
 For each kind of client there is a program with each library, unmodified and with default settings,
 that increments counters without a pause: ``incrementer.py`` and its like. During that time the
-primary is killed, ends, hangs and hands over, and all voters are restarted.
+primary is killed, stopped, suspended and failed over, and all voters are restarted.
 
 - ``plain`` clients know the address of one node, which may be the one that fails.
 - ``learner`` is a plain client as well, but of a learner on the same machine.
@@ -37,10 +37,10 @@ import psutil
 import redis
 
 from benchmarks.harness import doc_tables
-from benchmarks.harness.call_outcomes import Call, Round, Summary, noticed
+from benchmarks.harness.call_outcomes import Call, FaultRound, ImpactSummary, impact_per_round
 from benchmarks.harness.failing_clusters import FailingCluster, RedisWithSentinel, WithLearner
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
-from benchmarks.harness.systems import require, run_tool, scratch_directory, wait_until
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.systems import require_programs, run_tool, scratch_directory, wait_until
 from kvstore.settings.address import Address
 
 CLIENTS: Final = Path(__file__).with_name("clients")
@@ -54,31 +54,31 @@ KEYS_READ: Final = 10_000  # with one request
 # Each returns the node that failed; None if none did.
 
 
-def hand_over(cluster: FailingCluster) -> None:
-    cluster.hand_over()
+def transfer_leadership(cluster: FailingCluster) -> None:
+    cluster.transfer_leadership()
 
 
 def kill(cluster: FailingCluster) -> Address:
-    return _end_primary(cluster, signal.SIGKILL)
+    return _stop_primary(cluster, signal.SIGKILL)
 
 
 def terminate(cluster: FailingCluster) -> Address:
-    return _end_primary(cluster, signal.SIGTERM)
+    return _stop_primary(cluster, signal.SIGTERM)
 
 
-def _end_primary(cluster: FailingCluster, by: signal.Signals) -> Address:
+def _stop_primary(cluster: FailingCluster, by: signal.Signals) -> Address:
     primary = cluster.primary()
-    _end(cluster.process(primary), by)
-    _await_next(cluster, primary)
+    _stop_process(cluster.process(primary), by)
+    _await_new_primary(cluster, primary)
     return primary
 
 
-def _end(process: psutil.Process, by: signal.Signals) -> None:
+def _stop_process(process: psutil.Process, by: signal.Signals) -> None:
     process.send_signal(by)
     process.wait()
 
 
-def _await_next(cluster: FailingCluster, old: Address) -> None:
+def _await_new_primary(cluster: FailingCluster, old: Address) -> None:
     """Wait until there is another primary, and the clients have had time to find it."""
     wait_until(lambda: cluster.primary() != old, "another primary")
     time.sleep(FOLLOW_S)
@@ -90,18 +90,18 @@ def suspend(cluster: FailingCluster) -> Address:
     process = cluster.process(primary)
     process.suspend()
     try:
-        _await_next(cluster, primary)
+        _await_new_primary(cluster, primary)
     finally:
         process.resume()
     return primary
 
 
 def restart(cluster: FailingCluster) -> Address:
-    """Restart the node that has run for longest, as upgrades do. A primary hands over first."""
+    """Restart the longest-running node, as upgrades do. A primary transfers leadership first."""
     node = min(cluster.nodes, key=lambda node: cluster.process(node).create_time())
     if node == cluster.primary():
-        cluster.hand_over()
-    _end(cluster.process(node), signal.SIGTERM)
+        cluster.transfer_leadership()
+    _stop_process(cluster.process(node), signal.SIGTERM)
     return node
 
 
@@ -109,7 +109,7 @@ FAULTS: Final[Mapping[str, Callable[[FailingCluster], Address | None]]] = {
     "kill -9": kill,
     "SIGTERM": terminate,
     "SIGSTOP": suspend,
-    "FAILOVER": hand_over,
+    "FAILOVER": transfer_leadership,
     "restart": restart,
 }
 COMPARED: Final = ("kill -9", "SIGSTOP", "FAILOVER")  # with Redis, where each takes 20 s
@@ -125,7 +125,7 @@ class Library(NamedTuple):
     command: Sequence[str]
 
 
-def install(directory: Path) -> Iterator[Library]:
+def install_libraries(directory: Path) -> Iterator[Library]:
     """Fetch the libraries for Python and Node.js into ``directory``. The others are there."""
     for major in (6, 8):
         target = directory / f"redis-py-{major}"
@@ -151,10 +151,10 @@ def _library(name: str, version: str, *command: str) -> Library:
     return Library(f"{name} {version.partition('.')[0]}", command)
 
 
-# ---- The programs --------------------------------------------------------------------------------
+# ---- The clients ---------------------------------------------------------------------------------
 
 
-class Program:
+class Incrementer:
     """A running incrementer, and what it has reported."""
 
     def __init__(
@@ -185,14 +185,14 @@ class Program:
         self._reader.join()
 
 
-def start_programs(
+def start_incrementers(
     cluster: FailingCluster, libraries: Sequence[Library], kinds: Sequence[str]
-) -> Iterator[Program]:
+) -> Iterator[Incrementer]:
     """Start a client of each kind with each library. Plain ones spread over the nodes."""
     for kind in kinds:
         for number, library in enumerate(libraries):
-            known = cluster.known_to(kind, number)
-            yield Program(f"{kind}:{number}", library, kind, known)
+            known = cluster.addresses_for_client(kind, number)
+            yield Incrementer(f"{kind}:{number}", library, kind, known)
 
 
 # ---- Measuring -----------------------------------------------------------------------------------
@@ -204,11 +204,11 @@ def measure(
     kinds: Sequence[str],
     counts: Mapping[str, int],
 ) -> Iterator[dict[str, object]]:
-    """Let clients of these kinds count while each fault comes so many times."""
+    """Run clients of these kinds while each fault is injected the given number of times."""
     rounds = []
     with ExitStack() as stack:
         programs = []
-        for program in start_programs(cluster, libraries, kinds):
+        for program in start_incrementers(cluster, libraries, kinds):
             stack.callback(program.stop)
             programs.append(program)
         wait_until(lambda: all(program.calls for program in programs), "a program")
@@ -217,17 +217,21 @@ def measure(
                 began_s = time.monotonic()
                 time.sleep(CALM_S)
                 node = FAULTS[fault](cluster)
-                cluster.revive()
-                rounds.append(Round(fault, began_s, node))
-                say(f"{cluster.name}, {' and '.join(kinds)} clients: {fault}, {number} of {count}")
-                for error in errors_elsewhere(programs, rounds[-1]):
-                    say(f"    {error}")
+                cluster.restart_stopped_nodes()
+                rounds.append(FaultRound(fault, began_s, node))
+                print_progress(
+                    f"{cluster.name}, {' and '.join(kinds)} clients: {fault}, {number} of {count}"
+                )
+                for error in errors_at_healthy_nodes(programs, rounds[-1]):
+                    print_progress(f"    {error}")
         time.sleep(CALM_S)
         end_s = time.monotonic()
-    values = read(cluster.primary(), [call.key for program in programs for call in program.calls])
-    summaries: defaultdict[tuple[str, ...], Summary] = defaultdict(Summary)
+    values = read_counters(
+        cluster.primary(), [call.key for program in programs for call in program.calls]
+    )
+    summaries: defaultdict[tuple[str, ...], ImpactSummary] = defaultdict(ImpactSummary)
     for program in programs:
-        found = noticed(program.calls, rounds, values, end_s)
+        found = impact_per_round(program.calls, rounds, values, end_s)
         for number, (each, own) in enumerate(zip(rounds, found, strict=True)):
             its_node = "fails" if program.node == each.node else "lives"
             if program.node is None:
@@ -239,7 +243,7 @@ def measure(
         yield {**names, "fault": fault, **vars(summary)}
 
 
-def errors_elsewhere(programs: Iterable[Program], last: Round) -> list[str]:
+def errors_at_healthy_nodes(programs: Iterable[Incrementer], last: FaultRound) -> list[str]:
     """A few errors since this round began, of plain clients whose node did not fail."""
     return [
         f"{program.library} at {program.node}: {call.error}"
@@ -250,7 +254,7 @@ def errors_elsewhere(programs: Iterable[Program], last: Round) -> list[str]:
     ][:ERRORS_SHOWN]
 
 
-def read(primary: Address, keys: Sequence[str]) -> dict[str, int]:
+def read_counters(primary: Address, keys: Sequence[str]) -> dict[str, int]:
     """What the keys hold, without those that do not exist."""
     found: dict[str, int] = {}
     with redis.Redis(*primary) as client:
@@ -261,8 +265,8 @@ def read(primary: Address, keys: Sequence[str]) -> dict[str, int]:
     return found
 
 
-def some_kinds(text: str) -> list[str]:
-    """The kinds of clients in an argument."""
+def parse_kinds(text: str) -> list[str]:
+    """Parse a comma-separated list of client kinds."""
     kinds = text.split(",")
     if unknown := set(kinds) - set(WithLearner.clients):
         raise argparse.ArgumentTypeError(f"no such client: {', '.join(sorted(unknown))}")
@@ -272,7 +276,7 @@ def some_kinds(text: str) -> list[str]:
 def recorded_before(programs: Sequence[Mapping[str, object]]) -> list[Mapping[str, object]]:
     """The figures of all kinds of clients that were not measured now."""
     measured = {(program["system"], program["kind"]) for program in programs}
-    old = doc_tables.recorded("redis_clients")["programs"]
+    old = doc_tables.load_results("redis_clients")["programs"]
     return [program for program in old if (program["system"], program["kind"]) not in measured]
 
 
@@ -281,18 +285,18 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=4, help="how often each fault comes")
     parser.add_argument(
         "--only",
-        type=some_kinds,
+        type=parse_kinds,
         default=WithLearner.clients,
         metavar="KIND,...",
         help=f"which clients of {','.join(WithLearner.clients)}",
     )
     add_record_option(parser)
     args = parser.parse_args()
-    require("npm", "php", "ruby", "redis-server")
+    require_programs("npm", "php", "ruby", "redis-server")
     programs: list[Mapping[str, object]] = []
     with scratch_directory() as directory:
         machine = machine_facts(directory)
-        libraries = list(install(directory))
+        libraries = list(install_libraries(directory))
         for cluster, faults in ((WithLearner(), FAULTS), (RedisWithSentinel(), COMPARED)):
             kinds = [kind for kind in cluster.clients if kind in args.only]
             if not kinds:

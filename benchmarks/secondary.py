@@ -1,7 +1,9 @@
-"""One program at a secondary, beside one at the primary: what the detour costs a single connection.
+"""Measures what forwarding costs a single connection: at a secondary, relative to the primary.
 
-It starts three nodes. Then redis-benchmark sends a few hundred requests to the primary, and as many to a
-secondary, round after round. A shared machine changes its speed within seconds, so the two runs of a round
+It starts three nodes. Then redis-benchmark sends a few hundred requests to the primary, and as many
+to a
+secondary, round after round. A shared machine changes its speed within seconds, so the two runs of
+a round
 are short, and the table shows the median of their ratios. It takes two minutes.
 """
 
@@ -13,7 +15,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from benchmarks.harness.report import add_record_option, machine_facts, report, say
+from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import KVCluster, primary_of, redis_benchmark, scratch_directory
 from benchmarks.harness.workload import VALUE_BYTES, LoadError, Workload
 from cluster_manager import ManagerError
@@ -32,7 +34,7 @@ def main() -> int:
     add_record_option(parser)
     args = parser.parse_args()
     cluster = KVCluster()
-    if reason := cluster.missing():
+    if reason := cluster.missing_dependency():
         sys.exit(f"secondary: {reason} (on Debian it comes with redis-tools)")
     with scratch_directory() as directory:
         machine = machine_facts(directory)
@@ -52,7 +54,7 @@ def main() -> int:
 
 def measure(cluster: KVCluster, workload: Workload) -> Sequence[tuple[float, float]]:
     """Requests per second at the primary and at a secondary, for each round."""
-    say(f"{workload.title}: {ROUNDS} rounds")
+    print_progress(f"{workload.title}: {ROUNDS} rounds")
     primary = primary_of(cluster.manager).port
     secondaries = [node.port for node in cluster.manager.nodes if node.port != primary]
     rounds = []

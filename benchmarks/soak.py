@@ -1,10 +1,10 @@
-"""Mixed load for a long time: does anything grow?
+"""Soak test: runs a mixed load for a long time, and checks that resource use stays flat.
 
     python -m benchmarks.soak --minutes 30
 
 Three nodes have such a short log that they save their state and cut the log every few seconds.
 Clients write, read, count, delete, let keys expire, connect and leave. Every five seconds the
-program looks at each node's memory, open files, threads and disk.
+program samples each node's memory, open files, threads and disk.
 
 A measure is flat if the median of the last quarter is at most a tenth above that of the second
 quarter. The first quarter is for warming up. The exit status is 1 if a measure is not flat, or a
@@ -23,9 +23,9 @@ from collections.abc import Mapping, Sequence
 
 import psutil
 
-from benchmarks.harness.doc_tables import markdown, short
-from benchmarks.harness.report import say
-from benchmarks.harness.systems import NODES, scratch_directory, silent
+from benchmarks.harness.doc_tables import format_number, markdown_table
+from benchmarks.harness.report import print_progress
+from benchmarks.harness.systems import NODES, discard_report, scratch_directory
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
@@ -67,49 +67,49 @@ class Writer(threading.Thread):
             self.failure = error
 
     def _request(self, client: KVStoreClient) -> None:
-        chance = self.random.random()
+        rng = self.random.random()
         key = f"key:{self.random.randrange(KEYS)}"
-        if chance < 0.45:
+        if rng < 0.45:
             client.set(key, "x" * self.random.randrange(1000))
-        elif chance < 0.55:
+        elif rng < 0.55:
             client.set(f"short:{key}", 1, ttl_s=self.random.uniform(0.1, 10))
-        elif chance < 0.70:
+        elif rng < 0.70:
             counter = self.random.randrange(COUNTERS)
             client.incr(f"counter:{counter}")
             self.counts[counter] += 1
-        elif chance < 0.75:
+        elif rng < 0.75:
             client.delete(key)
-        elif chance < 0.95:
+        elif rng < 0.95:
             client.get(key)
         else:
             client.mget([f"key:{self.random.randrange(KEYS)}" for _ in range(20)])
 
 
 def main() -> int:
-    args = _arguments()
+    args = _parse_args()
     with scratch_directory() as directory:
         manager = ClusterManager(NODES, None, directory, ("--max-log", MAX_LOG))
         try:
-            manager.start(report=silent)
+            manager.start(report=discard_report)
             nodes = soak(manager, args.minutes * 60)
         finally:
-            manager.stop(report=silent)
-    text = table(nodes)
+            manager.stop(report=discard_report)
+    text = format_table(nodes)
     print(text)
     return 1 if GREW in text else 0
 
 
-def table(nodes: Mapping[str, Series]) -> str:
+def format_table(nodes: Mapping[str, Series]) -> str:
     """Markdown: each measure of each node in the second and in the last quarter."""
     rows = []
     for measure in MEASURES:
         row = [measure]
         for series in nodes.values():
-            before, after = quarters(series[measure])
+            before, after = quarter_medians(series[measure])
             grew = GREW if after > before * GROWTH_MAX else ""
-            row.append(f"{short(before)}, then {short(after)}{grew}")
+            row.append(f"{format_number(before)}, then {format_number(after)}{grew}")
         rows.append(row)
-    return markdown(["", *nodes], rows)
+    return markdown_table(["", *nodes], rows)
 
 
 def soak(manager: ClusterManager, seconds: float) -> dict[str, Series]:
@@ -125,12 +125,12 @@ def soak(manager: ClusterManager, seconds: float) -> dict[str, Series]:
     while (now_s := time.monotonic() - begin_s) < seconds:
         time.sleep(SAMPLE_S)
         for status in manager.status().nodes:
-            look(manager, status.node_id, status.pid, nodes[status.node_id])
+            sample_node(manager, status.node_id, status.pid, nodes[status.node_id])
         for writer in writers:
             if writer.failure is not None:
                 raise LoadError(f"a client failed: {writer.failure!r}")
         memory_mib = max(series["memory MiB"][-1] for series in nodes.values())
-        say(f"{now_s:5.0f} s of {seconds:.0f}: {memory_mib:.1f} MiB")
+        print_progress(f"{now_s:5.0f} s of {seconds:.0f}: {memory_mib:.1f} MiB")
     for writer in writers:
         writer.stop.set()
     for writer in writers:
@@ -139,7 +139,7 @@ def soak(manager: ClusterManager, seconds: float) -> dict[str, Series]:
     return nodes
 
 
-def look(manager: ClusterManager, node_id: str, pid: int | None, series: Series) -> None:
+def sample_node(manager: ClusterManager, node_id: str, pid: int | None, series: Series) -> None:
     """Add one sample of a node."""
     process = psutil.Process(pid)
     files = (path.stat() for path in manager.node(node_id).directory.rglob("*"))
@@ -162,13 +162,13 @@ def _check_counters(nodes: Sequence[str], writers: Sequence[Writer]) -> None:
                 raise LoadError(f"counter:{counter} is {found}, but {counted} were answered")
 
 
-def quarters(values: Sequence[float]) -> tuple[float, float]:
+def quarter_medians(values: Sequence[float]) -> tuple[float, float]:
     """The medians of the second and of the last quarter."""
     quarter = max(1, len(values) // 4)
     return statistics.median(values[quarter : 2 * quarter]), statistics.median(values[-quarter:])
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description="Mixed load for a long time: does anything grow?")
     parser.add_argument("--minutes", type=float, default=30.0)
     return parser.parse_args()

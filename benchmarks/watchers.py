@@ -1,16 +1,19 @@
-"""What clients cost that watch keys: writes beside many of them, and beside none.
+"""Measures what watchers cost: writes with many of them, and with none.
 
     python -m benchmarks.watchers
     python -m benchmarks.watchers --watchers 10000
     python -m benchmarks.watchers --replica
 
-Two clusters of three nodes get the same load in turns: 50 connections of redis-benchmark send SET. In one
-of them, each watcher follows a prefix of its own, to which nobody writes, and one key that all follow.
-The watchers are at the secondaries, as those of the client library. With --replica that cluster has a Redis
+Two clusters of three nodes get the same load alternately: 50 connections of redis-benchmark send
+SET. In one
+of them, each watcher follows a prefix of its own, to which nobody writes, and one key that all
+follow.
+The watchers are at the secondaries, as those of the client library. With --replica that cluster has
+a Redis
 server as a replica too, and it is measured how long after the answer to a write the replica has it.
 
-A ratio is that of the medians of all rounds: with watchers to without. In the end all are told of one
-change, and it is measured when the first has heard it, and when the last.
+A ratio is that of the medians of all rounds: with watchers to without. Finally all watchers are
+notified of one change, and the times until the first and the last gets it are measured.
 """
 
 from __future__ import annotations
@@ -31,14 +34,14 @@ from typing import Final
 
 import redis
 
-from benchmarks.harness.doc_tables import markdown, short
-from benchmarks.harness.report import say
+from benchmarks.harness.doc_tables import format_number, markdown_table
+from benchmarks.harness.report import print_progress
 from benchmarks.harness.systems import (
     HOST,
     KVCluster,
     Processes,
     primary_of,
-    require,
+    require_programs,
     scratch_directory,
     wait_until,
 )
@@ -51,17 +54,17 @@ from kvstore.protocol.resp import encode_request
 KEYS: Final = 100_000
 WORKLOAD: Final = Workload("SET", 50)
 SHARED_KEY: Final = "for-all"
-FILES_BESIDE: Final = 200  # that this process opens beside the watchers' connections
-HEARD_S_MAX: Final = 60.0
+OTHER_FILES: Final = 200  # that this process opens beside the watchers' connections
+NOTIFY_TIMEOUT_S: Final = 60.0
 LAG_EVERY_S: Final = 0.05
 
 
 def main() -> int:
-    args = _arguments()
+    args = _parse_args()
     if args.replica:
-        require("redis-server")
+        require_programs("redis-server")
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, args.watchers + FILES_BESIDE), hard))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (min(hard, args.watchers + OTHER_FILES), hard))
     try:
         with scratch_directory() as directory, ExitStack() as stack:
             clusters = []
@@ -71,17 +74,17 @@ def main() -> int:
                 cluster.start(directory / name)
                 cluster.fill(KEYS)
                 clusters.append(cluster)
-            watchers = watch(clusters[1], args.watchers)
+            watchers = connect_watchers(clusters[1], args.watchers)
             for watcher in watchers:
                 stack.callback(watcher.close)
-            say(f"{args.watchers:,} watchers are there")
+            print_progress(f"{args.watchers:,} watchers are there")
             replica = None
             if args.replica:
                 replica = Replica(clusters[1], directory / "replica")
                 stack.callback(replica.stop)
             rounds = [measure(clusters, number, args.seconds) for number in range(args.rounds)]
-            lags_ms = replica.lags_ms() if replica else []
-            first_s, last_s = tell_all(clusters[1], watchers)
+            lags_ms = replica.finish_lags_ms() if replica else []
+            first_s, last_s = measure_fanout(clusters[1], watchers)
     except (LoadError, ManagerError, OSError) as error:
         print(f"watchers: {error}", file=sys.stderr)
         return 1
@@ -95,9 +98,9 @@ def main() -> int:
         alone, watched = (
             statistics.median(getattr(each[n], field) for each in rounds) for n in (0, 1)
         )
-        rows.append([title, short(alone), short(watched), f"{watched / alone:.2f}"])
+        rows.append([title, format_number(alone), format_number(watched), f"{watched / alone:.2f}"])
     beside = f"{args.watchers:,} watchers" + " and a replica" * args.replica
-    print(markdown([WORKLOAD.title, "no watcher", beside, "ratio"], rows))
+    print(markdown_table([WORKLOAD.title, "no watcher", beside, "ratio"], rows))
     print(
         f"\nOne change reached the first after {first_s * 1000:.0f} ms, all after {last_s * 1000:.0f} ms."
     )
@@ -108,7 +111,7 @@ def main() -> int:
 
 
 class Replica:
-    """A Redis server that follows a secondary. From the start on, it is measured how far it is behind."""
+    """A Redis replica of a secondary, whose lag is measured from the start."""
 
     def __init__(self, cluster: KVCluster, directory: Path) -> None:
         primary = primary_of(cluster.manager)
@@ -128,13 +131,13 @@ class Replica:
         self._lags_ms: list[float] = []
         self._thread = threading.Thread(target=self._run)
         try:
-            wait_until(self._is_there, "the replica")
+            wait_until(self._is_link_up, "the replica")
         except LoadError:
             self._processes.stop()
             raise
         self._thread.start()
 
-    def _is_there(self) -> bool:
+    def _is_link_up(self) -> bool:
         try:
             return bool(self._copy.info("replication")["master_link_status"] == "up")
         except redis.RedisError as error:
@@ -150,24 +153,26 @@ class Replica:
                 time.sleep(0.001)
             self._lags_ms.append((time.monotonic() - answered_s) * 1000)
 
-    def lags_ms(self) -> Sequence[float]:
-        """End the measurement."""
+    def finish_lags_ms(self) -> Sequence[float]:
+        """Stop the measurement, and return the lags."""
         self._stopping.set()
         self._thread.join()
         return self._lags_ms
 
     def stop(self) -> None:
-        self.lags_ms()
+        self.finish_lags_ms()
         self._processes.stop()
 
 
-def watch(cluster: KVCluster, count: int) -> Sequence[socket.socket]:
-    """Clients at the secondaries, each of which has been told that it hears all from now on."""
+def connect_watchers(cluster: KVCluster, count: int) -> Sequence[socket.socket]:
+    """Connect watchers to the secondaries, and wait until each FOLLOW is confirmed."""
     primary = primary_of(cluster.manager)
     addresses = [address for address in cluster.manager.addresses if address != primary.address]
     watchers = []
     for number in range(count):
-        watcher = socket.create_connection(addresses[number % len(addresses)], timeout=HEARD_S_MAX)
+        watcher = socket.create_connection(
+            addresses[number % len(addresses)], timeout=NOTIFY_TIMEOUT_S
+        )
         watcher.sendall(encode_request([b"FOLLOW", SHARED_KEY.encode(), b"other:%d:*" % number]))
         watchers.append(watcher)
     for watcher in watchers:
@@ -178,36 +183,36 @@ def watch(cluster: KVCluster, count: int) -> Sequence[socket.socket]:
 
 def measure(clusters: Sequence[KVCluster], number: int, seconds: float) -> Sequence[Cost]:
     """What a write costs in each cluster. In each round the other one comes first."""
-    turns = clusters if number % 2 == 0 else clusters[::-1]
-    costs = {cluster: cluster.measure_cost(WORKLOAD, KEYS, seconds) for cluster in turns}
+    order = clusters if number % 2 == 0 else clusters[::-1]
+    costs = {cluster: cluster.measure_cost(WORKLOAD, KEYS, seconds) for cluster in order}
     alone, beside = (costs[cluster] for cluster in clusters)
-    say(f"round {number + 1}: {alone.rps:,.0f} and {beside.rps:,.0f} requests/s")
+    print_progress(f"round {number + 1}: {alone.rps:,.0f} and {beside.rps:,.0f} requests/s")
     return alone, beside
 
 
-def tell_all(cluster: KVCluster, watchers: Sequence[socket.socket]) -> tuple[float, float]:
-    """After how many seconds the first and the last of them has heard of a change."""
+def measure_fanout(cluster: KVCluster, watchers: Sequence[socket.socket]) -> tuple[float, float]:
+    """Change one key, and return the seconds until the first and the last watcher gets it."""
     poll = select.epoll()
     by_fd = {watcher.fileno(): watcher for watcher in watchers}
     for fd in by_fd:
         poll.register(fd, select.EPOLLIN)
-    heard_s: list[float] = []
+    received_s: list[float] = []
     with KVStoreClient(map(str, cluster.manager.addresses)) as kv:
         kv.ping()
         began_s = time.monotonic()
         kv.set(SHARED_KEY, "news")
-        while by_fd and time.monotonic() < began_s + HEARD_S_MAX:
+        while by_fd and time.monotonic() < began_s + NOTIFY_TIMEOUT_S:
             for fd, _ in poll.poll(1.0):
-                if b"news" in by_fd[fd].recv(65536):  # else it was told how far it is
-                    heard_s.append(time.monotonic() - began_s)
+                if b"news" in by_fd[fd].recv(65536):  # otherwise it only got the current revision
+                    received_s.append(time.monotonic() - began_s)
                     poll.unregister(fd)
                     del by_fd[fd]
     if by_fd:
-        raise LoadError(f"{len(by_fd)} watchers have not heard of a change")
-    return heard_s[0], heard_s[-1]
+        raise LoadError(f"{len(by_fd)} watchers were not notified of a change")
+    return received_s[0], received_s[-1]
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.watchers",
         description=__doc__,

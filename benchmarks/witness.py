@@ -1,8 +1,9 @@
-"""What a witness on a small machine costs, and how much memory it needs at worst.
+"""Measures what a witness on a small machine costs, and its worst-case memory use.
 
     python -m benchmarks.witness [--cgroup DIRECTORY]
 
-Two clusters get SET on 50 connections in turns. In both, the third node is 10 ms away (there and back). In one
+Two clusters get SET on 50 connections alternately. In both, the third node is 10 ms away (there and
+back). In one
 it is a full node. In the other it is a witness, with a disk as slow as an SD card
 (``tests/chaos/troubled_server.py``). The ratio is the median of the ratios of each round.
 
@@ -25,24 +26,24 @@ from typing import Any, Final
 import psutil
 import redis
 
-from benchmarks.harness.doc_tables import markdown, short
-from benchmarks.harness.report import machine_facts, say
+from benchmarks.harness.doc_tables import format_number, markdown_table
+from benchmarks.harness.report import machine_facts, print_progress
 from benchmarks.harness.systems import (
     HOST,
     NODES,
     RedisBenchmark,
+    discard_report,
     primary_of,
     redis_benchmark,
-    require,
+    require_programs,
     scratch_directory,
-    silent,
     wait_until,
 )
 from benchmarks.harness.workload import LoadError, Workload
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.manager.node_client import ask
+from kvstore.manager.node_client import query_node
 from tests.chaos.classes import TROUBLED_SERVER
-from tests.chaos.links import OUTSIDE, Network, Weather
+from tests.chaos.links import OUTSIDE, LinkConditions, Network
 from tests.crash_points.failpoint_server import DISK
 
 NEAR: Final = ("node1", "node2")
@@ -56,13 +57,13 @@ LARGE_BYTES: Final = 60 * 2**20
 
 
 class FarCluster:
-    """Three nodes. Only what is sent to the third one takes a detour, so the others are as fast as ever."""
+    """Three nodes, with a delay only on what is sent to the third one."""
 
     def __init__(self, directory: Path, *, witness: bool, cgroup: Path | None = None) -> None:
         self._witness = witness
         self._cgroup = cgroup
         self._network = Network(seed=0)
-        self._network.change([(near, FAR) for near in NEAR], Weather(delay_s=ROUND_TRIP_S))
+        self._network.change([(near, FAR) for near in NEAR], LinkConditions(delay_s=ROUND_TRIP_S))
         self._load = RedisBenchmark()
         self.manager = ClusterManager(
             NODES,
@@ -74,21 +75,21 @@ class FarCluster:
         )
 
     def _spawn(self, command: Sequence[str], env: Mapping[str, str], **more: Any) -> psutil.Popen:
-        troubles = self.manager.data_dir
-        env = {**env, DISK: str(troubles)}
+        faults_dir = self.manager.data_dir
+        env = {**env, DISK: str(faults_dir)}
         if f"--node-id={FAR}" not in command:
             return psutil.Popen(command, env=env, **more)
         node = self.manager.node(FAR)
         self._network.serve(FAR, node.port, node.peer_port)
         self.far = psutil.Popen([*command, f"--advertise-host={OUTSIDE}"], env=env, **more)
         if self._witness:
-            (troubles / f"{self.far.pid}.slow").touch()
+            (faults_dir / f"{self.far.pid}.slow").touch()
         if self._cgroup:
             (self._cgroup / "cgroup.procs").write_text(str(self.far.pid))
         return self.far
 
     def close(self) -> None:
-        self.manager.stop(report=silent)
+        self.manager.stop(report=discard_report)
         self._network.close()
 
     def measure(self, seconds: float) -> tuple[float, float]:
@@ -102,36 +103,39 @@ class FarCluster:
     def peak_mib(self) -> float:
         """The most resident memory that the third node has had since its start."""
         if self.far.poll() is not None:
-            raise LoadError(f"{FAR} has ended with status {self.far.returncode}")
+            raise LoadError(f"{FAR} exited with status {self.far.returncode}")
         found = re.search(r"VmHWM:\s*(\d+)", Path(f"/proc/{self.far.pid}/status").read_text())
         assert found is not None
         return int(found[1]) / 1024
 
 
 def compare(full: FarCluster, small: FarCluster, rounds: int, seconds: float) -> str:
-    """Load both in turns, in each round the other one first. Returns a table."""
+    """Load both clusters alternately, swapping their order each round. Returns a table."""
     runs: dict[FarCluster, list[tuple[float, float]]] = {full: [], small: []}
     ratios = []
     for number in range(rounds):
         for cluster in (full, small) if number % 2 else (small, full):
             runs[cluster].append(cluster.measure(seconds))
         ratios.append(runs[small][-1][0] / runs[full][-1][0])
-        say(f"round {number + 1} of {rounds}: ratio {ratios[-1]:.2f}")
+        print_progress(f"round {number + 1} of {rounds}: ratio {ratios[-1]:.2f}")
     rows = [
         [
             name,
-            *(short(statistics.median(column)) for column in zip(*runs[cluster], strict=True)),
-            short(cluster.peak_mib()),
+            *(
+                format_number(statistics.median(column))
+                for column in zip(*runs[cluster], strict=True)
+            ),
+            format_number(cluster.peak_mib()),
         ]
         for name, cluster in (("full node", full), ("witness", small))
     ]
     heads = ["third node", "SET/s", "its processor time for each, µs", "its peak memory, MiB"]
     spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
-    return f"{markdown(heads, rows)}\n\nRatio: {statistics.median(ratios):.2f} ({spread})"
+    return f"{markdown_table(heads, rows)}\n\nRatio: {statistics.median(ratios):.2f} ({spread})"
 
 
-def strain(cluster: FarCluster) -> Iterator[str]:
-    """Do one hard thing after the other to the witness, and name each when it is done."""
+def run_stress_steps(cluster: FarCluster) -> Iterator[str]:
+    """Put the witness through each stress step, and yield its name when it is done."""
     manager = cluster.manager
     primary = primary_of(manager)
     (behind,) = (manager.node(name) for name in NEAR if name != primary.node_id)
@@ -148,47 +152,51 @@ def strain(cluster: FarCluster) -> Iterator[str]:
     log_bytes = sum(file.stat().st_size for file in manager.node(FAR).directory.iterdir())
     manager.kill_node(FAR)
     manager.start_node(FAR)
-    wait_until(lambda: bool(ask(manager.node(FAR).address, "STATUS")["primary"]), "the witness")
+    wait_until(
+        lambda: bool(query_node(manager.node(FAR).address, "STATUS")["primary"]), "the witness"
+    )
     yield f"a restart with {log_bytes >> 20} MiB of log"
     manager.kill_node(primary.node_id)
     manager.start_node(behind.node_id)
-    wait_until(lambda: bool(ask(behind.address, "STATUS")["serving"]), behind.node_id)
+    wait_until(lambda: bool(query_node(behind.address, "STATUS")["serving"]), behind.node_id)
     with redis.Redis(HOST, behind.port, socket_timeout=None) as client:
         if client.get("large") != large or client.dbsize() != keys:
             raise LoadError(f"{behind.node_id} lacks writes")
     yield "the primary dies, the secondary starts: the witness gives it all that"
 
 
-def strained(cluster: FarCluster) -> str:
-    """A table of how long each strain took, and of the witness's memory after it."""
+def stress_table(cluster: FarCluster) -> str:
+    """Format how long each stress step took, and the witness's peak memory after it."""
     rows = []
     began_s = time.monotonic()
-    for what in strain(cluster):
-        rows.append([what, short(time.monotonic() - began_s), short(cluster.peak_mib())])
-        say(", ".join(rows[-1]))
+    for what in run_stress_steps(cluster):
+        rows.append(
+            [what, format_number(time.monotonic() - began_s), format_number(cluster.peak_mib())]
+        )
+        print_progress(", ".join(rows[-1]))
         began_s = time.monotonic()
-    return markdown(["then", "seconds", "peak memory since its start, MiB"], rows)
+    return markdown_table(["then", "seconds", "peak memory since its start, MiB"], rows)
 
 
 def main() -> int:
-    args = _arguments()
-    require("redis-benchmark")
+    args = _parse_args()
+    require_programs("redis-benchmark")
     try:
         with scratch_directory() as directory, ExitStack() as stack:
-            say(str(machine_facts(directory)))
+            print_progress(str(machine_facts(directory)))
             small = FarCluster(directory / "small", witness=True, cgroup=args.cgroup)
-            stack.enter_context(closing(small)).manager.start(report=silent)
+            stack.enter_context(closing(small)).manager.start(report=discard_report)
             with closing(FarCluster(directory / "full", witness=False)) as full:
-                full.manager.start(report=silent)
+                full.manager.start(report=discard_report)
                 print(compare(full, small, args.rounds, args.seconds), flush=True)
-            print(f"\n{strained(small)}")
+            print(f"\n{stress_table(small)}")
     except (LoadError, ManagerError, OSError, redis.RedisError) as error:
         print(f"witness: {error}", file=sys.stderr)
         return 1
     return 0
 
 
-def _arguments() -> argparse.Namespace:
+def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.witness",
         description=__doc__,

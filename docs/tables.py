@@ -1,7 +1,7 @@
-"""Writes the tables of the pages that follow from the code, and the list of all files: ``make tables``.
+"""Generates the manual's tables that derive from the code, and the file list: ``make tables``.
 
-A page has a place for each text, between two comments: ``<!-- table: commands -->`` and
-``<!-- end of table -->``.
+Each table goes into a page between two markers: ``<!-- table: commands -->`` and ``<!-- end of
+table -->``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from kvstore.settings.config import GROUPS
 DOCS: Final = Path(__file__).resolve().parent
 ROOT: Final = DOCS.parent
 # Commands that do less than in Redis, or something else.
-_OTHERWISE: Final = {"CLUSTER", "SENTINEL"}
+_DIFFERENT_FROM_REDIS: Final = {"CLUSTER", "SENTINEL"}
 # What folders are for, and files that do not begin with a sentence that says so.
 _PURPOSES: Final = {
     "(root)": "The programs; settings of tools",
@@ -47,7 +47,7 @@ _PURPOSES: Final = {
     "tests/raft/": "Consensus: the core by the paper, the log on disk, links",
     "tests/raft/scenarios/": "Stories about Raft, with their traces",
     "tests/raft/support/": "Helpers that need only the library: servers, disks, a small state machine",
-    "tests/request_paths/": "Each rule for requests, on each road to the data",
+    "tests/request_paths/": "Each rule for requests, on each request path to the data",
     "tests/simulation/": "Whole clusters in one process, with faults drawn from a seed",
     "tests/support/": "Nodes, faults, a checker of histories",
     "tests/support/mac/": "Makes Python on Linux behave as on macOS",
@@ -91,8 +91,8 @@ _GROUPS: Final = {
 }
 
 
-def put(kind: str, name: str, text: str) -> tuple[Path, str]:
-    """The page that has a place for this text, and the page's content with the text there."""
+def insert_into_page(kind: str, name: str, text: str) -> tuple[Path, str]:
+    """Return the page with this table's markers, and its content with ``text`` between them."""
     begin, end = f"<!-- {kind}: {name} -->\n", f"<!-- end of {kind} -->\n"
     pages = (ROOT / "README.md", *DOCS.glob("*.md"))
     (page,) = (page for page in pages if begin in page.read_text(encoding="utf-8"))
@@ -100,17 +100,17 @@ def put(kind: str, name: str, text: str) -> tuple[Path, str]:
     return page, f"{before}{begin}{text}\n{rest[rest.index(end) :]}"
 
 
-def tables() -> dict[str, str]:
+def render_tables() -> dict[str, str]:
     """All tables by their name."""
     return {
-        "settings": _settings(),
-        "commands": _commands(),
-        "decisions": _decisions(),
+        "settings": _settings_table(),
+        "commands": _commands_tables(),
+        "decisions": _decisions_table(),
         "files": _manifest(),
     }
 
 
-def _settings() -> str:
+def _settings_table() -> str:
     rows: list[Sequence[str]] = []
     for group, settings in GROUPS.items():
         rows.append((f"**{group}**", "", ""))
@@ -120,15 +120,17 @@ def _settings() -> str:
     return _table(("flag", "default", "meaning"), rows)
 
 
-def _commands() -> str:
-    """Those that do what they do in Redis need only their names. A second table has all others."""
+def _commands_tables() -> str:
+    """List by name the commands that work as in Redis, and all others with a summary."""
     as_redis: list[Sequence[str]] = []
     others: list[Sequence[str]] = []
     assert _GROUPS.keys() == {command.group for command in COMMANDS.values()}
     for group, topics in _GROUPS.items():
         members = [command for command in COMMANDS.values() if command.group == group]
         known = [
-            each for each in members if each.since[0].isdigit() and each.name not in _OTHERWISE
+            each
+            for each in members
+            if each.since[0].isdigit() and each.name not in _DIFFERENT_FROM_REDIS
         ]
         if known:
             as_redis.append((f"`@{group}`", topics, " ".join(f"`{each.name}`" for each in known)))
@@ -141,7 +143,7 @@ def _commands() -> str:
     )
 
 
-def _decisions() -> str:
+def _decisions_table() -> str:
     """The ADRs, each with its title and its state."""
     rows = []
     for path in sorted(DOCS.glob("adr/*.md")):
@@ -152,7 +154,7 @@ def _decisions() -> str:
     return _table(("ADR", "decision", "state"), rows)
 
 
-def files() -> list[str]:
+def list_files() -> list[str]:
     """The files of this tree, as paths from its root: those that git knows, and new ones."""
     asked = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
     listed = subprocess.run(asked, cwd=ROOT, capture_output=True, text=True, check=True).stdout
@@ -162,17 +164,17 @@ def files() -> list[str]:
 def _manifest() -> str:
     """All folders, and below them a table for each with its files."""
     folders: dict[str, list[str]] = {}
-    for path in files():
+    for path in list_files():
         folders.setdefault(path[: path.rfind("/") + 1] or "(root)", []).append(path)
     rows = [
         (f"[`{folder}`](#{re.sub(r'[^a-z_-]', '', folder)})", _purpose(folder))
         for folder in sorted(folders)
     ]
-    tables_of_files = (_files(folder, paths) for folder, paths in sorted(folders.items()))
+    tables_of_files = (_folder_table(folder, paths) for folder, paths in sorted(folders.items()))
     return "\n\n".join((_table(("folder", "holds"), rows), *tables_of_files))
 
 
-def _files(folder: str, paths: Iterable[str]) -> str:
+def _folder_table(folder: str, paths: Iterable[str]) -> str:
     """The files of one folder, below its name."""
     rows = ((f"[`{path.removeprefix(folder)}`](../{path})", _purpose(path)) for path in paths)
     return f"### `{folder}`\n\n{_table(('file', 'holds'), rows)}"
@@ -189,11 +191,13 @@ def _purpose(path: str) -> str:
             return _purpose(package)
         source = path.removeprefix("tests/")
         return f"Tests of `{source}`" if (ROOT / source).is_dir() else ""
-    text = " ".join(_opening((ROOT / path).read_text(encoding="utf-8", errors="replace")).split())
+    text = " ".join(
+        _opening_paragraph((ROOT / path).read_text(encoding="utf-8", errors="replace")).split()
+    )
     return re.split(r"(?<=[.?])\s", text, maxsplit=1)[0].replace("``", "`").rstrip(":.")
 
 
-def _opening(text: str) -> str:
+def _opening_paragraph(text: str) -> str:
     """The first paragraph of a file's docstring or comment, or the title of a page."""
     if docstring := re.match(r'(?:"""|/\* )(.+?)(?:\n\n|"""|\*/)', text, re.DOTALL):
         return docstring[1]
@@ -210,6 +214,6 @@ def _table(heads: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 if __name__ == "__main__":
-    for name, text in tables().items():
-        page, content = put("table", name, text)
+    for name, text in render_tables().items():
+        page, content = insert_into_page("table", name, text)
         page.write_text(content, encoding="utf-8")

@@ -5,7 +5,7 @@ from kvstore import KVStoreClient
 
 from __future__ import annotations
 
-from kvstore.startup import check_python, explained
+from kvstore.startup import check_python, explain_import_error
 
 check_python()
 
@@ -23,5 +23,5 @@ def __getattr__(name: str) -> object:
     try:
         from kvstore.client import KVStoreClient
     except ImportError as error:
-        raise ImportError(explained(error) or str(error)) from error
+        raise ImportError(explain_import_error(error) or str(error)) from error
     return KVStoreClient

@@ -10,7 +10,7 @@ MEMBERSHIP: Final = Path("/proc/self/cgroup")
 MOUNT_POINT: Final = Path("/sys/fs/cgroup")
 
 
-def directories(controller: str, membership: Path, mount_point: Path) -> Iterator[Path]:
+def cgroup_directories(controller: str, membership: Path, mount_point: Path) -> Iterator[Path]:
     """The directories of this process's cgroup and its ancestors, for cgroup v1 and v2.
 
     Some may not exist: a container can see the host's name for its cgroup, which is mounted as the root.

@@ -95,7 +95,7 @@ class NotPrimaryError(KVError):
         self.host = host
         self.port = port
 
-    def place(self, slot: int) -> str:
+    def address_for_slot(self, slot: int) -> str:
         """The HOST:PORT that serves the keys of this slot."""
         return f"{self.host}:{self.port}"
 
@@ -121,7 +121,7 @@ class MovedAwayError(NotPrimaryError):
         super().__init__("", host, int(port))
         self.args = (f"All keys have moved to another store: ask {places[0][1]}.",)
 
-    def place(self, slot: int) -> str:
+    def address_for_slot(self, slot: int) -> str:
         """The HOST:PORT of the shard that has this slot."""
         return next(place for last, place in self.places if slot <= last)
 

@@ -20,6 +20,6 @@ def silent(_: str) -> None:
     """A ``Report`` that drops its line."""
 
 
-def counted(count: int, thing: str) -> str:
+def pluralize(count: int, thing: str) -> str:
     """A count with its noun: ``1 node``, ``3 nodes``."""
     return f"{count} {thing}" if count == 1 else f"{count} {thing}s"

@@ -13,26 +13,26 @@ import socket
 import termios
 import time
 
-from raft.transport.sockets import ESTABLISHED, TCP_INFO, has_closed
+from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer
 from raft.transport.tls import TlsSocket
 from raft.util.libc import DONT_WAIT, IS_LINUX, send_in_steps
 
 # Offsets in TCP_INFO. _RECEIVED changes whenever data has arrived.
-_HEARD = slice(152, 156) if IS_LINUX else slice(88, 96)
+_RECEIVED = slice(152, 156) if IS_LINUX else slice(88, 96)
 _UNSENT = slice(32, 36)  # on macOS: how many bytes the other host does not have yet
 _CLOSE_WAIT = 5  # a state on macOS: only the other side has closed its direction
 
 # ---- The life of a connection ------------------------------------------------------------------
 
 
-def sends_soon(sock: socket.socket, within_s: float) -> bool:
+def wait_readable(sock: socket.socket, within_s: float) -> bool:
     """Wait until data arrives or the other side closes. False on timeout."""
     watch = select.poll()
     watch.register(sock, select.POLLIN)
     return bool(watch.poll(within_s * 1000))
 
 
-def lasts(sock: socket.socket, duration_s: float) -> bool:
+def stays_connected(sock: socket.socket, duration_s: float) -> bool:
     """Wait for ``duration_s``. False if both directions have closed meanwhile."""
     if IS_LINUX:
         watch = select.poll()
@@ -40,7 +40,7 @@ def lasts(sock: socket.socket, duration_s: float) -> bool:
         return not watch.poll(duration_s * 1000)
     time.sleep(duration_s)
     if sock.family == socket.AF_UNIX:
-        return not has_closed(sock)
+        return not is_closed_by_peer(sock)
     try:
         state = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, 1)[0]
     except OSError:
@@ -48,7 +48,7 @@ def lasts(sock: socket.socket, duration_s: float) -> bool:
     return state in (ESTABLISHED, _CLOSE_WAIT)
 
 
-def has_arrived(sock: socket.socket) -> bool:
+def is_all_delivered(sock: socket.socket) -> bool:
     """Whether the other host has received all that was sent. The client may not have read it.
 
     On a Unix socket it has read it.
@@ -57,7 +57,7 @@ def has_arrived(sock: socket.socket) -> bool:
         if IS_LINUX:
             unsent = fcntl.ioctl(sock, termios.TIOCOUTQ, bytes(4))
         elif sock.family == socket.AF_UNIX:
-            return not has_closed(sock)
+            return not is_closed_by_peer(sock)
         else:
             unsent = sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _UNSENT.stop)[_UNSENT]
     except (OSError, ValueError):  # it is closed
@@ -65,32 +65,32 @@ def has_arrived(sock: socket.socket) -> bool:
     return not any(unsent)
 
 
-def leaves_unread(sock: socket.socket, within_s: float) -> bool:
+def closes_with_unread_data(sock: socket.socket, within_s: float) -> bool:
     """Shut down our direction; return whether the client then closes without reading everything.
 
     It has ``within_s`` for that. A later close goes unnoticed.
     """
-    heard = _heard(sock)
+    received = _received_counter(sock)
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_WR)
     time.sleep(within_s)
-    if _heard(sock) != heard:
+    if _received_counter(sock) != received:
         return False  # it asks for more. As this side reads no more, its own kernel has reset the connection
     # Other errors come from the network: the client may be alive, and have read it.
     return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.ECONNRESET, errno.EPIPE)
 
 
-def _heard(sock: socket.socket) -> bytes:
+def _received_counter(sock: socket.socket) -> bytes:
     """Something that changes whenever the other side has sent data."""
     if sock.family == socket.AF_UNIX:
         return b""  # data that nobody reads resets no such connection
-    return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _HEARD.stop)[_HEARD]
+    return sock.getsockopt(socket.IPPROTO_TCP, TCP_INFO, _RECEIVED.stop)[_RECEIVED]
 
 
 # ---- Sending and receiving ---------------------------------------------------------------------
 
 
-def send_part(sock: socket.socket, data: memoryview) -> int:
+def send_large(sock: socket.socket, data: memoryview) -> int:
     """Like ``send_nonblocking``, but releases the interpreter lock, for longer data."""
     if not IS_LINUX and sock.__class__ is not TlsSocket:
         return send_in_steps(sock, data)

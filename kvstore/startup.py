@@ -38,21 +38,23 @@ def check_python() -> None:
 
     # A directory without its files is left if pip has removed the package, but not its __pycache__.
     if "raft" not in sys.modules and getattr(find_spec("raft"), "origin", None) is None:
-        raise ImportError(_repair("raft"))
+        raise ImportError(_repair_advice("raft"))
 
 
 def explain_errors() -> None:
     """Let this process say in a sentence what is not installed. For programs, before other imports."""
-    sys.excepthook = _end
+    sys.excepthook = _excepthook
 
 
-def _end(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
+def _excepthook(
+    kind: type[BaseException], error: BaseException, trace: TracebackType | None
+) -> None:
     """Print a one-sentence explanation of a missing package or program, else the traceback."""
     text = ""
     if isinstance(error, ImportError):
-        text = explained(error)
+        text = explain_import_error(error)
     elif isinstance(error, FileNotFoundError):
-        text = _missing_program(error)
+        text = _explain_missing_program(error)
     if text:
         folder, name = os.path.split(sys.argv[0])
         name = os.path.basename(folder) if name == "__main__.py" else name
@@ -61,7 +63,7 @@ def _end(kind: type[BaseException], error: BaseException, trace: TracebackType |
         sys.__excepthook__(kind, error, trace)
 
 
-def _missing_program(error: FileNotFoundError) -> str:
+def _explain_missing_program(error: FileNotFoundError) -> str:
     """What to do if a program could not be started because it is not there. Otherwise empty."""
     import traceback
 
@@ -73,7 +75,7 @@ def _missing_program(error: FileNotFoundError) -> str:
     return f"this needs the program {name}: install it, or add its directory to PATH"
 
 
-def explained(error: ImportError) -> str:
+def explain_import_error(error: ImportError) -> str:
     """What to do about the error, if it is no fault of the program. Otherwise empty."""
     if error.name is None:
         return str(error)  # a sentence already
@@ -85,17 +87,17 @@ def explained(error: ImportError) -> str:
     files = [frame.filename for frame in traceback.extract_tb(error.__traceback__)]
     for ours, beginning in PACKAGES.items():
         file = getattr(find_spec(ours), "origin", None)
-        if file and (name == ours or file in files) and not _begins(file, beginning):
+        if file and (name == ours or file in files) and not _file_starts_with(file, beginning):
             return (
                 f"{file} is another package named {ours}, and hides the one that belongs here. Rename "
                 "it, or install this program into a virtual environment of its own"
             )
     if name == "raft" and not _is_clone():
-        return _repair(error.name)  # pip has put another version of the library in its place
+        return _repair_advice(error.name)  # pip has put another version of the library in its place
     if find_spec(name) is not None:
         return ""
     if name in OWN_NAMES:
-        return _repair(name)
+        return _repair_advice(name)
     return (
         f"this Python has no {name}: pip install {_source_of(name)}, or use the Python that has it, "
         "as .venv/bin/python"
@@ -109,7 +111,7 @@ def _is_clone() -> bool:
     )
 
 
-def _repair(name: str) -> str:
+def _repair_advice(name: str) -> str:
     """How to get back a module or a package that is a part of this project."""
     if _is_clone():
         return f"{name} is a part of this project, and is missing in {_ROOT}: copy or clone all of it again"
@@ -132,6 +134,6 @@ def _source_of(name: str) -> str:
     return "-r requirements.txt" if is_for_users else "-r requirements-dev.txt"
 
 
-def _begins(file: str, beginning: str) -> bool:
+def _file_starts_with(file: str, beginning: str) -> bool:
     with open(file, encoding="utf-8", errors="replace") as source:
         return source.read(len(beginning)) == beginning

@@ -24,19 +24,19 @@ from __future__ import annotations
 
 from typing import Final
 
-from raft.core.messages import Program
+from raft.core.messages import PeerVersion
 
 VERSION: Final = "0.7.0"
-PROGRAM: Final = Program(level=8, version=VERSION)
+PROGRAM: Final = PeerVersion(level=8, version=VERSION)
 
 USERS_LEVEL: Final = 4  # with all features of 0.4.0; earlier clusters are at level 1
 ENVELOPES_LEVEL: Final = 6
-UNIX_DEADLINES_LEVEL: Final = 6
+UNIX_EXPIRY_LEVEL: Final = 6
 BLOCKS_LEVEL: Final = 6  # long values are stored in blocks
-SERVING_LEVEL: Final = 6  # secondaries forward writes and scripts to the primary
-SESSION_PLACES_LEVEL: Final = 6  # each use of a session has its own position in their order
+FORWARDING_LEVEL: Final = 6  # secondaries forward writes and scripts to the primary
+SESSION_ORDER_LEVEL: Final = 6  # each use of a session has its own position in their order
 FUNCTIONS_LEVEL: Final = 6  # function libraries
-HANDOVER_LEVEL: Final = 6  # migration of all keys to another store
+MIGRATION_LEVEL: Final = 6  # migration of all keys to another store
 REPLICAS_LEVEL: Final = 6  # the replication stream for Redis replicas
 KILL_LEVEL: Final = 7  # a secondary can ask the primary to kill a script
 CALLS_LEVEL: Final = 7  # the primary can report a script's calls to a secondary
@@ -44,13 +44,13 @@ IDLE_TIMES_LEVEL: Final = 7  # idle times of stream consumers count in cluster t
 NEW_DUMPS_LEVEL: Final = 7  # RESTORE accepts dumps of Redis 8.6 and later
 DATABASES_LEVEL: Final = 7  # more than 16 databases
 SELECTORS_LEVEL: Final = 7  # ACL selectors
-KEY_USES_LEVEL: Final = 7  # nodes gossip key accesses (LRU/LFU)
-ALL_NODES_LEVEL: Final = 7  # nodes answer cluster queries
-CLIENT_PLACES_LEVEL: Final = 7  # members have node numbers, for client ids
+KEY_ACCESS_LEVEL: Final = 7  # nodes gossip key accesses (LRU/LFU)
+CLUSTER_QUERIES_LEVEL: Final = 7  # nodes answer cluster queries
+NODE_NUMBERS_LEVEL: Final = 7  # members have node numbers, for client ids
 SETTINGS_LEVEL: Final = 7  # CONFIG SET applies to every node
 LOADED_SCRIPTS_LEVEL: Final = 7  # SCRIPT LOAD is replicated
 STEPS_LEVEL: Final = 7  # forwarded script requests can have several steps
-PARTS_LEVEL: Final = 7  # Raft protocol 7: long commands are chunked
+CHUNKS_LEVEL: Final = 7  # Raft protocol 7: long commands are chunked
 WITNESS_LEVEL: Final = 7  # a member may be a witness
 NEWER_RULES_LEVEL: Final = 8  # ACL rules may name commands of Redis 8 and Valkey 9
 DRAWS_LEVEL: Final = 8  # each SPOP of a transaction or script has its own seed

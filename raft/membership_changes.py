@@ -25,18 +25,18 @@ from raft.core.errors import (
     RaftError,
 )
 from raft.core.membership import Member, MemberId, Membership
-from raft.core.version import PARTS_PROTOCOL, PROTOCOL, VERSION
+from raft.core.version import CHUNKS_PROTOCOL, PROTOCOL, VERSION
 from raft.node import RaftNode
-from raft.transport.admin_requests import ask
+from raft.transport.admin_requests import send_admin_request
 from raft.transport.frames import FrameError, Hello
-from raft.transport.links import REFUSED
-from raft.transport.peer_auth import StrangerError, Trust
+from raft.transport.links import REFUSED_PREFIX
+from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.util.json_input import parse_json
 
 # Stands for whichever node listens at an address. It must differ from ``NO_CLUSTER``: a handshake
 # addressed to that id entitles the caller to an admin request.
 UNKNOWN_ID: Final = "f" * 16
-_ROLE: Final = '["role"]'
+_ROLE_REQUEST: Final = '["role"]'
 _ERRORS: Final = {
     kind.__name__: kind for kind in (BusyError, NoSpaceError, OutcomeUnknownError, ValueError)
 }
@@ -50,22 +50,22 @@ def parse_address(address: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
-def role_answer(*, is_witness: bool) -> bytes:
+def role_reply(*, is_witness: bool) -> bytes:
     """A node's reply to ``_ROLE_REQUEST``, which a leader sends before adding it."""
     return b'"witness"' if is_witness else b'"full"'
 
 
-class Members:
+class MembershipChanger:
     """Adds and removes members from any node, forwarding to the leader."""
 
-    def __init__(self, node: RaftNode, trust: Trust, *, forward: bool = True) -> None:
+    def __init__(self, node: RaftNode, auth: PeerAuth, *, forward: bool = True) -> None:
         """Without ``forward``, ``change`` raises on a follower instead of asking the leader."""
         self._node = node
         self._forward = forward
-        self._trust = trust
+        self._auth = auth
         self._changes = {"add": self._add, "remove": self._remove}
         # As long as a write may wait.
-        self._patience_s = 2 * node.config.election_timeout_max_s
+        self._timeout_s = 2 * node.config.election_timeout_max_s
 
     def change(self, what: str, argument: str) -> None:
         """Have the leader "add" an address, or "remove" a name. Raises RaftError or ValueError."""
@@ -73,26 +73,28 @@ class Members:
         if not self._forward:
             self._changes[what](argument)
             return
-        node.wait_for_leader(self._patience_s)
+        node.wait_for_leader(self._timeout_s)
         try:
             self._changes[what](argument)
         except NotLeaderError as error:
-            if node.driver.links.program_of(error.leader.member_id).protocol < PARTS_PROTOCOL:
+            if node.driver.links.version_of(error.leader.member_id).protocol < CHUNKS_PROTOCOL:
                 raise
-            self._ask(error.leader, json.dumps([node.identity.cluster_id, what, argument]))
+            self._forward_change(
+                error.leader, json.dumps([node.identity.cluster_id, what, argument])
+            )
 
-    def _ask(self, leader: Member, question: str) -> None:
+    def _forward_change(self, leader: Member, request: str) -> None:
         node = self._node
         try:
-            answer = ask(
+            answer = send_admin_request(
                 *(node.identity, node.boot_id, node.config.program),
-                *((leader.host, leader.peer_port), question, self._trust),
-                timeout_s=5 * self._patience_s,
+                *((leader.host, leader.peer_port), request, self._auth),
+                timeout_s=5 * self._timeout_s,
             )
             failure = parse_json(answer)
         except ConnectionRefusedError as error:
             raise NoLeaderError(f"the leader {leader.node_id} has exited; try again") from error
-        except StrangerError as error:  # while the secret is being changed
+        except PeerAuthError as error:  # while the secret is being changed
             raise NotLeaderError(leader) from error
         except (OSError, FrameError, ValueError) as error:
             text = f"the leader {leader.node_id} did not answer ({error}); it is safe to ask again"
@@ -101,12 +103,12 @@ class Members:
             name, text = failure
             raise _ERRORS.get(name, NoLeaderError)(text)
 
-    def answer(self, question: bytes) -> bytes:
+    def handle_request(self, request: bytes) -> bytes:
         """Serve an admin request from another node."""
         try:
-            match parse_json(question):
+            match parse_json(request):
                 case ["role"]:
-                    return role_answer(is_witness=self._node.disk.is_witness)
+                    return role_reply(is_witness=self._node.disk.is_witness)
                 case [self._node.identity.cluster_id, "add" | "remove" as what, str(argument)]:
                     self._changes[what](argument)
                 case _:
@@ -117,9 +119,9 @@ class Members:
 
     # ---- On the leader ----
 
-    def _settled(self) -> Membership:
+    def _wait_for_settled_membership(self) -> Membership:
         """Wait until the membership may change. Promoting a learner is a change of its own."""
-        node, until_s = self._node, time.monotonic() + self._patience_s
+        node, until_s = self._node, time.monotonic() + self._timeout_s
         while True:
             node.wait_until_applied()
             try:
@@ -129,17 +131,20 @@ class Members:
                     raise
                 time.sleep(TICK_S)
 
-    def _commit(self, member_id: str, newcomer: Member | None) -> None:
+    def _commit_change(self, member_id: str, newcomer: Member | None) -> None:
         """Add the newcomer, which has this id; with None, remove the member that has it."""
         while True:
-            members = self._settled()
+            members = self._wait_for_settled_membership()
             if newcomer is None:
-                objection = members.objection_to_leaving(member_id)
+                objection = members.reason_not_to_remove(member_id)
                 changed = members.without_member(member_id)
             elif members.get(member_id) is not None:
                 return  # somebody else has just added it
             else:
-                objection, changed = members.objection_to(newcomer), members.with_member(newcomer)
+                objection, changed = (
+                    members.reason_not_to_add(newcomer),
+                    members.with_member(newcomer),
+                )
             if objection:
                 raise ValueError(objection)
             try:
@@ -150,29 +155,32 @@ class Members:
 
     def _add(self, address: str) -> None:
         """Add a node and wait until it votes: only then does it add fault tolerance."""
-        member_id, until_s = self._let_in(address), time.monotonic() + self._patience_s
-        while not self._settled().is_voter(member_id) and time.monotonic() < until_s:
+        member_id, until_s = self._add_as_learner(address), time.monotonic() + self._timeout_s
+        while (
+            not self._wait_for_settled_membership().is_voter(member_id)
+            and time.monotonic() < until_s
+        ):
             link = self._node.driver.links.get(member_id)
-            if link is not None and (refusal := link.last_error).startswith(REFUSED):
-                self._commit(member_id, None)
+            if link is not None and (refusal := link.last_error).startswith(REFUSED_PREFIX):
+                self._commit_change(member_id, None)
                 raise ValueError(
                     f"{address} was not added: {refusal}. If it has bootstrapped a cluster by mistake, "
                     "start it with an empty directory, and without found=True"
                 )
             time.sleep(TICK_S)
 
-    def _let_in(self, address: str) -> MemberId:
+    def _add_as_learner(self, address: str) -> MemberId:
         node = self._node
         host, port = parse_address(address)
-        members = self._settled().members
+        members = self._wait_for_settled_membership().members
         known = next((m for m in members if (m.host, m.peer_port) == (host, port)), None)
         if known is not None and node.peers.is_alive(known.member_id):
             return known.member_id
-        hello = self._who_listens(Member(UNKNOWN_ID, address, host, port, port, voter=False))
+        hello = self._probe_address(Member(UNKNOWN_ID, address, host, port, port, voter=False))
         if known is not None and known.member_id == hello.sender:
             return known.member_id
         # The members may agree on this version's protocol at any moment.
-        if hello.program.protocol < PROTOCOL:
+        if hello.peer_version.protocol < PROTOCOL:
             raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
         if (moved := node.membership.get(hello.sender)) is not None:
             raise ValueError(
@@ -183,36 +191,36 @@ class Members:
         if is_witness and node.driver.machine.protocol < PROTOCOL:
             raise BusyError(f"a witness can be added once all members run version {VERSION}")
         if known is not None:
-            self._commit(known.member_id, None)
+            self._commit_change(known.member_id, None)
         newcomer = Member(
             hello.sender, hello.node_id, host, port, port, voter=False, witness=is_witness
         )
-        self._commit(newcomer.member_id, newcomer)
+        self._commit_change(newcomer.member_id, newcomer)
         return newcomer.member_id
 
     def _is_witness(self, host: str, port: int) -> bool:
         """Ask the node for its role. Raises BusyError, or ValueError if it fails authentication."""
         node = self._node
         try:
-            answer = ask(
+            answer = send_admin_request(
                 *(node.identity, node.boot_id, node.config.program),
-                *((host, port), _ROLE, self._trust),
-                timeout_s=self._patience_s,
+                *((host, port), _ROLE_REQUEST, self._auth),
+                timeout_s=self._timeout_s,
             )
-        except StrangerError as error:
+        except PeerAuthError as error:
             raise ValueError(f"the node at {host}:{port} was not added: {error}") from error
         except (OSError, FrameError) as error:
             raise BusyError(f"the node at {host}:{port} did not answer ({error})") from error
-        return answer == role_answer(is_witness=True)
+        return answer == role_reply(is_witness=True)
 
-    def _who_listens(self, there: Member) -> Hello:
+    def _probe_address(self, there: Member) -> Hello:
         """Return the node's Hello. Raises BusyError, or ValueError if it fails authentication."""
         it = f"the node at {there.node_id}"
         try:
-            answer = self._node.peers.who_listens(there)
+            answer = self._node.peers.probe_address(there)
         except ConnectionRefusedError as error:
             raise BusyError(f"no node answers at {there.node_id}: start it first") from error
-        except (StrangerError, ssl.SSLCertVerificationError) as error:
+        except (PeerAuthError, ssl.SSLCertVerificationError) as error:
             raise ValueError(f"{it} was not added: {error}") from error
         except (OSError, FrameError) as error:
             raise BusyError(
@@ -224,5 +232,5 @@ class Members:
         return answer
 
     def _remove(self, name: str) -> None:
-        members = self._settled().members
-        self._commit(next((m.member_id for m in members if m.node_id == name), name), None)
+        members = self._wait_for_settled_membership().members
+        self._commit_change(next((m.member_id for m in members if m.node_id == name), name), None)

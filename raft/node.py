@@ -29,39 +29,40 @@ from raft.core.errors import BusyError, NoLeaderError, TooLargeError
 from raft.core.membership import Identity, Member, MemberId, Membership
 from raft.core.ready import Role
 from raft.core.state_machine import StateMachine
-from raft.driver.cron import Upkeep
+from raft.driver.cron import Cron
 from raft.driver.driver import Driver
 from raft.driver.inbox import Inbox
-from raft.driver.leader_eligibility import Fitness
+from raft.driver.leader_eligibility import LeaderEligibility
 from raft.driver.peers import Peers
 from raft.driver.timer import Ticker
-from raft.requests.pending import Pending, wait_for
-from raft.status import NodeStatus, status_of
+from raft.requests.pending import PendingRequest, wait_for
+from raft.status import NodeStatus, collect_status
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink, PeerLinks
 from raft.transport.listener import PeerListener
-from raft.util.fatal import Guard
+from raft.util.aliases import NODE_MEMBERS, alias_members, old_keywords
+from raft.util.fatal import FatalErrorGuard
 
 STOP_TIMEOUT_S: Final = 30.0  # the state is saved once more, which takes longest
 
 # Attributes that ``RaftNode`` had up to version 0.5.0, kept for compatibility, and their new homes.
 _MOVED: Final[Mapping[str, Callable[[RaftNode], object]]] = {
-    "taken_bytes": attrgetter("driver.callers.taken_bytes"),
+    "taken_bytes": attrgetter("driver.tracker.forwarded_bytes"),
     "is_removed": attrgetter("driver.core.is_removed"),
-    "disk_writes": attrgetter("driver.writer.writes"),
-    "phases": attrgetter("driver.applier.milestones.phases"),
+    "disk_writes": attrgetter("driver.writer.write_durations"),
+    "phases": attrgetter("driver.applier.latency_trace.phases"),
     "leader_changes": attrgetter("driver.leader_changes"),
     "agreed_level": attrgetter("driver.machine.level"),
-    "room_trouble": lambda node: lambda: node.driver.callers.room_trouble,
+    "room_trouble": lambda node: lambda: node.driver.tracker.disk_space_alarm,
     "log_bytes": attrgetter("disk.size_bytes"),
     "bytes_free": attrgetter("disk.bytes_free"),
-    "unproved_members": attrgetter("peers.unproved"),
-    "other_programs": attrgetter("peers.programs"),
+    "unproved_members": attrgetter("peers.unauthenticated_members"),
+    "other_programs": attrgetter("peers.versions"),
     "is_alive": attrgetter("peers.is_alive"),
-    "runs": attrgetter("peers.runs"),
-    "who_listens": attrgetter("peers.who_listens"),
-    "meet": attrgetter("peers.meet"),
-    "tell_others": attrgetter("peers.tell_others"),
+    "runs": attrgetter("peers.is_process_running"),
+    "who_listens": attrgetter("peers.probe_address"),
+    "meet": attrgetter("peers.connect_to"),
+    "tell_others": attrgetter("peers.broadcast"),
 }
 
 
@@ -105,7 +106,7 @@ class RaftNode:
         self.loop = listener.loop  # the event loop; the application may register its own sockets
         # A failed assertion means that the core may be corrupt. Without this guard, only the
         # calling thread would die.
-        self._own_bugs = Guard(on_fatal, AssertionError)
+        self._assertion_guard = FatalErrorGuard(on_fatal, AssertionError)
         self._listener = listener
         self.driver: Driver = Driver(
             *(config, identity, disk, machine, PeerLinks(self._make_link), listener.loop),
@@ -117,17 +118,17 @@ class RaftNode:
         self._lock = driver.lock  # guards the core
         self._core = driver.core
         self.cluster_clock = driver.cluster_clock
-        self.peers = Peers(driver, boot_id, listener.trust)
+        self.peers = Peers(driver, boot_id, listener.auth)
         self._inbox = Inbox(driver, on_notice)
-        self._upkeep = Upkeep(driver, upkeep)
+        self._cron = Cron(driver, upkeep)
         self._threads = [
-            threading.Thread(target=Guard(on_fatal)(run), name=name, daemon=True)
+            threading.Thread(target=FatalErrorGuard(on_fatal)(run), name=name, daemon=True)
             for name, run in (
-                ("raft-timer", Ticker(driver, Fitness(driver)).run),
+                ("raft-timer", Ticker(driver, LeaderEligibility(driver)).run),
                 ("raft-log-writer", driver.writer.run),
-                ("raft-applier", partial(driver.applier.run, self._upkeep)),
-                ("state-flusher", driver.keeper.run),
-                ("state-mover", driver.keeper.run_moves),
+                ("raft-applier", partial(driver.applier.run, self._cron)),
+                ("state-flusher", driver.snapshotter.run),
+                ("state-mover", driver.snapshotter.run_transfer_tasks),
             )
         ]
 
@@ -143,8 +144,8 @@ class RaftNode:
             on_up=self._inbox.on_link_up,
             on_peer_dead=self._inbox.on_peer_dead,
             on_fatal=driver.on_fatal,
-            program=self.config.program,
-            trust=self._listener.trust,
+            own_version=self.config.program,
+            auth=self._listener.auth,
         )
 
     if not TYPE_CHECKING:  # so that type checkers still catch misspelt names
@@ -159,9 +160,9 @@ class RaftNode:
     def start(self) -> None:
         """Start the threads, and talk to the peers."""
         driver = self.driver
-        with driver.changing:
+        with driver.core_lock:
             driver.applier.restored_locked(driver.applied_index)
-        driver.loop.on_turn = driver.turn
+        driver.loop.on_iteration = driver.run_iteration
         for thread in self._threads:
             thread.start()
         self._listener.start(self._inbox)
@@ -170,15 +171,15 @@ class RaftNode:
         """After a fatal error: stop replying, and save nothing. Does not block; call ``stop`` next."""
         with self._lock:
             self.driver.applier.abort_locked()
-            self.loop.on_turn = self.driver.last_turn
-        for link in self._end_work("the node has failed"):
-            link.end()
+            self.loop.on_iteration = self.driver.run_iteration_after_failure
+        for link in self._stop_work("the node has failed"):
+            link.stop()
 
-    def _end_work(self, why: str) -> list[PeerLink]:
+    def _stop_work(self, why: str) -> list[PeerLink]:
         driver = self.driver
         with self._lock:
             driver.stopping = True
-            driver.callers.close(why)
+            driver.tracker.close(why)
             driver.writer.stop_locked()
             driver.applier.stop_locked()
             driver.leader_changed.notify_all()
@@ -186,11 +187,11 @@ class RaftNode:
 
     def stop(self) -> None:
         """Save the state and stop all threads. Pending writes fail with OutcomeUnknownError."""
-        links = self._end_work("the node is stopping")
+        links = self._stop_work("the node is stopping")
         self._listener.close()  # and with it the loop, after one more iteration
         for link in links:
             link.close()
-        self.driver.keeper.stop()
+        self.driver.snapshotter.stop()
         for thread in self._threads:
             if thread.is_alive() and thread is not threading.current_thread():
                 thread.join(timeout=STOP_TIMEOUT_S)
@@ -206,44 +207,46 @@ class RaftNode:
 
     def call_soon(self, call: Callable[[], object]) -> None:
         """Run ``call`` on raft-loop, before the callbacks of any writes now being applied."""
-        self.driver.calls.append(call)
+        self.driver.callbacks.append(call)
         self.driver.loop.wake()
 
     def hold_back_when(self, is_so: Callable[[], bool]) -> None:
         """Hold queued and forwarded writes while ``is_so()``. Wake the loop when that ends."""
-        self.driver.callers.holds_back = is_so
+        self.driver.tracker.should_hold_writes = is_so
 
     # ---- Writes --------------------------------------------------------------------------------
 
+    @old_keywords
     def propose(
         self,
         commands: Sequence[bytes],
         *,
-        blind: bool = False,
-        may_follow: bool = False,
-        needs_stamp: bool = False,
-        basis: int | None = None,
-    ) -> Pending:
+        ack_before_apply: bool = False,
+        forward_to_leader: bool = False,
+        needs_timestamp: bool = False,
+        acl_index: int | None = None,
+    ) -> PendingRequest:
         """``propose_later``, and wait until the commands are applied. Raises its errors."""
         propose = partial(
             self.propose_later,
             commands,
-            blind=blind,
-            may_follow=may_follow,
-            needs_stamp=needs_stamp,
-            basis=basis,
+            ack_before_apply=ack_before_apply,
+            forward_to_leader=forward_to_leader,
+            needs_timestamp=needs_timestamp,
+            acl_index=acl_index,
         )
         return wait_for(propose)
 
+    @old_keywords
     def propose_later(
         self,
         commands: Sequence[bytes],
-        on_done: Callable[[Pending], None],
+        on_done: Callable[[PendingRequest], None],
         *,
-        blind: bool = False,
-        may_follow: bool = False,
-        needs_stamp: bool = False,
-        basis: int | None = None,
+        ack_before_apply: bool = False,
+        forward_to_leader: bool = False,
+        needs_timestamp: bool = False,
+        acl_index: int | None = None,
         keeps_place: bool = False,
     ) -> None:
         """Replicate commands without blocking. Continues in ``on_done``, normally on raft-loop.
@@ -274,30 +277,30 @@ class RaftNode:
         """
         _check_sizes(commands)
         size_bytes = sum(map(len, commands))
-        if may_follow and size_bytes > DATA_BYTES_MAX:
+        if forward_to_leader and size_bytes > DATA_BYTES_MAX:
             raise TooLargeError("no message could hold all of these: propose them one by one")
         driver = self.driver
-        deadline_s = driver.callers.deadline_s(size_bytes)
-        pending = Pending(
+        deadline_s = driver.tracker.deadline_s(size_bytes)
+        pending = PendingRequest(
             *(self._core.term, deadline_s, on_done, commands),
-            may_follow=may_follow,
-            needs_stamp=needs_stamp,
-            basis=sys.maxsize if basis is None else basis,
+            forward_to_leader=forward_to_leader,
+            needs_timestamp=needs_timestamp,
+            acl_index=sys.maxsize if acl_index is None else acl_index,
         )
-        pending.keeps_place = keeps_place
-        pending.blind = blind and self.config.async_replication
-        with self._own_bugs, driver.changing:
-            driver.callers.write(pending)
+        pending.preserve_order = keeps_place
+        pending.ack_before_apply = ack_before_apply and self.config.async_replication
+        with self._assertion_guard, driver.core_lock:
+            driver.tracker.write(pending)
 
-    def outdate(self, index: int) -> None:
+    def reject_older_than(self, index: int) -> None:
         """From now on, reject commands whose ``acl_index`` is below ``index``.
 
         They fail with OutdatedError, and their callers check the state again. This is for checks
         made before proposing, such as permissions.
         """
-        with self.driver.changing:
-            callers = self.driver.callers
-            callers.least_basis = max(callers.least_basis, index)
+        with self.driver.core_lock:
+            tracker = self.driver.tracker
+            tracker.min_acl_index = max(tracker.min_acl_index, index)
 
     def wait_until_applied(self) -> int:
         """Block until everything proposed before this call is applied. Returns the term.
@@ -307,31 +310,41 @@ class RaftNode:
         """
         driver, core = self.driver, self._core
 
-        def begin(on_done: Callable[[Pending], None]) -> None:
+        def begin(on_done: Callable[[PendingRequest], None]) -> None:
             with self._lock:
-                driver.callers.check_leading()
-                reader = Pending(core.term, driver.callers.deadline_s(), on_done)
-                reader.last = core.log.last_index
-                driver.callers.reads.add(reader)
-                driver.callers.answer_reads()
+                driver.tracker.check_leading()
+                reader = PendingRequest(core.term, driver.tracker.deadline_s(), on_done)
+                reader.last_index = core.log.last_index
+                driver.tracker.reads.add(reader)
+                driver.tracker.complete_ready_reads()
 
         return wait_for(begin).term
 
     # ---- Reads ---------------------------------------------------------------------------------
 
-    def read_barrier(self, *, may_follow: bool = False, needs_stamp: bool = False) -> Pending:
+    @old_keywords
+    def read_barrier(
+        self, *, forward_to_leader: bool = False, needs_timestamp: bool = False
+    ) -> PendingRequest:
         """Block until the state machine has every write that completed before this call.
 
         Then a read of it is linearizable. Raises what ``read_later`` raises.
         """
-        return wait_for(partial(self.read_later, may_follow=may_follow, needs_stamp=needs_stamp))
+        return wait_for(
+            partial(
+                self.read_later,
+                forward_to_leader=forward_to_leader,
+                needs_timestamp=needs_timestamp,
+            )
+        )
 
+    @old_keywords
     def read_later(
         self,
-        on_done: Callable[[Pending], None],
+        on_done: Callable[[PendingRequest], None],
         *,
-        may_follow: bool = False,
-        needs_stamp: bool = False,
+        forward_to_leader: bool = False,
+        needs_timestamp: bool = False,
     ) -> None:
         """Non-blocking ``read_barrier``. Continues in ``on_done``, as ``propose_later`` does.
 
@@ -344,31 +357,33 @@ class RaftNode:
         get. With ``needs_timestamp`` the first can be BusyError or NoSpaceError too.
         """
         driver = self.driver
-        deadline_s = driver.callers.deadline_s()
-        reader = Pending(
-            *(self._core.term, deadline_s, on_done), may_follow=may_follow, needs_stamp=needs_stamp
+        deadline_s = driver.tracker.deadline_s()
+        reader = PendingRequest(
+            *(self._core.term, deadline_s, on_done),
+            forward_to_leader=forward_to_leader,
+            needs_timestamp=needs_timestamp,
         )
-        with self._own_bugs, driver.changing:
-            if may_follow:
-                driver.callers.read_anywhere(reader)
+        with self._assertion_guard, driver.core_lock:
+            if forward_to_leader:
+                driver.tracker.read_anywhere(reader)
             else:
-                driver.callers.read(reader)
+                driver.tracker.read(reader)
 
-    def is_outdated(self, reader: Pending) -> bool:
+    def is_outdated(self, reader: PendingRequest) -> bool:
         """Whether the term has changed since this read began, so that it must be retried."""
         return reader.term != self._core.term
 
     def check_leading(self) -> None:
         """Raise NotLeaderError or NoLeaderError unless this node leads, as far as it knows."""
         with self._lock:
-            self.driver.callers.check_leading()
+            self.driver.tracker.check_leading()
 
     # ---- Leadership ----------------------------------------------------------------------------
 
     @property
     def is_leader(self) -> bool:
         """Whether this node leads, as far as it knows: only ``read_barrier`` is sure."""
-        return self._core.leads
+        return self._core.is_serving_leader
 
     @property
     def term(self) -> int:
@@ -410,21 +425,23 @@ class RaftNode:
         Raises NotLeaderError or NoLeaderError, or BusyError if nobody has taken over in time.
         """
         driver = self.driver
-        with self._own_bugs, driver.changing:
-            if not self._core.leads:
-                raise self._core.not_leader()
+        with self._assertion_guard, driver.core_lock:
+            if not self._core.is_serving_leader:
+                raise self._core.not_leader_error()
             others = set(self._core.membership.full.voters) - {self.identity.member_id}
             if others <= driver.links.dead:
                 raise BusyError("no other voter lives")
-            self._core.transfer_to(target, unfit=driver.outdated_locked())
+            self._core.transfer_to(target, unfit=driver.outdated_voters_locked())
         deadline_s = time.monotonic() + self.config.election_timeout_max_s
         with self._lock:
             while time.monotonic() < deadline_s:
                 leader = self._core.leader
                 if leader is not None and leader.member_id != self.identity.member_id:
                     return leader
-                heir = self._core.leadership.heir
-                if self._core.role is Role.LEADER and (heir is None or heir in driver.links.dead):
+                transferee = self._core.leadership.transferee
+                if self._core.role is Role.LEADER and (
+                    transferee is None or transferee in driver.links.dead
+                ):
                     break
                 driver.leader_changed.wait(TICK_S)
         raise BusyError("the leadership was not taken over in time: this node goes on")
@@ -442,7 +459,7 @@ class RaftNode:
         Raises NotLeaderError, NoLeaderError, or BusyError while a change is in progress.
         """
         with self._lock:
-            self.driver.callers.check_leading()
+            self.driver.tracker.check_leading()
             if not self._core.membership_is_settled:
                 raise BusyError("a change of members is in progress; try again")
             return self._core.membership
@@ -454,16 +471,16 @@ class RaftNode:
         BusyError also if ``present`` is outdated.
         """
 
-        def begin(on_done: Callable[[Pending], None]) -> None:
+        def begin(on_done: Callable[[PendingRequest], None]) -> None:
             driver = self.driver
-            with self._own_bugs, driver.changing:
-                driver.callers.check_leading()
+            with self._assertion_guard, driver.core_lock:
+                driver.tracker.check_leading()
                 if self._core.membership is not present:
                     raise BusyError("the members have changed meanwhile; try again")
                 index = self._core.change_membership(changed)
-                deadline_s = driver.callers.deadline_s()
-                pending = Pending(self._core.term, deadline_s, on_done, [changed.encode()])
-                driver.callers.writes.place(pending, index, self._core.term)
+                deadline_s = driver.tracker.deadline_s()
+                pending = PendingRequest(self._core.term, deadline_s, on_done, [changed.encode()])
+                driver.tracker.writes.record_appended(pending, index, self._core.term)
 
         wait_for(begin)
 
@@ -475,9 +492,9 @@ class RaftNode:
         A node that has just started only guesses the time. In the log, its guess would be the time
         for all.
         """
-        if not self.cluster_clock.is_sure:
+        if not self.cluster_clock.is_synchronized:
             with self._lock:
-                self.driver.callers.check_leading()
+                self.driver.tracker.check_leading()
             raise NoLeaderError("the leader has yet to apply its log; try again")
         return self.cluster_clock.now_ms()
 
@@ -490,12 +507,12 @@ class RaftNode:
 
     def status(self) -> NodeStatus:
         """The current status of this node and its cluster."""
-        return status_of(self.driver)
+        return collect_status(self.driver)
 
     @property
-    def stands_still(self) -> str:
+    def halt_reason(self) -> str:
         """Why this node has stopped applying the log; "" if it has not."""
-        return self.driver.audit.trouble or self.driver.applier.halt
+        return self.driver.hash_check.halt_reason or self.driver.applier.halt_reason
 
     # ---- Access to the state and log, for backups  ---------------------------------------------
 
@@ -507,11 +524,11 @@ class RaftNode:
         driver = self.driver
         if self._core.is_witness:
             raise OSError("a witness has no state")
-        if driver.audit.trouble:
-            raise OSError(driver.audit.trouble)
-        driver.keeper.save()
-        if driver.keeper.trouble:
-            raise OSError(driver.keeper.trouble)
+        if driver.hash_check.halt_reason:
+            raise OSError(driver.hash_check.halt_reason)
+        driver.snapshotter.save()
+        if driver.snapshotter.alarm:
+            raise OSError(driver.snapshotter.alarm)
 
     def log_after(self, index: int) -> Iterator[Sequence[Entry]]:
         """Yield this node's log entries after ``index`` in batches, committed or not.
@@ -529,3 +546,6 @@ def _check_sizes(commands: Sequence[bytes]) -> None:
     size_bytes = max(map(len, commands))
     if size_bytes > DATA_BYTES_MAX:
         raise TooLargeError(f"an entry has {size_bytes} bytes, and may have {DATA_BYTES_MAX}")
+
+
+alias_members(RaftNode, NODE_MEMBERS)

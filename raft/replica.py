@@ -35,12 +35,12 @@ from raft.core.errors import (
 )
 from raft.core.membership import Identity, Member, new_id
 from raft.core.version import FORWARDING_PROTOCOL, PROTOCOL
-from raft.driver.bootstrap import fit_log, found_cluster, open_log
-from raft.membership_changes import Members, parse_address, role_answer
+from raft.driver.bootstrap import bootstrap_cluster, open_log, reconcile_log
+from raft.membership_changes import MembershipChanger, parse_address, role_reply
 from raft.node import RaftNode
 from raft.status import NodeStatus
 from raft.transport.listener import PeerListener
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import TCP, Transport
 from raft.transport.tls import Certificates, TlsFiles
 
@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_AGREEMENT: Final = AgreedProtocol(b"%d" % PROTOCOL)
+_PROTOCOL_ENTRY: Final = AgreedProtocol(b"%d" % PROTOCOL)
 _REMOVED: Final = "this node was removed from its cluster"
 
 
@@ -126,7 +126,7 @@ class Replica:
         self._address = parse_address(address)
         self._config = config or NodeConfig()
         self._config.in_ticks()  # reject invalid timeouts now, not when this node joins
-        self._trust = _trust(secret, tls, tls_optional, transport)
+        self._auth = _make_peer_auth(secret, tls, tls_optional, transport)
         self._on_fatal = on_fatal
         self._forward = forward
         self._boot_id = new_id()
@@ -135,8 +135,8 @@ class Replica:
         self._lock = threading.RLock()
         self._node: RaftNode | None = None
         self._is_closed = False
-        self._fault: BaseException | None = None
-        self._has_entered = threading.Event()  # a cluster; or it is closed
+        self._fatal_error: BaseException | None = None
+        self._has_joined = threading.Event()  # a cluster; or it is closed
         self._closing = threading.Lock()  # held until the node has stopped
 
         self._open_log = partial(
@@ -155,16 +155,16 @@ class Replica:
                 boot_id=self._boot_id,
                 lease_reads=self._config.lease_reads,
                 on_fatal=self._fail,
-                program=self._config.program,
-                trust=self._trust,
+                own_version=self._config.program,
+                auth=self._auth,
             )
             undo.callback(self.close)
-            self._begin(found=found)
+            self._resume_or_join(found=found)
             undo.pop_all()
 
     # ---- Joining a cluster ---------------------------------------------------------------------
 
-    def _begin(self, *, found: bool) -> None:
+    def _resume_or_join(self, *, found: bool) -> None:
         """Resume in the cluster, bootstrap one, or wait to be added to one."""
         me = self._disk.identity
         assert me is not None
@@ -173,12 +173,12 @@ class Replica:
         elif found or self._disk.last_index:  # the second: a bootstrap was interrupted
             if not self._disk.last_index:
                 host, port = self._address
-                founder = Member(me.member_id, me.node_id, host, port, port, voter=True)
-                found_cluster(self._disk, founder, [_AGREEMENT])
-            self._enter(new_id())
+                first_member = Member(me.member_id, me.node_id, host, port, port, voter=True)
+                bootstrap_cluster(self._disk, first_member, [_PROTOCOL_ENTRY])
+            self._join(new_id())
         else:
-            self._listener.on_question = lambda _: role_answer(is_witness=self._disk.is_witness)
-            self._listener.introduce(me, on_invited=self._on_invited)
+            self._listener.on_admin_request = lambda _: role_reply(is_witness=self._disk.is_witness)
+            self._listener.start_accepting(me, on_invited=self._on_invited)
 
     def _reopen_log(self) -> None:
         """Reopen the log: a node recovers from what the log held when it was opened."""
@@ -187,12 +187,12 @@ class Replica:
 
     def _on_invited(self, cluster_id: str) -> None:
         try:
-            self._enter(cluster_id)
+            self._join(cluster_id)
         except OSError as error:
             # A disk error, which the listener would mistake for a connection error.
             self._fail(error)
 
-    def _enter(self, cluster_id: str) -> None:
+    def _join(self, cluster_id: str) -> None:
         """Persist the cluster id, and start the node."""
         with self._lock:
             if self._node is not None or self._is_closed:
@@ -203,7 +203,7 @@ class Replica:
             self._start()
 
     def _start(self) -> None:
-        if fit_log(self._disk, self._machine.position):
+        if reconcile_log(self._disk, self._machine.position):
             self._reopen_log()
         assert self._disk.identity is not None
         self._node = node = RaftNode(
@@ -212,20 +212,20 @@ class Replica:
             boot_id=self._boot_id,
             on_step_down=lambda: None,
             on_fatal=self._fail,
-            upkeep=self._due_agreement,
+            upkeep=self._due_protocol_upgrade,
         )
-        self._members = Members(node, self._trust, forward=self._forward)
-        self._listener.on_question = self._members.answer
+        self._members = MembershipChanger(node, self._auth, forward=self._forward)
+        self._listener.on_admin_request = self._members.handle_request
         node.start()
-        self._has_entered.set()
+        self._has_joined.set()
 
-    def _due_agreement(self) -> Iterator[Sequence[bytes]]:
+    def _due_protocol_upgrade(self) -> Iterator[Sequence[bytes]]:
         """On the leader: yield the PROTOCOL entry once all members are upgraded."""
         node = self._node
         if node is None or self._machine.protocol >= PROTOCOL:
             return
-        if all(each.protocol >= PROTOCOL for each in node.peers.programs()):
-            yield [_AGREEMENT]
+        if all(each.protocol >= PROTOCOL for each in node.peers.versions()):
+            yield [_PROTOCOL_ENTRY]
 
     # ---- Shutdown ------------------------------------------------------------------------------
 
@@ -235,7 +235,7 @@ class Replica:
             with self._lock:
                 self._is_closed = True
                 node = self._node  # it stays there, for a fault that has to abort it
-            self._has_entered.set()
+            self._has_joined.set()
             try:
                 if node is None:
                     self._listener.close()
@@ -261,9 +261,9 @@ class Replica:
     def _fail(self, error: BaseException) -> None:
         """Handle a thread's fatal error: abort, then close and call ``on_fatal`` on raft-failure."""
         with self._lock:
-            if self._fault is not None:
+            if self._fatal_error is not None:
                 return
-            self._fault = error
+            self._fatal_error = error
         self.abort()
         log.critical("stopping the node because of %r", error, exc_info=error)
 
@@ -284,15 +284,15 @@ class Replica:
     def __exit__(self, *error: object) -> None:
         self.close()
 
-    def _check_sound(self) -> None:
-        if self._fault is not None:
-            text = f"this node has failed: {self._fault!r}. Fix the cause, and restart it"
-            raise FailedError(text) from self._fault
+    def _check_not_failed(self) -> None:
+        if self._fatal_error is not None:
+            text = f"this node has failed: {self._fatal_error!r}. Fix the cause, and restart it"
+            raise FailedError(text) from self._fatal_error
 
     @contextmanager
     def _running(self) -> Iterator[RaftNode]:
         """Yield the node for one call. Raises FailedError if a fatal error has stopped it."""
-        self._check_sound()
+        self._check_not_failed()
         node = self._node
         if node is None or self._is_closed:
             host, port = self._address
@@ -303,10 +303,10 @@ class Replica:
         except OutcomeUnknownError:
             raise
         except RaftError:
-            self._check_sound()
+            self._check_not_failed()
             raise
 
-    def _check_callable(self, node: RaftNode) -> None:
+    def _check_can_serve(self, node: RaftNode) -> None:
         self._machine.check_not_held()
         if self._disk.is_witness:
             raise NoLeaderError("this node is a witness, which has no state: ask another one")
@@ -333,14 +333,16 @@ class Replica:
             raise TypeError(f"a command is bytes, not {type(command).__name__}: encode it first")
         commands = [bytes(command)]
         with self._running() as node:
-            self._check_callable(node)
+            self._check_can_serve(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                node.read_barrier(may_follow=True)  # it may just not have applied the upgrade yet
+                node.read_barrier(
+                    forward_to_leader=True
+                )  # it may just not have applied the upgrade yet
             may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
             while done is None:
                 with suppress(AskAgainError):  # it has waited, and there is a leader now
-                    done = node.propose(commands, may_follow=may_follow)
+                    done = node.propose(commands, forward_to_leader=may_follow)
         (result,) = done.results
         if isinstance(result, Failure):
             raise result.error
@@ -355,10 +357,10 @@ class Replica:
         """
         while True:
             with self._running() as node:
-                self._check_callable(node)
-                barrier = node.read_barrier(may_follow=self._forward)
-            with self._machine.held():
-                self._check_sound()
+                self._check_can_serve(node)
+                barrier = node.read_barrier(forward_to_leader=self._forward)
+            with self._machine.locked():
+                self._check_not_failed()
                 if not node.is_outdated(barrier):
                     return look()
 
@@ -376,7 +378,7 @@ class Replica:
         A new node first waits until it is added to a cluster.
         """
         until_s = time.monotonic() + timeout_s
-        if not self._has_entered.wait(timeout_s):
+        if not self._has_joined.wait(timeout_s):
             return None
         with self._running() as node:
             return node.wait_for_leader(until_s - time.monotonic())
@@ -420,11 +422,11 @@ class Replica:
         """
         with self._running() as node:
             status = node.status()
-        troubles = (
+        alarms = (
             _REMOVED if _is_removed(node) else status.trouble,
-            self._trust.trouble(time.time()),
+            self._auth.certificate_alarm(time.time()),
         )
-        return replace(status, trouble="; ".join(filter(None, troubles)))
+        return replace(status, trouble="; ".join(filter(None, alarms)))
 
 
 def _is_removed(node: RaftNode) -> bool:
@@ -432,9 +434,9 @@ def _is_removed(node: RaftNode) -> bool:
         return node.driver.core.is_removed
 
 
-def _trust(
+def _make_peer_auth(
     secret: str | Sequence[str], tls: TlsFiles | None, is_tls_optional: bool, transport: Transport
-) -> Trust:
+) -> PeerAuth:
     """Validate the secrets and TLS files. Raises CertificateError, TypeError or ValueError."""
     secrets = [secret] if isinstance(secret, str) else secret
     if not isinstance(secrets, Sequence) or not all(isinstance(each, str) for each in secrets):
@@ -445,7 +447,7 @@ def _trust(
         raise ValueError("TLS needs the authority that has signed the nodes' certificates")
     # Nodes without a secret share the empty one, so that they can exchange admin requests.
     known = [each.encode() for each in secrets]
-    return Trust(
+    return PeerAuth(
         lambda: known,
         lambda: b"" not in known,
         None if tls is None else Certificates(tls),

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from raft.core.config import TICK_S
 from raft.core.consensus import RaftCore
 from raft.core.membership import Identity, Member, MemberId
-from raft.core.messages import Program
+from raft.core.messages import PeerVersion
 from raft.core.ready import Role
 from raft.driver.driver import Driver
 from raft.requests.tracker import APPLY_LAG_MAX
@@ -26,7 +26,7 @@ class MemberStatus:
     # silent member whose connection still looks open.
     link: str
     snapshot: float | None  # the fraction received of a snapshot in transfer, else None
-    program: Program | None  # None: not known yet
+    program: PeerVersion | None  # None: not known yet
     clock_ahead_ms: int | None  # of what the members' clocks say; None: not known
     # Since it was last heard. A leader knows it of all, the others only of their leader: None.
     silent_s: float | None = None
@@ -62,7 +62,7 @@ class NodeStatus:
     is_stranded: bool = False
 
 
-def status_of(driver: Driver) -> NodeStatus:
+def collect_status(driver: Driver) -> NodeStatus:
     """Build the node's status. Call from any thread, without the node's lock."""
     with driver.lock:
         core = driver.core
@@ -71,8 +71,8 @@ def status_of(driver: Driver) -> NodeStatus:
         why_not = _outage_locked(driver, unreachable)
         return NodeStatus(
             identity=driver.identity,
-            trouble="; ".join(filter(None, (why_not, *_troubles_locked(driver)))),
-            is_serving=not (why_not or driver.applier.halt or driver.audit.trouble),
+            trouble="; ".join(filter(None, (why_not, *_alarms_locked(driver)))),
+            is_serving=not (why_not or driver.applier.halt_reason or driver.hash_check.halt_reason),
             role=core.role,
             is_voter=core.membership.is_voter(core.member_id),
             term=core.term,
@@ -85,9 +85,9 @@ def status_of(driver: Driver) -> NodeStatus:
             voters=len(core.membership.voters),
             failures_tolerated=failures_tolerated(core, unreachable),
             members=members,
-            left_behind=driver.keeper.left_behind(core.membership),
+            left_behind=driver.snapshotter.left_behind(core.membership),
             is_witness=core.is_witness,
-            is_stranded=bool(stranded(core)),
+            is_stranded=bool(stranded_voters(core)),
         )
 
 
@@ -99,11 +99,15 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
         match_index = progress.match_index if progress else core.log.stable_index
     link = driver.links.get(member_id)
     state = "" if link is None else "up" if link.is_up else link.last_error or "not tried yet"
-    if state == "up" and core.role is Role.LEADER and member_id not in core.leadership.answering:
+    if (
+        state == "up"
+        and core.role is Role.LEADER
+        and member_id not in core.leadership.active_members
+    ):
         state = "connected, but silent"
     is_me = member_id == core.member_id
     # A witness has not applied what the clocks are compared with.
-    ahead_ms = {} if core.is_witness else driver.cluster_clock.ahead_ms([member_id])
+    ahead_ms = {} if core.is_witness else driver.cluster_clock.skews_ms([member_id])
     silent_ticks = core.silent_ticks(member_id)
     return MemberStatus(
         member=member,
@@ -111,8 +115,8 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
         match_index=match_index,
         lag=None if match_index is None else core.log.last_index - match_index,
         link=state,
-        snapshot=driver.keeper.progress().get(member_id),
-        program=driver.config.program if is_me else driver.links.programs.get(member_id),
+        snapshot=driver.snapshotter.progress().get(member_id),
+        program=driver.config.program if is_me else driver.links.versions.get(member_id),
         clock_ahead_ms=ahead_ms.get(member_id),
         silent_s=None if silent_ticks is None else silent_ticks * TICK_S,
     )
@@ -121,26 +125,26 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
 def _outage_locked(driver: Driver, unreachable: Mapping[MemberId, str]) -> str:
     if driver.stopping:
         return "the node is stopping"
-    if driver.core.leads and driver.lease.must_wait():
+    if driver.core.is_serving_leader and driver.lease.must_wait():
         return "the last leader's lease has not run out: nothing is served until then"
-    return outage(driver.core, unreachable, driver.applied_index)
+    return outage_reason(driver.core, unreachable, driver.applied_index)
 
 
-def _troubles_locked(driver: Driver) -> tuple[str, ...]:
+def _alarms_locked(driver: Driver) -> tuple[str, ...]:
     leads = driver.core.role is Role.LEADER
-    disk, refused = driver.disk_health.trouble, driver.callers.room_trouble
+    disk, refused = driver.disk_health.alarm, driver.tracker.disk_space_alarm
     return (
-        driver.audit.trouble or (driver.audit.finding if leads else ""),
-        driver.applier.halt,
+        driver.hash_check.halt_reason or (driver.hash_check.mismatch if leads else ""),
+        driver.applier.halt_reason,
         "" if refused.startswith(disk) else disk,  # the longer text says it too
         refused,
-        driver.clock_trouble,
-        *driver.core.leadership.troubles,
-        driver.keeper.trouble,
+        driver.clock_alarm,
+        *driver.core.leadership.alarms,
+        driver.snapshotter.alarm,
     )
 
 
-def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: int) -> str:
+def outage_reason(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: int) -> str:
     """Why no requests are served now; "" if this node or its leader serves them.
 
     ``unreachable``: the members that this node has no link to, and the reason of each.
@@ -154,7 +158,7 @@ def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: i
             f"no majority of the {len(members.voters)} voters can be reached. Missing: {names}"
         )
     if core.leader_id != core.serving_id:
-        return silence or _under_witness(core, unreachable)
+        return silence or _witness_outage_reason(core, unreachable)
     if core.role is Role.LEADER:
         if silence:
             return silence
@@ -163,7 +167,7 @@ def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: i
             return "no majority of the voters answers"
         if not core.committed_in_own_term:
             return "this node was elected just now: no majority has confirmed it yet"
-        if core.leadership.heir is not None:
+        if core.leadership.transferee is not None:
             return "the leadership is being handed over"
         if core.log.commit_index - applied_index > APPLY_LAG_MAX:
             return (
@@ -177,7 +181,7 @@ def outage(core: RaftCore, unreachable: Mapping[MemberId, str], applied_index: i
     return f"no leader is known: {silence or 'one is yet to be elected'}"
 
 
-def stranded(core: RaftCore) -> list[MemberId]:
+def stranded_voters(core: RaftCore) -> list[MemberId]:
     """The full voters that lack more than the log of the witness holds, while that leads.
 
     A follower knows it only of itself.
@@ -185,13 +189,13 @@ def stranded(core: RaftCore) -> list[MemberId]:
     if core.leader_id == core.serving_id:
         return []
     if core.role is not Role.LEADER:
-        return [core.member_id] if core.has_refused else []
+        return [core.member_id] if core.rejected_last_append else []
     progress = core.leadership.progress
     return [each for each in core.membership.full.voters if progress[each].is_stranded]
 
 
-def _under_witness(core: RaftCore, unreachable: Mapping[MemberId, str]) -> str:
-    behind = stranded(core)
+def _witness_outage_reason(core: RaftCore, unreachable: Mapping[MemberId, str]) -> str:
+    behind = stranded_voters(core)
     if not behind:
         return (
             "the witness gives the others the newest writes: then one of them takes over. If this lasts, "

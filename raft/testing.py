@@ -28,27 +28,27 @@ from raft.apply.file_state import State
 from raft.core.config import TICK_S, NodeConfig
 from raft.core.errors import RaftError
 from raft.replica import Replica
-from raft.transport.sockets import Listening, PortTakenError, cut
+from raft.transport.sockets import ListeningSocket, PortTakenError, shutdown_socket
 
 S = TypeVar("S", bound=State)
 
 # A leader that is cut off is replaced in about a second.
 QUICK: Final = NodeConfig(0.1, 0.8, 1.2)
-PATIENCE_S: Final = 60.0
+WAIT_TIMEOUT_S: Final = 60.0
 _PORT: Final = 1  # of all nodes: each has a host of its own
 
 
-class _Port:
+class _MemoryListener:
     """An in-memory listening socket; implements ``raft.transport.sockets.ListeningSocket``."""
 
     def __init__(self, address: tuple[str, int]) -> None:
         self._address = address
         # Each accepted socket with the host that dialled. None: the listener is closed.
-        self.callers: SimpleQueue[tuple[socket.socket, tuple[str]] | None] = SimpleQueue()
+        self.backlog: SimpleQueue[tuple[socket.socket, tuple[str]] | None] = SimpleQueue()
         self.is_open = True
 
     def accept(self) -> tuple[socket.socket, tuple[str]]:
-        if (caller := self.callers.get()) is None:
+        if (caller := self.backlog.get()) is None:
             raise OSError(errno.EBADF, "the port is closed")
         return caller
 
@@ -57,11 +57,11 @@ class _Port:
 
     def shutdown(self, how: int, /) -> None:
         self.is_open = False
-        self.callers.put(None)
+        self.backlog.put(None)
 
     def close(self) -> None:
-        while not self.callers.empty():
-            if caller := self.callers.get():
+        while not self.backlog.empty():
+            if caller := self.backlog.get():
                 caller[0].close()
 
 
@@ -70,13 +70,13 @@ class Network:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()  # guards all that follows
-        self._ports: dict[tuple[str, int], _Port] = {}
+        self._ports: dict[tuple[str, int], _MemoryListener] = {}
         self._cuts: set[frozenset[str]] = set()  # pairs of hosts that can't reach each other
         self._connections: dict[frozenset[str], WeakSet[socket.socket]] = {}  # by pair of hosts
 
-    def host(self, name: str) -> _Host:
+    def host(self, name: str) -> _MemoryTransport:
         """The transport for a node whose address begins with this name."""
-        return _Host(self, name)
+        return _MemoryTransport(self, name)
 
     def cut(self, one: str, other: str) -> None:
         """Partition two hosts: neither receives anything from the other, not even a close."""
@@ -84,19 +84,19 @@ class Network:
         with self._lock:
             self._cuts.add(pair)
             for sock in list(self._connections.pop(pair, ())):
-                cut(sock)
+                shutdown_socket(sock)
 
     def heal(self) -> None:
         """Let all hosts reach each other again."""
         with self._lock:
             self._cuts.clear()
 
-    def listen(self, address: tuple[str, int]) -> Listening:
+    def listen(self, address: tuple[str, int]) -> ListeningSocket:
         """Open a port. Raises AddressError."""
         with self._lock:
             if address in self._ports and self._ports[address].is_open:
                 raise PortTakenError(f"can't listen on {address}: the port is in use", address[1])
-            port = self._ports[address] = _Port(address)
+            port = self._ports[address] = _MemoryListener(address)
             return port
 
     def dial(self, host: str, address: tuple[str, int]) -> socket.socket:
@@ -110,18 +110,18 @@ class Network:
                 raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             near, far = socket.socketpair()
             self._connections.setdefault(pair, WeakSet()).update((near, far))
-            port.callers.put((far, (host,)))
+            port.backlog.put((far, (host,)))
             return near
 
 
-class _Host:
+class _MemoryTransport:
     """One host's ``raft.transport.sockets.Transport`` on a ``Network``."""
 
     def __init__(self, network: Network, name: str) -> None:
         self._network = network
         self._name = name
 
-    def listen(self, host: str, port: int) -> Listening:
+    def listen(self, host: str, port: int) -> ListeningSocket:
         return self._network.listen((host, port))
 
     def dial(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -148,10 +148,10 @@ class Cluster(Generic[S]):
                 self.start(number)
             for number in range(1, size):
                 self.replicas[0].add_member(f"{_host(number)}:{_PORT}")
-            _wait(lambda: all(map(self._votes_with_all, self.replicas.values())), "all vote")
+            _wait_until(lambda: all(map(self._sees_all_voters, self.replicas.values())), "all vote")
             self._undo = undo.pop_all()
 
-    def _votes_with_all(self, replica: Replica) -> bool:
+    def _sees_all_voters(self, replica: Replica) -> bool:
         return replica.status().voters == len(self._numbers) and replica.read(lambda: True)
 
     def start(self, number: int) -> Replica:
@@ -201,7 +201,7 @@ class Cluster(Generic[S]):
                         found.append(number)
             return bool(found)
 
-        _wait(is_found, "a node leads")
+        _wait_until(is_found, "a node leads")
         return found[-1]
 
     def close(self) -> None:
@@ -223,11 +223,11 @@ def _host(number: int) -> str:
     return f"node{number}"
 
 
-def _wait(is_so: Callable[[], bool], what: str) -> None:
-    until_s = time.monotonic() + PATIENCE_S
+def _wait_until(condition: Callable[[], bool], what: str) -> None:
+    until_s = time.monotonic() + WAIT_TIMEOUT_S
     while time.monotonic() < until_s:
         with suppress(RaftError):
-            if is_so():
+            if condition():
                 return
         time.sleep(TICK_S)
-    raise TimeoutError(f"not within {PATIENCE_S:g} s: {what}")
+    raise TimeoutError(f"not within {WAIT_TIMEOUT_S:g} s: {what}")

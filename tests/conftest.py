@@ -82,7 +82,7 @@ def leaves_nothing_running(tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 @pytest.fixture(autouse=True)
 def has_no_login() -> Iterator[None]:
-    """The manager's functions note for the whole process how nodes let it in."""
+    """The manager's functions remember their login for the whole process."""
     yield
     use_login(Login())
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from benchmarks.harness.doc_tables import applications
+from benchmarks.harness.doc_tables import applications_table
 
 
 def _cells(seconds: dict[str, list[float | None]]) -> list[str]:
     """What the table says of one job."""
-    row = applications({"runs": [{"job": "add", "seconds": seconds}]}).splitlines()[-1]
+    row = applications_table({"runs": [{"job": "add", "seconds": seconds}]}).splitlines()[-1]
     return [cell.strip() for cell in row.strip("|").split("|")]
 
 

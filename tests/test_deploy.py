@@ -75,7 +75,7 @@ def test_unit_when_systemd_checks_it_then_it_finds_no_fault(tmp_path: Path):
 # ---- systemd and logrotate -----------------------------------------------------------------------
 
 
-def test_unit_when_a_node_ends_for_good_then_is_not_started_again():
+def test_unit_when_a_node_exits_permanently_then_is_not_started_again():
     """The unit lists the exit statuses after which a start does not help."""
     unit = ConfigParser(strict=False)
     unit.read(UNIT)

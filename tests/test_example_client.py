@@ -27,8 +27,14 @@ from kvstore.client import prompt
 from kvstore.client.loader import LoadPosition
 from kvstore.client.loader import load as load_file
 from kvstore.client.pool import NodeConnection
-from kvstore.client.prompt import completions, help_text, lines_from_terminal, parse_line, show
-from kvstore.commands.dispatch import check
+from kvstore.client.prompt import (
+    completions,
+    format_reply,
+    help_text,
+    lines_from_terminal,
+    parse_line,
+)
+from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS
 from kvstore.errors import AccessError, BadRequestError, BusyError, NoSpaceError, TooLargeError
 from kvstore.version import PROGRAM
@@ -146,7 +152,7 @@ def test_demo_when_the_nodes_speak_tls_then_nobody_is_asked_for_a_password(
 def test_prompt_when_no_node_can_be_used_then_says_why(
     cluster: FakeCluster, capsys, monkeypatch
 ) -> None:
-    """A cluster may well run, and have a certificate that this client does not believe."""
+    """A cluster may well run, and have a certificate that this client does not trust."""
 
     def refuse(*_: object) -> None:
         raise ssl.SSLError(1, "certificate verify failed")
@@ -240,7 +246,7 @@ def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
         (["SET lock me NX", "SET lock you NX", "GET lock"], 'OK|(nothing)|"me"|'),
     ],
 )
-def test_prompt_when_asked_then_tells_reply_node_and_time(
+def test_prompt_when_asked_then_shows_reply_node_and_time(
     interact, lines: list[str], told: str
 ) -> None:
     """With each reply comes the node that gave it, and the milliseconds that it took."""
@@ -423,7 +429,7 @@ def test_help_when_its_usage_is_typed_then_that_is_the_request(name: str) -> Non
     for words in requests(usage):
         argv = parse_line(" ".join(words))
         assert argv == [word.encode() for word in words]
-        check(argv)
+        validate(argv)
 
 
 @pytest.mark.parametrize("name", ["PURGE", "LEVEL", "NOSUCH", *sorted(NO_USE)])
@@ -451,7 +457,7 @@ def test_help_when_there_is_no_such_command_then_says_so(name: str) -> None:
     ],
 )
 def test_line_when_parsed_then_is_what_a_node_would_read(line: str, words: list[str]) -> None:
-    """The prompt follows the grammar of the line language."""
+    """The prompt follows the grammar of the plain-text protocol."""
     assert parse_line(line) == [os.fsencode(word) for word in words]
 
 
@@ -511,19 +517,19 @@ def test_set_when_its_text_looks_like_a_slip_then_nothing_is_guessed(text: str, 
 
 def test_reply_when_shown_then_types_can_be_told_apart() -> None:
     """Text has quotes, numbers have none, and items of a list have numbers."""
-    assert show(b"5") == "5"
-    assert show(b'"5"') == '"5"'
-    assert show(b"text") == '"text"'
-    assert show(b"a:1\r\nb:2\r\n") == "a:1\r\nb:2"
-    assert show([b"a", None, 3]) == '1) "a"\n2) (nothing)\n3) 3'
-    assert show([[1, 2], b'{"a": 1}']) == '1) 1) 1\n   2) 2\n2) {\n     "a": 1\n   }'
-    assert show(b"1.10") == "1.10"
-    assert show(b"1e3") == '"1e3"'
-    assert show(b'{"a":1.10}') == '{"a":1.10}'
-    assert show(b'{"a":[1.5,"b  c"]}') == '{\n  "a": [\n    1.5,\n    "b  c"\n  ]\n}'
-    assert show([]) == "(none)"
-    assert show({b"a": 1}) == '"a": 1'
-    assert show(BadRequestError("no")) == "(BAD_REQUEST) no"
+    assert format_reply(b"5") == "5"
+    assert format_reply(b'"5"') == '"5"'
+    assert format_reply(b"text") == '"text"'
+    assert format_reply(b"a:1\r\nb:2\r\n") == "a:1\r\nb:2"
+    assert format_reply([b"a", None, 3]) == '1) "a"\n2) (nothing)\n3) 3'
+    assert format_reply([[1, 2], b'{"a": 1}']) == '1) 1) 1\n   2) 2\n2) {\n     "a": 1\n   }'
+    assert format_reply(b"1.10") == "1.10"
+    assert format_reply(b"1e3") == '"1e3"'
+    assert format_reply(b'{"a":1.10}') == '{"a":1.10}'
+    assert format_reply(b'{"a":[1.5,"b  c"]}') == '{\n  "a": [\n    1.5,\n    "b  c"\n  ]\n}'
+    assert format_reply([]) == "(none)"
+    assert format_reply({b"a": 1}) == '"a": 1'
+    assert format_reply(BadRequestError("no")) == "(BAD_REQUEST) no"
 
 
 @pytest.fixture
@@ -660,10 +666,12 @@ def test_load_when_a_value_is_spelled_oddly_then_it_is_stored_so(
         assert client.execute("GET", "k") == stored.encode()
 
 
-def test_load_when_lines_are_bad_then_stores_the_others_and_tells(
+def test_load_when_lines_are_bad_then_stores_the_others_and_reports_them(
     cluster, load, tmp_path: Path
 ) -> None:
-    """Five bad lines are told, and a file names all. Nobody should correct these and believe that this was all."""
+    """Five bad lines are shown, and a file lists all. Nobody should fix these five and think that
+    was all.
+    """
     bad = ["{", "[1]", '{"key": 1}', '{"key": null, "value": 1}', '{"key": "n", "value": NaN}']
 
     said = load({"key": "a", "value": 1}, *bad, "{", {"key": "b", "value": 2}, exit_status=1)
@@ -842,11 +850,11 @@ def test_load_when_a_line_is_long_then_it_gets_into_the_same_database(
     chosen: list[int] = []
     in_database = KVStoreClient.in_database
 
-    def noted(client: KVStoreClient, number: int, **more: float | None) -> KVStoreClient:
+    def recording(client: KVStoreClient, number: int, **more: float | None) -> KVStoreClient:
         chosen.append(number)
         return in_database(client, number, **more)
 
-    monkeypatch.setattr(KVStoreClient, "in_database", noted)
+    monkeypatch.setattr(KVStoreClient, "in_database", recording)
     with KVStoreClient(cluster.addresses, database=3) as client:
         load_file(client, jsonl(tmp_path, {"key": "long", "value": "x" * 2_000_000}), None)
         load_file(client, jsonl(tmp_path, {"key": "k", "value": 1, "database": 0}), None)
@@ -965,7 +973,7 @@ def test_load_when_a_key_comes_twice_then_the_last_line_wins(cluster: FakeCluste
     ],
 )
 def test_key_that_the_prompt_prints_can_be_pasted(key: bytes) -> None:
-    printed = prompt._answer(
+    printed = prompt._execute_and_format(
         Mock(execute=lambda _: [key], client=Mock(last_node="")), [b"keys", b"*"]
     )
     (quoted,) = re.findall(r'".*"', printed)

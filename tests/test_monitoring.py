@@ -1,4 +1,4 @@
-"""What watches a cluster: the rules and panels of deploy/, and the metrics behind them."""
+"""Monitoring: the alert rules and panels of deploy/, and the metrics behind them."""
 
 from __future__ import annotations
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from benchmarks.queues import Done, longest_pause_s
+from benchmarks.queues import CompletedTask, longest_pause_s
 
-DONE = [Done(at_s, number) for number, at_s in enumerate([1.0, 2.0, 7.0, 8.0])]
+DONE = [CompletedTask(at_s, number) for number, at_s in enumerate([1.0, 2.0, 7.0, 8.0])]
 
 
 def test_pause_is_the_longest_time_in_which_nothing_was_done() -> None:

@@ -20,7 +20,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness import doc_tables as results
-from docs.tables import put, tables
+from docs.tables import insert_into_page, render_tables
 from kvstore.manager.local_nodes import NODES_DEFAULT
 from kvstore.manager.manager import BASE_PORT_DEFAULT
 from kvstore.manager.ports import free_ports
@@ -114,7 +114,7 @@ def test_readme_and_quickstart_read_from_top_to_bottom_do_what_they_say(reader: 
     counted = (reader.home / "counted").read_text().splitlines()
     last, *_ = counted[-1].split()
     assert int(last) == len(counted) > 10
-    # A request may have been under way when the counter was stopped.
+    # A request may have been in flight when the counter was stopped.
     found = re.findall(r"^GET counter: (\d+)$", said, re.MULTILINE)
     assert len(found) == 2
     assert {*map(int, found)} <= {int(last), int(last) + 1}
@@ -169,17 +169,17 @@ def test_every_test_runs_with_the_readmes_command_or_with_make_proofs() -> None:
 @pytest.mark.slow
 def test_tables_that_follow_from_the_code_are_up_to_date() -> None:
     """``make tables`` writes them."""
-    for name, text in tables().items():
-        page, content = put("table", name, text)
+    for name, text in render_tables().items():
+        page, content = insert_into_page("table", name, text)
         assert page.read_text() == content, f"{page.name} is old: run `make tables`"
 
 
 def test_figures_in_the_pages_are_those_that_were_measured() -> None:
     """``make tables`` writes them too."""
-    for name, text in results.texts().items():
-        page, content = put("results", name, text)
+    for name, text in results.render_tables().items():
+        page, content = insert_into_page("results", name, text)
         assert page.read_text() == content, name
-    for path, svg in results.charts().items():
+    for path, svg in results.render_charts().items():
         assert path.read_text() == svg, path.name
 
 

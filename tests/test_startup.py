@@ -1,4 +1,4 @@
-"""What a program says if this Python can't run it: one sentence."""
+"""A program that this Python can't run says why in one sentence."""
 
 from __future__ import annotations
 

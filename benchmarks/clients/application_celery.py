@@ -26,7 +26,7 @@ def total(numbers: list[int]) -> int:
 
 
 def measure() -> dict[str, float]:
-    """The seconds that each job took. There is a worker already."""
+    """Return the seconds that each job took. A worker must be running."""
     double.delay(1).get()
     began_s = time.perf_counter()
     for number in range(100):

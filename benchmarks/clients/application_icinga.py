@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 HOSTS = 1000
 SERVICES = 10  # of each host
-# A check without a program, so that only Icinga and the server are measured.
+# The dummy check runs no plugin, so that only Icinga and the server are measured.
 CONFIGURATION = """
 const NodeName = "benchmark"
 include <itl>
@@ -40,8 +40,8 @@ for (host in range({hosts})) {{
 FINISHED = re.compile(r"Initial config/status dump finished in ([\d.]+) seconds")
 
 
-def dump_s(directory: Path) -> float:
-    """How long the dump took, as Icinga's log says."""
+def measure_dump_s(directory: Path) -> float:
+    """Run Icinga, and return the duration of its first dump according to its log."""
     url = urlsplit(os.environ["REDIS_URL"])
     file = directory / "icinga2.conf"
     file.write_text(CONFIGURATION.format(url=url, hosts=HOSTS, services=SERVICES))
@@ -67,7 +67,7 @@ def dump_s(directory: Path) -> float:
         [
             *("stdbuf", "--output=L"),  # or the log would stay in a buffer
             *("icinga2", "daemon", "--config", str(file)),
-            *(word for definition in definitions for word in ("--define", definition)),
+            *(arg for definition in definitions for arg in ("--define", definition)),
         ],
         env={**os.environ, "ICINGA2_USER": user, "ICINGA2_GROUP": group},
         stdout=subprocess.PIPE,
@@ -78,7 +78,7 @@ def dump_s(directory: Path) -> float:
         print(line, end="", file=sys.stderr)
         if found := FINISHED.search(line):
             return float(found[1])
-    raise SystemExit("Icinga has ended")
+    raise SystemExit("Icinga exited before its first dump finished")
 
 
 if __name__ == "__main__":
@@ -86,5 +86,5 @@ if __name__ == "__main__":
     version = re.search(r"version: r([\d.]+)", shown.stdout)
     assert version is not None
     with tempfile.TemporaryDirectory() as name:
-        seconds = {f"first dump of {HOSTS * SERVICES:,} services": dump_s(Path(name))}
+        seconds = {f"first dump of {HOSTS * SERVICES:,} services": measure_dump_s(Path(name))}
     print(json.dumps({"version": version[1], "seconds": seconds}))

@@ -1,13 +1,13 @@
-"""A program that counts with redis-py, as its documentation shows, while the servers fail.
+"""A client that increments counters with redis-py, as its documentation shows, while servers fail.
 
     python benchmarks/clients/incrementer.py sentinel PREFIX 127.0.0.1:6379,127.0.0.1:6380
 
 ``plain``, ``sentinel`` or ``cluster`` is the kind of client. A plain one knows the first address
-only. All settings are those that the library has by itself.
+only. All settings are the library's defaults.
 
 Each INCR is of a key of its own: a key that holds 2 was incremented twice. For each, standard
 output gets a line: when the call began and ended, on the system's monotonic clock, the key, and the
-error if there was one. The program ends when nobody reads that. ``incrementer.mjs``,
+error if there was one. It exits when its output is closed. ``incrementer.mjs``,
 ``incrementer.php`` and ``incrementer.rb`` do the same; ``redis_clients.py`` runs them all.
 """
 
@@ -28,7 +28,7 @@ PAUSE_S = 0.03
 
 
 def connect(kind: str, nodes: list[tuple[str, int]]) -> Any:
-    """A client of redis-py, which has no type for what they share."""
+    """Return a redis-py client of this kind. The kinds have no common type."""
     if kind == "cluster":
         startup_nodes = [ClusterNode(*node) for node in nodes]  # type: ignore[no-untyped-call]
         return RedisCluster(startup_nodes=startup_nodes)
@@ -37,7 +37,7 @@ def connect(kind: str, nodes: list[tuple[str, int]]) -> Any:
     return redis.Redis(*nodes[0])
 
 
-def count(client: Any, prefix: str) -> None:
+def increment_forever(client: Any, prefix: str) -> None:
     """Increment one key after the other, for ever."""
     for number in itertools.count():
         key, problem = f"{prefix}:{number}", ""
@@ -56,7 +56,7 @@ def main() -> None:
     nodes = [(host, int(port)) for host, port in (a.split(":") for a in addresses.split(","))]
     client = connect(kind, nodes)
     for caller in range(CALLERS):
-        threading.Thread(target=count, args=(client, f"{prefix}:{caller}")).start()
+        threading.Thread(target=increment_forever, args=(client, f"{prefix}:{caller}")).start()
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ from rq import Queue, Retry
 from benchmarks.clients import queue_tasks
 
 # `rq worker --config` reads one of these.
-if sentinels := queue_tasks.sentinels():
+if sentinels := queue_tasks.sentinel_addresses():
     SENTINEL = {"INSTANCES": sentinels, "MASTER_NAME": queue_tasks.SERVICE}
 else:
     REDIS_URL = queue_tasks.URLS.partition(";")[0]

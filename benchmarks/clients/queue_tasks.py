@@ -1,6 +1,7 @@
-"""What the programs of ``queues.py`` share that use a library for Python.
+"""Code shared by the Python producers and workers of ``queues.py``.
 
-``QUEUE_URLS`` names the servers: ``sentinel://HOST:PORT`` for each Sentinel, or ``redis://HOST:PORT``
+``QUEUE_URLS`` names the servers: ``sentinel://HOST:PORT`` for each Sentinel, or
+``redis://HOST:PORT``
 for each node, with semicolons between them. ``QUEUE_DONE`` is the file that says what was done.
 """
 
@@ -20,21 +21,21 @@ URLS: Final = os.environ["QUEUE_URLS"]
 SERVICE: Final = "mymaster"
 
 
-def sentinels() -> list[tuple[str, int]]:
+def sentinel_addresses() -> list[tuple[str, int]]:
     """The addresses of the Sentinels; none if the URLs name nodes."""
     parts = [urlsplit(url) for url in URLS.split(";")]
     return [(str(p.hostname), int(p.port or 0)) for p in parts if p.scheme == "sentinel"]
 
 
 def connect() -> Any:
-    """A client of redis-py with its own settings. A plain one can take only the first URL."""
-    if found := sentinels():
+    """Return a redis-py client with default settings. A plain client uses only the first URL."""
+    if found := sentinel_addresses():
         return Sentinel(found).master_for(SERVICE)
     return Redis.from_url(URLS.partition(";")[0])
 
 
 def work(number: int) -> None:
-    """The task: say that it was done, in a line that no other process can tear apart."""
+    """The task: record its number with one atomic append."""
     file = os.open(os.environ["QUEUE_DONE"], os.O_WRONLY | os.O_APPEND)
     os.write(file, f"{time.monotonic()} {number}\n".encode())
     os.close(file)

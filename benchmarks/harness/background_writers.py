@@ -5,8 +5,8 @@
 
 ``open-loop``: a SET is due at a fixed rate, whether earlier ones are answered or not. A pool of
 connections sends them, one at a time on each. If no connection is free the SET waits, and its
-latency counts from the moment when it was due. So a pause of the server slows every request that
-was due in it, not only the one that was under way ("coordinated omission").
+latency counts from the time when it was due. So a pause of the server slows every request that
+was due in it, not only the one that was in flight ("coordinated omission").
 
 ``closed-loop``: each of a few ``KVStoreClient`` writes again as soon as it has its answer.
 
@@ -47,12 +47,12 @@ GOOD_REPLY = b"+OK\r\n"
 SILENCE_S_MAX = 30.0
 
 
-def key(number: int) -> str:
-    """The key of this number: 16 bytes."""
+def make_key(number: int) -> str:
+    """Return the 16-byte key with this number."""
     return f"{KEY_PREFIX}{number:0{KEY_DIGITS}}"
 
 
-def value(number: int) -> str:
+def make_value(number: int) -> str:
     """A value of 64 bytes with the number of its write."""
     return f"{number:0{VALUE_BYTES}}"
 
@@ -61,21 +61,21 @@ class Write(NamedTuple):
     """A write of the open loop that was answered with OK."""
 
     due_s: float
-    latency_s: float  # from the moment when it was due
+    latency_s: float  # from the time when it was due
 
 
-class Clients(NamedTuple):
+class ClosedLoopResult(NamedTuple):
     """The answers that the clients of the closed loop got."""
 
     answered_s: list[list[float]]  # by client: when each of its writes was answered with OK
     errors: list[str]
 
 
-# ---- From outside --------------------------------------------------------------------------------
+# ---- Running the writers as a subprocess ---------------------------------------------------------
 
 
-class _Background:
-    """This module as a process, which ends with the ``with`` block or by ``_finish``."""
+class _WriterProcess:
+    """This module as a subprocess, which exits with the ``with`` block or by ``_finish``."""
 
     def __init__(self, *argv: str) -> None:
         self._process = subprocess.Popen(
@@ -83,7 +83,7 @@ class _Background:
             cwd=ROOT,
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            # Ctrl-C is for the measuring program, which then ends this process.
+            # Ctrl-C is for the benchmark, which then stops this process.
             start_new_session=True,
         )
 
@@ -96,18 +96,18 @@ class _Background:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self._process.kill()  # if it has not ended yet
+        self._process.kill()  # if it has not exited yet
         self._process.communicate()
 
     def _finish(self) -> bytes:
-        """What the process has told. If it has failed, its complaint is on stderr."""
-        told, _ = self._process.communicate()
+        """Stop the process and return its output. If it failed, its error is on stderr."""
+        output, _ = self._process.communicate()
         if self._process.returncode:
-            raise LoadError("the clients that were to write meanwhile have failed")
-        return told
+            raise LoadError("the background writers failed")
+        return output
 
 
-class OpenLoop(_Background):
+class OpenLoop(_WriterProcess):
     """``with OpenLoop(port, keys) as load``: 2,000 SETs per second of ``keys`` keys."""
 
     def __init__(self, port: int, keys: int) -> None:
@@ -118,22 +118,22 @@ class OpenLoop(_Background):
         return [Write(*pair) for pair in json.loads(self._finish())]
 
 
-class ClosedLoop(_Background):
+class ClosedLoop(_WriterProcess):
     """``with ClosedLoop(nodes, keys) as load``: clients that follow the primary."""
 
     def __init__(self, nodes: Sequence[str], keys: int) -> None:
         super().__init__("closed-loop", f"--nodes={','.join(nodes)}", f"--keys={keys}")
 
-    def finish(self) -> Clients:
+    def finish(self) -> ClosedLoopResult:
         """The answers from the beginning to now."""
-        return Clients(*json.loads(self._finish()))
+        return ClosedLoopResult(*json.loads(self._finish()))
 
 
 # ---- The open loop -------------------------------------------------------------------------------
 
 
 class _Connection:
-    """A connection with at most one SET under way."""
+    """A connection with at most one SET in flight."""
 
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection((HOST, port))
@@ -161,11 +161,11 @@ class _Connection:
 
 def _request(keys: int) -> bytes:
     number = random.randrange(keys)
-    name, stored = key(number).encode(), value(number).encode()
+    name, stored = make_key(number).encode(), make_value(number).encode()
     return b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n" % (len(name), name, len(stored), stored)
 
 
-def open_loop(port: int, keys: int) -> list[Write]:
+def run_open_loop(port: int, keys: int) -> list[Write]:
     """Write until standard input ends. Then finish the writes that were due by that time."""
     # Not epoll: its shortest timeout is a millisecond, and two requests are due in that time.
     selector = selectors.SelectSelector()
@@ -205,7 +205,7 @@ def open_loop(port: int, keys: int) -> list[Write]:
 
 
 class _Client(threading.Thread):
-    """Writes again and again until ``stop``."""
+    """A thread that writes in a loop until ``stop`` is set."""
 
     def __init__(self, nodes: str, keys: int, number: int, stop: threading.Event) -> None:
         super().__init__(name=f"writer-{number}", daemon=True)
@@ -220,13 +220,13 @@ class _Client(threading.Thread):
             while not self._stop_asked.is_set():
                 number = random.randrange(self._keys)
                 try:
-                    client.set(key(number), value(number))
+                    client.set(make_key(number), make_value(number))
                     self.answered_s.append(time.monotonic())
                 except KVError as error:
                     self.errors.append(f"{self.name}: {error!r}")
 
 
-def closed_loop(nodes: str, keys: int) -> Clients:
+def run_closed_loop(nodes: str, keys: int) -> ClosedLoopResult:
     """Write until standard input ends."""
     stop = threading.Event()
     clients = [_Client(nodes, keys, number, stop) for number in range(CLIENTS)]
@@ -237,7 +237,7 @@ def closed_loop(nodes: str, keys: int) -> Clients:
     for client in clients:
         client.join()
     errors = [error for client in clients for error in client.errors]
-    return Clients([client.answered_s for client in clients], errors)
+    return ClosedLoopResult([client.answered_s for client in clients], errors)
 
 
 def main() -> None:
@@ -252,9 +252,9 @@ def main() -> None:
     args = parser.parse_args()
     try:
         if args.kind == "open-loop":
-            json.dump(open_loop(args.port, args.keys), sys.stdout)
+            json.dump(run_open_loop(args.port, args.keys), sys.stdout)
         else:
-            json.dump(closed_loop(args.nodes, args.keys), sys.stdout)
+            json.dump(run_closed_loop(args.nodes, args.keys), sys.stdout)
     except (LoadError, OSError) as error:
         sys.exit(f"{args.kind}: {error}")
 

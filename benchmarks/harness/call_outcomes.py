@@ -1,4 +1,4 @@
-"""What programs noticed of a fault, from the times and errors of their calls."""
+"""Computes the impact of a fault on clients from the times and errors of their calls."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 
 from kvstore.settings.address import Address
 
-SILENT_S_MAX: Final = 1.0  # for a call that is under way when nothing fails
+SILENT_S_MAX: Final = 1.0  # for a call that is in flight when nothing fails
 
 
 class Call(NamedTuple):
@@ -23,32 +23,32 @@ class Call(NamedTuple):
 
     @classmethod
     def parse(cls, line: str) -> Call:
-        """From a line of an incrementer."""
+        """Parse a line of an incrementer's output."""
         began, ended, key, error = line.rstrip("\n").split(" ", 3)
         return cls(float(began), float(ended), key, error)
 
     @property
     def caller(self) -> str:
-        """The thread of a program that made the call: it makes one after the other."""
+        """The client thread that made the call. Its calls are sequential."""
         return self.key.rpartition(":")[0]
 
 
-class Round(NamedTuple):
+class FaultRound(NamedTuple):
     """The time from shortly before a fault to the next one."""
 
     fault: str
     began_s: float
-    node: Address | None  # that failed; None if all went on
+    node: Address | None  # the node that failed; None if none did
 
 
 class Wait(NamedTuple):
-    """The time in which a caller wanted an answer, until it got one that was no error."""
+    """The time from a caller's first attempt to its next successful reply."""
 
     began_s: float
     ended_s: float
 
 
-def waits(calls: Iterable[Call], end_s: float) -> Iterator[Wait]:
+def caller_waits(calls: Iterable[Call], end_s: float) -> Iterator[Wait]:
     """The waits of one caller. One that never got an answer counts until ``end_s``."""
     began_s = None
     last_s = end_s
@@ -65,23 +65,23 @@ def waits(calls: Iterable[Call], end_s: float) -> Iterator[Wait]:
 
 
 @dataclass
-class Noticed:
-    """What a program noticed in one round."""
+class FaultImpact:
+    """The errors, longest wait, and lost or duplicated increments of one client in one round."""
 
     errors: int = 0
     wait_s: float = 0.0  # the longest
-    lost: int = 0  # increments that were acknowledged, and are not there
-    twice: int = 0  # increments that were done twice
+    lost: int = 0  # increments that were acknowledged but are missing
+    twice: int = 0  # increments that were applied twice
 
 
-def noticed(
-    calls: Iterable[Call], rounds: Sequence[Round], values: Mapping[str, int], end_s: float
-) -> list[Noticed]:
-    """What one program noticed in each round. ``values`` is what its keys hold in the end."""
-    found = [Noticed() for _ in (None, *rounds)]  # the first is for the time before them
+def impact_per_round(
+    calls: Iterable[Call], rounds: Sequence[FaultRound], values: Mapping[str, int], end_s: float
+) -> list[FaultImpact]:
+    """Compute one client's impact in each round. ``values`` is what its keys hold in the end."""
+    found = [FaultImpact() for _ in (None, *rounds)]  # the first is for the time before them
     begins_s = [each.began_s for each in rounds]
 
-    def round_of(began_s: float) -> Noticed:
+    def round_of(began_s: float) -> FaultImpact:
         return found[bisect(begins_s, began_s)]
 
     by_caller: defaultdict[str, list[Call]] = defaultdict(list)
@@ -92,23 +92,23 @@ def noticed(
         own.lost += not call.error and value == 0
         own.twice += value > 1
     for own_calls in by_caller.values():
-        for wait in waits(own_calls, end_s):
+        for wait in caller_waits(own_calls, end_s):
             own = round_of(wait.began_s)
             own.wait_s = max(own.wait_s, wait.ended_s - wait.began_s)
     return found[1:]
 
 
 @dataclass
-class Summary:
-    """What the programs of one library noticed of one fault, in all rounds."""
+class ImpactSummary:
+    """The impact of one fault on the clients of one library, over all rounds."""
 
-    errors: int = 0  # the most that one program had in a round
+    errors: int = 0  # the most that one client had in a round
     lost: int = 0
     twice: int = 0
     waits_s: dict[int, float] = field(default_factory=dict)  # the longest, by the round's number
 
-    def add(self, number: int, found: Noticed) -> None:
-        """A program noticed this in the round of that number."""
+    def add(self, number: int, found: FaultImpact) -> None:
+        """Add one client's impact in round ``number``."""
         self.errors = max(self.errors, found.errors)
         self.lost += found.lost
         self.twice += found.twice

@@ -1,9 +1,9 @@
-"""The tables and charts of the pages, from the figures in ``benchmarks/results``.
+"""Generates the manual's benchmark tables and charts from ``benchmarks/results``.
 
     python -m benchmarks.harness.doc_tables
 
-A table has its place in a page between ``<!-- results: growth -->`` and ``<!-- end of results -->``.
-A chart has panels of bars, and each panel a scale of its own.
+A table goes into a page between ``<!-- results: growth -->`` and ``<!-- end of results -->``. A
+chart has panels of bars, and each panel has its own scale.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from benchmarks.harness.workload import USUAL, WORKLOADS, Workload
-from docs.tables import DOCS, put
+from benchmarks.harness.workload import BASELINE, WORKLOADS, Workload
+from docs.tables import DOCS, insert_into_page
 
 RESULTS: Final = Path(__file__).parents[1] / "results"
 PAGE_COLUMNS: Final = 118
@@ -24,7 +24,7 @@ PAGE_COLUMNS: Final = 118
 Figures = Mapping[str, Any]  # as in JSON
 
 
-def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+def markdown_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     """A markdown table. All columns except the first are aligned to the right."""
     widths = [max(map(len, column)) for column in zip(heads, *rows, strict=True)]
     rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
@@ -34,14 +34,14 @@ def markdown(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
     )
 
 
-def short(figure: float) -> str:
-    """A figure, with a decimal only where it says something."""
+def format_number(figure: float) -> str:
+    """Format a number, with one decimal only below 100."""
     return f"{figure:,.1f}" if figure < 100 else f"{figure:,.0f}"
 
 
 # ---- This store, etcd and Redis ------------------------------------------------------------------
 
-# "Redis" alone would be a riddle: how fast it is depends on what it waits for.
+# "Redis" alone would be ambiguous: its speed depends on what it waits for.
 SYSTEMS: Final = {
     "kv": "this store",
     "kv-secondary": "through a secondary",
@@ -59,8 +59,8 @@ def _medians(figures: Figures) -> dict[tuple[str, str], Figures]:
     return {(run["workload"], run["system"]): run["median"] for run in figures["throughput"]}
 
 
-def compare(figures: Figures) -> str:
-    return _systems(
+def compare_table(figures: Figures) -> str:
+    return _systems_table(
         "requests/s (p50 / p99, ms)",
         figures,
         WORKLOADS,
@@ -68,14 +68,16 @@ def compare(figures: Figures) -> str:
     )
 
 
-def headline(figures: Figures) -> str:
-    """The rows that the README shows."""
+def headline_table(figures: Figures) -> str:
+    """Format the throughput rows that the README shows."""
     workloads = [workload for workload in WORKLOADS if workload.pipeline == 1]
     systems = [system for system in SYSTEMS if not system.startswith("kv-")]
-    return _systems("requests/s", figures, workloads, lambda run: f"{run['rps']:,.0f}", systems)
+    return _systems_table(
+        "requests/s", figures, workloads, lambda run: f"{run['rps']:,.0f}", systems
+    )
 
 
-def _systems(
+def _systems_table(
     head: str,
     figures: Figures,
     workloads: Iterable[Workload],
@@ -91,13 +93,13 @@ def _systems(
         runs = [medians.get((workload.name, system)) for system in systems]
         if any(runs):
             rows.append([workload.title, *(cell(run) if run else "" for run in runs)])
-    return markdown([head, *(SYSTEMS[system] for system in systems)], rows)
+    return markdown_table([head, *(SYSTEMS[system] for system in systems)], rows)
 
 
 REDIS: Final = ("redis-everysec", "redis")
 
 
-def beside_redis(figures: Figures, costs: Figures) -> str:
+def relative_to_redis_table(figures: Figures, costs: Figures) -> str:
     """This store's speed and memory as a multiple of those of Redis, in both of its settings."""
     medians = _medians(figures)
     rows = []
@@ -109,13 +111,13 @@ def beside_redis(figures: Figures, costs: Figures) -> str:
     for name, (_, _, ratio) in costs["memory"].items():
         if name.startswith("strings"):
             rows.append([f"memory: {name}", *[f"{ratio:.1f}"] * len(REDIS)])
-    return markdown(["this store, as a multiple of", *map(SYSTEMS.__getitem__, REDIS)], rows)
+    return markdown_table(["this store, as a multiple of", *map(SYSTEMS.__getitem__, REDIS)], rows)
 
 
 def _compare_panels(figures: Figures) -> Panels:
     """SET on the left, GET on the right."""
     medians = _medians(figures)
-    for workload in sorted(WORKLOADS, key=lambda workload: workload.under_way):
+    for workload in sorted(WORKLOADS, key=lambda workload: workload.in_flight):
         found = {system: medians.get((workload.name, system)) for system in SYSTEMS}
         bars = [Bar(SYSTEMS[system], run["rps"], system) for system, run in found.items() if run]
         if bars:
@@ -134,12 +136,12 @@ def _label(name: str, value: int) -> str:
 
 def _series(figures: Figures, name: str) -> list[Figures]:
     """The points that differ from the usual one only in this field."""
-    others = USUAL.items() - {(name, USUAL[name])}
+    others = BASELINE.items() - {(name, BASELINE[name])}
     found = [point for point in figures["points"] if others <= point.items()]
     return sorted(found, key=lambda point: point[name])
 
 
-def growth(figures: Figures) -> str:
+def growth_table(figures: Figures) -> str:
     heads = [
         "",
         "SET/s",
@@ -154,21 +156,23 @@ def growth(figures: Figures) -> str:
     def row(label: str, point: Figures) -> list[str]:
         cells = [label]
         for op in ("SET", "GET"):
-            cells += [short(point[op][figure]) for figure in ("rps", "p99_ms", "primary_us")]
-        return [*cells, short(point["GET"]["memory_mib"])]
+            cells += [
+                format_number(point[op][figure]) for figure in ("rps", "p99_ms", "primary_us")
+            ]
+        return [*cells, format_number(point["GET"]["memory_mib"])]
 
     rows = [
-        row("usual case", point) for point in figures["points"] if USUAL.items() <= point.items()
+        row("usual case", point) for point in figures["points"] if BASELINE.items() <= point.items()
     ]
-    for name in USUAL:
-        points = [point for point in _series(figures, name) if point[name] != USUAL[name]]
+    for name in BASELINE:
+        points = [point for point in _series(figures, name) if point[name] != BASELINE[name]]
         rows += [row(f"{name}: {_label(name, point[name])}", point) for point in points]
-    return markdown(heads, rows)
+    return markdown_table(heads, rows)
 
 
 def _growth_panels(figures: Figures) -> Panels:
     for op in ("SET", "GET"):
-        for name in USUAL:
+        for name in BASELINE:
             points = _series(figures, name)
             yield (
                 f"{op}/s by {name}",
@@ -179,44 +183,44 @@ def _growth_panels(figures: Figures) -> Panels:
 # ---- The other tables ----------------------------------------------------------------------------
 
 
-def failover(figures: Figures) -> str:
+def failover_summary(figures: Figures) -> str:
     times_ms = [seconds * 1000 for seconds in figures["failover_s"]]
     half_ms, longest_ms = statistics.median(times_ms), max(times_ms)
     return f"**{half_ms:.0f} ms** in half of {len(times_ms)} kills, and {longest_ms:.0f} ms at the longest."
 
 
-def operations(figures: Figures) -> str:
-    return markdown(["", "measured"], [*figures["rows"].items()])
+def operations_table(figures: Figures) -> str:
+    return markdown_table(["", "measured"], [*figures["rows"].items()])
 
 
-def collection_costs(figures: Figures) -> str:
-    """What was measured of requests, memory and a start."""
+def collection_costs_tables(figures: Figures) -> str:
+    """Format the results for requests, memory and startup."""
     parts = []
     if requests := figures.get("requests"):
         heads = ["as a multiple of SET or GET", "requests/s", "processor time"]
         rows = [[name, *map(str, run[2:])] for name, run in requests.items()]
-        parts.append(markdown(heads, rows))
+        parts.append(markdown_table(heads, rows))
     if memory := figures.get("memory"):
         ratios: dict[str, dict[str, str]] = {}
         for name, (_, _, ratio) in memory.items():
             kind, size = name.split(", ")
-            ratios.setdefault(kind, {})[size] = short(ratio)
+            ratios.setdefault(kind, {})[size] = format_number(ratio)
         sizes = list(next(iter(ratios.values())))
         heads = ["memory, as a multiple of Redis'", *sizes]
         rows = [[kind, *map(found.__getitem__, sizes)] for kind, found in ratios.items()]
-        parts.append(markdown(heads, rows))
+        parts.append(markdown_table(heads, rows))
     if start := figures.get("start"):
         parts.append(f"A node with {start['elements']:,} elements starts in {start['seconds']} s.")
     return "\n\n".join(parts)
 
 
-def _programs(figures: Figures, **wanted: str) -> list[Figures]:
-    """Those of Redis' libraries to which all this applies."""
+def _matching_clients(figures: Figures, **wanted: str) -> list[Figures]:
+    """Return the client results whose fields match ``wanted``."""
     return [each for each in figures["programs"] if wanted.items() <= each.items()]
 
 
 def _waits_s(programs: Iterable[Figures]) -> list[float]:
-    """The longest wait of any of them in each round."""
+    """Return the longest wait of any of these clients in each round."""
     longest_s: dict[object, float] = {}
     for program in programs:
         for number, wait_s in program["waits_s"].items():
@@ -225,15 +229,15 @@ def _waits_s(programs: Iterable[Figures]) -> list[float]:
 
 
 def _counts(programs: Iterable[Figures]) -> tuple[int, int, int]:
-    """The most errors of a program in a round; all increments that were lost, or done twice."""
+    """Return the most errors of a client in a round, and the totals of lost and duplicate writes."""
     errors, lost, twice = zip(
         *((p["errors"], p["lost"], p["twice"]) for p in programs), strict=True
     )
     return max(errors), sum(lost), sum(twice)
 
 
-def _noticed(programs: Sequence[Figures]) -> str:
-    """A cell of the tables: errors, longest wait, lost, done twice."""
+def _impact_cell(programs: Sequence[Figures]) -> str:
+    """Format a table cell: errors, longest wait, lost writes, duplicate writes."""
     if not programs:
         return ""
     errors, lost, twice = _counts(programs)
@@ -249,44 +253,47 @@ CLIENTS: Final = {
 }
 
 
-def _since(programs: Sequence[Figures], figures: Figures) -> str:
-    """When these were measured, if the rest is newer."""
+def _date_suffix(programs: Sequence[Figures], figures: Figures) -> str:
+    """Return the date of these results, if the others are newer."""
     date = programs[0]["date"]
     return "" if date == figures["machine"]["date"] else f" ({date})"
 
 
-def redis_clients(figures: Figures) -> str:
-    """What the programs noticed, by fault and by library."""
+def redis_clients_tables(figures: Figures) -> str:
+    """Format the impact of faults on clients, by fault and by library."""
     faults, libraries, systems = (
         list(dict.fromkeys(program[name] for program in figures["programs"]))
         for name in ("fault", "library", "system")
     )
     rows = [
         [
-            f"{system}: {client}{_since(programs, figures)}",
-            *(_noticed(_programs(figures, system=system, fault=f, **wanted)) for f in faults),
+            f"{system}: {client}{_date_suffix(programs, figures)}",
+            *(
+                _impact_cell(_matching_clients(figures, system=system, fault=f, **wanted))
+                for f in faults
+            ),
         ]
         for system in systems
         for client, wanted in CLIENTS.items()
-        if (programs := _programs(figures, system=system, **wanted))
+        if (programs := _matching_clients(figures, system=system, **wanted))
     ]
-    by_fault = markdown(["client", *faults], rows)
+    by_fault = markdown_table(["client", *faults], rows)
     kills = {"fault": "kill -9", "system": "this store"}
     rows = [
         [
             library,
             *(
-                _noticed(_programs(figures, library=library, **kills, **wanted))
+                _impact_cell(_matching_clients(figures, library=library, **kills, **wanted))
                 for wanted in CLIENTS.values()
             ),
         ]
         for library in libraries
     ]
-    return f"{by_fault}\n\n{markdown(['kill -9', *CLIENTS], rows)}"
+    return f"{by_fault}\n\n{markdown_table(['kill -9', *CLIENTS], rows)}"
 
 
-def _shown(time_s: float) -> str:
-    """A time with a digit that is no zero."""
+def _format_duration(time_s: float) -> str:
+    """Format a duration in seconds, or in milliseconds if it is below 0.1 s."""
     return f"{time_s:.1f} s" if time_s >= 0.1 else f"{time_s * 1000:.0f} ms"
 
 
@@ -299,85 +306,96 @@ COMPARED: Final = {
 FAILOVERS: Final = {"kill -9": "`kill -9`", "FAILOVER": "planned failover"}
 
 
-def failovers(figures: Figures) -> str:
-    """The table of the README: what clients notice when the primary dies, or hands over."""
+def failovers_table(figures: Figures) -> str:
+    """Format the README's table of what clients see in a crash or a planned failover."""
     rows = []
     for client, wanted in COMPARED.items():
         cells, lost, twice = [], 0, 0
         for fault in FAILOVERS:
-            if programs := _programs(figures, fault=fault, **wanted):
+            if programs := _matching_clients(figures, fault=fault, **wanted):
                 errors, its_lost, its_twice = _counts(programs)
-                cells += [_shown(max(_waits_s(programs))), f"{errors:,}"]
+                cells += [_format_duration(max(_waits_s(programs))), f"{errors:,}"]
                 lost, twice = lost + its_lost, twice + its_twice
         if cells:
             rows.append([client, *cells, f"{lost:,}", f"{twice:,}"])
     heads = [head for title in FAILOVERS.values() for head in (f"{title}: longest wait", "errors")]
-    return markdown(["", *heads, "writes lost", "duplicates"], rows)
+    return markdown_table(["", *heads, "writes lost", "duplicates"], rows)
 
 
 # ---- Queues --------------------------------------------------------------------------------------
 
 
-def queue_commands(figures: Figures) -> str:
-    """Each command that queues send."""
+def queue_commands_table(figures: Figures) -> str:
+    """Format the throughput and cost of each command that queues send."""
     heads = ["", "requests/s", "as a multiple of SET", "of Redis", "primary, µs", "secondary, µs"]
     columns = ("rps", "of_set", "of_redis", "primary_us", "secondary_us")
     rows = []
     for name, run in figures["commands"].items():
         rps, *ratios, primary_us, secondary_us = (run[column] for column in columns)
-        rows.append([name, short(rps), *map(str, ratios), short(primary_us), short(secondary_us)])
-    return markdown(heads, rows)
+        rows.append(
+            [
+                name,
+                format_number(rps),
+                *map(str, ratios),
+                format_number(primary_us),
+                format_number(secondary_us),
+            ]
+        )
+    return markdown_table(heads, rows)
 
 
-def secondary(figures: Figures) -> str:
-    """One connection at the primary, and at a secondary."""
+def secondary_table(figures: Figures) -> str:
+    """Format one connection's throughput at the primary and at a secondary."""
     rows = []
     for title, run in figures["workloads"].items():
         low, median, high = (f"{ratio:.2f}" for ratio in run["ratio_quartiles"])
-        speeds = short(run["primary_rps"]), short(run["secondary_rps"])
+        speeds = format_number(run["primary_rps"]), format_number(run["secondary_rps"])
         rows.append([title, *speeds, median, f"{low} to {high}"])
     heads = ["requests/s", "at the primary", "at a secondary", "ratio", "25th to 75th percentile"]
-    return markdown(heads, rows)
+    return markdown_table(heads, rows)
 
 
-def pipelines(figures: Figures) -> str:
-    """What clients send in one go, in two versions of this store."""
+def pipelines_table(figures: Figures) -> str:
+    """Format the times of pipelines in two versions of this store."""
     old, new = figures["versions"]
     rows = [
-        [title, *(short(run[column]) for column in ("old_ms", "new_ms", "ratio"))]
+        [title, *(format_number(run[column]) for column in ("old_ms", "new_ms", "ratio"))]
         for title, run in figures["pipelines"].items()
     ]
-    return markdown(["", f"{old}, ms", f"{new}, ms", "times as fast"], rows)
+    return markdown_table(["", f"{old}, ms", f"{new}, ms", "times as fast"], rows)
 
 
-FATES: Final[Mapping[str, Callable[[Figures], str]]] = {
+QUEUE_COLUMNS: Final[Mapping[str, Callable[[Figures], str]]] = {
     "refused": lambda run: f"{run['refused']:,}",
     "lost": lambda run: f"{run['lost']:,}",
     "duplicates": lambda run: f"{run['twice']:,}",
     "worker exits": lambda run: f"{run['ended']:,}",
     "longest pause": lambda run: f"{run['pause_s']:.1f} s",
 }
-BESIDE: Final = {"this store": "kv", "Redis with Sentinel": "redis"}  # with their colours
+QUEUE_CHART_SYSTEMS: Final = {
+    "this store": "kv",
+    "Redis with Sentinel": "redis",
+}  # with their colours
 
 
-def queues(figures: Figures) -> str:
-    """All runs."""
+def queues_table(figures: Figures) -> str:
+    """Format a row for each run of a queue library."""
     rows = [
         [
             f"{run['system']}: {run['library']} {run['version']}",
             f"{run['tasks']:,}",
             str(run["kills"]),
-            *(cell(run) for cell in FATES.values()),
+            *(cell(run) for cell in QUEUE_COLUMNS.values()),
         ]
         for run in figures["runs"]
     ]
-    return markdown(["clients of", "tasks", "kills", *FATES], rows)
+    return markdown_table(["clients of", "tasks", "kills", *QUEUE_COLUMNS], rows)
 
 
-def _beside(figures: Figures) -> dict[str, list[Figures]]:
-    """The runs that the chart shows, by library, in the order of BESIDE."""
+def _chart_runs(figures: Figures) -> dict[str, list[Figures]]:
+    """Return the runs that the chart shows, by library, in the order of QUEUE_CHART_SYSTEMS."""
     found: dict[str, list[Figures]] = {}
-    for system in BESIDE:
+    for system in QUEUE_CHART_SYSTEMS:
         for run in figures["runs"]:
             if run["system"] == system:
                 found.setdefault(run["library"], []).append(run)
@@ -385,9 +403,13 @@ def _beside(figures: Figures) -> dict[str, list[Figures]]:
 
 
 def _queues_panels(figures: Figures) -> Panels:
-    for library, runs in _beside(figures).items():
+    for library, runs in _chart_runs(figures).items():
         bars = [
-            Bar(run["system"].partition(" with")[0], run["pause_s"], BESIDE[run["system"]])
+            Bar(
+                run["system"].partition(" with")[0],
+                run["pause_s"],
+                QUEUE_CHART_SYSTEMS[run["system"]],
+            )
             for run in runs
         ]
         yield f"{library}: longest pause, s", bars
@@ -395,8 +417,8 @@ def _queues_panels(figures: Figures) -> Panels:
 
 # ---- Applications --------------------------------------------------------------------------------
 
-# The columns, and beside which other one a time is seen.
-TIMES: Final = {
+# Each column's heading, and the column that is the baseline of its ratios.
+APPLICATION_COLUMNS: Final = {
     "redis": ("Redis, always", ""),
     "primary": ("this store", "redis"),
     "secondary": ("at a secondary", "redis"),
@@ -405,23 +427,25 @@ TIMES: Final = {
 }
 
 
-def applications(figures: Figures) -> str:
+def applications_table(figures: Figures) -> str:
     """The time of each job, and in brackets as a multiple of another column's."""
     runs = figures["runs"]
-    systems = [name for name in TIMES if any(name in run["seconds"] for run in runs)]
-    heads = [TIMES[name][0] for name in systems]
-    rows = [[run["job"], *(_time(run["seconds"], name) for name in systems)] for run in runs]
-    return markdown(["", *heads], rows)
+    systems = [name for name in APPLICATION_COLUMNS if any(name in run["seconds"] for run in runs)]
+    heads = [APPLICATION_COLUMNS[name][0] for name in systems]
+    rows = [[run["job"], *(_time_cell(run["seconds"], name) for name in systems)] for run in runs]
+    return markdown_table(["", *heads], rows)
 
 
 def _ratio(seconds: Mapping[str, Sequence[float | None]], system: str) -> float | None:
     """The median of the ratios of each round, so that a slow minute does not count."""
-    pairs = zip(seconds.get(system, []), seconds.get(TIMES[system][1], []), strict=False)
+    pairs = zip(
+        seconds.get(system, []), seconds.get(APPLICATION_COLUMNS[system][1], []), strict=False
+    )
     ratios = [own / other for own, other in pairs if own and other]
     return statistics.median(ratios) if ratios else None
 
 
-def _time(seconds: Mapping[str, Sequence[float | None]], system: str) -> str:
+def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> str:
     times_s = seconds.get(system, [])
     if None in times_s:
         return "fails"
@@ -432,8 +456,8 @@ def _time(seconds: Mapping[str, Sequence[float | None]], system: str) -> str:
     return f"{shown} ({ratio:.1f})" if ratio else shown
 
 
-def beside_redis_by_application(figures: Figures) -> str:
-    """How much longer the jobs of each application take at the primary: a sentence for the page on queues."""
+def applications_summary(figures: Figures) -> str:
+    """Summarize in one sentence each application's job times at the primary, relative to Redis."""
     ratios: dict[str, list[float]] = {}
     for run in figures["runs"]:
         if ratio := _ratio(run["seconds"], "primary"):
@@ -452,7 +476,7 @@ def beside_redis_by_application(figures: Figures) -> str:
 
 WIDTH: Final = 960
 LINE: Final = 24  # from one bar to the next
-# The page of a chart is dark where the reader's is.
+# A chart's background follows the reader's colour scheme.
 STYLE: Final = """\
 text { font: 13px system-ui, sans-serif; fill: #1f2328 }
 .title { font-weight: 600 }
@@ -474,7 +498,9 @@ class Bar(NamedTuple):
 Panels = Iterator[tuple[str, Sequence[Bar]]]  # with their titles
 
 
-def chart(panels: Iterable[tuple[str, Sequence[Bar]]], columns: int, label_width: int) -> str:
+def render_chart(
+    panels: Iterable[tuple[str, Sequence[Bar]]], columns: int, label_width: int
+) -> str:
     """An SVG with the panels in rows."""
     parts = []
     top, column_width = 0, WIDTH // columns
@@ -491,7 +517,7 @@ def chart(panels: Iterable[tuple[str, Sequence[Bar]]], columns: int, label_width
                 parts += [
                     f'<text x="{x}" y="{y}">{bar.label}</text>',
                     f'<rect class="{bar.kind}" x="{begin}" y="{y - 13}" width="{length}" height="17"/>',
-                    f'<text x="{begin + length + 6}" y="{y}">{short(bar.value)}</text>',
+                    f'<text x="{begin + length + 6}" y="{y}">{format_number(bar.value)}</text>',
                 ]
         top += LINE * (max(len(bars) for _, bars in row) + 1) + 12
     head = f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {top + 8}">'
@@ -502,36 +528,38 @@ def chart(panels: Iterable[tuple[str, Sequence[Bar]]], columns: int, label_width
 # ---- The pages -----------------------------------------------------------------------------------
 
 TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
-    "compare": compare,
-    "waitaof": compare,
-    "growth": growth,
-    "failover": failover,
-    "operations": operations,
-    "redis_clients": redis_clients,
-    "queues": queues,
-    "queue_commands": queue_commands,
-    "secondary": secondary,
-    "pipelines": pipelines,
-    "collection_costs": collection_costs,
-    "applications": applications,
+    "compare": compare_table,
+    "waitaof": compare_table,
+    "growth": growth_table,
+    "failover": failover_summary,
+    "operations": operations_table,
+    "redis_clients": redis_clients_tables,
+    "queues": queues_table,
+    "queue_commands": queue_commands_table,
+    "secondary": secondary_table,
+    "pipelines": pipelines_table,
+    "collection_costs": collection_costs_tables,
+    "applications": applications_table,
 }
 
 
-def recorded(name: str) -> Figures:
+def load_results(name: str) -> Figures:
     figures: Figures = json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
     return figures
 
 
-def texts() -> dict[str, str]:
-    """What stands in the pages, by the name of its place."""
+def render_tables() -> dict[str, str]:
+    """Return the text of each table, by the name of its marker in the pages."""
     found = {
-        "headline": headline(recorded("compare")),
-        "beside_redis": beside_redis(recorded("compare"), recorded("collection_costs")),
-        "failovers": failovers(recorded("redis_clients")),
-        "applications_beside_redis": beside_redis_by_application(recorded("applications")),
+        "headline": headline_table(load_results("compare")),
+        "beside_redis": relative_to_redis_table(
+            load_results("compare"), load_results("collection_costs")
+        ),
+        "failovers": failovers_table(load_results("redis_clients")),
+        "applications_beside_redis": applications_summary(load_results("applications")),
     }
     for name, table in TABLES.items():
-        figures = recorded(name)
+        figures = load_results(name)
         machine = figures["machine"]
         conditions = (
             f"Measured on {machine['date']} with {machine['cores']} cores ({machine['processor']}) "
@@ -542,22 +570,22 @@ def texts() -> dict[str, str]:
     return found
 
 
-def charts() -> dict[Path, str]:
+def render_charts() -> dict[Path, str]:
     """All charts by their file."""
     return {
-        DOCS / "compare.svg": chart(_compare_panels(recorded("compare")), 2, 166),
-        DOCS / "growth.svg": chart(_growth_panels(recorded("growth")), 4, 70),
-        DOCS / "queues.svg": chart(_queues_panels(recorded("queues")), 4, 70),
+        DOCS / "compare.svg": render_chart(_compare_panels(load_results("compare")), 2, 166),
+        DOCS / "growth.svg": render_chart(_growth_panels(load_results("growth")), 4, 70),
+        DOCS / "queues.svg": render_chart(_queues_panels(load_results("queues")), 4, 70),
     }
 
 
-def write() -> None:
-    for name, text in texts().items():
-        page, content = put("results", name, text)
+def write_docs() -> None:
+    for name, text in render_tables().items():
+        page, content = insert_into_page("results", name, text)
         page.write_text(content, encoding="utf-8")
-    for path, svg in charts().items():
+    for path, svg in render_charts().items():
         path.write_text(svg, encoding="utf-8")
 
 
 if __name__ == "__main__":
-    write()
+    write_docs()

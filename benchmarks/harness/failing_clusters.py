@@ -1,7 +1,8 @@
-"""Clusters whose primary fails while programs use them: this store, and Redis with Sentinel.
+"""Clusters for fault injection under client load: this store, and Redis with Sentinel.
 
 Both have three nodes on this host. Redis is set up like the example with three boxes in the
-documentation of Sentinel: one master, two replicas, three Sentinels, and ``min-replicas-to-write 1``.
+documentation of Sentinel: one master, two replicas, three Sentinels, and ``min-replicas-to-write
+1``.
 Without that setting, a master that was replaced accepts writes for ten more seconds, and loses them
 all. A master counts as down after 5 seconds.
 """
@@ -21,9 +22,9 @@ from redis.retry import Retry
 from benchmarks.harness.systems import (
     HOST,
     NODES,
+    discard_report,
     primary_of,
     processes_of,
-    silent,
     start_kv_cluster,
     wait_until,
 )
@@ -36,15 +37,15 @@ SERVICE: Final = "mymaster"
 
 
 class FailingCluster(ABC):
-    """What the faults need of a cluster."""
+    """The interface through which faults are injected into a cluster."""
 
     name: str
     clients: Sequence[str]  # the kinds that can use it
     nodes: Sequence[Address]  # that may fail
     sentinels: Sequence[Address]  # where clients ask for the primary
 
-    def known_to(self, kind: str, number: int) -> Sequence[Address]:
-        """The addresses that a client has: a plain one only the first. Each begins elsewhere."""
+    def addresses_for_client(self, kind: str, number: int) -> Sequence[Address]:
+        """Return a client's addresses, rotated by its number. A plain client gets only the first."""
         known = self.sentinels if kind == "sentinel" else self.nodes
         first = number % len(known)
         return [*known[first:], *known[:first]][: 1 if kind == "plain" else None]
@@ -61,12 +62,12 @@ class FailingCluster(ABC):
     def process(self, node: Address) -> psutil.Process: ...
 
     @abstractmethod
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         """Make another node the primary."""
 
     @abstractmethod
-    def revive(self) -> None:
-        """Start the nodes that have ended, and wait until all take part."""
+    def restart_stopped_nodes(self) -> None:
+        """Start the nodes that have exited, and wait until all take part."""
 
     @abstractmethod
     def stop(self) -> None: ...
@@ -89,36 +90,36 @@ class ThisStore(FailingCluster):
         names = {each.address: each.node_id for each in self._manager.nodes}
         return processes_of(self._manager)[names[node]]
 
-    def hand_over(self) -> None:
-        self._manager.failover(report=silent)
+    def transfer_leadership(self) -> None:
+        self._manager.failover(report=discard_report)
 
-    def revive(self) -> None:
-        self._manager.start(report=silent)
+    def restart_stopped_nodes(self) -> None:
+        self._manager.start(report=discard_report)
 
     def stop(self) -> None:
-        self._manager.stop(report=silent)
+        self._manager.stop(report=discard_report)
 
 
 class WithLearner(ThisStore):
-    """The same, with a learner that serves the programs of this machine, and never fails."""
+    """This store, plus a learner that serves this machine's clients and never fails."""
 
     clients: Sequence[str] = (*ThisStore.clients, "learner")
 
     def start(self, directory: Path) -> None:
         super().start(directory)
         try:
-            self._manager.add("learner", learner=True, report=silent)
+            self._manager.add("learner", learner=True, report=discard_report)
         except BaseException:
             self.stop()
             raise
         self.learner = self._manager.node("learner").address
 
-    def known_to(self, kind: str, number: int) -> Sequence[Address]:
-        return [self.learner] if kind == "learner" else super().known_to(kind, number)
+    def addresses_for_client(self, kind: str, number: int) -> Sequence[Address]:
+        return [self.learner] if kind == "learner" else super().addresses_for_client(kind, number)
 
 
 class LastNodeLeads(ThisStore):
-    """The same, but when all nodes take part, the last one is the primary.
+    """This store, with the last node as the primary whenever all nodes take part.
 
     So the other two can be nodes that never fail, however often the primary does.
     """
@@ -127,12 +128,12 @@ class LastNodeLeads(ThisStore):
         super().start(directory)
         self._lead()
 
-    def revive(self) -> None:
-        super().revive()
+    def restart_stopped_nodes(self) -> None:
+        super().restart_stopped_nodes()
         self._lead()
 
     def _lead(self) -> None:
-        self._manager.failover(self._manager.nodes[-1].node_id, report=silent)
+        self._manager.failover(self._manager.nodes[-1].node_id, report=discard_report)
 
 
 class RedisWithSentinel(FailingCluster):
@@ -159,7 +160,7 @@ class RedisWithSentinel(FailingCluster):
         self._spawn(master, *safety)
         for replica in replicas:
             self._spawn(replica, *safety, f"replicaof {HOST} {master.port}")
-        wait_until(lambda: _replicas(master) == len(replicas), "Redis")
+        wait_until(lambda: _count_online_replicas(master) == len(replicas), "Redis")
         for sentinel in self.sentinels:
             self._spawn(
                 sentinel,
@@ -168,7 +169,7 @@ class RedisWithSentinel(FailingCluster):
                 f"sentinel failover-timeout {SERVICE} 60000",
                 f"sentinel parallel-syncs {SERVICE} 1",
             )
-        wait_until(self._is_whole, self.name)
+        wait_until(self._is_healthy, self.name)
 
     def _spawn(self, server: Address, *settings: str) -> None:
         """Start a server, with the file that it had before if there are no settings."""
@@ -181,32 +182,32 @@ class RedisWithSentinel(FailingCluster):
         mode = ["--sentinel"] if server in self.sentinels else []
         self._processes[server] = psutil.Popen(["redis-server", str(file), *mode])
 
-    def _is_whole(self) -> bool:
+    def _is_healthy(self) -> bool:
         """Whether all Sentinels know each other and the same master, and it has all replicas."""
-        masters = [_ask(each, "SENTINEL MASTER", SERVICE) for each in self.sentinels]
+        masters = [_execute(each, "SENTINEL MASTER", SERVICE) for each in self.sentinels]
         return (
             all(master["num-other-sentinels"] == NODES - 1 for master in masters)
             and not any(master["is_sdown"] for master in masters)
             and len({master["port"] for master in masters}) == 1
-            and _replicas(self.primary()) == NODES - 1
+            and _count_online_replicas(self.primary()) == NODES - 1
         )
 
     def primary(self) -> Address:
-        return Address(*_ask(self.sentinels[0], "SENTINEL GET-MASTER-ADDR-BY-NAME", SERVICE))
+        return Address(*_execute(self.sentinels[0], "SENTINEL GET-MASTER-ADDR-BY-NAME", SERVICE))
 
     def process(self, node: Address) -> psutil.Process:
         return self._processes[node]
 
-    def hand_over(self) -> None:
+    def transfer_leadership(self) -> None:
         old = self.primary()
-        _ask(self.sentinels[0], "SENTINEL FAILOVER", SERVICE)
+        _execute(self.sentinels[0], "SENTINEL FAILOVER", SERVICE)
         wait_until(lambda: self.primary() != old, self.name)
 
-    def revive(self) -> None:
+    def restart_stopped_nodes(self) -> None:
         for node in self.nodes:
             if self._processes[node].poll() is not None:
                 self._spawn(node)
-        wait_until(self._is_whole, self.name)
+        wait_until(self._is_healthy, self.name)
 
     def stop(self) -> None:
         for process in self._processes.values():
@@ -214,16 +215,15 @@ class RedisWithSentinel(FailingCluster):
             process.wait()
 
 
-def _ask(server: Address, *words: str) -> Any:
-    """Redis' answer. Raises LoadError."""
+def _execute(server: Address, *args: str) -> Any:
+    """Send a command to Redis and return its reply. Raises LoadError."""
     try:
         with redis.Redis(*server, retry=Retry(NoBackoff(), 0), decode_responses=True) as client:
-            return client.execute_command(*words)
+            return client.execute_command(*args)
     except redis.RedisError as error:
         raise LoadError(f"Redis at {server}: {error!r}") from error
 
 
-def _replicas(master: Address) -> int:
-    """How many replicas get each change from ``master``."""
-    found = _ask(master, "INFO", "replication")
+def _count_online_replicas(master: Address) -> int:
+    found = _execute(master, "INFO", "replication")
     return sum(found.get(f"slave{n}", {}).get("state") == "online" for n in range(NODES - 1))

@@ -1,4 +1,4 @@
-"""What all benchmarks share: facts about the machine, and what becomes of the figures.
+"""Reporting for all benchmarks: facts about the machine, and printing and recording results.
 
 Each program prints a table in markdown. With ``--record`` it also writes the figures as JSON, and
 ``doc_tables.py`` brings them into the docs. They hold no host name, user or path.
@@ -24,16 +24,16 @@ FSYNC_TRIALS: Final = 200
 FSYNC_BYTES: Final = 4096
 
 
-def say(text: str) -> None:
+def print_progress(text: str) -> None:
     """Print progress on stderr, so that stdout has only the table."""
     print(text, file=sys.stderr, flush=True)
 
 
-# ---- When and where ------------------------------------------------------------------------------
+# ---- Machine facts -------------------------------------------------------------------------------
 
 
 def machine_facts(directory: Path) -> dict[str, str | float | None]:
-    """The date, and what explains the figures. The nodes use the disk of ``directory``."""
+    """Return the date and the hardware and software facts. The nodes use the disk of ``directory``."""
     sync_ms = _fdatasync_ms(directory / "fsync-trial")
     return {
         "date": datetime.datetime.now(datetime.UTC).date().isoformat(),
@@ -69,7 +69,7 @@ def _processor() -> str:
     return names[0] if names else platform.machine()
 
 
-# ---- What is kept --------------------------------------------------------------------------------
+# ---- Recording -----------------------------------------------------------------------------------
 
 
 def add_record_option(parser: argparse.ArgumentParser) -> None:
@@ -88,14 +88,14 @@ def report(
     is_recorded: bool,
     note: str = "",
 ) -> None:
-    """Print the table of these figures. Also keep them, if that is wanted."""
+    """Print the table of these figures, and record them if ``is_recorded``."""
     found = {"machine": machine, "note": note, **figures}
     print(doc_tables.TABLES[name](found))
     if is_recorded:
         lines = [f"{json.dumps(field)}: {json.dumps(value)}" for field, value in found.items()]
         text = "{\n" + ",\n".join(lines) + "\n}\n"
         (doc_tables.RESULTS / f"{name}.json").write_text(text, encoding="utf-8")
-        doc_tables.write()
+        doc_tables.write_docs()
 
 
 def rounded(sample: Sample | Cost) -> dict[str, float]:

@@ -1,6 +1,6 @@
 """A load of SETs in client sessions, which redis-benchmark cannot send: each has a serial of its own.
 
-Each connection has its own session, as each ``KVStoreClient`` has, and one request under way.
+Each connection has its own session, as each ``KVStoreClient`` has, and one request in flight.
 
     python -m benchmarks.harness.session_load --port 6379 --connections 50 --requests 100000
 """
@@ -14,7 +14,7 @@ import selectors
 import socket
 import time
 
-from benchmarks.harness.workload import LoadError, Sample, key, percentile
+from benchmarks.harness.workload import LoadError, Sample, make_key, percentile
 from kvstore.protocol.resp import encode_request
 
 RECEIVE_BYTES = 4096
@@ -40,7 +40,7 @@ class Connection:
     def send(self, keys: int, value: bytes) -> None:
         self._serial += 1
         head = [b"SESSION", b"DO", self._session, *[b"%d" % self._serial] * 2]
-        request = encode_request([*head, b"SET", key(random.randrange(keys)), value])
+        request = encode_request([*head, b"SET", make_key(random.randrange(keys)), value])
         self._sent_s = time.perf_counter()
         self.socket.sendall(request)
 

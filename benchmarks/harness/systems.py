@@ -40,13 +40,13 @@ from benchmarks.harness.workload import (
     LoadError,
     Sample,
     Workload,
-    key,
+    make_key,
     percentile,
 )
 from cluster_manager import ClusterManager
-from kvstore.manager.local_nodes import Node
+from kvstore.manager.local_nodes import LocalNode
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.node_client import ask
+from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -69,11 +69,11 @@ H2LOAD_WARM_UP = "500ms"
 class System(Protocol):
     """The methods that compare.py calls on each system."""
 
-    name: str  # the word for ``--systems``
+    name: str  # the name for ``--systems``
     ops: tuple[str, ...]  # the operations to measure
 
-    def missing(self) -> str | None:
-        """A sentence about a program that is not installed; None if all are there."""
+    def missing_dependency(self) -> str | None:
+        """Describe a required executable that is not installed; None if all are."""
 
     def start(self, directory: Path) -> None:
         """Start the nodes, and return when all of them take part."""
@@ -105,7 +105,7 @@ def scratch_directory() -> Iterator[Path]:
 
 
 def _require_disk(directory: Path) -> None:
-    """End the program if ``directory`` is in memory, where fsync costs nothing."""
+    """Exit if ``directory`` is in memory, where fsync costs nothing."""
     mounts = {Path(p.mountpoint): p.fstype for p in psutil.disk_partitions(all=True)}
     nearest = next((d for d in (directory, *directory.parents) if d in mounts), None)
     if nearest and mounts[nearest] in MEMORY_FILESYSTEMS:
@@ -120,8 +120,8 @@ def missing_program(*programs: str) -> str | None:
     return f"{' and '.join(absent)} not found on the PATH" if absent else None
 
 
-def require(*programs: str) -> None:
-    """End the program if one of these is not installed."""
+def require_programs(*programs: str) -> None:
+    """Exit if one of these executables is not installed."""
     if missing := missing_program(*programs):
         sys.exit(f"{missing}: install what is missing first")
 
@@ -172,7 +172,7 @@ class Processes:
         self._children.clear()
 
 
-# ---- What speaks RESP: this cluster and Redis ----------------------------------------------------
+# ---- RESP servers: this store and Redis ----------------------------------------------------------
 
 
 @contextmanager
@@ -190,19 +190,21 @@ def fill_by_resp(port: int, keys: int, value_bytes: int = VALUE_BYTES) -> None:
     with _load_errors(), redis.Redis(host=HOST, port=port) as client:
         for first in range(0, keys, step):
             numbers = range(first, min(first + step, keys))
-            client.execute_command("MSET", *(part for n in numbers for part in (key(n), value)))
+            client.execute_command(
+                "MSET", *(part for n in numbers for part in (make_key(n), value))
+            )
 
 
 def check_by_resp(port: int, keys: int, value: bytes, requests: float) -> None:
     """Raise LoadError if too few keys hold ``value`` after ``requests`` SETs of random keys.
 
     n random requests miss a share of exp(-n/k) of k keys. The check reads enough keys to find
-    EXPECTED_KEYS of the rest, and is content with half of them, so that chance cannot fail it.
+    EXPECTED_KEYS of the rest, and is content with half of them, so that bad luck cannot fail it.
     """
     expected = 1 - math.exp(-requests / keys)
     numbers = random.sample(range(keys), min(math.ceil(EXPECTED_KEYS / expected), keys))
     with _load_errors(), redis.Redis(host=HOST, port=port) as client:
-        held = client.execute_command("MGET", *(key(number) for number in numbers))
+        held = client.execute_command("MGET", *(make_key(number) for number in numbers))
     found = sum(stored == value for stored in held) / len(numbers)
     if found < expected / 2:
         raise LoadError(f"{found:.0%} of the keys were written, {expected:.0%} were sent")
@@ -229,12 +231,12 @@ class RedisBenchmark:
         """
         value = random_value(workload)
         if workload not in self._rps:
-            self._rps[workload] = self._try(port, workload, keys, value)
-        requests = max(workload.under_way, int(self._rps[workload] * seconds))
+            self._rps[workload] = self._estimate_rps(port, workload, keys, value)
+        requests = max(workload.in_flight, int(self._rps[workload] * seconds))
 
-        before_s = [used_s(process) for process in processes]
+        before_s = [cpu_time_s(process) for process in processes]
         sample = redis_benchmark(port, workload, keys, requests, value)
-        after_s = [used_s(process) for process in processes]
+        after_s = [cpu_time_s(process) for process in processes]
 
         self._rps[workload] = sample.rps
         if workload.op != "GET":
@@ -243,9 +245,9 @@ class RedisBenchmark:
         return sample, [(after - before) / requests * 1e6 for before, after in used]
 
     @staticmethod
-    def _try(port: int, workload: Workload, keys: int, value: str) -> float:
+    def _estimate_rps(port: int, workload: Workload, keys: int, value: str) -> float:
         """The requests per second, from trials that grow until one takes long enough."""
-        requests = 2 * workload.under_way
+        requests = 2 * workload.in_flight
         while True:
             rps = redis_benchmark(port, workload, keys, requests, value).rps
             if requests / rps >= TRIAL_S:
@@ -268,15 +270,15 @@ def redis_benchmark(
         return Sample(**json.loads(output))
     # An argument has at most 128 KiB, so a value comes by standard input (-x).
     command = ["-x", "SET"] if workload.op == "SET" else [workload.op]
-    words = [*command, f"{KEY_PREFIX}__rand_int__"]
+    args = [*command, f"{KEY_PREFIX}__rand_int__"]
     return run_redis_benchmark(
-        port, words, workload.connections, requests, keys, pipeline=workload.pipeline, value=value
+        port, args, workload.connections, requests, keys, pipeline=workload.pipeline, value=value
     )
 
 
 def run_redis_benchmark(
     port: int,
-    words: Sequence[str],
+    args: Sequence[str],
     connections: int,
     requests: int,
     keys: int,
@@ -284,14 +286,14 @@ def run_redis_benchmark(
     pipeline: int = 1,
     value: str = "",
 ) -> Sample:
-    """The same for any request, in which __rand_int__ stands for a number below ``keys``."""
+    """Run redis-benchmark with any request. __rand_int__ stands for a number below ``keys``."""
     output = run_tool(
         [
             "redis-benchmark",
             *("-h", HOST, "-p", str(port), "--csv", "-e"),
             *("-c", str(connections), "-P", str(pipeline)),
             *("-n", str(requests), "-r", str(keys)),
-            *words,
+            *args,
         ],
         value,
     )
@@ -303,7 +305,7 @@ def run_redis_benchmark(
     return Sample(float(row["rps"]), float(row["p50_latency_ms"]), float(row["p99_latency_ms"]))
 
 
-def used_s(process: psutil.Process) -> float:
+def cpu_time_s(process: psutil.Process) -> float:
     """The processor time that a process has used, in the kernel too."""
     times = process.cpu_times()
     return times.user + times.system
@@ -323,11 +325,11 @@ def start_kv_cluster(
     """Start nodes with the code of ``tree``, and wait until they vote."""
     server_script = tree / SERVER_SCRIPT.name
     manager = ClusterManager(nodes, None, directory, flags, server_script=server_script)
-    manager.start(report=silent)
+    manager.start(report=discard_report)
     return manager
 
 
-def primary_of(manager: ClusterManager) -> Node:
+def primary_of(manager: ClusterManager) -> LocalNode:
     """The node that is primary now. Raises LoadError if there is none."""
     name = manager.status().primary
     if name is None:
@@ -343,8 +345,8 @@ def processes_of(manager: ClusterManager) -> dict[str, psutil.Process]:
     return {node_id: psutil.Process(pid) for node_id, pid in pids.items()}
 
 
-def silent(_: str) -> None:
-    """Drops the manager's reports, which are no part of the table."""
+def discard_report(_: str) -> None:
+    """Discard a progress report of the manager."""
 
 
 class KVCluster:
@@ -365,14 +367,14 @@ class KVCluster:
         assert self._manager is not None, "not started"
         return self._manager
 
-    def missing(self) -> str | None:
+    def missing_dependency(self) -> str | None:
         return missing_program("redis-benchmark")
 
     def start(self, directory: Path) -> None:
         self._manager = start_kv_cluster(directory, self._nodes, self.flags, self._tree)
 
     def version(self) -> str:
-        return str(ask(self.manager.addresses[0], "STATUS")["version"])
+        return str(query_node(self.manager.addresses[0], "STATUS")["version"])
 
     def fill(self, keys: int, value_bytes: int = VALUE_BYTES) -> None:
         fill_by_resp(primary_of(self.manager).port, keys, value_bytes)
@@ -392,11 +394,11 @@ class KVCluster:
 
     def stop(self) -> None:
         if self._manager is not None:
-            self._manager.stop(report=silent)
+            self._manager.stop(report=discard_report)
 
 
 class KVLeaseCluster(KVCluster):
-    """The same with ``--read-mode lease``: reads ask nobody, but trust the clocks."""
+    """This store with ``--read-mode lease``: reads need no quorum round, but trust the clocks."""
 
     name = "kv-lease"
     ops: tuple[str, ...] = ("GET",)
@@ -404,7 +406,7 @@ class KVLeaseCluster(KVCluster):
 
 
 class KVSecondary(KVCluster):
-    """The same through a secondary, as programs use it that know any one node."""
+    """This store through a secondary, as used by clients that know any one node."""
 
     name = "kv-secondary"
 
@@ -415,13 +417,13 @@ class KVSecondary(KVCluster):
 
 
 class KVLearner(KVCluster):
-    """The same through a learner, as programs use it that have one on their own machine."""
+    """This store through a learner, as used by clients with one on their own machine."""
 
     name = "kv-learner"
 
     def start(self, directory: Path) -> None:
         super().start(directory)
-        self.manager.add("learner", learner=True, report=silent)
+        self.manager.add("learner", learner=True, report=discard_report)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         return self._load.run(self.manager.node("learner").port, workload, keys, seconds)[0]
@@ -448,10 +450,10 @@ class RedisReplicas:
 
     @property
     def port(self) -> int:
-        """The primary's."""
+        """The primary's port."""
         return self._ports[0]
 
-    def missing(self) -> str | None:
+    def missing_dependency(self) -> str | None:
         return missing_program("redis-server", "redis-benchmark")
 
     def start(self, directory: Path) -> None:
@@ -512,13 +514,13 @@ class RedisReplicas:
 
 
 class RedisWaitaof(RedisReplicas):
-    """Redis as it promises what this store does: a SET is on the disks of the primary and of a replica."""
+    """Redis with this store's guarantee: a SET is on the disks of the primary and of a replica."""
 
     name = "redis-waitaof"
     ops: tuple[str, ...] = ("SET",)
 
-    def missing(self) -> str | None:
-        if absent := super().missing():
+    def missing_dependency(self) -> str | None:
+        if absent := super().missing_dependency():
             return absent
         version = run_tool(["redis-server", "--version"]).partition("v=")[2].split(".")
         is_new = (int(version[0]), int(version[1])) >= (7, 2)
@@ -529,9 +531,9 @@ class RedisWaitaof(RedisReplicas):
         )
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
-        """The faster of two ways. Sent together with its SET, a lone WAITAOF mostly takes a second."""
-        ways = (["--waitaof"], ["--waitaof", "--apart"])
-        return max(self._write_and_wait(workload, keys, seconds, *flags) for flags in ways)
+        """Measure the faster of two variants. Sent with its SET, a lone WAITAOF mostly takes a second."""
+        variants = (["--waitaof"], ["--waitaof", "--apart"])
+        return max(self._write_and_wait(workload, keys, seconds, *flags) for flags in variants)
 
 
 class RedisEverysec(RedisReplicas):
@@ -567,7 +569,7 @@ class EtcdCluster:
         self._leader_port = 0
         self._processes = Processes()
 
-    def missing(self) -> str | None:
+    def missing_dependency(self) -> str | None:
         return missing_program("etcd", "h2load")
 
     def start(self, directory: Path) -> None:
@@ -593,13 +595,13 @@ class EtcdCluster:
 
     def _find_leader(self) -> bool:
         for port in self._ports:
-            status = self._ask(port, "maintenance/status", {})
+            status = self._request(port, "maintenance/status", {})
             if status.get("leader", "0") == status["header"]["member_id"]:
                 self._leader_port = port
         return self._leader_port != 0
 
     @staticmethod
-    def _ask(port: int, method: str, body: Mapping[str, object]) -> dict[str, dict[str, str]]:
+    def _request(port: int, method: str, body: Mapping[str, object]) -> dict[str, dict[str, str]]:
         """Send one request to the JSON gateway, which is handy but too slow for load."""
         connection = http.client.HTTPConnection(HOST, port, timeout=START_S_MAX)
         try:
@@ -612,20 +614,20 @@ class EtcdCluster:
         return answer
 
     def version(self) -> str:
-        return str(self._ask(self._leader_port, "maintenance/status", {})["version"])
+        return str(self._request(self._leader_port, "maintenance/status", {})["version"])
 
     def fill(self, keys: int) -> None:
         value = base64.b64encode(b"." * VALUE_BYTES).decode()
         for first in range(0, keys, ETCD_FILL_KEYS):
             puts = [
-                {"requestPut": {"key": base64.b64encode(key(n)).decode(), "value": value}}
+                {"requestPut": {"key": base64.b64encode(make_key(n)).decode(), "value": value}}
                 for n in range(first, min(first + ETCD_FILL_KEYS, keys))
             ]
-            self._ask(self._leader_port, "kv/txn", {"success": puts})
+            self._request(self._leader_port, "kv/txn", {"success": puts})
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         self._find_leader()
-        chosen = key(random.randrange(keys))
+        chosen = make_key(random.randrange(keys))
         fields = [chosen]
         if workload.op == "SET":
             fields.append(random_value(workload).encode())
@@ -662,7 +664,7 @@ class EtcdCluster:
     def _revision(self, chosen: bytes) -> int:
         """etcd's revision, which counts every write to any key."""
         body = {"key": base64.b64encode(chosen).decode()}
-        return int(self._ask(self._leader_port, "kv/range", body)["header"]["revision"])
+        return int(self._request(self._leader_port, "kv/range", body)["header"]["revision"])
 
     @staticmethod
     def _check_written(answered: int, written: int) -> None:

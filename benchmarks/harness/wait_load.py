@@ -16,7 +16,7 @@ import selectors
 import socket
 import time
 
-from benchmarks.harness.workload import LoadError, Sample, key, percentile
+from benchmarks.harness.workload import LoadError, Sample, make_key, percentile
 from kvstore.protocol.resp import encode_request
 
 WAIT_TIMEOUT_MS = 5000
@@ -42,12 +42,12 @@ class Batches:
         is_apart: bool = False,
     ) -> None:
         sets = [
-            encode_request([b"SET", key(number), value.encode()])
+            encode_request([b"SET", make_key(number), value.encode()])
             for number in random.sample(range(keys), keys)
         ]
-        words = [b"WAITAOF", b"1", b"1"] if waits_for_disks else [b"WAIT", b"1"]
-        wait = encode_request([*words, b"%d" % WAIT_TIMEOUT_MS])
-        self.later = wait if is_apart else b""  # is sent when the SETs are answered
+        args = [b"WAITAOF", b"1", b"1"] if waits_for_disks else [b"WAIT", b"1"]
+        wait = encode_request([*args, b"%d" % WAIT_TIMEOUT_MS])
+        self.deferred_wait = wait if is_apart else b""  # sent once the SETs are answered
         starts = range(0, keys - pipeline + 1, pipeline)
         self._requests = itertools.cycle(
             [
@@ -69,7 +69,7 @@ class Batches:
 
 
 class Connection:
-    """A connection with one batch under way."""
+    """A connection with one batch in flight."""
 
     def __init__(self, port: int, batches: Batches) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port))
@@ -90,8 +90,8 @@ class Connection:
         if not data:
             raise LoadError("the server closed the connection")
         self._received += data
-        if self._batches.later and self._received == _STORED * self._batches.pipeline:
-            self.socket.sendall(self._batches.later)
+        if self._batches.deferred_wait and self._received == _STORED * self._batches.pipeline:
+            self.socket.sendall(self._batches.deferred_wait)
         if len(self._received) < self._batches.reply_bytes and not self._received.startswith(b"-"):
             return None
         self._batches.check(self._received)

@@ -21,28 +21,28 @@ VALUE_BYTES = 16
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """One row of the table: an operation, and how many requests are under way."""
+    """One row of the table: an operation, and how many requests are in flight."""
 
     op: str  # "SET", "GET", or that of IN_SESSION
     connections: int
-    pipeline: int = 1  # requests under way on each connection
+    pipeline: int = 1  # requests in flight on each connection
     value_bytes: int = VALUE_BYTES
 
     @property
     def name(self) -> str:
-        """The word for ``--only``."""
+        """The name for ``--only``."""
         suffix = f"-p{self.pipeline}" if self.pipeline > 1 else ""
         return f"{self.op.lower().replace(' ', '-')}-{self.connections}c{suffix}"
 
     @property
     def title(self) -> str:
-        """The words for people."""
+        """The title for tables and progress messages."""
         who = "1 connection" if self.connections == 1 else f"{self.connections} connections"
         depth = f" x {self.pipeline} pipelined" if self.pipeline > 1 else ""
         return f"{self.op}, {who}{depth}"
 
     @property
-    def under_way(self) -> int:
+    def in_flight(self) -> int:
         """How many requests are sent before the first answer."""
         return self.connections * self.pipeline
 
@@ -57,13 +57,13 @@ WORKLOADS = tuple(
 IN_SESSION = Workload("SET in session", 50)
 
 # The case that growth.py changes in one field at a time.
-USUAL = {"connections": 50, "value": VALUE_BYTES, "nodes": 3, "keys": 100_000}
+BASELINE = {"connections": 50, "value": VALUE_BYTES, "nodes": 3, "keys": 100_000}
 
-KEY_PREFIX = "load"  # "key:" are the keys of writers.py
+KEY_PREFIX = "load"  # "key:" is the prefix of background_writers.py
 KEY_DIGITS = 12  # redis-benchmark replaces __rand_int__ by this many digits
 
 
-def key(number: int) -> bytes:
+def make_key(number: int) -> bytes:
     """The key that redis-benchmark makes of this number: 16 bytes."""
     return f"{KEY_PREFIX}{number:0{KEY_DIGITS}}".encode()
 

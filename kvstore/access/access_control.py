@@ -29,9 +29,9 @@ from kvstore import manual
 from kvstore.access.users import (
     User,
     default_user,
-    from_text,
     hash_password,
     new_user,
+    parse_stored_user,
     with_rules,
 )
 from kvstore.commands.registry import lookup
@@ -44,8 +44,8 @@ from kvstore.errors import (
     StrangerError,
     WrongPasswordError,
 )
-from kvstore.protocol.arguments import printable, whole_text
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.arguments import decode_arg, printable
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
@@ -56,14 +56,14 @@ log = logging.getLogger(__name__)
 
 DENIALS_MAX: Final = 128  # that ACL LOG shows, as in Redis
 DENIAL_REPEATS_S: Final = 60.0  # within this time a repeated denial only increments its count
-GUESSES_FREE: Final = 5
-GUESS_PAUSE_S: Final = 1.0
-GUESS_WAIT_S_MAX: Final = 5.0
+AUTH_FAILURES_FREE: Final = 5
+AUTH_THROTTLE_INTERVAL_S: Final = 1.0
+AUTH_THROTTLE_WAIT_S_MAX: Final = 5.0
 ADDRESSES_MAX: Final = 10_000
 
 # The permissions of an unauthenticated client: Sentinel queries, and what libraries send around
 # them. It may subscribe only to the channels about nodes.
-ASKER: Final = with_rules(
+SENTINEL_CLIENT_USER: Final = with_rules(
     new_user("nobody"),
     (
         *(b"+sentinel", b"+ping", b"+client|setname", b"+client|setinfo"),
@@ -73,9 +73,9 @@ ASKER: Final = with_rules(
     ),
 )
 # There is no such command, but redis-py goes on only if the error says that.
-ASKED_IN_VAIN: Final = "client|maint_notifications"
+REDIS_PY_PROBE_COMMAND: Final = "client|maint_notifications"
 
-_STRANGER = (
+_NO_PASSWORD_ERROR = (
     "this node has no password, so it serves only clients on its own host. Give every node a "
     "--password-file, or let clients show a certificate with --tls-auth-clients yes: see "
     f"{manual.SECURITY}"
@@ -88,7 +88,7 @@ def is_loopback(host: str) -> bool:
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
 
 
-class Link(Protocol):
+class AclSocket(Protocol):
     """The part of ``ClientSocket`` used here: see ``kvstore/service/client_socket.py``."""
 
     address: str
@@ -96,24 +96,24 @@ class Link(Protocol):
     @property
     def host(self) -> str: ...
     @property
-    def is_stranger(self) -> bool: ...
-    def cut_off(self) -> None: ...
-    def rest(self, duration_s: float) -> bool: ...
+    def is_untrusted_remote(self) -> bool: ...
+    def disconnect(self) -> None: ...
+    def sleep_while_connected(self, duration_s: float) -> bool: ...
 
 
-class Visitor(Protocol):
+class AclClient(Protocol):
     """The part of a client used here: see ``kvstore/service/client.py``."""
 
     user: User | None
-    is_leaving: bool  # it gets the reply to its last request, and no other
+    close_after_reply: bool  # it gets the reply to its last request, and no other
 
     @property
-    def may_all(self) -> bool: ...
+    def is_unrestricted(self) -> bool: ...
     @property
     def queue(self) -> object: ...  # None: it is in no transaction
     @property
-    def link(self) -> Link: ...
-    def listening_requests(self) -> list[Argv]: ...
+    def socket(self) -> AclSocket: ...
+    def subscription_commands(self) -> list[Argv]: ...
     def describe(self) -> str: ...
 
 
@@ -131,13 +131,15 @@ class DenialRecord:
 
 
 @dataclass
-class _Guesser:
+class _AuthFailures:
     count: int = 0  # of wrong passwords
-    last: deque[str] = field(default_factory=lambda: deque(maxlen=GUESSES_FREE))  # hashes of these
+    last: deque[str] = field(
+        default_factory=lambda: deque(maxlen=AUTH_FAILURES_FREE)
+    )  # hashes of these
     next_s: float = 0.0  # when the next password may be checked
 
 
-class Guesses:
+class AuthThrottle:
     """Throttles password guessing, for each pair of user and client address.
 
     After AUTH_FAILURES_FREE wrong passwords, one password is checked every
@@ -154,42 +156,42 @@ class Guesses:
         self._clock = clock
         # By host and user, the latest last. Unknown names all count as "", so that invented names
         # can't evict the others.
-        self._guessers: OrderedDict[tuple[str, str], _Guesser] = OrderedDict()
+        self._failures: OrderedDict[tuple[str, str], _AuthFailures] = OrderedDict()
 
-    def take_turn(self, whose: tuple[str, str], guess: str) -> float:
+    def reserve_attempt(self, source: tuple[str, str], attempt_hash: str) -> float:
         """Reserve an attempt; returns the seconds until this password may be checked.
 
         Raises WrongPasswordError if too many wait already.
         """
-        guesser = self._guessers.get(whose)
-        if guesser is None or guesser.count < GUESSES_FREE or guess in guesser.last:
+        failures = self._failures.get(source)
+        if failures is None or failures.count < AUTH_FAILURES_FREE or attempt_hash in failures.last:
             return 0.0
         now_s = self._clock()
-        pause_s = max(0.0, guesser.next_s - now_s)
-        if pause_s > GUESS_WAIT_S_MAX:
+        pause_s = max(0.0, failures.next_s - now_s)
+        if pause_s > AUTH_THROTTLE_WAIT_S_MAX:
             raise WrongPasswordError(
                 "too many wrong passwords for this user come from your address: try again later"
             )
-        guesser.next_s = now_s + pause_s + GUESS_PAUSE_S
+        failures.next_s = now_s + pause_s + AUTH_THROTTLE_INTERVAL_S
         return pause_s
 
-    def note_wrong(self, whose: tuple[str, str], guess: str) -> int:
+    def record_failure(self, source: tuple[str, str], attempt_hash: str) -> int:
         """Count a wrong password; returns how many there were."""
-        guesser = self._guessers.setdefault(whose, _Guesser())
-        self._guessers.move_to_end(whose)
-        if len(self._guessers) > ADDRESSES_MAX:
-            self._guessers.popitem(last=False)
-        if guess not in guesser.last:
-            guesser.last.append(guess)
-        guesser.count += 1
-        return guesser.count
+        failures = self._failures.setdefault(source, _AuthFailures())
+        self._failures.move_to_end(source)
+        if len(self._failures) > ADDRESSES_MAX:
+            self._failures.popitem(last=False)
+        if attempt_hash not in failures.last:
+            failures.last.append(attempt_hash)
+        failures.count += 1
+        return failures.count
 
-    def forget(self, whose: tuple[str, str]) -> None:
+    def reset(self, source: tuple[str, str]) -> None:
         """Forget the failures after a successful login."""
-        self._guessers.pop(whose, None)
+        self._failures.pop(source, None)
 
 
-class Access:
+class AccessControl:
     """A node's users, logins, permission checks and ACL LOG."""
 
     def __init__(self, machine: StoreMachine, settings: Settings) -> None:
@@ -198,7 +200,7 @@ class Access:
         self._password_file = settings.password_file
         self._is_optional = settings.access_optional
         self._is_witness = settings.witness
-        self._hides_master = settings.sentinel_auth
+        self._sentinel_needs_auth = settings.sentinel_auth
         self._hosts: set[tuple[str, str]] = set()  # from which clients came, and how they got in
         self._peer_port = settings.advertise_peer_port
         self._file_hashes: tuple[str, ...] = ()
@@ -208,12 +210,12 @@ class Access:
         self._lock = threading.Lock()
         # Parsed users by name, each with its source: the stored text, and the file's hashes.
         self._users: dict[str, tuple[tuple[bytes | None, tuple[str, ...]], User]] = {}
-        self._guesses = Guesses()
-        self.read_file()
+        self._throttle = AuthThrottle()
+        self.reload_password_file()
 
     # ---- Users ----
 
-    def read_file(self) -> bool:
+    def reload_password_file(self) -> bool:
         """Read the password file; returns whether it has changed. Raises PasswordFileError."""
         if self._password_file is None:
             return False
@@ -226,15 +228,19 @@ class Access:
         self._file_hashes = hashes
         return True
 
-    def find(self, name: str) -> User | None:
+    def find_user(self, name: str) -> User | None:
         with self._machine.lock:
-            text = self._machine.store.system_text(USER + name.encode("utf-8", "surrogateescape"))
+            text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self._file_hashes
         origin = text, hashes
         known = self._users.get(name)
         if known is not None and known[0] == origin:
             return known[1]
-        user = None if text is None else from_text(name, text.decode("utf-8", "surrogateescape"))
+        user = (
+            None
+            if text is None
+            else parse_stored_user(name, text.decode("utf-8", "surrogateescape"))
+        )
         if name == DEFAULT_USER:
             user = user or default_user()
             if hashes:
@@ -244,125 +250,128 @@ class Access:
             self._users[name] = origin, user
         return user
 
-    def _parse_ahead(self, names: Iterable[str]) -> None:
+    def _preload_users(self, names: Iterable[str]) -> None:
         """Fill the cache of ``find_user``, so that no large user is parsed under the login lock."""
         for name in names:
-            self.find(name)
+            self.find_user(name)
 
-    def log_in_as_default(self, client: Visitor) -> None:
+    def log_in_as_default(self, client: AclClient) -> None:
         """Log a new client in as ``default``, if that user needs no password."""
-        self._parse_ahead([DEFAULT_USER])
+        self._preload_users([DEFAULT_USER])
         with self._lock:
-            user = self.find(DEFAULT_USER)
+            user = self.find_user(DEFAULT_USER)
             assert user is not None
-            is_known = not user.needs_password and not client.link.is_stranger
+            is_known = not user.needs_password and not client.socket.is_untrusted_remote
             client.user = user if user.is_on and (is_known or self._is_optional) else None
-            self._note_host(
+            self._log_new_host(
                 client, "" if is_known or not self._is_optional else ", without a login"
             )
 
-    def _note_host(self, client: Visitor, how: str) -> None:
+    def _log_new_host(self, client: AclClient, how: str) -> None:
         """Log each client host once, and once more if it gets in without a login."""
-        if (client.link.host, how) not in self._hosts and len(self._hosts) < ADDRESSES_MAX:
-            self._hosts.add((client.link.host, how))
-            log.info("clients come from host=%s%s", client.link.host, how)
+        if (client.socket.host, how) not in self._hosts and len(self._hosts) < ADDRESSES_MAX:
+            self._hosts.add((client.socket.host, how))
+            log.info("clients come from host=%s%s", client.socket.host, how)
 
-    def log_in(self, client: Visitor, name: bytes, password: bytes) -> None:
+    def log_in(self, client: AclClient, name: bytes, password: bytes) -> None:
         """Authenticate a client as this user. Raises WrongPasswordError. May block."""
         pause_s = self._try_to_log_in(client, name, password)
         if pause_s:
-            if not client.link.rest(pause_s):
+            if not client.socket.sleep_while_connected(pause_s):
                 raise WrongPasswordError  # unchecked, or hanging up would shorten the wait
             self._try_to_log_in(client, name, password, has_waited=True)
 
     def _try_to_log_in(
-        self, client: Visitor, name: bytes, password: bytes, *, has_waited: bool = False
+        self, client: AclClient, name: bytes, password: bytes, *, has_waited: bool = False
     ) -> float:
         """Returns 0 on success, or the seconds to wait first. Raises WrongPasswordError."""
-        guess = hash_password(name + b" " + password)
-        self._parse_ahead([whole_text(name)])
+        attempt_hash = hash_password(name + b" " + password)
+        self._preload_users([decode_arg(name)])
         with self._lock:
-            user = self.find(whole_text(name))
-            whose = client.link.host, "" if user is None else user.name
-            if not has_waited and (pause_s := self._guesses.take_turn(whose, guess)):
+            user = self.find_user(decode_arg(name))
+            source = client.socket.host, "" if user is None else user.name
+            if not has_waited and (pause_s := self._throttle.reserve_attempt(source, attempt_hash)):
                 return pause_s
             if user is not None and user.is_on:
-                is_free = not user.needs_password and not client.link.is_stranger
+                is_free = not user.needs_password and not client.socket.is_untrusted_remote
                 if is_free or user.has_password(password):
                     client.user = user
-                    self._guesses.forget(whose)
+                    self._throttle.reset(source)
                     return 0.0
-            count = self._guesses.note_wrong(whose, guess)
+            count = self._throttle.record_failure(source, attempt_hash)
         shown = printable(name)
-        if self._note(client, "auth", "AUTH", shown) or not count & (count - 1):
+        if self._add_to_acl_log(client, "auth", "AUTH", shown) or not count & (count - 1):
             log.warning(
-                "wrong password user=%s from=%s count=%d", shown, client.link.address, count
+                "wrong password user=%s from=%s count=%d", shown, client.socket.address, count
             )
         if self._is_witness:  # the other nodes may know this password
             raise WrongPasswordError(UNKNOWN_AT_WITNESS)
         raise WrongPasswordError
 
-    def users_changed(self, clients: Sequence[Visitor]) -> None:
+    def on_users_changed(self, clients: Sequence[AclClient]) -> None:
         """Refresh the clients' users after an ACL change.
 
         A client is disconnected if its user is gone, or may no longer use the client's
         subscriptions.
         """
-        self._parse_ahead({user.name for client in clients if (user := client.user) is not None})
+        self._preload_users({user.name for client in clients if (user := client.user) is not None})
         with self._lock:
             for client in clients:
                 if client.user is None:
                     continue
-                client.user = self.find(client.user.name)
+                client.user = self.find_user(client.user.name)
                 # A client that deletes its own user still gets the reply.
-                if client.user is None and not client.is_leaving:
-                    client.link.cut_off()
+                if client.user is None and not client.close_after_reply:
+                    client.socket.disconnect()
         # Outside the lock, because this compiles the users' channel patterns.
         for client in clients:
             if client.user is not None:
-                self.check_listener(client)
+                self.check_subscriptions(client)
 
-    def check_listener(self, client: Visitor) -> None:
+    def check_subscriptions(self, client: AclClient) -> None:
         """Disconnect a client that has a subscription without the permission for it.
 
         Called when its user changes, and when it subscribes, so the order of the two does not
         matter.
         """
-        if not client.may_all and any(
-            self.refusal(client, lookup(argv), argv) for argv in client.listening_requests()
+        if not client.is_unrestricted and any(
+            self.permission_error(client, lookup(argv), argv)
+            for argv in client.subscription_commands()
         ):
-            log.info("closed a subscriber that lost its permission from=%s", client.link.address)
-            client.link.cut_off()
+            log.info("closed a subscriber that lost its permission from=%s", client.socket.address)
+            client.socket.disconnect()
 
     # ---- Requests ----
 
     @property
     def _has_password(self) -> bool:
         """Whether clients have to log in. If not, only local or certified clients are served."""
-        default = self.find(DEFAULT_USER)
+        default = self.find_user(DEFAULT_USER)
         return default is None or not default.is_on or default.needs_password
 
     @property
-    def answers_nobody(self) -> bool:
+    def allows_anonymous_sentinel(self) -> bool:
         """Whether an unauthenticated client may ask where the master is."""
-        return self._has_password and not self._hides_master
+        return self._has_password and not self._sentinel_needs_auth
 
-    def why_nobody(self, text: str = "Authentication required.") -> AccessError:
+    def unauthenticated_error(self, text: str = "Authentication required.") -> AccessError:
         """The error for an unauthenticated client; ``text`` if it needs a password."""
-        error = AccessError(text) if self._has_password else StrangerError(_STRANGER)
+        error = AccessError(text) if self._has_password else StrangerError(_NO_PASSWORD_ERROR)
         error.peer_port = self._peer_port
         return error
 
-    def refusal(self, client: Visitor, command: Command, argv: Argv) -> KVError | None:
+    def permission_error(self, client: AclClient, spec: CommandSpec, argv: Argv) -> KVError | None:
         """The error if the client may not send this request; None if it may."""
-        if "no_auth" in command.flags:
+        if "no_auth" in spec.flags:
             return None
         user = client.user
         if user is None:
-            denial = ASKER.denial(command, argv)
-            may_ask = denial is None or denial.object == ASKED_IN_VAIN
-            return None if may_ask and self.answers_nobody else self.why_nobody()
-        denial = user.denial(command, argv)
+            denial = SENTINEL_CLIENT_USER.denial(spec, argv)
+            may_ask = denial is None or denial.object == REDIS_PY_PROBE_COMMAND
+            return (
+                None if may_ask and self.allows_anonymous_sentinel else self.unauthenticated_error()
+            )
+        denial = user.denial(spec, argv)
         if denial is None:
             return None
         if denial.option:
@@ -370,7 +379,7 @@ class Access:
             return BadRequestError(text)
         if denial.reason == "command":
             text = f"this user has no permissions to run the '{denial.object}' command"
-        elif "copies" in command.flags:
+        elif "copies" in spec.flags:
             text = "only users who may read all keys get a copy of the data (~* or %R~*)"
         elif denial.reason == "key":
             text = "this user has no permissions to access one of the keys used as arguments"
@@ -378,15 +387,19 @@ class Access:
             text = "this user has no permissions to access one of the channels used as arguments"
         return ForbiddenError(text, denial.reason, denial.object)
 
-    def note_refusal(self, client: Visitor, error: ForbiddenError) -> None:
+    def record_denial(self, client: AclClient, error: ForbiddenError) -> None:
         """Record in ACL LOG and in the log that a client gets this error."""
         name = client.user.name if client.user is not None else ""
-        if self._note(client, error.reason, error.what, name):
+        if self._add_to_acl_log(client, error.reason, error.what, name):
             log.warning(
-                "refused user=%s from=%s %s=%s", name, client.link.address, error.reason, error.what
+                "refused user=%s from=%s %s=%s",
+                name,
+                client.socket.address,
+                error.reason,
+                error.what,
             )
 
-    def _note(self, client: Visitor, reason: str, what: str, user: str) -> bool:
+    def _add_to_acl_log(self, client: AclClient, reason: str, what: str, user: str) -> bool:
         """Add a denial to ACL LOG; returns False if it repeats a recent one."""
         now_s, context = time.monotonic(), "toplevel" if client.queue is None else "multi"
         for record in self.denials.copy():  # other threads add to them

@@ -19,8 +19,8 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import whole_text
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.arguments import decode_arg
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.redis_command_names import MISSING_COMMANDS, MODULE_CATEGORIES, NEWER_COMMANDS
 
 # What ACL CAT lists.
@@ -42,20 +42,20 @@ _OWN_CATEGORIES: Final = {
 _NOT_FOR_HELP: Final = frozenset(("read", "write", "admin", "dangerous", "pubsub"))
 
 
-def categories_of(command: Command, subcommand: str = "") -> set[str]:
+def categories_of(spec: CommandSpec, subcommand: str = "") -> set[str]:
     """The categories of a command, or of one of its subcommands (in upper case)."""
-    if subcommand.encode() in command.node_subcommands:
-        command = command.of_node
-    name, flags = command.name, command.flags
-    group_category = _OWN_CATEGORIES.get(command.group, command.group)
+    if subcommand.encode() in spec.node_subcommands:
+        spec = spec.node_spec
+    name, flags = spec.name, spec.flags
+    group_category = _OWN_CATEGORIES.get(spec.group, spec.group)
     found = {_OWN_CATEGORIES.get(name, group_category)} - {""}
     found.add("fast" if "fast" in flags else "slow")
     found |= flags & {"read", "write", "blocking"}
-    if "admin" in flags or subcommand in command.admin_subcommands:
+    if "admin" in flags or subcommand in spec.admin_subcommands:
         found |= {"admin", "dangerous"}
-    if subcommand in command.write_subcommands:
+    if subcommand in spec.write_subcommands:
         found.add("write")
-    found |= command.also
+    found |= spec.extra_categories
     # HANDOVER is no command of Redis, and all of it is for operators.
     return found - _NOT_FOR_HELP if subcommand == "HELP" and "copies" not in flags else found
 
@@ -64,13 +64,13 @@ def _all_commands() -> Iterator[tuple[str, Iterable[str]]]:
     """Each command and subcommand that a rule may name, with its categories."""
     for name, categories in MISSING_COMMANDS.items():
         yield name.lower(), categories
-    for command in registry.TABLE:
-        yield command.name.lower(), categories_of(command)
-        for subcommand in command.subcommands:
-            yield f"{command.name}|{subcommand}".lower(), categories_of(command, subcommand)
+    for spec in registry.TABLE:
+        yield spec.name.lower(), categories_of(spec)
+        for subcommand in spec.subcommands:
+            yield f"{spec.name}|{subcommand}".lower(), categories_of(spec, subcommand)
 
 
-def _coverage() -> dict[str, frozenset[str]]:
+def _build_coverage() -> dict[str, frozenset[str]]:
     covered: dict[str, set[str]] = {}
     for name, categories in _all_commands():
         for target in ("@all", name, name.partition("|")[0], *(f"@{each}" for each in categories)):
@@ -79,7 +79,7 @@ def _coverage() -> dict[str, frozenset[str]]:
 
 
 # The commands and subcommands that each target covers. First arguments are not in here.
-_COVERED: Final[Mapping[str, frozenset[str]]] = _coverage()
+_COVERED: Final[Mapping[str, frozenset[str]]] = _build_coverage()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
 # Version 0.6.0 ignores a rule with one of these targets, and the whole selector around it.
 _NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
@@ -87,12 +87,12 @@ _NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
 _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")
 
 
-def parse_rule(word: bytes) -> str | None:
+def parse_rule(arg: bytes) -> str | None:
     """Parse an argument that begins with + or - into a rule; None if it is about a module.
 
     Raises BadRequestError.
     """
-    rule = whole_text(word.lower())
+    rule = decode_arg(arg.lower())
     target = rule[1:]
     if target in _COVERED:
         return rule
@@ -102,19 +102,19 @@ def parse_rule(word: bytes) -> str | None:
     if rule[0] == "+" and name in _COVERED and name[0] != "@":
         if "|" in name:
             raise BadRequestError("Allowing first-arg of a subcommand is not supported")
-        if not argument or re.search(rb"[\s\0]", word):
+        if not argument or re.search(rb"[\s\0]", arg):
             raise BadRequestError("Syntax error")
         if name not in _CONTAINERS:
             return rule
     raise BadRequestError("Unknown command or category name in ACL")
 
 
-def is_newer(rule: str) -> bool:
+def is_newer_rule(rule: str) -> bool:
     """Whether a rule names something that version 0.6.0 does not know."""
     return rule[1:] in _NEWER_TARGETS or rule[1:].partition("|")[0] in _NEWER_TARGETS
 
 
-def simplified(rules: Sequence[str]) -> tuple[str, ...]:
+def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
     """Equivalent rules, without those that later ones override and those that change nothing.
 
     ``rules`` begins with +@all or -@all, and so does the result.
@@ -148,12 +148,12 @@ def allowed_by(rules: Iterable[str]) -> set[str]:
     return allowed
 
 
-def is_allowed(allowed: set[str], command: Command, first_argument: bytes) -> bool:
+def is_allowed(allowed: set[str], spec: CommandSpec, first_argument: bytes) -> bool:
     """Whether a result of ``allowed_by`` includes a request."""
-    name = command.name.lower()
-    if name in allowed and not command.subcommands:
+    name = spec.name.lower()
+    if name in allowed and not spec.subcommands:
         return True
-    full_name = f"{name}|{whole_text(first_argument.lower())}"
+    full_name = f"{name}|{decode_arg(first_argument.lower())}"
     # An unknown subcommand has the permission of its command.
     return full_name in allowed or (name in allowed and full_name not in _COVERED)
 

@@ -20,7 +20,7 @@ from kvstore.commands import registry
 _Categories = Mapping[str, Iterable[str]]  # by command or subcommand
 
 # Subcommands of CLUSTER that have become @admin are not here: they only answer with an error.
-_STORED: Final[_Categories] = {
+_STORED_CATEGORIES: Final[_Categories] = {
     "delex": ("keyspace", "write", "fast"),
     **{
         f"memory|{name}": ("read", "slow")
@@ -35,21 +35,21 @@ _STORED: Final[_Categories] = {
     "xgroup|help": ("stream", "write", "slow"),
     "xinfo|help": ("stream", "read", "slow"),
 }
-_CURRENT: Final[_Categories] = {
+_CURRENT_CATEGORIES: Final[_Categories] = {
     name: categories_of(registry.COMMANDS[command], subcommand)
-    for name in _STORED
+    for name in _STORED_CATEGORIES
     for command, _, subcommand in [name.upper().partition("|")]
 }
 
 
 def to_stored(rules: Sequence[str]) -> list[str]:
     """The rules that mean the same with the categories of version 0.6.0."""
-    return [*rules, *_corrections(rules, _CURRENT, _STORED)]
+    return [*rules, *_corrections(rules, _CURRENT_CATEGORIES, _STORED_CATEGORIES)]
 
 
 def from_stored(rules: Sequence[str]) -> list[str]:
     """The rules that mean today what stored ones meant in version 0.6.0. They may allow more HELP."""
-    added = _corrections(rules, _STORED, _CURRENT)
+    added = _corrections(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
     # Else every user with -@dangerous would show four more rules, only to be denied some help texts.
     return [*rules, *(rule for rule in added if rule[0] == "+" or not rule.endswith("|help"))]
 
@@ -63,7 +63,7 @@ def _corrections(rules: Sequence[str], meant: _Categories, read: _Categories) ->
         return max(positions.get(target, 0) for target in targets)  # the first rule is for @all
 
     added = []
-    for name in _STORED:
+    for name in _STORED_CATEGORIES:
         at, read_at = deciding(name, meant), deciding(name, read)
         if rules[at][0] != rules[read_at][0]:
             added.append(rules[at][0] + name)

@@ -28,15 +28,21 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Final, Literal, NamedTuple
 
-from kvstore.access.command_rules import allowed_by, is_allowed, is_newer, parse_rule, simplified
+from kvstore.access.command_rules import (
+    allowed_by,
+    is_allowed,
+    is_newer_rule,
+    parse_rule,
+    simplify_rules,
+)
 from kvstore.access.stored_rules import from_stored, to_stored
 from kvstore.commands import registry
-from kvstore.data.basic_types.strings import set_reads
-from kvstore.data.sort import sort_options
+from kvstore.data.basic_types.strings import set_needs_read_permission
+from kvstore.data.sort import iter_sort_options
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import printable, word_of
-from kvstore.protocol.command_spec import Command
-from kvstore.protocol.glob_patterns import Matcher, compile_glob, parts_of
+from kvstore.protocol.arguments import encode_arg, printable
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.glob_patterns import Matcher, compile_glob, split_at_stars
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.settings.passwords import DEFAULT_USER
@@ -54,40 +60,40 @@ class Denial(NamedTuple):
     option: str = ""  # of SORT, whose argument this is
 
 
-_CHANGES: Final = ("insert", "update", "delete")
+_WRITE_FLAGS: Final = ("insert", "update", "delete")
 
 # ---- What a request uses -------------------------------------------------------------------------
 
 
-def key_flags(command: Command, argv: Argv) -> tuple[str, str]:
+def key_flags(spec: CommandSpec, argv: Argv) -> tuple[str, str]:
     """What the request does with its first key, and with each other one (COMMAND GETKEYSANDFLAGS)."""
-    if command.uses:
-        return command.uses[0], command.uses[-1]
-    if not command.flags & {"write", "script"} or command.name.endswith("_RO"):
+    if spec.key_flags:
+        return spec.key_flags[0], spec.key_flags[-1]
+    if not spec.flags & {"write", "script"} or spec.name.endswith("_RO"):
         return "RO access", "RO access"
-    if command.name == "SET" and not set_reads(argv):
+    if spec.name == "SET" and not set_needs_read_permission(argv):
         return "OW update", ""
-    if registry.only_reads(command, argv):
+    if registry.only_reads(spec, argv):
         return "RO access", ""
     return "RW access update", "RW access update"
 
 
-def _uses_of(command: Command, argv: Argv) -> list[str]:
+def _required_key_access(spec: CommandSpec, argv: Argv) -> list[str]:
     """The access that a request needs to its first key, and to the others: "R", "W" or "RW".
 
     It is "" if the request asks only whether a key exists, or how large it is. Any access to the
     key allows that.
     """
     return [
-        "R" * ("access" in flags) + "W" * flags.endswith(_CHANGES)
-        for flags in key_flags(command, argv)
+        "R" * ("access" in flags) + "W" * flags.endswith(_WRITE_FLAGS)
+        for flags in key_flags(spec, argv)
     ]
 
 
-def _channels_of(command: Command, argv: Argv) -> Sequence[bytes]:
-    if command.name in ("PUBLISH", "SPUBLISH"):
+def _channels_of(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
+    if spec.name in ("PUBLISH", "SPUBLISH"):
         return argv[1:2]
-    return argv[1:] if command.name in ("SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE") else ()
+    return argv[1:] if spec.name in ("SUBSCRIBE", "SSUBSCRIBE", "PSUBSCRIBE") else ()
 
 
 # ---- A user --------------------------------------------------------------------------------------
@@ -116,82 +122,82 @@ class User:
     # ---- Permissions ----
 
     @cached_property
-    def may_all(self) -> bool:
+    def is_unrestricted(self) -> bool:
         """Whether the user may do everything, so that no request needs a check."""
         return (
             self.command_rules == ("+@all",) and ("RW", b"*") in self.keys and b"*" in self.channels
         )
 
-    def denial(self, command: Command, argv: Argv) -> Denial | None:
+    def denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         """Why the user may not send this validated request; None if it is allowed."""
-        if command.name == "SESSION" and argv[1].upper() == b"DO":
-            argv = registry.acting(argv)
-            command = registry.lookup(argv)
-        found = self._own_denial(command, argv)
+        if spec.name == "SESSION" and argv[1].upper() == b"DO":
+            argv = registry.unwrap_session(argv)
+            spec = registry.lookup(argv)
+        found = self._own_denial(spec, argv)
         for selector in self.selectors:
             if found is None:
                 break
-            other = selector._own_denial(command, argv)
-            found = other and max(found, other, key=_how_near)
+            other = selector._own_denial(spec, argv)
+            found = other and max(found, other, key=_denial_rank)
         return found
 
-    def _own_denial(self, command: Command, argv: Argv) -> Denial | None:
+    def _own_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         """Like ``denial``, without the selectors."""
-        if "no_auth" in command.flags:
+        if "no_auth" in spec.flags:
             return None
         first_argument = argv[1] if len(argv) > 1 else b""
-        if not is_allowed(self._allowed_commands, command, first_argument):
-            subcommand = printable(first_argument) if command.subcommands else ""
-            name = f"{command.name}|{subcommand}" if subcommand else command.name
+        if not is_allowed(self._allowed_commands, spec, first_argument):
+            subcommand = printable(first_argument) if spec.subcommands else ""
+            name = f"{spec.name}|{subcommand}" if subcommand else spec.name
             return Denial("command", name.lower())
-        return self._keys_denial(command, argv) or self._channels_denial(command, argv)
+        return self._keys_denial(spec, argv) or self._channels_denial(spec, argv)
 
     @cached_property
     def _allowed_commands(self) -> set[str]:
         return allowed_by(self.command_rules)
 
-    def _keys_denial(self, command: Command, argv: Argv) -> Denial | None:
-        if "copies" in command.flags and not self._may_read_all:
+    def _keys_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
+        if "copies" in spec.flags and not self._may_read_all:
             return Denial("key", "*")
-        names = registry.keys_of(command, argv)
+        names = registry.keys_of(spec, argv)
         if not names or ("RW", b"*") in self.keys:
             return None
-        needed, needed_of_others = _uses_of(command, argv)
+        needed, needed_of_others = _required_key_access(spec, argv)
         for at, name in enumerate(names):
             # Matching a longer name would be slow, and no key can have it.
-            if len(name) > KEY_BYTES_MAX or not self._may_use(name, needed):
+            if len(name) > KEY_BYTES_MAX or not self._can_access_key(name, needed):
                 return Denial("key", printable(name), at)
             needed = needed_of_others
-        return self._pattern_denial(command, argv)
+        return self._sort_pattern_denial(spec, argv)
 
-    def _pattern_denial(self, command: Command, argv: Argv) -> Denial | None:
+    def _sort_pattern_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         """Deny SORT's GET, and BY with a pattern, to a user who may not read all keys."""
-        if command.name in ("SORT", "SORT_RO") and not self._may_read_all:
-            for word, rest in sort_options(argv):
-                if word == b"GET" or (word == b"BY" and b"*" in b"".join(rest)):
-                    return Denial("key", printable(b"".join(rest)), option=word.decode())
+        if spec.name in ("SORT", "SORT_RO") and not self._may_read_all:
+            for token, rest in iter_sort_options(argv):
+                if token == b"GET" or (token == b"BY" and b"*" in b"".join(rest)):
+                    return Denial("key", printable(b"".join(rest)), option=token.decode())
         return None
 
     @property
     def _may_read_all(self) -> bool:
-        return any("R" in uses and pattern == b"*" for uses, pattern in self.keys)
+        return any("R" in access and pattern == b"*" for access, pattern in self.keys)
 
-    def may_follow(self, key: bytes) -> bool:
+    def can_follow_key(self, key: bytes) -> bool:
         """Whether FOLLOW may send this key's value to the user."""
         return any(
-            "follow" in each._allowed_commands and each._may_use(key, "R")
+            "follow" in each._allowed_commands and each._can_access_key(key, "R")
             for each in (self, *self.selectors)
         )
 
-    def _may_use(self, key: bytes, uses: str) -> bool:
-        return any(matches(key) for matches in self._key_matchers[uses])
+    def _can_access_key(self, key: bytes, access: str) -> bool:
+        return any(matches(key) for matches in self._key_matchers[access])
 
     @cached_property
     def _key_matchers(self) -> Mapping[str, Sequence[Matcher]]:
         """For each result of ``_required_key_access``, the patterns that grant all of it."""
-        compiled = [(uses, compile_glob(pattern)) for uses, pattern in self.keys]
+        compiled = [(access, compile_glob(pattern)) for access, pattern in self.keys]
         return {
-            needed: [matches for uses, matches in compiled if needed in uses]
+            needed: [matches for access, matches in compiled if needed in access]
             for needed in ("", "R", "W", "RW")
         }
 
@@ -199,10 +205,10 @@ class User:
     def _channel_matchers(self) -> Sequence[Matcher]:
         return [compile_glob(pattern) for pattern in self.channels]
 
-    def _channels_denial(self, command: Command, argv: Argv) -> Denial | None:
-        for at, name in enumerate(_channels_of(command, argv)):
+    def _channels_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
+        for at, name in enumerate(_channels_of(spec, argv)):
             # A PSUBSCRIBE pattern has to equal one of the user's patterns literally.
-            if command.name == "PSUBSCRIBE":
+            if spec.name == "PSUBSCRIBE":
                 may = name in self.channels
             else:
                 may = any(matches(name) for matches in self._channel_matchers)
@@ -215,7 +221,9 @@ class User:
     @property
     def level(self) -> int:
         """The cluster level from which all members understand ``stored_text``."""
-        if any(is_newer(rule) for each in (self, *self.selectors) for rule in each.command_rules):
+        if any(
+            is_newer_rule(rule) for each in (self, *self.selectors) for rule in each.command_rules
+        ):
             return NEWER_RULES_LEVEL
         return SELECTORS_LEVEL if self.selectors else USERS_LEVEL
 
@@ -227,8 +235,8 @@ class User:
     def keys_text(self) -> str:
         """As in the rules: ``~cached:* %R~config:*``."""
         shown = (
-            (b"~" if uses == "RW" else b"%%%b~" % uses.encode()) + pattern
-            for uses, pattern in self.keys
+            (b"~" if access == "RW" else b"%%%b~" % access.encode()) + pattern
+            for access, pattern in self.keys
         )
         return b" ".join(shown).decode("utf-8", "surrogateescape")
 
@@ -239,38 +247,38 @@ class User:
     @property
     def text(self) -> str:
         """The rules that build this user from a new one, as ACL LIST shows them."""
-        return self._text_with(self.rights_text(list))
+        return self._text_with(self.permissions_text(list))
 
     @property
     def stored_text(self) -> str:
         """The user's rules as the state stores them. ``parse_stored_user`` reads them."""
-        return self._text_with(self.rights)
+        return self._text_with(self.stored_permissions)
 
-    def _text_with(self, rights: str) -> str:
+    def _text_with(self, permissions: str) -> str:
         hashes = [f"#{password}" for password in self.passwords]
-        return " ".join([*self.flags, *hashes, rights])
+        return " ".join([*self.flags, *hashes, permissions])
 
     @cached_property
-    def rights(self) -> str:
+    def stored_permissions(self) -> str:
         """The permissions part of ``stored_text``, without password hashes."""
-        return self.rights_text(to_stored)
+        return self.permissions_text(to_stored)
 
-    def rights_text(self, convert: Callable[[Sequence[str]], list[str]]) -> str:
+    def permissions_text(self, convert: Callable[[Sequence[str]], list[str]]) -> str:
         """The rules for keys, channels, commands and selectors. ``convert`` gets those for commands."""
         channels = (
             [self.channels_text] if b"*" in self.channels else ["resetchannels", self.channels_text]
         )
-        selectors = [f"({each.rights_text(convert)})" for each in self.selectors]
+        selectors = [f"({each.permissions_text(convert)})" for each in self.selectors]
         commands = convert(self.command_rules)
         return " ".join(filter(None, [self.keys_text, *channels, *commands, *selectors]))
 
 
-_NEARNESS: Final = ("command", "key", "channel")
+_DENIAL_ORDER: Final = ("command", "key", "channel")
 
 
-def _how_near(denial: Denial) -> tuple[bool, int, int]:
+def _denial_rank(denial: Denial) -> tuple[bool, int, int]:
     """Rank denials by how far the check got: the furthest is the most informative."""
-    return bool(denial.option), _NEARNESS.index(denial.reason), denial.at
+    return bool(denial.option), _DENIAL_ORDER.index(denial.reason), denial.at
 
 
 def new_user(name: str) -> User:
@@ -280,7 +288,7 @@ def new_user(name: str) -> User:
     return User(name)
 
 
-NOBODY: Final = User("")  # may do nothing
+NO_PERMISSIONS_USER: Final = User("")  # may do nothing
 
 
 def default_user() -> User:
@@ -298,10 +306,10 @@ def default_user() -> User:
 _EMPTY_SUBCOMMAND: Final = re.compile(rb"((?:^| )[-+][\w@-]+)\|(?= |\)?$)")
 
 
-def from_text(name: str, text: str) -> User:
+def parse_stored_user(name: str, text: str) -> User:
     """The user with this ``stored_text``. A rule that this version does not know allows nothing here."""
-    builder = _Builder(User(name), is_stored=True)
-    for rule in _joined(word_of(text).split(b" ")):
+    builder = _UserBuilder(User(name), is_stored=True)
+    for rule in _join_selectors(encode_arg(text).split(b" ")):
         try:
             # Versions up to 0.6.0 took "+client|" for "+client", and stored it.
             builder.apply(_EMPTY_SUBCOMMAND.sub(rb"\1", rule))
@@ -323,8 +331,8 @@ def hash_password(password: bytes) -> str:
 
 def with_rules(user: User, rules: Iterable[bytes]) -> User:
     """The user after ACL SETUSER with these rules. Raises BadRequestError."""
-    builder = _Builder(user)
-    for rule in _joined(rules):
+    builder = _UserBuilder(user)
+    for rule in _join_selectors(rules):
         # A selector is one rule of any length, so it is measured before it is parsed.
         if rule[:1] == b"(":
             _check_size(len(rule))
@@ -337,7 +345,7 @@ def with_rules(user: User, rules: Iterable[bytes]) -> User:
             raise BadRequestError(text) from None
         _check_size(builder.added_bytes.total())
     user = builder.build()
-    _check_size(len(word_of(user.text)))
+    _check_size(len(encode_arg(user.text)))
     return user
 
 
@@ -355,7 +363,7 @@ _ALIASES: Final = {
 _HASH: Final = re.compile(r"[0-9a-f]{64}")
 
 
-class _Builder:
+class _UserBuilder:
     """A user while rules are applied. The cost of a rule does not depend on the rules before it."""
 
     def __init__(self, user: User, *, is_stored: bool = False) -> None:
@@ -368,7 +376,7 @@ class _Builder:
         self._needs_password = user.needs_password
         # Dicts serve as ordered sets.
         self._passwords = dict.fromkeys(user.passwords)
-        self._keys = {pattern: uses for uses, pattern in user.keys}
+        self._keys = {pattern: access for access, pattern in user.keys}
         self._channels = dict.fromkeys(user.channels)
         self._command_rules = {rule[1:]: rule for rule in user.command_rules}  # by target
         self._selectors = list(user.selectors)
@@ -383,9 +391,9 @@ class _Builder:
             self._is_on,
             self._needs_password,
             tuple(self._passwords),
-            tuple((uses, pattern) for pattern, uses in keys.items()),
+            tuple((access, pattern) for pattern, access in keys.items()),
             tuple(self._channels),
-            simplified(from_stored(rules) if self._is_stored else rules),
+            simplify_rules(from_stored(rules) if self._is_stored else rules),
             tuple(self._selectors),
         )
 
@@ -402,17 +410,17 @@ class _Builder:
             case b"+" | b"-":
                 self._add_command_rule(rule)
             case b"(":
-                self._selectors.append(_selector(rule, is_stored=self._is_stored))
-                self.added_bytes["selectors"] += len(self._selectors[-1].rights_text(list)) + 3
+                self._selectors.append(_parse_selector(rule, is_stored=self._is_stored))
+                self.added_bytes["selectors"] += len(self._selectors[-1].permissions_text(list)) + 3
             case _:
                 self._apply_keyword(rule.lower())
 
-    def _apply_keyword(self, word: bytes) -> None:
-        match word:
+    def _apply_keyword(self, token: bytes) -> None:
+        match token:
             case b"on" | b"off":
-                self._is_on = word == b"on"
+                self._is_on = token == b"on"
             case b"nopass" | b"resetpass":
-                self._needs_password = word == b"resetpass"
+                self._needs_password = token == b"resetpass"
                 self._passwords, self.added_bytes["passwords"] = {}, 0
             case b"resetkeys":
                 self._keys, self.added_bytes["keys"] = {}, 0
@@ -424,7 +432,7 @@ class _Builder:
                 self._load(User(self._name))
             case b"sanitize-payload" | b"skip-sanitize-payload" | b"alldbs":
                 pass  # RESTORE always checks its payload, and every user may use all databases
-            case _ if _limits_databases(word):
+            case _ if _limits_databases(token):
                 raise BadRequestError(
                     "this server can't limit a user to some databases. Use key patterns, or "
                     "'alldbs' to allow all databases"
@@ -456,8 +464,8 @@ class _Builder:
             self._keys, self.added_bytes["keys"] = {b"*": "RW"}, 0
             return
         head, tilde, pattern = rule.partition(b"~")
-        uses = head[1:].decode("latin-1").upper() if head else "RW"
-        if not tilde or uses not in ("R", "W", "RW", "WR"):
+        access = head[1:].decode("latin-1").upper() if head else "RW"
+        if not tilde or access not in ("R", "W", "RW", "WR"):
             raise BadRequestError("Syntax error")
         _check_pattern(pattern)
         if self._keys.get(b"*") == "RW":
@@ -467,7 +475,7 @@ class _Builder:
             )
         if pattern not in self._keys:
             self.added_bytes["keys"] += len(pattern) + 2
-        self._keys[pattern] = "".join(sorted({*uses, *self._keys.get(pattern, "")}))
+        self._keys[pattern] = "".join(sorted({*access, *self._keys.get(pattern, "")}))
 
     def _add_channel_pattern(self, pattern: bytes) -> None:
         _check_pattern(pattern)
@@ -482,60 +490,62 @@ class _Builder:
             self._channels[pattern] = None
             self.added_bytes["channels"] += len(pattern) + 2
 
-    def _add_command_rule(self, word: bytes) -> None:
-        rule = parse_rule(word)
+    def _add_command_rule(self, token: bytes) -> None:
+        rule = parse_rule(token)
         if rule is None:
             return
         if rule[1:] == "@all":
             self._command_rules, self.added_bytes["commands"] = {}, 0
         # The rule overrides an earlier one with the same target, and moves to the end.
         if self._command_rules.pop(rule[1:], None) is None:
-            self.added_bytes["commands"] += len(word) + 1
+            self.added_bytes["commands"] += len(token) + 1
         self._command_rules[rule[1:]] = rule
 
 
-def _limits_databases(word: bytes) -> bool:
+def _limits_databases(token: bytes) -> bool:
     """Whether a lower-case rule is one of Valkey's rules for single databases."""
-    return word == b"resetdbs" or word.startswith(b"db=")
+    return token == b"resetdbs" or token.startswith(b"db=")
 
 
-def _joined(rules: Iterable[bytes]) -> Iterator[bytes]:
+def _join_selectors(rules: Iterable[bytes]) -> Iterator[bytes]:
     """The rules, with each selector joined into one. Raises BadRequestError if one is unclosed."""
-    words: list[bytes] = []
+    tokens: list[bytes] = []
     for rule in rules:
-        if words or (rule[:1] == b"(" and rule[-1:] != b")"):
-            words.append(rule)
+        if tokens or (rule[:1] == b"(" and rule[-1:] != b")"):
+            tokens.append(rule)
             if rule[-1:] != b")":
                 continue
-            rule = b" ".join(words)
-            words = []
+            rule = b" ".join(tokens)
+            tokens = []
         yield rule
-    if words:
-        start = printable(words[0])
+    if tokens:
+        start = printable(tokens[0])
         raise BadRequestError(f"Unmatched parenthesis in acl selector starting at '{start}'.")
 
 
 # What a selector may contain: rules with these first characters, and these keywords.
 _SELECTOR_SIGNS: Final = (b"~", b"%", b"&", b"+", b"-")
-_SELECTOR_WORDS: Final = frozenset((*_ALIASES, b"resetkeys", b"resetchannels", b"alldbs"))
+_SELECTOR_KEYWORDS: Final = frozenset((*_ALIASES, b"resetkeys", b"resetchannels", b"alldbs"))
 
 
-def _selector(rule: bytes, *, is_stored: bool) -> User:
+def _parse_selector(rule: bytes, *, is_stored: bool) -> User:
     """What a rule such as ``(%R~config:* +get)`` allows."""
-    builder = _Builder(NOBODY, is_stored=is_stored)
-    for word in rule[1:-1].split():
-        keyword = word.lower()
+    builder = _UserBuilder(NO_PERMISSIONS_USER, is_stored=is_stored)
+    for token in rule[1:-1].split():
+        keyword = token.lower()
         is_known = (
-            word[:1] in _SELECTOR_SIGNS or keyword in _SELECTOR_WORDS or _limits_databases(keyword)
+            token[:1] in _SELECTOR_SIGNS
+            or keyword in _SELECTOR_KEYWORDS
+            or _limits_databases(keyword)
         )
         # In the stored text, a rule that ends with ")" would end the selector.
-        if rule[-1:] != b")" or word[-1:] == b")" or not is_known:
+        if rule[-1:] != b")" or token[-1:] == b")" or not is_known:
             raise BadRequestError("Syntax error")
-        builder.apply(word)
+        builder.apply(token)
     return builder.build()
 
 
 def _check_pattern(pattern: bytes) -> None:
     if re.search(rb"[\s\0]", pattern):
         raise BadRequestError("Syntax error")
-    parts_of(pattern)  # raises an error if it is too long
+    split_at_stars(pattern)  # raises an error if it is too long

@@ -27,7 +27,7 @@ class AppendOnlyFile(NamedTuple):
     seems_newer: bool
 
 
-def find_log(dump: Path) -> AppendOnlyFile | None:
+def find_aof(dump: Path) -> AppendOnlyFile | None:
     """The log beside a dump, one that seems newer first; None if there is none. Raises OSError."""
     found = []
     for path in sorted(path for pattern in _PATTERNS for path in dump.parent.glob(pattern)):
@@ -46,5 +46,5 @@ def _seems_newer(log: Path, written_s: float, dump: Path) -> bool:
     if log.suffix != ".aof":
         return False  # a rewrite of the log, or its compression, adds no writes
     with dump.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        began_s = rdb_file.saved_s(data)
+        began_s = rdb_file.creation_time_s(data)
     return written_s > dump.stat().st_mtime or 0 < began_s < int(written_s)

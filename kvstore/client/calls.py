@@ -28,7 +28,7 @@ from kvstore.protocol.resp import encode_request
 
 OPEN_SESSION = [b"SESSION", b"OPEN"]
 _EXEC: Final = encode_request([b"EXEC"])
-WITHOUT_END_S: Final = 24 * 3600.0  # no socket can wait for ever
+BLOCK_FOREVER_S: Final = 24 * 3600.0  # no socket can wait for ever
 
 
 class SessionHandle:
@@ -41,7 +41,7 @@ class SessionHandle:
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self._serials = itertools.count(1)
-        self._given = 0  # a serial that was given out, so all later ones are higher
+        self._last_serial = 0  # a serial that was given out, so all later ones are higher
         self._lowest: dict[object, int] = {}  # by caller: it asks for no serial below this one
 
     def begin(self, caller: object, lowest: int) -> int:
@@ -49,14 +49,14 @@ class SessionHandle:
 
         ``caller`` goes on to ask for ``lowest`` and higher ones; 0: it has no serial yet.
         """
-        self._lowest[caller] = lowest or self._given + 1
+        self._lowest[caller] = lowest or self._last_serial + 1
         # A caller that is not in the copy begins later, so its serials are higher than this
         # caller's lowest. (A dict can be copied while others change it, but not iterated.)
         return min(self._lowest.copy().values())
 
     def next_serial(self) -> int:
         """A serial for a write of a caller that has begun."""
-        serial = self._given = next(self._serials)
+        serial = self._last_serial = next(self._serials)
         return serial
 
     def end(self, caller: object) -> None:
@@ -86,7 +86,7 @@ class Call:
         # How many replies come before the one that counts. If any, MULTI has to be sent before ``data``.
         self.more_replies = 2 if before or after else 0
         # The answer may take ``wait_s`` longer than others.
-        self._reads, self.in_session, self.repeatable, self.wait_s = _nature(argv)
+        self._reads, self.in_session, self.repeatable, self.wait_s = _classify_request(argv)
         self._session: SessionHandle | None = None
         self._serials: list[int] = []  # in the session; empty: none yet
         self._maybe_done = False  # by an earlier attempt
@@ -109,12 +109,12 @@ class Call:
         """Whether the request may have changed something by now."""
         return self._maybe_done or not (self._reads or self.open)
 
-    def enter(self, session: SessionHandle) -> None:
+    def bind_session(self, session: SessionHandle) -> None:
         """Make the next attempt in this session. Closes the call if that is not safe."""
         if self._session is session:
             return
         if self._maybe_done:
-            self.answer(NoSessionError("the session that had it has ended"))
+            self.on_reply(NoSessionError("the session that had it has ended"))
         else:
             self._session, self._serials = session, []
 
@@ -129,7 +129,7 @@ class Call:
         if self.more_replies:
             self.data += _EXEC
 
-    def answer(self, reply: Reply) -> None:
+    def on_reply(self, reply: Reply) -> None:
         """Handle a node's reply. The call stays open if a retry is safe and may help."""
         if self.more_replies and isinstance(reply, list):
             reply = reply[self._answer_at]
@@ -149,17 +149,17 @@ class Call:
         if not self.open:
             self._close()
 
-    def lose(self, why: str) -> None:
+    def on_reply_lost(self, why: str) -> None:
         """Handle the loss of the reply to a request that was sent."""
-        self.answer(OutcomeUnknownError(f"The answer was lost: {why}"))
+        self.on_reply(OutcomeUnknownError(f"The answer was lost: {why}"))
 
-    def refuse(self, error: KVError) -> None:
+    def on_session_refused(self, error: KVError) -> None:
         """Fail the call if it needs a session, because none can be opened."""
         if self.in_session:
             self.reply, self.open = error, False
             self._close()
 
-    def give_up(self, why: str) -> None:
+    def on_timeout(self, why: str) -> None:
         """Fail the call because its deadline has passed."""
         if not isinstance(self.reply, BusyError):
             self.reply = NoPrimaryError(why)
@@ -173,15 +173,15 @@ class Call:
         # The refusal says only that the last attempt was not applied. (Under a serial the store
         # knows of the earlier ones, so its own errors hold for all.)
         if not (self.in_session and isinstance(reply, MismatchError | BadRequestError)):
-            told = f"An earlier attempt may have been done. The last one was not: {reply}"
-            self.reply = OutcomeUnknownError(told)
+            message = f"An earlier attempt may have been done. The last one was not: {reply}"
+            self.reply = OutcomeUnknownError(message)
 
 
 def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
     """Close each open read that, if sent again, could see a later write of its pipeline."""
     written: set[bytes | None] = set()
     for call in reversed(pipeline):
-        is_read, keys = _access(call.argv)
+        is_read, keys = _key_access(call.argv)
         if not is_read:
             written |= keys if call.may_have_changed else set()
         elif call.open and written and (None in keys or None in written or keys & written):
@@ -192,42 +192,42 @@ def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
             )
 
 
-def _access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
+def _key_access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
     """Whether a request is a read of keys, and the keys that it reads or writes. None stands for any key."""
     try:
-        command = lookup(argv)
-        keys: set[bytes | None] = {*keys_of(command, argv)}
+        spec = lookup(argv)
+        keys: set[bytes | None] = {*keys_of(spec, argv)}
     except BadRequestError:
         return False, set()
-    if not command.is_for_store:
+    if not spec.is_for_store:
         return False, set()
-    if not keys or "script" in command.flags or command.name.startswith("SORT"):
+    if not keys or "script" in spec.flags or spec.name.startswith("SORT"):
         keys = {None}
-    return "read" in command.flags, keys
+    return "read" in spec.flags, keys
 
 
-def _wait_s(argv: list[bytes]) -> float:
+def _block_time_s(argv: list[bytes]) -> float:
     """How long a request may wait for an element."""
     try:
         duration_ms = wait_ms(argv)
     except BadRequestError:
         return 0.0
-    return 0.0 if duration_ms is None else (duration_ms / 1000 or WITHOUT_END_S)
+    return 0.0 if duration_ms is None else (duration_ms / 1000 or BLOCK_FOREVER_S)
 
 
-def _nature(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
+def _classify_request(argv: list[bytes]) -> tuple[bool, bool, bool, float]:
     """Classify a request: (changes nothing, needs a session, always retryable, seconds it blocks)."""
     try:
-        command = lookup(argv)
+        spec = lookup(argv)
     except BadRequestError:
         # It is wrong, or a command of a newer server. The server will say; assume nothing.
         return False, False, False, 0.0
     # If a session is opened twice, the unused one expires by itself. A published message is not
     # stored, but subscribers would get it twice.
-    changes = command.flags & {"write", "admin", "script", "primary"}
-    reads = not (changes or has_write_subcommand(command, argv)) or argv == OPEN_SESSION
+    changes = spec.flags & {"write", "admin", "script", "primary"}
+    reads = not (changes or has_write_subcommand(spec, argv)) or argv == OPEN_SESSION
     # An element that this client has blocked for, and not read, is requeued.
-    wait_s = _wait_s(argv) if "blocking" in command.flags else 0.0
+    wait_s = _block_time_s(argv) if "blocking" in spec.flags else 0.0
     reads |= wait_s > 0
-    in_session = "write" in command.flags and command.name != "SESSION" and not reads
+    in_session = "write" in spec.flags and spec.name != "SESSION" and not reads
     return reads, in_session, reads or in_session, wait_s

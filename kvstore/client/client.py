@@ -47,22 +47,22 @@ from numbers import Number
 from typing import Final, NamedTuple, Self, cast
 
 from kvstore.client.calls import OPEN_SESSION, Call, SessionHandle, fail_overtaken_reads
-from kvstore.client.lock import Lock, hold
+from kvstore.client.lock import Lock, hold_lock
 from kvstore.client.login import Login, parse_addresses
 from kvstore.client.pool import (
     CONNECT_S_MIN,
-    Directory,
+    ClusterView,
+    ConnectionPool,
     JSONValue,
     NodeConnection,
-    Pool,
-    View,
-    expect,
+    NodeDirectory,
+    expect_type,
     json_object,
     seconds_until,
 )
 from kvstore.client.stored import StoredHash, StoredList, StoredSet
 from kvstore.client.watch import Changes
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import TABLE
 from kvstore.errors import (
     BadRequestError,
@@ -85,20 +85,20 @@ DEFAULT_NODES: Final = ("127.0.0.1:6379", "127.0.0.1:6380", "127.0.0.1:6381")
 # A node that answers nothing on a new connection within this time is skipped for a while. The
 # others may still redirect to a primary that hangs, until they elect another one.
 PROBE_S_MAX: Final = 1.0
-PAUSE_S_MIN: Final = 0.020
-PAUSE_S_MAX: Final = 0.500
+BACKOFF_S_MIN: Final = 0.020
+BACKOFF_S_MAX: Final = 0.500
 # How much is sent before replies are read. It fits into the sockets' buffers. Otherwise a client
 # that still sends and a server that already answers could wait for each other.
 CHUNK_BYTES_MAX: Final = 64 * 1024
 CHUNK_REQUESTS_MAX: Final = 1024
 CLOSE_S_MAX: Final = 0.5
-_ONE_OF_MANY: Final = (
+_CONNECTION_SCOPED_REASON: Final = (
     "it depends on one connection, and this client pools several. Use redis-cli or a Redis library"
 )
 # Commands that are not sent, and why.
 UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     **{
-        row.name.encode(): _ONE_OF_MANY
+        row.name.encode(): _CONNECTION_SCOPED_REASON
         for row in TABLE
         if (row.group in ("connection", "transactions") and "short" not in row.flags)
         or "subscribes" in row.flags
@@ -132,12 +132,12 @@ def _to_bytes(argument: object) -> bytes:
     return str(argument).encode("utf-8", "surrogateescape")
 
 
-def _pauses() -> Iterator[float]:
+def _backoff_delays() -> Iterator[float]:
     """Seconds to wait before each retry: exponential backoff with jitter."""
-    pause_s = PAUSE_S_MIN
+    pause_s = BACKOFF_S_MIN
     while True:
         yield random.uniform(pause_s / 2, pause_s)
-        pause_s = min(pause_s * 2, PAUSE_S_MAX)
+        pause_s = min(pause_s * 2, BACKOFF_S_MAX)
 
 
 # ---- The client ----------------------------------------------------------------------------------
@@ -177,10 +177,10 @@ class KVStoreClient:
         # How long to wait for a silent node if it is safe to ask another one. A node that hangs and
         # a route that is lost both show as silence. A third of the time leaves enough for two more
         # nodes.
-        self._silence_s = timeout_s / 3
+        self._idle_timeout_s = timeout_s / 3
         self._answered_by = threading.local()
         self._closed = False
-        self._pool = Pool(Directory(seeds), login)
+        self._pool = ConnectionPool(NodeDirectory(seeds), login)
 
     def __enter__(self) -> Self:
         return self
@@ -194,7 +194,7 @@ class KVStoreClient:
         # A forked child has only copies of the connections, and no session of its own.
         if not self._closed and pool.process_id == os.getpid() and pool.session is not None:
             session, pool.session = pool.session, None
-            self._call_in(lambda caller: self._close_session(caller, pool, session))
+            self._run_as_caller(lambda caller: self._close_session(caller, pool, session))
         self._closed = True
         pool.close_idle()
 
@@ -250,22 +250,22 @@ class KVStoreClient:
             argv.append("NX")
         if xx:
             argv.append("XX")
-        argv += _expiry(ttl_s, keep_ttl)
+        argv += _expiry_options(ttl_s, keep_ttl)
         return self.execute(*argv) is not None
 
     def get(self, key: str, default: JSONValue = None) -> JSONValue:
         """The value, or ``default`` if there is no such key."""
-        return _value(self.execute("GET", key), default)
+        return _decode_value(self.execute("GET", key), default)
 
     def gets(self, key: str) -> Versioned | None:
         """The value with its version for ``cas``, or None if there is no such key."""
         reply = self.execute("GETS", key)
         if reply is None:
             return None
-        value, version = expect(list, reply)
+        value, version = expect_type(list, reply)
         if not isinstance(value, bytes):
             raise BadRequestError(f"{key!r} holds a collection: use hash_at, list_at or set_at")
-        return Versioned(_value(value, None), expect(int, version))
+        return Versioned(_decode_value(value, None), expect_type(int, version))
 
     def cas(
         self,
@@ -281,39 +281,41 @@ class KVStoreClient:
         Raises ``MismatchError`` with the present version otherwise. By default the key never expires,
         even if it had a time to live. ``ttl_s`` and ``keep_ttl`` are those of ``set``.
         """
-        data, expiry = text_or_json_bytes(value), _expiry(ttl_s, keep_ttl)
+        data, expiry = text_or_json_bytes(value), _expiry_options(ttl_s, keep_ttl)
         if keep_ttl:
             # A new expiry is a new version. So either this is the expiry of ``version``, or CAS
             # fails.
-            at_ms = expect(int, self.execute("PEXPIRETIME", key))
+            at_ms = expect_type(int, self.execute("PEXPIRETIME", key))
             expiry = ["PXAT", at_ms] if at_ms > 0 else []
         if not expiry:
-            return expect(int, self.execute("CAS", key, version, data))
+            return expect_type(int, self.execute("CAS", key, version, data))
         # CAS itself takes no expiry. So it stores a unique marker, which the SET in the same
         # transaction replaces. Nobody sees the marker.
         mark = secrets.token_bytes(16)
         set_value = ("SET", key, data, "IFEQ", mark, *expiry)
-        return expect(int, self._execute_with(("CAS", key, version, mark), after=set_value))
+        return expect_type(
+            int, self._execute_in_transaction(("CAS", key, version, mark), after=set_value)
+        )
 
     def delete(self, *keys: str) -> int:
         """Delete the keys; returns how many of them existed."""
-        return expect(int, self.execute("DEL", *keys)) if keys else 0
+        return expect_type(int, self.execute("DEL", *keys)) if keys else 0
 
     def exists(self, *keys: str) -> int:
         """How many of the keys exist."""
-        return expect(int, self.execute("EXISTS", *keys)) if keys else 0
+        return expect_type(int, self.execute("EXISTS", *keys)) if keys else 0
 
     def keys(self, pattern: str = "*") -> list[str]:
         """The keys that match a glob pattern (``*``, ``?``, ``[a-c]``), in no order."""
-        reply = expect(list, self.execute("KEYS", pattern))
-        return [expect(bytes, key).decode("utf-8", "surrogateescape") for key in reply]
+        reply = expect_type(list, self.execute("KEYS", pattern))
+        return [expect_type(bytes, key).decode("utf-8", "surrogateescape") for key in reply]
 
     def mget(self, keys: Sequence[str]) -> list[JSONValue]:
         """The values in the order of ``keys``, read atomically; None for a key that does not exist."""
         if isinstance(keys, str | bytes):
             raise TypeError(f"mget takes a list of keys: write mget([{keys!r:.80}])")
         reply = self.execute("MGET", *keys) if keys else []
-        return [_value(value, None) for value in expect(list, reply)]
+        return [_decode_value(value, None) for value in expect_type(list, reply)]
 
     def mset(self, values: Mapping[str, JSONValue]) -> None:
         """Store all values in one write. The keys never expire, even if they had a time to live."""
@@ -329,20 +331,24 @@ class KVStoreClient:
         A key that is there keeps its time to live. One that this creates never expires, or with
         ``ttl_s`` after so many seconds: ``incr(f"logins:{user}", ttl_s=60)`` counts those of a minute.
         """
-        return expect(int, self._add(["INCRBY", key, by], "0", ttl_s))
+        return expect_type(int, self._execute_with_initial_ttl(["INCRBY", key, by], "0", ttl_s))
 
     def decr(self, key: str, by: int = 1, *, ttl_s: float | None = None) -> int:
         """As ``incr``, but subtract."""
-        return expect(int, self._add(["DECRBY", key, by], "0", ttl_s))
+        return expect_type(int, self._execute_with_initial_ttl(["DECRBY", key, by], "0", ttl_s))
 
     def append(self, key: str, text: str, *, ttl_s: float | None = None) -> int:
         """Add to the end of the stored text; returns its length in bytes. ``ttl_s`` is that of ``incr``."""
-        return expect(int, self._add(["APPEND", key, text], "", ttl_s))
+        return expect_type(int, self._execute_with_initial_ttl(["APPEND", key, text], "", ttl_s))
 
-    def _add(self, argv: Sequence[Argument], nothing: str, ttl_s: float | None) -> Reply:
+    def _execute_with_initial_ttl(
+        self, argv: Sequence[Argument], initial: str, ttl_s: float | None
+    ) -> Reply:
         """Execute a request. With ``ttl_s``, a missing key is first created as ``initial``."""
-        if expiry := _expiry(ttl_s):
-            return self._execute_with(argv, before=("SET", argv[1], nothing, "NX", *expiry))
+        if expiry := _expiry_options(ttl_s):
+            return self._execute_in_transaction(
+                argv, before=("SET", argv[1], initial, "NX", *expiry)
+            )
         return self.execute(*argv)
 
     # ---- Collections ----
@@ -367,7 +373,7 @@ class KVStoreClient:
 
     def ttl(self, key: str) -> float | None:
         """Seconds until the key expires, ``math.inf`` if never, None if there is no such key."""
-        left_ms = expect(int, self.execute("PTTL", key))
+        left_ms = expect_type(int, self.execute("PTTL", key))
         # -1 and -2 are Redis' codes for "no expiry" and "no key".
         return {-1: math.inf, -2: None}.get(left_ms, left_ms / 1000)
 
@@ -399,7 +405,7 @@ class KVStoreClient:
             raise TypeError(f"since is a number, such as changes.revision, not {since!r}")
         self.ping()  # so that it is known who is the primary
         return Changes(
-            lambda: self._own_pool().directory.for_watchers(),
+            lambda: self._own_pool().directory.nodes_for_watch(),
             self._connect_watcher,
             [_to_bytes(pattern) for pattern in patterns],
             since,
@@ -411,10 +417,10 @@ class KVStoreClient:
         try:
             _, primary = self._connect(caller, pool, address, deadline)
             if primary is not None:
-                pool.directory.moved(primary)
-            return pool.give_away(caller)
+                pool.directory.on_redirect(primary)
+            return pool.detach(caller)
         finally:
-            pool.leave(caller)
+            pool.end_call(caller)
 
     # ---- Locks ----
 
@@ -429,12 +435,12 @@ class KVStoreClient:
         higher than that of every earlier holder. Send it along with what you write elsewhere, as
         ``docs/LOCKS.md`` shows.
         """
-        return hold(self.execute, name, _milliseconds(ttl_s), wait_s)
+        return hold_lock(self.execute, name, _milliseconds(ttl_s), wait_s)
 
     # ---- The whole store and its nodes ----
 
     def dbsize(self) -> int:
-        return expect(int, self.execute("DBSIZE"))
+        return expect_type(int, self.execute("DBSIZE"))
 
     def flushall(self) -> None:
         """Delete every key."""
@@ -454,7 +460,7 @@ class KVStoreClient:
         """STATUS of every known node by address; None for a node that does not answer."""
         pool = self._own_pool()
         with suppress(ConnectionError):  # another cluster has just taken the place of this one
-            pool.directory.learn(View.parse(self.execute("CLUSTER")))
+            pool.directory.update_view(ClusterView.parse(self.execute("CLUSTER")))
         found: dict[str, dict[str, JSONValue] | None] = {}
         for address in self._pool.directory.nodes():
             try:
@@ -471,10 +477,10 @@ class KVStoreClient:
         Raises OSError if the node does not answer.
         """
         (address,), login = parse_addresses([node], self._pool.login)
-        deadline = time.monotonic() + self._silence_s
-        connect_s = min(CONNECT_S_MIN, self._silence_s)
+        deadline = time.monotonic() + self._idle_timeout_s
+        connect_s = min(CONNECT_S_MIN, self._idle_timeout_s)
         with closing(NodeConnection(address, connect_s, login)) as connection:
-            return connection.ask([_to_bytes(word) for word in argv], deadline)
+            return connection.ask([_to_bytes(arg) for arg in argv], deadline)
 
     def execute(self, *argv: Argument) -> Reply:
         """Execute one Redis command, as in ``execute("SET", "k", "v")``, and return its reply."""
@@ -490,21 +496,21 @@ class KVStoreClient:
         of requests matters, make separate calls. A read never sees a later write, though: where it
         could, its reply is an OutcomeUnknownError.
         """
-        return self._replies_to([self._call(argv) for argv in requests])
+        return self._execute_calls([self._make_call(argv) for argv in requests])
 
-    def _replies_to(self, calls: Sequence[Call]) -> list[Reply]:
+    def _execute_calls(self, calls: Sequence[Call]) -> list[Reply]:
         self._answered_by.node = None
         deadline = time.monotonic() + self._timeout_s + sum(call.wait_s for call in calls)
         try:
-            self._call_in(lambda caller: self._run(caller, calls, deadline))
+            self._run_as_caller(lambda caller: self._run_with_retries(caller, calls, deadline))
         except KVError as error:  # a node does not let this client in
             if not any(call.may_have_changed for call in calls):
                 raise
-            told = f"An earlier attempt may have been done. Then no other was possible: {error}"
-            raise OutcomeUnknownError(told) from error
+            message = f"An earlier attempt may have been done. Then no other was possible: {error}"
+            raise OutcomeUnknownError(message) from error
         return [call.reply for call in calls]
 
-    def _execute_with(
+    def _execute_in_transaction(
         self,
         argv: Sequence[Argument],
         *,
@@ -512,57 +518,57 @@ class KVStoreClient:
         after: Sequence[Argument] = (),
     ) -> Reply:
         """Execute a write atomically with another before or after it; returns the former's reply."""
-        requests = [[_to_bytes(word) for word in words] for words in (argv, before, after)]
+        requests = [[_to_bytes(arg) for arg in args] for args in (argv, before, after)]
         for request in filter(None, requests):
-            check(request)  # EXEC would still execute the others
+            validate(request)  # EXEC would still execute the others
         call = Call(*requests)
-        (reply,) = self._replies_to([call])
+        (reply,) = self._execute_calls([call])
         if isinstance(reply, KVError):
             raise reply
         return reply
 
-    def _call_in(self, work: Callable[[object], None]) -> None:
+    def _run_as_caller(self, work: Callable[[object], None]) -> None:
         """Run ``work`` with a new caller token, and clean up after it, whatever interrupts it."""
         caller = object()
         try:
             try:
                 work(caller)
             finally:
-                self._pool.leave(caller)
+                self._pool.end_call(caller)
         finally:
             # Once more, because the interrupt may have hit the first one.
-            self._pool.leave(caller)
+            self._pool.end_call(caller)
 
-    def _call(self, argv: Sequence[Argument]) -> Call:
+    def _make_call(self, argv: Sequence[Argument]) -> Call:
         if isinstance(argv, str | bytes):
             raise TypeError(f'a request is a list of arguments, as ["GET", "k"], not {argv!r:.80}')
         if not argv:
             raise BadRequestError("A request needs at least a command.")
-        words = [_to_bytes(argument) for argument in argv]
-        if why := UNSUITABLE_COMMANDS.get(words[0].upper()):
-            raise BadRequestError(f"{words[0].decode()} is not supported by this client: {why}.")
-        return Call(words)
+        args = [_to_bytes(argument) for argument in argv]
+        if why := UNSUITABLE_COMMANDS.get(args[0].upper()):
+            raise BadRequestError(f"{args[0].decode()} is not supported by this client: {why}.")
+        return Call(args)
 
-    def _own_pool(self) -> Pool:
+    def _own_pool(self) -> ConnectionPool:
         """The pool of this process."""
         if self._closed:
             raise RuntimeError("the client is closed")
         pool = self._pool
         if pool.process_id != os.getpid():
-            pool.close_copies()
-            self._replace(pool, Pool(pool.directory, pool.login))
+            pool.close_after_fork()
+            self._replace_pool(pool, ConnectionPool(pool.directory, pool.login))
         return self._pool
 
-    def _replace(self, old: Pool, new: Pool) -> None:
+    def _replace_pool(self, old: ConnectionPool, new: ConnectionPool) -> None:
         if self._pool is old:  # else another thread was faster
             self._pool = new
 
-    def _run(self, caller: object, calls: Sequence[Call], deadline: float) -> None:
+    def _run_with_retries(self, caller: object, calls: Sequence[Call], deadline: float) -> None:
         """Retry until every call is answered or the deadline has passed."""
-        pauses = _pauses()
+        backoff = _backoff_delays()
         # Why each node failed. It is tried again only after a backoff, because nodes may redirect
         # to each other, or to a dead one.
-        excuses: dict[Address, str] = {}
+        failures: dict[Address, str] = {}
         waiting = deque(calls)
         while waiting:
             pool = self._own_pool()
@@ -572,40 +578,42 @@ class KVStoreClient:
                     self._open_session(caller, pool, deadline)
                 except KVError as error:
                     for call in waiting:
-                        call.refuse(error)
+                        call.on_session_refused(error)
                     waiting = deque(call for call in waiting if call.open)
                 continue
-            address = pool.directory.pick(excuses)
-            if address in excuses:
-                time.sleep(min(next(pauses), max(0.0, deadline - time.monotonic())))
+            address = pool.directory.pick_node(failures)
+            if address in failures:
+                time.sleep(min(next(backoff), max(0.0, deadline - time.monotonic())))
             # Out of time: another attempt could only make the outcome unknown.
             if time.monotonic() >= deadline:
-                why = _why_late(len(calls) - len(waiting), len(calls), self._timeout_s, excuses)
+                why = _timeout_message(
+                    len(calls) - len(waiting), len(calls), self._timeout_s, failures
+                )
                 for call in waiting:
-                    call.give_up(why)
+                    call.on_timeout(why)
                 return
             chunk = _take_chunk(waiting, session, caller)
             if not chunk:
                 continue
             failure = self._attempt(
-                caller, pool, address, chunk, deadline, may_redirect=not excuses
+                caller, pool, address, chunk, deadline, may_redirect=not failures
             )
             if failure is None:  # no call is open
-                pauses = _pauses()
-                excuses.clear()
+                backoff = _backoff_delays()
+                failures.clear()
                 continue
             fail_overtaken_reads(chunk)
             waiting.extendleft(call for call in reversed(chunk) if call.open)
             # An attempt that the deadline has cut short tells less than the one before it.
-            if address not in excuses or time.monotonic() < deadline:
-                excuses[address] = _excuse(failure, pool.directory)
+            if address not in failures or time.monotonic() < deadline:
+                failures[address] = _describe_failure(failure, pool.directory)
             if isinstance(failure, NoSessionError | SerialReusedError) and pool.session is session:
                 pool.session = None
 
     def _attempt(
         self,
         caller: object,
-        pool: Pool,
+        pool: ConnectionPool,
         address: Address,
         calls: Sequence[Call],
         deadline: float,
@@ -618,88 +626,90 @@ class KVStoreClient:
         """
         answered = 0
         sent = 0  # how many calls may have reached the node
-        patient = not all(call.repeatable for call in calls)
+        must_wait = not all(call.repeatable for call in calls)
         try:
             connection, primary = self._connect(caller, pool, address, deadline)
-            if may_redirect and primary and not pool.directory.is_silent(primary):
-                self._keep(caller, pool)
-                pool.directory.moved(primary)
+            if may_redirect and primary and not pool.directory.is_unreachable(primary):
+                self._release_connection(caller, pool)
+                pool.directory.on_redirect(primary)
                 return NotPrimaryError("", *primary)
             if calls[0].more_replies:  # then it is alone
-                hung_at = time.monotonic() + self._silence_s
+                hung_at = time.monotonic() + self._idle_timeout_s
                 connection.begin_transaction(min(deadline, hung_at))
             sent = len(calls) - 1  # if sending fails, the last request is not complete
             try:
                 connection.send(b"".join(call.data for call in calls), deadline)
             except ConnectionError:
                 # A node that closes because a request is too large says so first.
-                said = _one_for_each(calls, connection.last_words())
+                said = _final_replies(calls, connection.drain_replies())
                 for call, reply in zip(calls, said, strict=False):
-                    call.answer(reply)
+                    call.on_reply(reply)
                     answered += 1
                 raise
             sent = len(calls)
-            silence_s = math.inf if patient else self._silence_s + max(c.wait_s for c in calls)
+            idle_timeout_s = (
+                math.inf if must_wait else self._idle_timeout_s + max(c.wait_s for c in calls)
+            )
             count = len(calls) + calls[0].more_replies
-            replies = connection.replies(count, silence_s, deadline)
-            for reply in _one_for_each(calls, replies):
-                calls[answered].answer(reply)
+            replies = connection.replies(count, idle_timeout_s, deadline)
+            for reply in _final_replies(calls, replies):
+                calls[answered].on_reply(reply)
                 answered += 1
         except OSError as error:
-            pool.drop(caller)
-            pool.directory.failed(address)
+            pool.discard(caller)
+            pool.directory.on_failure(address)
             for call in calls[answered:sent]:
-                call.lose(f"{address}: {_reason(error)}")
-            return NoPrimaryError(_reason(error))
-        self._keep(caller, pool)
+                call.on_reply_lost(f"{address}: {_describe_os_error(error)}")
+            return NoPrimaryError(_describe_os_error(error))
+        self._release_connection(caller, pool)
         self._answered_by.node = str(address)
         refusal = next((call.reply for call in calls if call.open), None)
         match refusal:
             case None:
-                pool.directory.served(address)
+                pool.directory.on_served(address)
             case NotPrimaryError():
-                pool.directory.moved(_primary_of(refusal))
+                pool.directory.on_redirect(_primary_of(refusal))
             case BusyError() | NoSessionError() | SerialReusedError():
                 pass
             case _:
-                pool.directory.failed(address)
+                pool.directory.on_failure(address)
         return refusal if isinstance(refusal, KVError) else None
 
     # ---- The session ----
 
-    def _open_session(self, caller: object, pool: Pool, deadline: float) -> None:
+    def _open_session(self, caller: object, pool: ConnectionPool, deadline: float) -> None:
         """Give the pool a session for writes. Raises what a request may raise."""
         call = Call(OPEN_SESSION)
-        self._run(caller, [call], deadline)
+        self._run_with_retries(caller, [call], deadline)
         if isinstance(call.reply, KVError):
             # Even if a session was opened, the write that needs it was not sent.
             raise call.reply if call.reply.definite else NoPrimaryError(str(call.reply))
-        session = SessionHandle(expect(int, call.reply))
+        session = SessionHandle(expect_type(int, call.reply))
         if self._pool is not pool:
             return  # it may belong to either cluster; unused, it ends by itself
         if pool.session is None:
             pool.session = session
         else:  # another thread was faster; it may also have taken the only idle connection
             close = Call([b"SESSION", b"CLOSE", b"%d" % session.id])
-            self._run(caller, [close], time.monotonic() + CLOSE_S_MAX)
+            self._run_with_retries(caller, [close], time.monotonic() + CLOSE_S_MAX)
 
-    def _close_session(self, caller: object, pool: Pool, session: SessionHandle) -> None:
+    def _close_session(self, caller: object, pool: ConnectionPool, session: SessionHandle) -> None:
         """Free the cluster's memory, if that is quickly done. Otherwise the session ends by itself."""
-        connection = pool.take(caller, pool.directory.pick(()))
+        connection = pool.take_idle(caller, pool.directory.pick_node(()))
         if connection is None:
             return
         argv = [b"SESSION", b"CLOSE", b"%d" % session.id]
         try:
             connection.ask(argv, time.monotonic() + CLOSE_S_MAX)
         except OSError:
-            pool.drop(caller)
+            pool.discard(caller)
         else:
-            self._keep(caller, pool)
+            self._release_connection(caller, pool)
 
     # ---- Connections ----
 
     def _connect(
-        self, caller: object, pool: Pool, address: Address, deadline: float
+        self, caller: object, pool: ConnectionPool, address: Address, deadline: float
     ) -> tuple[NodeConnection, Address | None]:
         """A connection for the caller, to a node that lives and belongs to this cluster. Raises OSError.
 
@@ -709,34 +719,34 @@ class KVStoreClient:
         connection is one that can be repeated.
         """
         directory = pool.directory
-        connection = pool.take(caller, address)
-        if connection is not None and not directory.is_old:
+        connection = pool.take_idle(caller, address)
+        if connection is not None and not directory.is_stale:
             return connection, None
         begun_s = time.monotonic()
-        patience_s = min(directory.patience_s(address), seconds_until(deadline))
+        connect_timeout_s = min(directory.connect_timeout_s(address), seconds_until(deadline))
         try:
-            connection = connection or pool.open(caller, address, patience_s)
-            hung_at = time.monotonic() + min(self._silence_s, PROBE_S_MAX)
-            view = View.parse(connection.ask([b"CLUSTER"], min(deadline, hung_at)))
+            connection = connection or pool.open(caller, address, connect_timeout_s)
+            hung_at = time.monotonic() + min(self._idle_timeout_s, PROBE_S_MAX)
+            view = ClusterView.parse(connection.ask([b"CLUSTER"], min(deadline, hung_at)))
             if directory.is_replaced_by(view):
                 self._change_cluster(pool, view)
-            directory.learn(view)
+            directory.update_view(view)
         except OSError:
-            directory.not_reached(address, time.monotonic() - begun_s)
+            directory.mark_unreachable(address, time.monotonic() - begun_s)
             raise
-        directory.reached(address)
+        directory.mark_reachable(address)
         return connection, view.primary if view.primary != address else None
 
-    def _change_cluster(self, pool: Pool, view: View) -> None:
+    def _change_cluster(self, pool: ConnectionPool, view: ClusterView) -> None:
         """Switch to the cluster that has replaced this one (rule 4)."""
-        directory = Directory(pool.directory.seeds)
-        directory.learn(view)
-        self._replace(pool, Pool(directory, pool.login))
+        directory = NodeDirectory(pool.directory.seeds)
+        directory.update_view(view)
+        self._replace_pool(pool, ConnectionPool(directory, pool.login))
         pool.close_idle()
 
-    def _keep(self, caller: object, pool: Pool) -> None:
+    def _release_connection(self, caller: object, pool: ConnectionPool) -> None:
         """Return the caller's connection to the pool."""
-        pool.keep(caller)
+        pool.release(caller)
         # Check only now: either may have changed before the connection was returned.
         if self._closed or self._pool is not pool:
             pool.close_idle()
@@ -750,20 +760,20 @@ def _needs_session(waiting: Iterable[Call]) -> bool:
     return any(call.in_session for call in itertools.islice(waiting, CHUNK_REQUESTS_MAX))
 
 
-def _one_for_each(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[Reply]:
+def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[Reply]:
     """One reply for each call. For a transaction that is the last one, or the first refusal."""
     more = calls[0].more_replies
     if not more:
         return replies
-    told: list[Reply] = []
+    results: list[Reply] = []
     refusals: list[Reply] = []
     try:
         for reply in replies:
-            (refusals if isinstance(reply, KVError) else told).append(reply)
+            (refusals if isinstance(reply, KVError) else results).append(reply)
     except ConnectionError:
         if not refusals:  # else a node has closed because of what it refused
             raise
-    return refusals[:1] or told[more:]
+    return refusals[:1] or results[more:]
 
 
 def _take_chunk(waiting: deque[Call], session: SessionHandle | None, caller: object) -> list[Call]:
@@ -775,7 +785,7 @@ def _take_chunk(waiting: deque[Call], session: SessionHandle | None, caller: obj
         call = waiting[0]
         if call.in_session:
             assert session is not None
-            call.enter(session)
+            call.bind_session(session)
             if not call.open:
                 waiting.popleft()
                 continue
@@ -793,25 +803,25 @@ def _primary_of(redirect: NotPrimaryError) -> Address:
     return Address(redirect.host, redirect.port)
 
 
-def _excuse(failure: KVError, directory: Directory) -> str:
+def _describe_failure(failure: KVError, directory: NodeDirectory) -> str:
     if isinstance(failure, NotPrimaryError):
         primary = _primary_of(failure)
-        but = ", which does not answer this client" if directory.is_silent(primary) else ""
+        but = ", which does not answer this client" if directory.is_unreachable(primary) else ""
         return f"says that {primary} is the primary{but}"
     return str(failure)
 
 
-def _why_late(answered: int, count: int, timeout_s: float, excuses: Mapping[Address, str]) -> str:
-    told = "; ".join(f"{node}: {excuse}" for node, excuse in excuses.items())
+def _timeout_message(
+    answered: int, count: int, timeout_s: float, failures: Mapping[Address, str]
+) -> str:
+    details = "; ".join(f"{node}: {reason}" for node, reason in failures.items())
     if answered:
-        why = f" ({told})" if told else ""
+        why = f" ({details})" if details else ""
         return f"Only {answered:,} of {count:,} requests were answered within {timeout_s:g} s{why}."
-    return (
-        f"No primary answered within {timeout_s:g} s ({told or 'a session was opened just then'})."
-    )
+    return f"No primary answered within {timeout_s:g} s ({details or 'a session was opened just then'})."
 
 
-def _reason(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     if isinstance(error, TimeoutError):
         return "no answer"
     if isinstance(error, ssl.SSLCertVerificationError):
@@ -826,7 +836,7 @@ def _milliseconds(ttl_s: float) -> int:
     return math.ceil(ttl_s * 1000)
 
 
-def _expiry(ttl_s: float | None, keep_ttl: bool = False) -> list[Argument]:
+def _expiry_options(ttl_s: float | None, keep_ttl: bool = False) -> list[Argument]:
     """The options of SET for this expiry."""
     if keep_ttl:
         if ttl_s is not None:
@@ -835,5 +845,5 @@ def _expiry(ttl_s: float | None, keep_ttl: bool = False) -> list[Argument]:
     return [] if ttl_s is None or ttl_s == math.inf else ["PX", _milliseconds(ttl_s)]
 
 
-def _value(reply: Reply, default: JSONValue) -> JSONValue:
-    return default if reply is None else cast("JSONValue", json_or_text(expect(bytes, reply)))
+def _decode_value(reply: Reply, default: JSONValue) -> JSONValue:
+    return default if reply is None else cast("JSONValue", json_or_text(expect_type(bytes, reply)))

@@ -50,14 +50,14 @@ def open_input(path: Path) -> Iterator[BinaryIO]:
         if not file.seekable():
             raise LoadError(f"{path} is a pipe, in which a load can't resume: save it as a file.")
         for convert in (_decompressed, _as_utf8, _as_lines):
-            _check_format(path, _beginning(file))
+            _check_format(path, _read_head(file))
             if (converted := convert(file, path)) is not None:
                 file = to_close.enter_context(converted)
             file.seek(0)
         yield file
 
 
-def _beginning(file: BinaryIO) -> bytes:
+def _read_head(file: BinaryIO) -> bytes:
     beginning = file.read(_BEGINNING_BYTES)
     file.seek(0)
     return beginning
@@ -66,7 +66,7 @@ def _beginning(file: BinaryIO) -> bytes:
 def _check_format(path: Path, beginning: bytes) -> None:
     """Raises LoadError for a file that has to be brought in another way."""
     if _APPEND_ONLY_FILE.match(beginning) or path.suffix in (".aof", ".manifest"):
-        raise LoadError(f"{path} is a log of Redis: {rdb_file.HOW_TO_READ_A_LOG}.")
+        raise LoadError(f"{path} is a log of Redis: {rdb_file.AOF_IMPORT_ADVICE}.")
     if beginning == _BACKUP:
         raise LoadError(f"{path} is a backup: create a new cluster from it with --action restore.")
     for magic, what in _ARCHIVES.items():
@@ -75,7 +75,7 @@ def _check_format(path: Path, beginning: bytes) -> None:
 
 
 @contextmanager
-def _new_file(path: Path) -> Iterator[BinaryIO]:
+def _temporary_file(path: Path) -> Iterator[BinaryIO]:
     """A temporary file beside ``path``. It stays open after the block, unless that raises an error."""
     with ExitStack() as on_error:
         yield (file := on_error.enter_context(TemporaryFile(dir=path.parent)))
@@ -85,7 +85,7 @@ def _new_file(path: Path) -> Iterator[BinaryIO]:
 
 def _decompressed(file: BinaryIO, path: Path) -> BinaryIO | None:
     """The decompressed content; None if the file is not compressed."""
-    beginning = _beginning(file)
+    beginning = _read_head(file)
     name = next((n for magic, n in _COMPRESSIONS.items() if beginning.startswith(magic)), None)
     if name is None:
         return None
@@ -93,7 +93,7 @@ def _decompressed(file: BinaryIO, path: Path) -> BinaryIO | None:
         module = import_module(name)
     except ImportError:
         raise LoadError(f"this Python can't read {name}: decompress {path} first.") from None
-    with _new_file(path) as target:
+    with _temporary_file(path) as target:
         try:
             with module.open(file) as source:
                 shutil.copyfileobj(source, target, _CHUNK_BYTES)
@@ -104,10 +104,10 @@ def _decompressed(file: BinaryIO, path: Path) -> BinaryIO | None:
 
 def _as_utf8(file: BinaryIO, path: Path) -> BinaryIO | None:
     """The text of a file in UTF-16 or UTF-32, as PowerShell writes it, in UTF-8; None for other files."""
-    encoding = json.detect_encoding(_beginning(file))
+    encoding = json.detect_encoding(_read_head(file))
     if encoding.startswith("utf-8"):
         return None
-    with _new_file(path) as target:
+    with _temporary_file(path) as target:
         try:
             chunks = iter(lambda: file.read(_CHUNK_BYTES), b"")
             target.writelines(text.encode() for text in codecs.iterdecode(chunks, encoding))
@@ -118,7 +118,7 @@ def _as_utf8(file: BinaryIO, path: Path) -> BinaryIO | None:
 
 def _as_lines(file: BinaryIO, path: Path) -> BinaryIO | None:
     """The objects of an array, or of indented JSON, one on each line; None for other files."""
-    if not _beginning(file):
+    if not _read_head(file):
         return None
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
         try:
@@ -126,7 +126,7 @@ def _as_lines(file: BinaryIO, path: Path) -> BinaryIO | None:
             first = next(spans, None)
             if first and _is_whole_line(data, *first):
                 return None
-            with _new_file(path) as target:
+            with _temporary_file(path) as target:
                 for start, end in _object_spans(data):
                     target.write(_LINE_BREAK.sub(b" ", data[start:end]) + b"\n")
         except _StructureError as error:

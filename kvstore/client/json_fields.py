@@ -45,12 +45,12 @@ class _RepeatedNames(dict[str, Any]):
         self.pairs = pairs
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _object_from_pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     return found if len(found) == len(pairs) else _RepeatedNames(pairs)
 
 
-_DECODER: Final = json.JSONDecoder(parse_float=FloatLiteral, object_pairs_hook=_object)
+_DECODER: Final = json.JSONDecoder(parse_float=FloatLiteral, object_pairs_hook=_object_from_pairs)
 
 
 def parse_line(text: str) -> object:
@@ -63,7 +63,7 @@ def all_pairs(members: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
     return members.pairs if isinstance(members, _RepeatedNames) else members.items()
 
 
-def shown(value: object) -> str:
+def preview(value: object) -> str:
     """The beginning of a value for a message, as JSON spells it."""
     text = repr(value) if isinstance(value, float) else json.dumps(value, ensure_ascii=False)
     return text if len(text) <= 40 else f"{text[:37]}..."
@@ -74,50 +74,50 @@ def is_blank(value: object) -> bool:
     return value is None or (isinstance(value, str) and not value.strip())
 
 
-def number(value: object) -> Decimal:
+def parse_number(value: object) -> Decimal:
     """The exact value of a number, or of a text that is one."""
     text = str(value).strip() if isinstance(value, str | int | float) else ""
     if not _NUMBER.fullmatch(text):
-        raise ValueError(f"{shown(value)} is not a number")
+        raise ValueError(f"{preview(value)} is not a number")
     return Decimal(text)
 
 
-def whole_number(value: object) -> int:
+def parse_whole_number(value: object) -> int:
     """A whole number that is not negative. In a text, a dot may separate thousands."""
     if isinstance(value, str) and _MAY_BE_THOUSANDS.fullmatch(value.strip()):
         raise ValueError(
-            f"{shown(value)} is ambiguous: write it without quotes, or without the dot"
+            f"{preview(value)} is ambiguous: write it without quotes, or without the dot"
         )
-    found = number(value)
+    found = parse_number(value)
     if found < 0 or found != int(found):
-        raise ValueError(f"{shown(value)} is not a whole number from 0 on")
+        raise ValueError(f"{preview(value)} is not a whole number from 0 on")
     return _as_int64(found, value)
 
 
 def _as_int64(found: Decimal, value: object) -> int:
     if found >= 2**63:
-        raise ValueError(f"{shown(value)} is too large")
+        raise ValueError(f"{preview(value)} is too large")
     return int(found)
 
 
-def score(value: object) -> float:
+def parse_score(value: object) -> float:
     """The score of a member of a sorted set, which may be "inf" or "-inf"."""
     if isinstance(value, str | float) and _INFINITY.fullmatch(str(value).strip()):
         return float(value)
-    found = float(number(value))
+    found = float(parse_number(value))
     if abs(found) == float("inf"):
-        raise ValueError(f"{shown(value)} is too large for a score")
+        raise ValueError(f"{preview(value)} is too large for a score")
     return found
 
 
-def unix_ms(value: object) -> int:
+def parse_unix_ms(value: object) -> int:
     """A Unix time in milliseconds, without its fraction."""
-    found = _as_int64(number(value), value)
+    found = _as_int64(parse_number(value), value)
     if found < UNIX_MS_MIN:
         hint = "This looks like seconds: multiply it by 1000"
         if found < _UNIX_S_MIN:
             hint = "For no expiry write null"
-        raise ValueError(f"{shown(value)} is not a Unix time in milliseconds. {hint}")
+        raise ValueError(f"{preview(value)} is not a Unix time in milliseconds. {hint}")
     return found
 
 
@@ -129,4 +129,4 @@ def from_base64(value: object) -> bytes:
             return base64.b64decode(text + "=" * (-len(text) % 4), validate=True)
         except ValueError:
             pass
-    raise ValueError(f"{shown(value)} is not base64")
+    raise ValueError(f"{preview(value)} is not base64")

@@ -18,8 +18,8 @@ from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.client import json_fields, json_values
-from kvstore.client.json_fields import all_pairs, is_blank, shown
-from kvstore.data.rdb.serialization import Content
+from kvstore.client.json_fields import all_pairs, is_blank, preview
+from kvstore.data.rdb.serialization import RdbValue
 from kvstore.errors import BadRequestError
 from kvstore.protocol.json_values import SpelledFloat, text_or_json_bytes
 
@@ -28,14 +28,14 @@ T = TypeVar("T")
 # The fields that can hold the value, and the type of Redis that each one stands for.
 _TYPES: Final[dict[str, str]] = {
     **dict.fromkeys(("value", "text", "base64"), "string"),
-    **{kind: kind.replace("sorted_set", "zset") for kind in json_values.KINDS},
+    **{kind: kind.replace("sorted_set", "zset") for kind in json_values.COLLECTION_KINDS},
 }
-_OPTIONS: Final = ("database", "expires_ms", json_values.DEADLINES)
+_OPTIONS: Final = ("database", "expires_ms", json_values.FIELD_EXPIRIES_FIELD)
 # Each field by its name in lower case and without separators, so expiresMs is expires_ms.
 _FIELDS: Final = {
     name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)
 }
-_PLAIN: Final = frozenset(("key", "value"))
+_KEY_VALUE_FIELDS: Final = frozenset(("key", "value"))
 _SEPARATORS: Final = re.compile(r"[\s_-]")
 _OTHER_EXPIRY: Final = re.compile(
     r"(p?expir(e|es|y|ation)|p?ttl|timetolive|ex|px)"
@@ -45,17 +45,17 @@ _EXACT_FLOAT_LIMIT: Final = 2**53  # from here on, one float stands for several 
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
 
-class Entry(NamedTuple):
+class ParsedLine(NamedTuple):
     """A key as a line describes it."""
 
     key: bytes
-    content: Content
+    content: RdbValue
     expires_ms: int = 0  # Unix time; 0: never
     database: int | None = None  # None: the line names none
     notes: frozenset[str] = frozenset()  # sentences for the user, each shown once for a file
 
 
-def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> Entry:
+def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
     """The key of a line. Raises BadRequestError with the cause.
 
     With ``key_field`` the line is any object, and is stored whole under the value of that field.
@@ -66,12 +66,12 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> Entry:
         if not isinstance(found, dict) or (key_field is not None and key_field not in found):
             raise BadRequestError(f"no object with {key_field or 'key and value'}")
         if key_field is None:
-            return _entry(found, text, now_ms)
+            return _parse_object(found, text, now_ms)
         text_or_json_bytes(found)  # raises ValueError for what is no JSON
-        keys = {_key(value) for name, value in all_pairs(found) if name == key_field}
+        keys = {_parse_key(value) for name, value in all_pairs(found) if name == key_field}
         if len(keys) > 1:
             raise BadRequestError(f"{key_field} comes twice, with different values")
-        return Entry(keys.pop(), text.encode())
+        return ParsedLine(keys.pop(), text.encode())
     except UnicodeDecodeError as error:
         raise BadRequestError(
             f"byte {error.start + 1} is not UTF-8: save the file as UTF-8"
@@ -82,20 +82,20 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> Entry:
         raise BadRequestError(f"no JSON: {error}") from None
 
 
-def _entry(found: dict[str, Any], text: str, now_ms: int) -> Entry:
+def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
     notes: set[str] = set()
-    if type(found) is dict and found.keys() == _PLAIN:  # fast path
-        key, value = _key(found["key"]), _value(found["value"], text, "value", notes)
-        return Entry(key, value, notes=frozenset(notes))
+    if type(found) is dict and found.keys() == _KEY_VALUE_FIELDS:  # fast path
+        key, value = _parse_key(found["key"]), _parse_value(found["value"], text, "value", notes)
+        return ParsedLine(key, value, notes=frozenset(notes))
     fields, names = _known_fields(found, notes)
-    keys = {_key(fields["key"])} if "key" in fields else set()
-    if (binary_key := _read(fields, "key_base64", json_fields.from_base64)) is not None:
+    keys = {_parse_key(fields["key"])} if "key" in fields else set()
+    if (binary_key := _optional_field(fields, "key_base64", json_fields.from_base64)) is not None:
         keys.add(binary_key)
     kinds = [kind for kind in _TYPES if kind in fields]
     # A table has a column for each kind, and all but one are empty.
     kinds = [kind for kind in kinds if kind == "value" or fields[kind] is not None] or kinds
     if not keys or not kinds:
-        has = ", ".join(map(shown, [*found][:5])) or "no fields"
+        has = ", ".join(map(preview, [*found][:5])) or "no fields"
         raise BadRequestError(f"no object with key and value: it has {has}")
     if len(keys) > 1:
         raise BadRequestError("key and key_base64 name different keys: remove one")
@@ -105,17 +105,19 @@ def _entry(found: dict[str, Any], text: str, now_ms: int) -> Entry:
     filled = [other for other in others if fields[other] != ""]
     if filled and fields[kind] in (None, ""):
         raise BadRequestError(
-            f"value is {shown(fields[kind])}, but {filled[0]} is filled: remove one"
+            f"value is {preview(fields[kind])}, but {filled[0]} is filled: remove one"
         )
     # Beside "value", such a field is the user's own.
     notes.update(f"The field {names[o]!r} is left out where there is a value." for o in others)
     _check_type(fields, kind, notes)
     if kind == "value":
-        content: Content = _value(fields[kind], text, names[kind], notes)
+        content: RdbValue = _parse_value(fields[kind], text, names[kind], notes)
     else:
-        content = _content(fields, kind)
-    database = _read(fields, "database", json_fields.whole_number)
-    return Entry(keys.pop(), content, _expiry_ms(fields, now_ms, notes), database, frozenset(notes))
+        content = _parse_exported_value(fields, kind)
+    database = _optional_field(fields, "database", json_fields.parse_whole_number)
+    return ParsedLine(
+        keys.pop(), content, _expiry_ms(fields, now_ms, notes), database, frozenset(notes)
+    )
 
 
 # ---- Names ---------------------------------------------------------------------------------------
@@ -126,11 +128,11 @@ def _known_fields(found: dict[str, Any], notes: set[str]) -> tuple[dict[str, Any
     fields: dict[str, Any] = {}
     names: dict[str, str] = {}
     for name, value in all_pairs(found):
-        field, resembles = _meaning(name)
+        field, resembles = _resolve_field_name(name)
         # "Value" beside "value" is the user's own.
         if field is None or (field != name and field in found and field not in _OPTIONS):
             hint = f" If it is meant as {resembles}, rename it." if resembles else ""
-            notes.add(_left_out(name) + hint)
+            notes.add(_ignored_field_note(name) + hint)
         elif field in fields and repr(fields[field]) != repr(value):
             raise BadRequestError(f"{field} comes twice, with different values")
         else:
@@ -139,25 +141,25 @@ def _known_fields(found: dict[str, Any], notes: set[str]) -> tuple[dict[str, Any
 
 
 @lru_cache(1024)
-def _meaning(name: str) -> tuple[str | None, str]:
+def _resolve_field_name(name: str) -> tuple[str | None, str]:
     """The field that a name stands for. If there is none, a description of the one that it resembles."""
-    plain = _SEPARATORS.sub("", name).lower()
-    if plain in _FIELDS:
-        return _FIELDS[plain], ""
-    close = difflib.get_close_matches(plain, [o.replace("_", "") for o in _OPTIONS], 1, 0.82)
-    field = _FIELDS[close[0]] if close else "database" if plain == "db" else ""
-    if field in ("database", json_values.DEADLINES):
+    normalized = _SEPARATORS.sub("", name).lower()
+    if normalized in _FIELDS:
+        return _FIELDS[normalized], ""
+    close = difflib.get_close_matches(normalized, [o.replace("_", "") for o in _OPTIONS], 1, 0.82)
+    field = _FIELDS[close[0]] if close else "database" if normalized == "db" else ""
+    if field in ("database", json_values.FIELD_EXPIRIES_FIELD):
         return None, field
-    if field == "expires_ms" or _OTHER_EXPIRY.fullmatch(plain):
+    if field == "expires_ms" or _OTHER_EXPIRY.fullmatch(normalized):
         return None, "expires_ms (Unix time in milliseconds)"
     return None, ""
 
 
-def _left_out(name: str) -> str:
+def _ignored_field_note(name: str) -> str:
     return f"The field {name!r:.40} means nothing here and is left out."
 
 
-def _read(fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T | None:
+def _optional_field(fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T | None:
     """The value of an optional field; None if it has none. Raises BadRequestError."""
     try:
         return None if is_blank(fields.get(name)) else parse(fields[name])
@@ -170,7 +172,7 @@ def _read(fields: dict[str, Any], name: str, parse: Callable[[object], T]) -> T 
 
 def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
     """When the key expires, in Unix time; 0: never."""
-    expires_ms = _read(fields, "expires_ms", json_fields.unix_ms) or 0
+    expires_ms = _optional_field(fields, "expires_ms", json_fields.parse_unix_ms) or 0
     if 0 < expires_ms <= now_ms:
         notes.add("Some keys have expired already. They are deleted at once.")
     if expires_ms >= _YEAR_10000_MS:
@@ -180,17 +182,19 @@ def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
 
 def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
     """Raises BadRequestError if other fields say that the key has another type than it would get."""
-    if kind != "hash" and not is_blank(fields.get(json_values.DEADLINES)):
-        raise BadRequestError(f"{json_values.DEADLINES} belongs to a hash, not to {kind}")
+    if kind != "hash" and not is_blank(fields.get(json_values.FIELD_EXPIRIES_FIELD)):
+        raise BadRequestError(
+            f"{json_values.FIELD_EXPIRIES_FIELD} belongs to a hash, not to {kind}"
+        )
     if is_blank(fields.get("type")):
         return
     said = str(fields["type"]).strip().lower().replace("zset", "sorted_set")
-    if said != "string" and said not in json_values.KINDS:
-        notes.add(_left_out("type"))
+    if said != "string" and said not in json_values.COLLECTION_KINDS:
+        notes.add(_ignored_field_note("type"))
     elif _TYPES.get(said, said) != _TYPES[kind]:
         wanted = "value" if said == "string" else said
         raise BadRequestError(
-            f"type is {shown(fields['type'])}, but the field {kind} makes a {_TYPES[kind]}: rename that "
+            f"type is {preview(fields['type'])}, but the field {kind} makes a {_TYPES[kind]}: rename that "
             f"field to {wanted}, or remove type"
         )
 
@@ -198,33 +202,37 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
 # ---- Keys and values -----------------------------------------------------------------------------
 
 
-def _key(key: object) -> bytes:
+def _parse_key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
     if isinstance(key, float):
         with suppress(ValueError):  # NaN and Infinity are refused below
-            number = json_fields.number(key)
+            number = json_fields.parse_number(key)
             if abs(number) >= _EXACT_FLOAT_LIMIT:
                 raise BadRequestError(
-                    f"the key {shown(key)} may have been rounded: write it as text"
+                    f"the key {preview(key)} may have been rounded: write it as text"
                 )
             if number == int(number):
                 key = int(number)
     if isinstance(key, bool) or not isinstance(key, str | int):
-        raise BadRequestError(f"the key is neither text nor a whole number: {shown(key)}")
+        raise BadRequestError(f"the key is neither text nor a whole number: {preview(key)}")
     return str(key).encode()
 
 
-def _content(fields: dict[str, Any], kind: str) -> Content:
+def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
     """The value in a field that an export writes. Raises BadRequestError or ValueError."""
     value = fields[kind]
-    if kind in json_values.KINDS:
-        return json_values.from_json(kind, value, fields.get(json_values.DEADLINES))
+    if kind in json_values.COLLECTION_KINDS:
+        return json_values.from_json(kind, value, fields.get(json_values.FIELD_EXPIRIES_FIELD))
     if not isinstance(value, str):
-        raise BadRequestError(f"{kind} is not text: {shown(value)}")
-    return value.encode() if kind == "text" else _read(fields, kind, json_fields.from_base64) or b""
+        raise BadRequestError(f"{kind} is not text: {preview(value)}")
+    return (
+        value.encode()
+        if kind == "text"
+        else _optional_field(fields, kind, json_fields.from_base64) or b""
+    )
 
 
-def _value(value: object, text: str, name: str, notes: set[str]) -> bytes:
+def _parse_value(value: object, text: str, name: str, notes: set[str]) -> bytes:
     """The bytes to store. Raises ValueError if not JSON, but accepts NaN: old exports have some."""
     if isinstance(value, dict | list):
         try:
@@ -232,9 +240,9 @@ def _value(value: object, text: str, name: str, notes: set[str]) -> bytes:
         except ValueError:
             notes.add("A document with NaN or Infinity is no JSON: it is stored as text.")
         # Store the file's own spelling: Python would cut long decimals and make 1.10 into 1.1.
-        return _member(text, name).encode()
+        return _raw_member(text, name).encode()
     if isinstance(value, float):
-        value = SpelledFloat(_member(text, name))
+        value = SpelledFloat(_raw_member(text, name))
     return text_or_json_bytes(value)
 
 
@@ -243,20 +251,20 @@ _FINITE_JSON: Final = json.JSONEncoder(allow_nan=False, check_circular=False)
 _BLANKS: Final = re.compile(r"\s*")
 
 
-def _member(document: str, name: str) -> str:
+def _raw_member(document: str, name: str) -> str:
     """A member of a JSON object as the text spells it. The last one if the name comes twice."""
     found = ""
     at = document.index("{")
     while document[at] != "}":
-        key, at = _JSON.raw_decode(document, _after_blanks(document, at + 1))
-        start = _after_blanks(document, document.index(":", at) + 1)
+        key, at = _JSON.raw_decode(document, _skip_blanks(document, at + 1))
+        start = _skip_blanks(document, document.index(":", at) + 1)
         _, at = _JSON.raw_decode(document, start)
         if key == name:
             found = document[start:at]
-        at = _after_blanks(document, at)
+        at = _skip_blanks(document, at)
     return found
 
 
-def _after_blanks(text: str, at: int) -> int:
+def _skip_blanks(text: str, at: int) -> int:
     found = _BLANKS.match(text, at)
     return found.end() if found else at

@@ -22,18 +22,18 @@ from kvstore.client.json_fields import (
     all_pairs,
     from_base64,
     is_blank,
-    score,
-    shown,
-    unix_ms,
-    whole_number,
+    parse_score,
+    parse_unix_ms,
+    parse_whole_number,
+    preview,
 )
 from kvstore.data.rdb.serialization import (
-    Content,
     ExpiringHashValue,
-    Group,
     HashValue,
     ListValue,
-    Pending,
+    RdbConsumerGroup,
+    RdbPendingEntry,
+    RdbValue,
     SetValue,
     SortedSetValue,
     StreamEntry,
@@ -44,76 +44,86 @@ from kvstore.errors import BadRequestError
 
 T = TypeVar("T")
 
-KINDS: Final = ("list", "set", "hash", "sorted_set", "stream")
-DEADLINES: Final = "fields_expire_ms"
-_WHOLE_MAX: Final = 2**53  # beyond it, a float can't tell neighbours apart
+COLLECTION_KINDS: Final = ("list", "set", "hash", "sorted_set", "stream")
+FIELD_EXPIRIES_FIELD: Final = "fields_expire_ms"
+_EXACT_INT_MAX: Final = 2**53  # beyond it, a float can't tell neighbours apart
 
 # ---- Writing -------------------------------------------------------------------------------------
 
 
-def to_json(content: Content) -> dict[str, object]:
+def to_json(content: RdbValue) -> dict[str, object]:
     """The fields that stand for a collection."""
     match content:
         case ListValue():
-            return {"list": [*map(_text, content)]}
+            return {"list": [*map(_bytes_to_json, content)]}
         case SetValue():
-            return {"set": [*map(_text, content)]}
+            return {"set": [*map(_bytes_to_json, content)]}
         case HashValue():
-            return {"hash": _object((name, _text(value)) for name, value in content)}
+            return {
+                "hash": _pairs_to_json((name, _bytes_to_json(value)) for name, value in content)
+            }
         case ExpiringHashValue():
             return {
-                "hash": _object((name, _text(value)) for name, value, _ in content),
+                "hash": _pairs_to_json((name, _bytes_to_json(value)) for name, value, _ in content),
                 # An earlier time has passed all the same, but would be read as a mistake.
-                DEADLINES: _object((name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms),
+                FIELD_EXPIRIES_FIELD: _pairs_to_json(
+                    (name, max(ms, UNIX_MS_MIN)) for name, _, ms in content if ms
+                ),
             }
         case SortedSetValue():
-            return {"sorted_set": _object((name, _score(number)) for name, number in content)}
+            return {
+                "sorted_set": _pairs_to_json(
+                    (name, _score_to_json(number)) for name, number in content
+                )
+            }
         case StreamValue():
-            return {"stream": _stream(content)}
+            return {"stream": _stream_to_json(content)}
     raise TypeError("a string is no collection")
 
 
-def _text(data: bytes) -> object:
+def _bytes_to_json(data: bytes) -> object:
     try:
         return data.decode()
     except UnicodeDecodeError:
         return {"base64": base64.b64encode(data).decode()}
 
 
-def _object(pairs: Iterable[tuple[bytes, object]]) -> object:
-    texts = [(_text(name), value) for name, value in pairs]
+def _pairs_to_json(pairs: Iterable[tuple[bytes, object]]) -> object:
+    texts = [(_bytes_to_json(name), value) for name, value in pairs]
     names = {name for name, _ in texts if isinstance(name, str)}
     return dict(cast("list[tuple[str, object]]", texts)) if len(names) == len(texts) else texts
 
 
-def _score(number: float) -> object:
+def _score_to_json(number: float) -> object:
     if not isfinite(number):
         return str(number)
-    return int(number) if number.is_integer() and abs(number) < _WHOLE_MAX else number
+    return int(number) if number.is_integer() and abs(number) < _EXACT_INT_MAX else number
 
 
-def _stream(stream: StreamValue) -> dict[str, object]:
+def _stream_to_json(stream: StreamValue) -> dict[str, object]:
     return {
         "entries": [
             {
-                "id": _id(number),
-                "fields": _object(zip(words[::2], map(_text, words[1::2]), strict=True)),
+                "id": _id_to_json(number),
+                "fields": _pairs_to_json(
+                    zip(flat[::2], map(_bytes_to_json, flat[1::2]), strict=True)
+                ),
             }
-            for number, words in stream.entries
+            for number, flat in stream.entries
         ],
-        "last_id": _id(stream.last_id),
-        "last_deleted_id": _id(stream.deleted_id_max),
+        "last_id": _id_to_json(stream.last_id),
+        "last_deleted_id": _id_to_json(stream.deleted_id_max),
         "entries_added": stream.entries_added,
         "groups": [
             {
-                "name": _text(group.name),
-                "last_id": _id(group.last_id),
+                "name": _bytes_to_json(group.name),
+                "last_id": _id_to_json(group.last_id),
                 "entries_read": group.entries_read,
-                "consumers_seen_ms": _object(group.consumers.items()),
+                "consumers_seen_ms": _pairs_to_json(group.consumers.items()),
                 "pending": [
                     {
-                        "id": _id(pending.id),
-                        "consumer": _text(pending.consumer),
+                        "id": _id_to_json(pending.id),
+                        "consumer": _bytes_to_json(pending.consumer),
                         "delivered_ms": pending.delivered_ms,
                         "deliveries": pending.deliveries,
                     }
@@ -125,14 +135,14 @@ def _stream(stream: StreamValue) -> dict[str, object]:
     }
 
 
-def _id(number: int) -> str:
+def _id_to_json(number: int) -> str:
     return format_id(number).decode()
 
 
 # ---- Reading -------------------------------------------------------------------------------------
 
 
-def from_json(kind: str, value: object, deadlines: object = None) -> Content:
+def from_json(kind: str, value: object, expiries: object = None) -> RdbValue:
     """Parse the collection in the field ``kind``, with a hash's expiries. Raises BadRequestError."""
     name = kind.replace("_", " ")
     if value in ([], {}) and kind != "stream":
@@ -140,13 +150,13 @@ def from_json(kind: str, value: object, deadlines: object = None) -> Content:
     try:
         match kind:
             case "list":
-                return ListValue(map(_bytes, _elements(value)))
+                return ListValue(map(_read_bytes, _read_list(value)))
             case "set":
-                return SetValue(dict.fromkeys(map(_bytes, _elements(value))))
+                return SetValue(dict.fromkeys(map(_read_bytes, _read_list(value))))
             case "hash":
-                return _read_hash(value, deadlines)
+                return _read_hash(value, expiries)
             case "sorted_set":
-                return SortedSetValue(_mapping(value, score).items())
+                return SortedSetValue(_read_mapping(value, parse_score).items())
             case _:
                 return _read_stream(value)
     except KeyError as error:
@@ -155,112 +165,114 @@ def from_json(kind: str, value: object, deadlines: object = None) -> Content:
         raise BadRequestError(f"this is no {name}: {error}") from error
 
 
-def _bytes(value: object) -> bytes:
+def _read_bytes(value: object) -> bytes:
     if isinstance(value, dict) and "base64" in value:
-        return from_base64(_members(value, "base64")["base64"])
+        return from_base64(_read_object(value, "base64")["base64"])
     if isinstance(value, bool) or not isinstance(value, str | int | float):
-        raise TypeError(f"{shown(value)} is neither text nor a number")
+        raise TypeError(f"{preview(value)} is neither text nor a number")
     return str(value).encode()
 
 
-def _elements(value: object) -> list[object]:
+def _read_list(value: object) -> list[object]:
     if not isinstance(value, list):
-        raise TypeError(f"{shown(value)} is not in brackets")
+        raise TypeError(f"{preview(value)} is not in brackets")
     return value
 
 
-def _members(value: object, *names: str) -> dict[str, object]:
+def _read_object(value: object, *names: str) -> dict[str, object]:
     """The members of an object that are not null. It may have only these names, each one once."""
     if not isinstance(value, dict):
-        raise TypeError(f"{shown(value)} is not in braces")
+        raise TypeError(f"{preview(value)} is not in braces")
     for name, member in all_pairs(value):
         if name not in names:
-            raise ValueError(f"{shown(name)} is not one of {', '.join(names)}")
+            raise ValueError(f"{preview(name)} is not one of {', '.join(names)}")
         if member is not value[name] and member != value[name]:
             raise ValueError(f"{name} comes twice, with different values")
     return {name: member for name, member in value.items() if member is not None}
 
 
-def _pairs(value: object) -> Iterator[tuple[bytes, object]]:
-    for pair in all_pairs(value) if isinstance(value, dict) else map(_elements, _elements(value)):
+def _read_pairs(value: object) -> Iterator[tuple[bytes, object]]:
+    for pair in all_pairs(value) if isinstance(value, dict) else map(_read_list, _read_list(value)):
         if len(pair) != 2:
-            raise ValueError(f"{shown(pair)} is not a pair of a name and a value")
-        yield _bytes(pair[0]), pair[1]
+            raise ValueError(f"{preview(pair)} is not a pair of a name and a value")
+        yield _read_bytes(pair[0]), pair[1]
 
 
-def _mapping(value: object, read: Callable[[object], T]) -> dict[bytes, T]:
+def _read_mapping(value: object, read: Callable[[object], T]) -> dict[bytes, T]:
     """The pairs of an object or a list, in which no name may have two different values."""
     found: dict[bytes, T] = {}
-    for name, raw in _pairs(value):
+    for name, raw in _read_pairs(value):
         if found.setdefault(name, its_value := read(raw)) != its_value:
-            raise ValueError(f"{shown(_text(name))} comes twice, with different values")
+            raise ValueError(f"{preview(_bytes_to_json(name))} comes twice, with different values")
     return found
 
 
-def _read_hash(value: object, deadlines: object) -> Content:
-    pairs = _mapping(value, _bytes)
+def _read_hash(value: object, expiries: object) -> RdbValue:
+    pairs = _read_mapping(value, _read_bytes)
     try:
-        ends = {} if is_blank(deadlines) else _mapping(deadlines, _read_deadline)
+        ends = {} if is_blank(expiries) else _read_mapping(expiries, _read_expiry)
         if unknown := ends.keys() - pairs.keys():
-            raise ValueError(f"{shown(_text(min(unknown)))} is not a field of the hash")
+            raise ValueError(f"{preview(_bytes_to_json(min(unknown)))} is not a field of the hash")
     except (TypeError, ValueError) as error:
-        raise BadRequestError(f"{DEADLINES}: {error}") from error
+        raise BadRequestError(f"{FIELD_EXPIRIES_FIELD}: {error}") from error
     if not any(ends.values()):
         return HashValue(pairs.items())
     return ExpiringHashValue((*pair, ends.get(pair[0], 0)) for pair in pairs.items())
 
 
-def _read_deadline(value: object) -> int:
-    return 0 if is_blank(value) or (type(value) is int and not value) else unix_ms(value)
+def _read_expiry(value: object) -> int:
+    return 0 if is_blank(value) or (type(value) is int and not value) else parse_unix_ms(value)
 
 
 def _read_id(value: object) -> int:
     try:
-        return parse_id(_bytes(value))
+        return parse_id(_read_bytes(value))
     except BadRequestError:
-        raise ValueError(f"{shown(value)} is not an id, such as 5-1") from None
+        raise ValueError(f"{preview(value)} is not an id, such as 5-1") from None
 
 
 def _read_stream(value: object) -> StreamValue:
-    fields = _members(value, "entries", "last_id", "last_deleted_id", "entries_added", "groups")
-    entries = [*map(_read_entry, _elements(fields["entries"]))]
+    fields = _read_object(value, "entries", "last_id", "last_deleted_id", "entries_added", "groups")
+    entries = [*map(_read_entry, _read_list(fields["entries"]))]
     last_id = fields.get("last_id")
     return StreamValue(
         entries,
         max((number for number, _ in entries), default=0) if last_id is None else _read_id(last_id),
         _read_id(fields.get("last_deleted_id", "0-0")),
-        whole_number(fields.get("entries_added", len(entries))),
-        [*map(_read_group, _elements(fields.get("groups", [])))],
+        parse_whole_number(fields.get("entries_added", len(entries))),
+        [*map(_read_group, _read_list(fields.get("groups", [])))],
     )
 
 
 def _read_entry(entry: object) -> StreamEntry:
-    fields = _members(entry, "id", "fields")
-    words = [word for name, value in _pairs(fields["fields"]) for word in (name, _bytes(value))]
-    return _read_id(fields["id"]), words
+    fields = _read_object(entry, "id", "fields")
+    flat = [
+        item for name, value in _read_pairs(fields["fields"]) for item in (name, _read_bytes(value))
+    ]
+    return _read_id(fields["id"]), flat
 
 
-def _read_group(value: object) -> Group:
-    fields = _members(value, "name", "last_id", "entries_read", "consumers_seen_ms", "pending")
+def _read_group(value: object) -> RdbConsumerGroup:
+    fields = _read_object(value, "name", "last_id", "entries_read", "consumers_seen_ms", "pending")
     count = fields.get("entries_read")
-    pending = [*map(_read_pending, _elements(fields.get("pending", [])))]
-    consumers = _mapping(fields.get("consumers_seen_ms", {}), whole_number)
+    pending = [*map(_read_pending, _read_list(fields.get("pending", [])))]
+    consumers = _read_mapping(fields.get("consumers_seen_ms", {}), parse_whole_number)
     for each in pending:
         consumers.setdefault(each.consumer, each.delivered_ms)
-    return Group(
-        _bytes(fields["name"]),
+    return RdbConsumerGroup(
+        _read_bytes(fields["name"]),
         _read_id(fields["last_id"]),
-        None if count is None else whole_number(count),
+        None if count is None else parse_whole_number(count),
         consumers,
         pending,
     )
 
 
-def _read_pending(value: object) -> Pending:
-    fields = _members(value, "id", "consumer", "delivered_ms", "deliveries")
-    return Pending(
+def _read_pending(value: object) -> RdbPendingEntry:
+    fields = _read_object(value, "id", "consumer", "delivered_ms", "deliveries")
+    return RdbPendingEntry(
         _read_id(fields["id"]),
-        whole_number(fields["delivered_ms"]),
-        whole_number(fields["deliveries"]),
-        _bytes(fields["consumer"]),
+        parse_whole_number(fields["delivered_ms"]),
+        parse_whole_number(fields["deliveries"]),
+        _read_bytes(fields["consumer"]),
     )

@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
 from kvstore.client import KVStoreClient, rdb_file
-from kvstore.client.append_only import find_log
+from kvstore.client.append_only import find_aof
 from kvstore.client.input_file import LoadError as LoadError
 from kvstore.client.input_file import open_input
 from kvstore.client.json_lines import parse_entry
-from kvstore.client.screen import escaped_line, steady, steady_console
+from kvstore.client.screen import escaped_line, safe_console, safe_printer
 from kvstore.client.set_requests import Request, requests_to_set
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
@@ -34,11 +34,11 @@ from kvstore.protocol.arguments import DATABASES, printable
 BATCH_LINES_MAX: Final = 500
 BATCH_BYTES_MAX: Final = 1024 * 1024
 REPORT_EVERY_S: Final = 2.0
-FAULTS_SHOWN_MAX: Final = 5
+ERRORS_SHOWN_MAX: Final = 5
 NOTES_SHOWN_MAX: Final = 20
 LARGE_VALUE_TIMEOUT_S: Final = 600.0  # for as long a value of 64 MiB may take on a slow link
 
-Say = Callable[[str], object]
+Printer = Callable[[str], object]
 
 
 @dataclass
@@ -66,7 +66,7 @@ class LoadPosition:
             ) from error
 
     @classmethod
-    def resume(cls, path: Path, cluster_id: str, say: Say) -> LoadPosition:
+    def resume(cls, path: Path, cluster_id: str, report: Printer) -> LoadPosition:
         """The saved position; the beginning if there is none, or if it is of another cluster."""
         try:
             found = cls(**json.loads(path.read_text()))
@@ -75,50 +75,52 @@ class LoadPosition:
         except (ValueError, TypeError) as error:
             raise LoadError(f"{path} is damaged: delete it to load from the beginning.") from error
         if found.cluster_id != cluster_id:
-            say(f"{path} belongs to another cluster: loading from the beginning.")
+            report(f"{path} belongs to another cluster: loading from the beginning.")
             return cls(cluster_id)
         return found
 
 
-def databases_of(status: Mapping[str, object]) -> int:
+def database_count(status: Mapping[str, object]) -> int:
     """How many databases a cluster has, by what STATUS says. Nodes before 0.6.0 do not say it."""
     return int(str(status.get("databases", DATABASES)))
 
 
-def load(client: KVStoreClient, path: Path, key_field: str | None, say: Say = print) -> bool:
+def load(client: KVStoreClient, path: Path, key_field: str | None, report: Printer = print) -> bool:
     """Store every line of the file, or every key of a dump of Redis; True if none was bad.
 
     A line is ``{"key": ..., "value": ...}``, or one of ``cluster_manager.py --action export``. With
     ``key_field`` it is any object, which is stored whole under the value of that field. Raises
     KVError if the cluster does not store a batch: call again to go on.
     """
-    say = steady(say)
+    report = safe_printer(report)
     progress_path = path.with_name(path.name + ".progress")
     status = client.status()
-    saved = LoadPosition.resume(progress_path, str(status["cluster_id"]), say)
-    databases = databases_of(status)
+    saved = LoadPosition.resume(progress_path, str(status["cluster_id"]), report)
+    databases = database_count(status)
     with ExitStack() as to_close:
         file = to_close.enter_context(open_input(path))
-        is_dump = rdb_file.begins_dump(file.read(len(rdb_file.MAGIC)))
+        is_dump = rdb_file.has_rdb_magic(file.read(len(rdb_file.MAGIC)))
         file.seek(0)
-        if is_dump and (log := find_log(path)):
-            say(
+        if is_dump and (log := find_aof(path)):
+            report(
                 f"Warning: {path} may lack writes that only the append-only file {log.path} has. If Redis ran "
-                f"with appendonly yes, {rdb_file.HOW_TO_READ_A_LOG}."
+                f"with appendonly yes, {rdb_file.AOF_IMPORT_ADVICE}."
             )
-        position, digest = _begin(file, path, saved, say)
+        position, digest = _seek_to_checkpoint(file, path, saved, report)
         started_s, stored_before = time.monotonic(), position.stored
-        advance = to_close.enter_context(_meter(os.fstat(file.fileno()).st_size, position, say))
+        advance = to_close.enter_context(
+            _progress_meter(os.fstat(file.fileno()).st_size, position, report)
+        )
         position.save(progress_path)  # if that can't be done, better say so before the first key
         left_out = path.with_name(path.name + ".left-out.jsonl")
         if not position.bad:
             left_out.unlink(missing_ok=True)
-        to_close.enter_context(_damage_told(path, position))
+        to_close.enter_context(_translate_rdb_errors(path, position))
         clients = {(client.database, False): client}
         noted: set[str] = set()
-        parsed = (_parse(line, key_field, client.database) for line in file)
-        lines = _keys(file, position) if is_dump else parsed
-        for batch in _batches(_storable(line, databases) for line in lines):
+        parsed = (_parse_json_line(line, key_field, client.database) for line in file)
+        lines = _rdb_items(file, position) if is_dump else parsed
+        for batch in _batches(_check_database(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
             number = there if there < databases else 0  # nothing is stored of the others
             is_long = len(batch[0].raw) > BATCH_BYTES_MAX
@@ -128,8 +130,8 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, say: Say = pr
                 clients[which] = to_close.enter_context(
                     client.in_database(number, timeout_s=timeout_s)
                 )
-            _tell_notes(batch, noted, say)
-            _store(clients[which], batch, position, left_out, say)
+            _report_notes(batch, noted, report)
+            _store_batch(clients[which], batch, position, left_out, report)
             for line in batch:
                 digest.update(line.raw)
             position.digest = digest.hexdigest()
@@ -137,24 +139,26 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, say: Say = pr
             advance()
     progress_path.unlink(missing_ok=True)
     elapsed_s, unit = time.monotonic() - started_s, "keys" if is_dump else "lines"
-    say(
+    report(
         f"Stored {position.stored:,} of {position.lines:,} {unit} of {path}, {position.bad:,} bad"
         f" ({(position.stored - stored_before) / max(elapsed_s, 1e-9):,.0f} {unit}/s)."
     )
     return position.bad == 0
 
 
-def _tell_notes(batch: Iterable[_Line], noted: set[str], say: Say) -> None:
+def _report_notes(batch: Iterable[_LoadItem], noted: set[str], report: Printer) -> None:
     """Show the notes that are not in ``noted`` yet, up to a limit, and add them to it."""
     for note in sorted({note for line in batch for note in line.notes} - noted):
         if len(noted) > NOTES_SHOWN_MAX:
             return
-        say(note if len(noted) < NOTES_SHOWN_MAX else "(and more such notes, which are not shown)")
+        report(
+            note if len(noted) < NOTES_SHOWN_MAX else "(and more such notes, which are not shown)"
+        )
         noted.add(note)
 
 
 @contextmanager
-def _damage_told(path: Path, position: LoadPosition) -> Iterator[None]:
+def _translate_rdb_errors(path: Path, position: LoadPosition) -> Iterator[None]:
     """Turn an RdbError into a LoadError that says how many keys were stored."""
     try:
         yield
@@ -164,8 +168,8 @@ def _damage_told(path: Path, position: LoadPosition) -> Iterator[None]:
         ) from error
 
 
-def _begin(
-    file: BinaryIO, path: Path, saved: LoadPosition, say: Say
+def _seek_to_checkpoint(
+    file: BinaryIO, path: Path, saved: LoadPosition, report: Printer
 ) -> tuple[LoadPosition, blake2b]:
     """Go to the saved position if the file is the same up to there; else to the beginning.
 
@@ -176,9 +180,9 @@ def _begin(
         digest.update(data)
     if not saved.offset or digest.hexdigest() == saved.digest:
         if saved.lines:
-            say(f"Resuming after line {saved.lines:,} of {path}.")
+            report(f"Resuming after line {saved.lines:,} of {path}.")
         return saved, digest
-    say(f"{path} has changed since it was loaded in part: loading from the beginning.")
+    report(f"{path} has changed since it was loaded in part: loading from the beginning.")
     file.seek(0)
     return LoadPosition(saved.cluster_id), blake2b(digest_size=16)
 
@@ -186,80 +190,80 @@ def _begin(
 # ---- One line ------------------------------------------------------------------------------------
 
 
-class _Line(NamedTuple):
+class _LoadItem(NamedTuple):
     """One line of the file, or one key of a dump: how to store it, or what is wrong with it."""
 
     raw: bytes
     key: bytes = b""
     requests: Sequence[Request] = ()  # that store it, one after the other
-    fault: str = ""
+    error_text: str = ""
     database: int = 0  # in a dump, 0 stands for that of the client
     notes: frozenset[str] = frozenset()  # sentences that are said once
     name: str = ""  # for errors; else the line number is used
     keys: int = 1  # 0: a library of functions, which is no key
 
 
-def _keys(file: BinaryIO, position: LoadPosition) -> Iterator[_Line]:
+def _rdb_items(file: BinaryIO, position: LoadPosition) -> Iterator[_LoadItem]:
     """The remaining keys of an RDB file. Raises RdbError if it can't be read to its end."""
     start = file.tell()
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        rdb_file.check(data)
-        for record in rdb_file.records(data, start, position.database):
-            yield _line_of(record, data[start : record.end])
+        rdb_file.verify_checksum(data)
+        for record in rdb_file.read_records(data, start, position.database):
+            yield _item_from_record(record, data[start : record.end])
             start = record.end
 
 
-def _line_of(record: rdb_file.Record, raw: bytes) -> _Line:
-    line = _Line(
+def _item_from_record(record: rdb_file.Record, raw: bytes) -> _LoadItem:
+    line = _LoadItem(
         *(raw, record.key),
         database=record.database,
         notes=record.dropped,
         name=printable(record.key),
     )
     if isinstance(record.content, str):
-        return line._replace(fault=record.content)
+        return line._replace(error_text=record.content)
     if isinstance(record.content, rdb_file.LibraryCode):
         request = b"FUNCTION", b"LOAD", b"REPLACE", record.content.code
         return line._replace(requests=[request], name="a library of functions", keys=0)
     try:
         requests = requests_to_set(record.key, record.content, record.expires_ms)
     except BadRequestError as error:
-        return line._replace(fault=str(error))
+        return line._replace(error_text=str(error))
     return line._replace(requests=requests)
 
 
-def _storable(line: _Line, databases: int) -> _Line:
+def _check_database(line: _LoadItem, databases: int) -> _LoadItem:
     """The item, marked as bad if its database does not exist here."""
     if line.database < databases:
         return line
-    fault = f"it is in database {line.database}, and there are {databases} here (--databases)"
-    return line._replace(requests=(), fault=line.fault or fault)
+    error_text = f"it is in database {line.database}, and there are {databases} here (--databases)"
+    return line._replace(requests=(), error_text=line.error_text or error_text)
 
 
-def _parse(raw: bytes, key_field: str | None, database: int) -> _Line:
+def _parse_json_line(raw: bytes, key_field: str | None, database: int) -> _LoadItem:
     """A line of JSON. Its key goes into ``database`` unless it names another one."""
     if not raw.removeprefix(codecs.BOM_UTF8).strip():
-        return _Line(raw, database=database)
+        return _LoadItem(raw, database=database)
     try:
         entry = parse_entry(raw, key_field, time.time_ns() // 1_000_000)
         requests = requests_to_set(entry.key, entry.content, entry.expires_ms)
     except BadRequestError as error:
-        return _Line(raw, fault=str(error), database=database)
+        return _LoadItem(raw, error_text=str(error), database=database)
     if entry.database is not None:
         database = entry.database
-    return _Line(raw, entry.key, requests, database=database, notes=entry.notes)
+    return _LoadItem(raw, entry.key, requests, database=database, notes=entry.notes)
 
 
 # ---- Batches -------------------------------------------------------------------------------------
 
 
-def _batches(lines: Iterable[_Line]) -> Iterator[list[_Line]]:
+def _batches(lines: Iterable[_LoadItem]) -> Iterator[list[_LoadItem]]:
     """Group the items into batches, in order. No batch has a key twice.
 
     A failover may reorder the requests of a batch, and the last line of a key must win. Raises
     RdbError after yielding all items that could be read.
     """
-    batch: list[_Line] = []
+    batch: list[_LoadItem] = []
     keys: set[bytes] = set()
     size = 0
     damage: RdbError | None = None
@@ -281,51 +285,51 @@ def _batches(lines: Iterable[_Line]) -> Iterator[list[_Line]]:
         raise damage
 
 
-def _store(
+def _store_batch(
     client: KVStoreClient,
-    batch: Sequence[_Line],
+    batch: Sequence[_LoadItem],
     position: LoadPosition,
     left_out: Path,
-    say: Say,
+    report: Printer,
 ) -> None:
     """Store one batch and move ``position`` behind it. If it raises KVError or OSError, nothing moves."""
     replies = iter(client.execute_many([line.requests[0] for line in batch if line.requests]))
     stored = 0
-    faults: list[tuple[str, str]] = []
+    failures: list[tuple[str, str]] = []
     for number, line in enumerate(batch, start=position.lines + 1):
-        fault = line.fault
+        error_text = line.error_text
         if line.requests:
             reply = next(replies)
             for request in line.requests[1:]:
                 if not isinstance(reply, KVError):
                     (reply,) = client.execute_many([request])
             if isinstance(reply, BadRequestError):
-                fault = str(reply)
+                error_text = str(reply)
             elif isinstance(reply, KVError):
                 raise reply
             else:
                 stored += line.keys
-        if fault:
-            faults.append((line.name or f"line {number}", fault))
-    if faults:
-        _write_down(left_out, faults)
+        if error_text:
+            failures.append((line.name or f"line {number}", error_text))
+    if failures:
+        _append_rejects(left_out, failures)
         if not position.bad:
-            say(f"{left_out} names all that is left out. It begins with:")
-    for name, why in faults[: max(FAULTS_SHOWN_MAX - position.bad, 0)]:
-        say(escaped_line(f"{name}: {why}"))
-    if position.bad <= FAULTS_SHOWN_MAX < position.bad + len(faults):
-        say("(and more, which that file names)")
+            report(f"{left_out} names all that is left out. It begins with:")
+    for name, why in failures[: max(ERRORS_SHOWN_MAX - position.bad, 0)]:
+        report(escaped_line(f"{name}: {why}"))
+    if position.bad <= ERRORS_SHOWN_MAX < position.bad + len(failures):
+        report("(and more, which that file names)")
     position.offset += sum(len(line.raw) for line in batch)
     position.database = batch[-1].database
     position.lines += sum(line.keys for line in batch)
     position.stored += stored
-    position.bad += len(faults)
+    position.bad += len(failures)
 
 
-def _write_down(left_out: Path, faults: Iterable[tuple[str, str]]) -> None:
+def _append_rejects(left_out: Path, failures: Iterable[tuple[str, str]]) -> None:
     """Append the rejected items, with the reasons. A batch that is retried is listed again."""
     with open(left_out, "ab", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
-        for name, why in faults:
+        for name, why in failures:
             row = json.dumps({"name": name, "why": why}, ensure_ascii=False)
             file.write(escaped_line(row).encode() + b"\n")
 
@@ -334,10 +338,12 @@ def _write_down(left_out: Path, faults: Iterable[tuple[str, str]]) -> None:
 
 
 @contextmanager
-def _meter(size: int, position: LoadPosition, say: Say) -> Iterator[Callable[[], None]]:
+def _progress_meter(
+    size: int, position: LoadPosition, report: Printer
+) -> Iterator[Callable[[], None]]:
     """Yields a function that shows the position: a bar on a terminal, else a line now and then."""
     if not sys.stdout.isatty():
-        yield _plain_meter(size, position, say)
+        yield _text_progress_meter(size, position, report)
         return
     from rich.progress import (
         BarColumn,
@@ -354,14 +360,14 @@ def _meter(size: int, position: LoadPosition, say: Say) -> Iterator[Callable[[],
         TextColumn("{task.fields[stored]:,} stored, {task.fields[bad]:,} bad"),
         TimeRemainingColumn(),
     )
-    with Progress(*columns, console=steady_console(sys.stdout)) as progress:
+    with Progress(*columns, console=safe_console(sys.stdout)) as progress:
         task = progress.add_task("", total=size, stored=position.stored, bad=position.bad)
         yield lambda: progress.update(
             task, completed=position.offset, stored=position.stored, bad=position.bad
         )
 
 
-def _plain_meter(size: int, position: LoadPosition, say: Say) -> Callable[[], None]:
+def _text_progress_meter(size: int, position: LoadPosition, report: Printer) -> Callable[[], None]:
     due_s = time.monotonic() + REPORT_EVERY_S
 
     def advance() -> None:
@@ -369,6 +375,6 @@ def _plain_meter(size: int, position: LoadPosition, say: Say) -> Callable[[], No
         if time.monotonic() >= due_s:
             due_s = time.monotonic() + REPORT_EVERY_S
             done = f"{position.offset / max(size, 1):.0%}"
-            say(f"{done}: {position.stored:,} stored, {position.bad:,} bad")
+            report(f"{done}: {position.stored:,} stored, {position.bad:,} bad")
 
     return advance

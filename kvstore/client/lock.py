@@ -30,7 +30,7 @@ from raft.apply.cluster_clock import steady_ms
 # One renewal may fail, and the next still comes in time.
 RENEWALS_PER_TTL: Final = 3
 # How often a waiting client polls the lock.
-LOOK_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 Execute = Callable[..., Reply]  # KVStoreClient.execute
 
@@ -67,9 +67,9 @@ class Lock:
             self._is_over = True
         return not self._is_over
 
-    def _take(self) -> bool:
+    def _try_acquire(self) -> bool:
         """Take the lock if it is free."""
-        if not self._set("NX"):
+        if not self._set_key("NX"):
             return False
         reply = self._execute("GETS", self.name)
         # It may be gone already, if somebody deleted it, or if a failover took longer than its time.
@@ -78,10 +78,10 @@ class Lock:
         self.fence = reply[1]
         return self.is_held()
 
-    def _set(self, *condition: str) -> bool:
+    def _set_key(self, *condition: str) -> bool:
         asked_ms = steady_ms()
-        words = ("SET", self.name, self._token, *condition, "PX", self._ttl_ms)
-        if self._execute(*words) is None:
+        argv = ("SET", self.name, self._token, *condition, "PX", self._ttl_ms)
+        if self._execute(*argv) is None:
             return False
         self._until_ms = asked_ms + self._ttl_ms
         return True
@@ -113,14 +113,14 @@ class Lock:
                 return
             due_ms = steady_ms() + interval_ms
             with suppress(KVError):  # the next renewal may still come in time
-                if not self._set("IFEQ", self._token):
+                if not self._set_key("IFEQ", self._token):
                     self._is_over = True
 
 
 @contextmanager
-def hold(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterator[Lock]:
+def hold_lock(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterator[Lock]:
     """Acquire a lock, and renew it until the block ends: see ``KVStoreClient.lock``."""
-    lock = _wait_for(execute, name, ttl_ms, wait_s)
+    lock = _acquire(execute, name, ttl_ms, wait_s)
     renewer = threading.Thread(target=lock._renew, name="renew-lock", daemon=True)
     was_held = False
     try:
@@ -135,12 +135,12 @@ def hold(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Iterator[Lo
         raise LockLostError(f"the lock {name!r} was lost before the work under it had ended")
 
 
-def _wait_for(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Lock:
+def _acquire(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Lock:
     give_up_ms = steady_ms() + wait_s * 1000
-    while not (lock := Lock(execute, name, ttl_ms))._take():
+    while not (lock := Lock(execute, name, ttl_ms))._try_acquire():
         # A read costs less than an attempt, which goes through the log.
         while steady_ms() < give_up_ms and execute("EXISTS", name):
-            time.sleep(LOOK_S)
+            time.sleep(POLL_INTERVAL_S)
         if steady_ms() >= give_up_ms:
             raise LockTimeoutError(f"others held the lock {name!r} for {wait_s:g} s")
     return lock

@@ -104,7 +104,7 @@ class Login:
         try:
             encrypted = TlsSocket(sock, self._tls_context(), hostname=address[0])
             sock = encrypted
-            encrypted.shake_hands(timeout_s)
+            encrypted.handshake(timeout_s)
         except BaseException:
             sock.close()
             raise
@@ -136,8 +136,8 @@ def parse_addresses(nodes: Iterable[str], login: Login) -> tuple[list[Address], 
     nodes = list(nodes)
     text = ",".join(nodes)
     try:
-        places, login = parse_nodes(nodes, login)
-        return [Address.parse(place) for place in places], login
+        addresses, login = parse_nodes(nodes, login)
+        return [Address.parse(address) for address in addresses], login
     except ValueError as error:
         shown = "" if "@" in text or "://" in text else f", not {text!r}"
         raise ValueError(f"{error}{shown}") from None

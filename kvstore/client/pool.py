@@ -31,7 +31,7 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
 from kvstore.shards import SLOTS
-from raft.transport.sockets import cut
+from raft.transport.sockets import shutdown_socket
 from raft.util.json_input import parse_json
 
 JSONValue = None | bool | int | float | str | Sequence["JSONValue"] | Mapping[str, "JSONValue"]
@@ -44,8 +44,8 @@ T = TypeVar("T")
 CONNECT_S_MIN: Final = 0.5
 CONNECT_S_MAX: Final = 1.5
 # A node that did not answer is skipped for this many times as long as the attempt took.
-PASS_OVER_FACTOR: Final = 4
-VIEW_S_MAX: Final = 1.0
+SKIP_FACTOR: Final = 4
+VIEW_AGE_S_MAX: Final = 1.0
 RECEIVE_BYTES: Final = 64 * 1024
 
 
@@ -91,24 +91,24 @@ class NodeConnection:
         self._socket.settimeout(seconds_until(deadline))
         self._socket.sendall(data)
 
-    def replies(self, count: int, silence_s: float, deadline: float) -> Iterator[Reply]:
+    def replies(self, count: int, idle_timeout_s: float, deadline: float) -> Iterator[Reply]:
         """Yield the next ``count`` replies; TimeoutError after ``idle_timeout_s`` of silence."""
         while count:
-            batch = self._take()
+            batch = self._parse_replies()
             if len(batch) > count:
                 raise ConnectionError("it gave more replies than there were requests")
             count -= len(batch)
             yield from batch
             if not batch:
-                self._receive(min(silence_s, seconds_until(deadline)))
+                self._receive(min(idle_timeout_s, seconds_until(deadline)))
 
-    def pushes(self, silence_s: float) -> list[Reply]:
+    def pushes(self, idle_timeout_s: float) -> list[Reply]:
         """The next push messages; TimeoutError after ``idle_timeout_s`` of silence."""
-        while not (batch := self._take()):
-            self._receive(silence_s)
+        while not (batch := self._parse_replies()):
+            self._receive(idle_timeout_s)
         return batch
 
-    def _take(self) -> list[Reply]:
+    def _parse_replies(self) -> list[Reply]:
         try:
             return self._parser.take()
         except ProtocolError as error:
@@ -121,7 +121,7 @@ class NodeConnection:
             raise ConnectionError("it closed the connection")
         self._parser.feed(data)
 
-    def last_words(self) -> list[Reply]:
+    def drain_replies(self) -> list[Reply]:
         """The replies that a node sent before it closed the connection."""
         self._socket.settimeout(0)
         with suppress(OSError, ProtocolError):
@@ -149,9 +149,9 @@ class NodeConnection:
     def close(self) -> None:
         self._socket.close()
 
-    def cut(self) -> None:
+    def shutdown(self) -> None:
         """Shut the socket down, which wakes a thread that waits for a reply."""
-        cut(self._socket)
+        shutdown_socket(self._socket)
 
 
 def seconds_until(deadline: float) -> float:
@@ -162,7 +162,7 @@ def seconds_until(deadline: float) -> float:
 # ---- One cluster ---------------------------------------------------------------------------------
 
 
-class View(NamedTuple):
+class ClusterView(NamedTuple):
     """The cluster as one node describes it."""
 
     cluster_id: str
@@ -171,7 +171,7 @@ class View(NamedTuple):
     primary: Address | None
 
     @classmethod
-    def parse(cls, reply: Reply) -> View:
+    def parse(cls, reply: Reply) -> ClusterView:
         """From the answer to CLUSTER. Raises ConnectionError."""
         if type(reply) is AccessError:
             needed = "KV_PASSWORD_FILE to the name of a file that has it"
@@ -189,15 +189,15 @@ class View(NamedTuple):
         if isinstance(reply, KVError):
             raise ConnectionError(f"the node refuses to serve: {reply}")
         try:
-            told = json_object(reply)
-            if moved_to := told.get("moved_to"):
+            info = json_object(reply)
+            if moved_to := info.get("moved_to"):
                 raise MovedAwayError([(SLOTS - 1, str(moved_to))])
-            cluster_id = str(told["cluster_id"] or "")
-            leader = cast("dict[str, str] | None", told["primary"])
+            cluster_id = str(info["cluster_id"] or "")
+            leader = cast("dict[str, str] | None", info["primary"])
             primary = leader and Address(str(leader["host"]), int(leader["port"]))
             members = {
                 Address(str(member["host"]), int(member["port"])): member["voter"]
-                for member in cast("list[dict[str, str]]", told["members"])
+                for member in cast("list[dict[str, str]]", info["members"])
                 # A learner serves the applications on its machine, and a witness serves none.
                 if not (member.get("stays_learner") or member.get("witness"))
             }
@@ -207,46 +207,46 @@ class View(NamedTuple):
         return cls(cluster_id, tuple(members), voters, primary or None)
 
 
-class Directory:
+class NodeDirectory:
     """The nodes of one cluster, and which one is probably the primary. Any thread."""
 
     def __init__(self, seeds: Sequence[Address]) -> None:
         self.seeds = tuple(seeds)  # never changed: still tried when later news turns out to be bad
-        self._view: View | None = None  # the cluster's latest; None: no node was reached yet
+        self._view: ClusterView | None = None  # the cluster's latest; None: no node was reached yet
         self._learned_s = -math.inf  # when (monotonic)
         self._primary: Address | None = None  # a guess: only the node's own answer counts
         # Nodes that did not answer when last tried, and until when (monotonic) each is skipped.
-        self._silent: dict[Address, float] = {}
-        self._turns = itertools.count()
+        self._unreachable: dict[Address, float] = {}
+        self._round_robin = itertools.count()
 
     def nodes(self) -> list[Address]:
         """Every address worth trying. First those that were given: they are meant for this client."""
         members = self._view.members if self._view is not None else ()
         return list(dict.fromkeys((*self.seeds, *members)))
 
-    def for_watchers(self) -> list[Address]:
+    def nodes_for_watch(self) -> list[Address]:
         """All addresses in random order, with the primary and unreachable nodes last."""
         nodes = self.nodes()
         random.shuffle(nodes)
-        return sorted(nodes, key=lambda node: (node in self._silent, node == self._primary))
+        return sorted(nodes, key=lambda node: (node in self._unreachable, node == self._primary))
 
-    def pick(self, asked: Container[Address]) -> Address:
+    def pick_node(self, asked: Container[Address]) -> Address:
         """The node to try next, given that those in ``asked`` have failed."""
         primary, nodes = self._primary, self.nodes()
-        if primary is not None and primary not in self._silent:
+        if primary is not None and primary not in self._unreachable:
             return primary
         # A redirect to a silent address can wait: another node may be the primary, or the same node
         # under an address that works.
         for node in nodes:
-            if node not in self._silent and node not in asked:
+            if node not in self._unreachable and node not in asked:
                 return node
         now_s = time.monotonic()
-        if primary is not None and self._silent.get(primary, now_s) <= now_s:
+        if primary is not None and self._unreachable.get(primary, now_s) <= now_s:
             return primary
-        due = [node for node in nodes if self._silent.get(node, now_s) <= now_s] or nodes
-        return due[next(self._turns) % len(due)]
+        due = [node for node in nodes if self._unreachable.get(node, now_s) <= now_s] or nodes
+        return due[next(self._round_robin) % len(due)]
 
-    def learn(self, view: View) -> None:
+    def update_view(self, view: ClusterView) -> None:
         """Adopt a node's view. Raises ConnectionError if it is of another cluster."""
         if not view.cluster_id:
             raise ConnectionError("it has joined no cluster yet")
@@ -262,11 +262,11 @@ class Directory:
         self._learned_s = time.monotonic()
 
     @property
-    def is_old(self) -> bool:
+    def is_stale(self) -> bool:
         """Whether the view should be refreshed: members come and go while a connection stays."""
-        return time.monotonic() - self._learned_s > VIEW_S_MAX
+        return time.monotonic() - self._learned_s > VIEW_AGE_S_MAX
 
-    def is_replaced_by(self, view: View) -> bool:
+    def is_replaced_by(self, view: ClusterView) -> bool:
         """Whether this cluster is gone, and another one is in its place: see rule 4 of the client."""
         # An old node that was left running still tells the old members, but it has no primary.
         ours = self._view
@@ -274,41 +274,41 @@ class Directory:
             return False
         return 2 * len(ours.voters.intersection(view.members)) > len(ours.voters)
 
-    def is_silent(self, address: Address) -> bool:
+    def is_unreachable(self, address: Address) -> bool:
         """Whether the node did not answer when last tried."""
-        return address in self._silent
+        return address in self._unreachable
 
-    def patience_s(self, address: Address) -> float:
-        return CONNECT_S_MAX if self.is_silent(address) else CONNECT_S_MIN
+    def connect_timeout_s(self, address: Address) -> float:
+        return CONNECT_S_MAX if self.is_unreachable(address) else CONNECT_S_MIN
 
-    def reached(self, address: Address) -> None:
+    def mark_reachable(self, address: Address) -> None:
         """Record that the node answers, whatever its role."""
-        self._silent.pop(address, None)
+        self._unreachable.pop(address, None)
 
-    def not_reached(self, address: Address, waited_s: float) -> None:
-        self._silent[address] = time.monotonic() + PASS_OVER_FACTOR * waited_s
-        self.failed(address)
+    def mark_unreachable(self, address: Address, waited_s: float) -> None:
+        self._unreachable[address] = time.monotonic() + SKIP_FACTOR * waited_s
+        self.on_failure(address)
 
-    def served(self, address: Address) -> None:
+    def on_served(self, address: Address) -> None:
         """Send the next request to this node too, whatever address others name."""
         self._primary = address
 
-    def moved(self, primary: Address) -> None:
+    def on_redirect(self, primary: Address) -> None:
         self._primary = primary
 
-    def failed(self, address: Address) -> None:
+    def on_failure(self, address: Address) -> None:
         if self._primary == address:
             self._primary = None
 
 
-class Pool:
+class ConnectionPool:
     """The connections of one process to one cluster, and its client session there.
 
     There is another pool after a fork, and for another cluster. Invariant: a connection is either
     idle, or in use by one caller, or about to be closed.
     """
 
-    def __init__(self, directory: Directory, login: Login) -> None:
+    def __init__(self, directory: NodeDirectory, login: Login) -> None:
         self.login = login
         self.process_id = os.getpid()
         self.directory = directory
@@ -320,7 +320,7 @@ class Pool:
         # Avoids a warning, even at exit, if the client is never closed.
         weakref.finalize(self, _close_idle, self._idle)
 
-    def take(self, caller: object, address: Address) -> NodeConnection | None:
+    def take_idle(self, caller: object, address: Address) -> NodeConnection | None:
         """An idle connection, for the caller alone."""
         stack = self._idle.get(address, [])
         while stack:
@@ -328,7 +328,7 @@ class Pool:
                 connection = self._in_use[caller] = stack.pop()
                 if connection.is_usable():
                     return connection
-                self.drop(caller)
+                self.discard(caller)
         return None
 
     def open(self, caller: object, address: Address, timeout_s: float) -> NodeConnection:
@@ -336,7 +336,7 @@ class Pool:
         connection = self._in_use[caller] = NodeConnection(address, timeout_s, self.login)
         return connection
 
-    def keep(self, caller: object) -> None:
+    def release(self, caller: object) -> None:
         """Return the caller's connection to the pool, after all its replies were read."""
         # An interrupt between the two steps loses the connection. In the other order, it could give
         # one connection to two callers.
@@ -344,19 +344,19 @@ class Pool:
         if connection is not None:
             self._idle.setdefault(connection.address, []).append(connection)
 
-    def drop(self, caller: object) -> None:
+    def discard(self, caller: object) -> None:
         """Close the connection that the caller has in use, if any."""
         connection = self._in_use.pop(caller, None)
         if connection is not None:
             connection.close()
 
-    def give_away(self, caller: object) -> NodeConnection:
+    def detach(self, caller: object) -> NodeConnection:
         """Remove the caller's connection from the pool, and return it."""
         return self._in_use.pop(caller)
 
-    def leave(self, caller: object) -> None:
+    def end_call(self, caller: object) -> None:
         """Clean up after the caller's request, however it ended."""
-        self.drop(caller)
+        self.discard(caller)
         session = self.session  # another thread may forget it now
         if session is not None:
             session.end(caller)
@@ -364,11 +364,11 @@ class Pool:
     def close_idle(self) -> None:
         _close_idle(self._idle)
 
-    def close_copies(self) -> None:
+    def close_after_fork(self) -> None:
         """In a forked child: close its copies. The connections stay open for the parent."""
         self.close_idle()
         for caller in self._in_use.copy():
-            self.drop(caller)
+            self.discard(caller)
 
 
 def _close_idle(idle: dict[Address, list[NodeConnection]]) -> None:
@@ -381,7 +381,7 @@ def _close_idle(idle: dict[Address, list[NodeConnection]]) -> None:
 # ---- Replies -------------------------------------------------------------------------------------
 
 
-def expect(kind: type[T], reply: Reply) -> T:
+def expect_type(kind: type[T], reply: Reply) -> T:
     """Return the reply if it has this type. Raises it if it is an error, else ProtocolError."""
     if not isinstance(reply, kind):
         if isinstance(reply, KVError):
@@ -392,7 +392,7 @@ def expect(kind: type[T], reply: Reply) -> T:
 
 def json_object(reply: Reply) -> dict[str, JSONValue]:
     """The JSON object in a reply such as that to STATUS. Raises ProtocolError or ValueError."""
-    found = parse_json(expect(bytes, reply))
+    found = parse_json(expect_type(bytes, reply))
     if not isinstance(found, dict):
         raise ProtocolError(f"expected a JSON object, got {found!r:.80}")
     return found

@@ -23,9 +23,9 @@ from typing import Final
 from kvstore import manual
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
 from kvstore.client.screen import escaped, print_error
-from kvstore.commands.dispatch import check
-from kvstore.commands.registry import COMMANDS, acting, is_asked_for, without_secrets
-from kvstore.commands.text_protocol import TYPED_WORD, split_line
+from kvstore.commands.dispatch import validate
+from kvstore.commands.registry import COMMANDS, matches_help_topic, redact_secrets, unwrap_session
+from kvstore.commands.text_protocol import PROMPT_ARG, split_line
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -34,54 +34,54 @@ from kvstore.errors import (
     OutcomeUnknownError,
 )
 from kvstore.protocol.arguments import parse_int
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
-from kvstore.protocol.redis_command_names import REDIS_ALONE, module_hint
+from kvstore.protocol.redis_command_names import MISSING_TOP_LEVEL_COMMANDS, module_hint
 from kvstore.protocol.replies import (
     OK,
     Argv,
+    ChunkedList,
     EncodedReply,
-    Later,
+    LazyReply,
     NullArray,
-    Parts,
     RepeatedReply,
     Reply,
 )
-from raft.util.text_file import without_mark
+from raft.util.text_file import strip_bom
 
 HELP_WIDTH: Final = 100
-SILENCE_S: Final = 1.0  # after which the prompt says that it still waits
-_ERASING: Final = frozenset(("FLUSHALL", "FLUSHDB"))
+WAIT_NOTICE_DELAY_S: Final = 1.0  # after which the prompt says that it still waits
+_NEEDS_CONFIRMATION: Final = frozenset(("FLUSHALL", "FLUSHDB"))
 HISTORY_FILE: Final = Path("~/.kvstore_history")
 
-Say = Callable[[str], object]
+Printer = Callable[[str], object]
 
 
-def interact(client: KVStoreClient, lines: Iterable[str] | None, say: Say = print) -> None:
+def interact(client: KVStoreClient, lines: Iterable[str] | None, output: Printer = print) -> None:
     """Send each line and show its reply, until ``quit`` or the last line. Errors do not stop it.
 
     Without ``lines``, they are typed at the terminal.
     """
     with ExitStack() as clients_to_close:
-        person = _Person(client, clients_to_close)
-        for line in lines_from_terminal(say, person.prompt) if lines is None else lines:
+        session = _PromptState(client, clients_to_close)
+        for line in lines_from_terminal(output, session.prompt) if lines is None else lines:
             try:
                 argv = parse_line(line)
             except KVError as error:
-                say(_red(show(error)))
+                output(_red(format_reply(error)))
                 continue
-            match [word.decode(errors="replace").upper() for word in argv]:
+            match [token.decode(errors="replace").upper() for token in argv]:
                 case []:
                     continue
                 case ["QUIT" | "EXIT"]:
                     return
-                case ["HELP", *words]:
-                    say(escaped(help_text(words[0] if words else None)))
+                case ["HELP", *tokens]:
+                    output(escaped(help_text(tokens[0] if tokens else None)))
                 case _:
-                    say(_answer(person, argv))
+                    output(_execute_and_format(session, argv))
 
 
-class _Person:
+class _PromptState:
     """The prompt's current client, which has the user and the database."""
 
     def __init__(self, client: KVStoreClient, clients_to_close: ExitStack) -> None:
@@ -99,12 +99,12 @@ class _Person:
                 other = self.client.as_user(password.decode(errors="replace"))
             case [b"AUTH", user, password]:
                 other = self.client.as_user(
-                    *(word.decode(errors="replace") for word in (password, user))
+                    *(token.decode(errors="replace") for token in (password, user))
                 )
             case [b"SELECT", number]:
                 other = self.client.in_database(parse_int(number))
             case [b"AUTH" | b"SELECT", *_]:
-                check(argv)
+                validate(argv)
                 raise BadRequestError("syntax error")
             case _:
                 return self.client.execute(*argv)
@@ -114,19 +114,21 @@ class _Person:
         return OK
 
 
-def _answer(person: _Person, argv: Argv) -> str:
+def _execute_and_format(session: _PromptState, argv: Argv) -> str:
     """The reply as text, with the node that gave it and the time it took."""
     started_s = time.monotonic()
     try:
-        with _sign_of_life():
-            reply = person.execute(argv)
-            shown = escaped(show(_as_keys(reply) if argv[0].upper() in _LISTS_KEYS else reply))
+        with _waiting_notice():
+            reply = session.execute(argv)
+            shown = escaped(
+                format_reply(_as_keys(reply) if argv[0].upper() in _LISTS_KEYS else reply)
+            )
     except KVError as error:
-        shown = "\n  ".join([_red(show(error)), *map(escaped, _advice(argv, error))])
+        shown = "\n  ".join([_red(format_reply(error)), *map(escaped, _advice(argv, error))])
     except KeyboardInterrupt:
         shown = _red("(cancelled: if this was a write, it may have been done)")
     elapsed_ms = (time.monotonic() - started_s) * 1000
-    return f"{shown}\n  [{escaped(person.client.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
+    return f"{shown}\n  [{escaped(session.client.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
 
 
 def _advice(argv: Argv, error: KVError) -> Iterator[str]:
@@ -137,7 +139,7 @@ def _advice(argv: Argv, error: KVError) -> Iterator[str]:
     elif text.startswith("unknown command"):
         # For a command of a module, the error has the hint already, unless an older node has sent it.
         if manual.MISSING not in text:
-            yield _hint(name)
+            yield _unknown_command_hint(name)
     elif text.startswith(("wrong number", "syntax error")) and name in COMMANDS:
         yield f"Usage: {COMMANDS[name].usage}"
     elif type(error) is NoPrimaryError:
@@ -148,19 +150,21 @@ def _advice(argv: Argv, error: KVError) -> Iterator[str]:
         yield "TYPE shows what type a key has. HELP @list shows the commands for lists."
 
 
-def _hint(name: str) -> str:
+def _unknown_command_hint(name: str) -> str:
     """What to do instead of a command that is not here."""
     if hint := module_hint(name.encode()):
         text = hint.removeprefix("- ")
         return f"{text[0].upper()}{text[1:]}."
-    if name in REDIS_ALONE:
+    if name in MISSING_TOP_LEVEL_COMMANDS:
         return (
             f"{name} is a command of Redis that this store does not have. HELP lists the commands."
         )
-    names = [*(row.name for row in _commands()), *REDIS_ALONE]
+    names = [*(spec.name for spec in _available_commands()), *MISSING_TOP_LEVEL_COMMANDS]
     swapped = [known for known in names if sorted(known) == sorted(name)]
     for meant in swapped or difflib.get_close_matches(name, names, n=1):
-        return f"Did you mean {meant}?" + (f" {_hint(meant)}" if meant in REDIS_ALONE else "")
+        return f"Did you mean {meant}?" + (
+            f" {_unknown_command_hint(meant)}" if meant in MISSING_TOP_LEVEL_COMMANDS else ""
+        )
     return "HELP lists the commands."
 
 
@@ -170,10 +174,10 @@ def _red(text: str) -> str:
 
 
 @contextmanager
-def _sign_of_life() -> Iterator[None]:
+def _waiting_notice() -> Iterator[None]:
     """On a terminal, say after a second why there is no answer yet."""
     text = "  no answer yet: the nodes may be electing a primary (Ctrl-C cancels)"
-    timer = threading.Timer(SILENCE_S, print_error, [text])
+    timer = threading.Timer(WAIT_NOTICE_DELAY_S, print_error, [text])
     timer.daemon = True
     if sys.stderr.isatty():
         timer.start()
@@ -183,15 +187,15 @@ def _sign_of_life() -> Iterator[None]:
         timer.cancel()
 
 
-def _is_secret(line: str) -> bool:
+def _contains_password(line: str) -> bool:
     """Whether a line has a password in it."""
-    words = re.sub("""["']""", "", line).split()
-    argv = [word.encode("utf-8", "surrogateescape") for word in words]
-    return bool(argv) and without_secrets(argv) != argv
+    tokens = re.sub("""["']""", "", line).split()
+    argv = [token.encode("utf-8", "surrogateescape") for token in tokens]
+    return bool(argv) and redact_secrets(argv) != argv
 
 
 def lines_from_terminal(
-    say: Say = print, prompt: Callable[[], str] = lambda: "kv> "
+    output: Printer = print, prompt: Callable[[], str] = lambda: "kv> "
 ) -> Iterator[str]:
     """Lines as they are typed, with history and completion. Ctrl-C drops a line, Ctrl-D ends."""
     from prompt_toolkit import PromptSession
@@ -213,7 +217,7 @@ def lines_from_terminal(
                 super().store_string(string)
 
         def append_string(self, string: str) -> None:
-            if not _is_secret(string):
+            if not _contains_password(string):
                 super().append_string(string)
 
     try:
@@ -226,12 +230,14 @@ def lines_from_terminal(
         # Otherwise a completion that is being looked up swallows the Tab key.
         complete_while_typing=False,
     )
-    say("HELP lists the commands, Tab completes them, Ctrl-D quits.")
+    output("HELP lists the commands, Tab completes them, Ctrl-D quits.")
     while True:
         try:
             line = session.prompt(prompt)
             name = line.strip().partition(" ")[0].upper()
-            if name in _ERASING and not confirm(f"{COMMANDS[name].summary} Are you sure?"):
+            if name in _NEEDS_CONFIRMATION and not confirm(
+                f"{COMMANDS[name].summary} Are you sure?"
+            ):
                 continue
         except KeyboardInterrupt:
             continue
@@ -248,8 +254,8 @@ _SET_OPTIONS: Final = {
     for name, argument in re.findall(r"([A-Z]{2,})( [a-z]+)?", COMMANDS["SET"].usage[len("SET") :])
 }
 _SET_OPTION: Final = re.compile(rf"({'|'.join(_SET_OPTIONS)})(?:\s+|\Z)", re.IGNORECASE)
-_REST_OF_WORD: Final = re.compile(r"\S*\s*")
-_WORD: Final = re.compile(TYPED_WORD.pattern.decode(), re.DOTALL)  # with a group if in quotes
+_REST_OF_TOKEN: Final = re.compile(r"\S*\s*")
+_TOKEN: Final = re.compile(PROMPT_ARG.pattern.decode(), re.DOTALL)  # with a group if in quotes
 _JSON: Final = json.JSONDecoder()
 
 
@@ -257,18 +263,18 @@ def parse_line(line: str) -> list[bytes]:
     """The request in a line; empty for a blank line. Raises BadRequestError."""
     data = line.strip().encode("utf-8", "surrogateescape")
     try:
-        without_mark(data)
+        strip_bom(data)
     except ValueError as error:
         raise BadRequestError(str(error)) from None
     # With a blank in front, no line is taken for HTTP.
     argv = split_line(b" " + data, is_typed=True)
-    command = acting(argv) if argv else argv
+    command = unwrap_session(argv) if argv else argv
     if not command or (command[0].upper(), len(command)) not in ((b"SET", 3), (b"CAS", 4)):
         return argv
     rest = command[-1].decode("utf-8", "surrogateescape")
     _refuse_open_quote(rest.strip())
-    words = _split_set(rest) if command[0].upper() == b"SET" else [rest]
-    return [*argv[:-1], *map(_stored, words)]
+    tokens = _split_set(rest) if command[0].upper() == b"SET" else [rest]
+    return [*argv[:-1], *map(_value_to_store, tokens)]
 
 
 def _split_set(rest: str) -> list[str]:
@@ -280,29 +286,29 @@ def _split_set(rest: str) -> list[str]:
     several words whose end could be an option.
     """
     text = rest.strip()
-    at = _word_end(text, 0)
-    words = [text[:at]]
+    at = _token_end(text, 0)
+    tokens = [text[:at]]
     while option := _SET_OPTION.match(text, at):
-        words.append(option[1])
+        tokens.append(option[1])
         at = option.end()
         if _SET_OPTIONS[option[1].upper()] and at < len(text):
-            start, at = at, _word_end(text, at)
-            words.append(text[start:at])
+            start, at = at, _token_end(text, at)
+            tokens.append(text[start:at])
     if at == len(text):
-        return [word.rstrip() for word in words] if len(words) > 1 else [rest]
+        return [token.rstrip() for token in tokens] if len(tokens) > 1 else [rest]
     _refuse_mistyped_option(text)
     *_, before, last = text.rsplit(maxsplit=2)
     if last.upper() in _SET_OPTIONS:
-        raise _ambiguous(text, last)
+        raise _ambiguous_option_error(text, last)
     if _SET_OPTIONS.get(before.upper()):
-        raise _ambiguous(text, f"{before} {last}")
+        raise _ambiguous_option_error(text, f"{before} {last}")
     return [rest]
 
 
 def _refuse_open_quote(text: str) -> None:
     """Raises BadRequestError for a value that begins with a quote which is not closed."""
     if text[:1] in ("'", '"') and re.sub(r"\\.", "", text).count(text[0]) % 2:
-        raise _slip("the quote is not closed", text)
+        raise _typo_error("the quote is not closed", text)
 
 
 def _refuse_mistyped_option(text: str) -> None:
@@ -311,25 +317,25 @@ def _refuse_mistyped_option(text: str) -> None:
     if last.isdigit() and before.isupper():
         options = [name for name, has_argument in _SET_OPTIONS.items() if has_argument]
         if before not in options and difflib.get_close_matches(before, options, cutoff=0.8):
-            raise _slip(f"{before} is not an option of SET", text)
+            raise _typo_error(f"{before} is not an option of SET", text)
 
 
-def _slip(why: str, text: str) -> BadRequestError:
+def _typo_error(why: str, text: str) -> BadRequestError:
     return BadRequestError(f"{why}. To store it as text: {json.dumps(text, ensure_ascii=False)}")
 
 
-def _word_end(text: str, at: int) -> int:
+def _token_end(text: str, at: int) -> int:
     """The start of the token after the word, quoted text or JSON value at ``at``."""
-    if (word := _WORD.match(text, at)) and word.lastindex:
-        at = word.end()
+    if (token := _TOKEN.match(text, at)) and token.lastindex:
+        at = token.end()
     else:
         with suppress(ValueError, RecursionError):
             _, at = _JSON.raw_decode(text, at)
-    found = _REST_OF_WORD.match(text, at)
+    found = _REST_OF_TOKEN.match(text, at)
     return found.end() if found else at
 
 
-def _ambiguous(text: str, tail: str) -> BadRequestError:
+def _ambiguous_option_error(text: str, tail: str) -> BadRequestError:
     value, whole = (
         json.dumps(part, ensure_ascii=False) for part in (text.removesuffix(tail).rstrip(), text)
     )
@@ -338,18 +344,18 @@ def _ambiguous(text: str, tail: str) -> BadRequestError:
     )
 
 
-def _stored(value: str) -> bytes:
+def _value_to_store(value: str) -> bytes:
     """The text to store for a typed value; text in double quotes as ``KVStoreClient.set`` stores it."""
-    word = value.strip()
-    data = word.encode("utf-8", "surrogateescape")
-    if not ((quoted := TYPED_WORD.fullmatch(data)) and quoted.lastindex):
+    token = value.strip()
+    data = token.encode("utf-8", "surrogateescape")
+    if not ((quoted := PROMPT_ARG.fullmatch(data)) and quoted.lastindex):
         return value.encode("utf-8", "surrogateescape")
-    (plain,) = split_line(data, is_typed=True)
-    if word.startswith("'"):
-        return plain
+    (unquoted,) = split_line(data, is_typed=True)
+    if token.startswith("'"):
+        return unquoted
     text = json_or_text(data)
-    if text == word:  # JSON lacks some escapes of the plain-text protocol, such as \\x00
-        text = plain.decode("utf-8", "surrogateescape")
+    if text == token:  # JSON lacks some escapes of the plain-text protocol, such as \\x00
+        text = unquoted.decode("utf-8", "surrogateescape")
     return text_or_json_bytes(text)
 
 
@@ -367,7 +373,7 @@ def _as_keys(reply: Reply) -> Reply:
     return [*map(_as_keys, reply)] if isinstance(reply, list) else reply
 
 
-def show(reply: Reply) -> str:
+def format_reply(reply: Reply) -> str:
     """A reply for a person: values as JSON, documents over several lines."""
     match reply:
         case None | NullArray():
@@ -375,30 +381,30 @@ def show(reply: Reply) -> str:
         case KVError():
             return f"({reply.code}) {reply}"
         case bytes():
-            return _show_value(reply)
+            return _format_value(reply)
         case str() | int() | float():
             return str(reply)
         case RepeatedReply():
-            return show(reply.reply)
-        case EncodedReply() | Later() | Parts():
+            return format_reply(reply.reply)
+        case EncodedReply() | LazyReply() | ChunkedList():
             return repr(reply)  # servers alone have these
         case dict():
             return "\n".join(
-                f"{_show_item(key)}: {_show_item(value)}" for key, value in reply.items()
+                f"{_format_item(key)}: {_format_item(value)}" for key, value in reply.items()
             )
         case _:
-            items = (indent(_show_item(item), "   ").lstrip() for item in reply)
+            items = (indent(_format_item(item), "   ").lstrip() for item in reply)
             return "\n".join(f"{n}) {item}" for n, item in enumerate(items, 1)) or "(none)"
 
 
-def _show_item(reply: Reply) -> str:
+def _format_item(reply: Reply) -> str:
     """An element of a list or a map. Text stays on one line, so that it can't pass for more elements."""
     if isinstance(reply, bytes) and isinstance(text := json_or_text(reply), str):
         return json.dumps(text, ensure_ascii=False)
-    return show(reply)
+    return format_reply(reply)
 
 
-def _show_value(stored: bytes) -> str:
+def _format_value(stored: bytes) -> str:
     value = json_or_text(stored)
     if isinstance(value, str):
         return value.rstrip() if "\n" in value else json.dumps(value, ensure_ascii=False)
@@ -413,22 +419,22 @@ def _show_value(stored: bytes) -> str:
 
 # ---- Help and completion -------------------------------------------------------------------------
 
-_OWN: Final = frozenset(("QUIT", "AUTH", "SELECT"))  # which the prompt does itself
+_LOCAL_COMMANDS: Final = frozenset(("QUIT", "AUTH", "SELECT"))  # which the prompt does itself
 
 
 def help_text(name: str | None) -> str:
     """The names of all commands, or what those of a group do, or how one is used."""
-    rows = _commands()
+    specs = _available_commands()
     if name is not None:
-        asked = [row for row in rows if is_asked_for(row.name, {name})]
+        asked = [spec for spec in specs if matches_help_topic(spec.name, {name})]
         if asked and name not in COMMANDS:
-            width = max(len(row.name) for row in asked)
-            return "\n".join(f"{row.name:<{width}} {row.summary}" for row in asked)
+            width = max(len(spec.name) for spec in asked)
+            return "\n".join(f"{spec.name:<{width}} {spec.summary}" for spec in asked)
         why = UNSUITABLE_COMMANDS.get(name.encode())
         unknown = f"{name} does not work at this prompt: {why}." if why else f"No command {name}."
         if name not in COMMANDS:
-            unknown += f" {_hint(name)}"
-        return _help_row(asked[0]) if asked else unknown
+            unknown += f" {_unknown_command_hint(name)}"
+        return _format_help_entry(asked[0]) if asked else unknown
     lines = [
         (
             "Values are JSON or text. Put text in 'quotes' if it contains words such as NX that are "
@@ -436,8 +442,8 @@ def help_text(name: str | None) -> str:
         ),
         "HELP GET explains GET, HELP @hash lists the commands for hashes, QUIT ends the prompt.",
     ]
-    for group in dict.fromkeys(row.group for row in rows):
-        names = " ".join(row.name for row in rows if row.group == group)
+    for group in dict.fromkeys(spec.group for spec in specs):
+        names = " ".join(spec.name for spec in specs if spec.group == group)
         row_text = f"@{group:<12} {names}"
         lines.append(fill(row_text, HELP_WIDTH, subsequent_indent=" " * 14, break_on_hyphens=False))
     return "\n".join(lines)
@@ -445,19 +451,19 @@ def help_text(name: str | None) -> str:
 
 def completions() -> dict[str, dict[str, None] | None]:
     """The words that Tab offers as the first one, and after it as the second."""
-    names = [row.name for row in _commands()]
+    names = [spec.name for spec in _available_commands()]
     # The first word is looked up as it was typed, so help needs both spellings.
     return {**dict.fromkeys(names), "HELP": dict.fromkeys(names), "help": dict.fromkeys(names)}
 
 
-def _commands() -> list[Command]:
+def _available_commands() -> list[CommandSpec]:
     """The commands that work at the prompt, where no command can be about one connection."""
     return [
-        row
-        for name, row in COMMANDS.items()
-        if name in _OWN or name.encode() not in UNSUITABLE_COMMANDS
+        spec
+        for name, spec in COMMANDS.items()
+        if name in _LOCAL_COMMANDS or name.encode() not in UNSUITABLE_COMMANDS
     ]
 
 
-def _help_row(row: Command) -> str:
-    return f"{row.usage}\n  {row.summary}\n  Since {row.since}, group {row.group}."
+def _format_help_entry(spec: CommandSpec) -> str:
+    return f"{spec.usage}\n  {spec.summary}\n  Since {spec.since}, group {spec.group}."

@@ -27,36 +27,36 @@ from kvstore.client.screen import escaped_line
 from kvstore.commands.registry import crc16_slot
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import (
-    ABOUT_KEY,
-    Content,
+    KEY_METADATA,
     ExpiringHashValue,
-    ForeignTypeError,
     HashValue,
     RdbError,
-    Reader,
+    RdbReader,
+    RdbValue,
     UnknownTypeError,
+    UnsupportedTypeError,
     read_value,
-    skip_about_key,
+    skip_key_metadata,
     skip_module,
     write_string,
 )
 from kvstore.protocol.arguments import printable
 
 MAGIC: Final = b"REDIS0"
-_MAGIC_OF_VALKEY: Final = b"VALKEY"
-HOW_TO_READ_A_LOG: Final = (
+_VALKEY_MAGIC: Final = b"VALKEY"
+AOF_IMPORT_ADVICE: Final = (
     "import from the running Redis. If none runs, start one with a copy of that folder "
     "(redis-server --appendonly yes --dir FOLDER)"
 )
 _HEADER_BYTES: Final = 9
 _CHECKSUM_BYTES: Final = 8
-_PIECE_BYTES: Final = 1 << 20
+_CHUNK_BYTES: Final = 1 << 20
 
 # Opcodes. A lower number is the type of a value.
 _FIRST_OPCODE: Final = 200
 _TEMPLATE, _SLOT, _FUNCTIONS, _MODULE, _IDLE, _FREQUENCY = 242, 244, 245, 247, 248, 249
-_FIELD, _SIZES, EXPIRES_MS, _EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
-_SLOTS_COMING: Final = ABOUT_KEY  # the opcode's meaning in a Valkey file
+_AUX, _RESIZE_DB, EXPIRES_MS, _EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
+_SLOT_IMPORT: Final = KEY_METADATA  # the opcode's meaning in a Valkey file
 _FIELD_EXPIRY: Final = b"kvstore-field-expiry"
 
 
@@ -72,35 +72,35 @@ class Record(NamedTuple):
     end: int
     database: int
     key: bytes
-    content: Content | LibraryCode | str  # text: why it can't be stored
+    content: RdbValue | LibraryCode | str  # text: why it can't be stored
     expires_ms: int = 0  # Unix time; 0: never
     dropped: frozenset[str] = frozenset()  # warnings about data that was dropped
 
 
-def begins_dump(data: bytes) -> bool:
+def has_rdb_magic(data: bytes) -> bool:
     """Whether ``data`` begins like an RDB file."""
-    return data.startswith((MAGIC, _MAGIC_OF_VALKEY))
+    return data.startswith((MAGIC, _VALKEY_MAGIC))
 
 
-def check(data: mmap) -> None:
+def verify_checksum(data: mmap) -> None:
     """Raises RdbError if the file's checksum is wrong."""
     end = len(data) - _CHECKSUM_BYTES
     checksum = 0
-    for start in range(0, end, _PIECE_BYTES):
-        checksum = crc64(data[start : min(start + _PIECE_BYTES, end)], checksum)
+    for start in range(0, end, _CHUNK_BYTES):
+        checksum = crc64(data[start : min(start + _CHUNK_BYTES, end)], checksum)
     written = int.from_bytes(data[max(end, 0) :], "little")
     # Redis writes 0 if it is not to compute one, and before 2.6 it wrote none.
     if written not in (0, checksum) and data[:_HEADER_BYTES] >= b"REDIS0005":
         raise RdbError("it is damaged or cut off: its checksum is wrong")
 
 
-def saved_s(data: mmap) -> int:
+def creation_time_s(data: mmap) -> int:
     """When Redis began to write the file, in Unix time; 0 if it does not say so."""
-    reader = Reader(data, sys.maxsize)
+    reader = RdbReader(data, sys.maxsize)
     reader.at = _HEADER_BYTES
     with suppress(IndexError, ValueError):
-        while reader.number(1) == _FIELD:
-            name, value = reader.strings(2)
+        while reader.read_uint(1) == _AUX:
+            name, value = reader.read_strings(2)
             if name == b"ctime":
                 return int(value)
     return 0
@@ -112,126 +112,126 @@ def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
         write_string(name) + end_ms.to_bytes(8, "little") for name, _, end_ms in fields if end_ms
     )
     value = write_string(key) + b"".join(ends)
-    return bytes((_FIELD,)) + write_string(_FIELD_EXPIRY) + write_string(value)
+    return bytes((_AUX,)) + write_string(_FIELD_EXPIRY) + write_string(value)
 
 
-def _with_field_expiry(key: bytes, fields: HashValue, data: bytes) -> Content:
+def _with_field_expiry(key: bytes, fields: HashValue, data: bytes) -> RdbValue:
     """Add the expiries of an auxiliary field to a hash, if they are for its key. Raises ValueError."""
-    reader, ends_ms = Reader(data, sys.maxsize), {}
+    reader, ends_ms = RdbReader(data, sys.maxsize), {}
     try:
-        if reader.string() != key:  # a tool has removed the key that it was about
+        if reader.read_string() != key:  # a tool has removed the key that it was about
             return fields
         while reader.at < len(data):
-            name = reader.string()
-            ends_ms[name] = reader.number(8)
+            name = reader.read_string()
+            ends_ms[name] = reader.read_uint(8)
     except IndexError:
         raise ValueError("the expiry of hash fields is incomplete") from None
     return ExpiringHashValue((name, value, ends_ms.get(name, 0)) for name, value in fields)
 
 
-def records(data: mmap, start: int, database: int) -> Iterator[Record]:
+def read_records(data: mmap, start: int, database: int) -> Iterator[Record]:
     """Yield the keys after offset ``start``: 0, or the end of a record. Raises RdbError."""
-    return _File(data).records(start, database)
+    return _RdbParser(data).records(start, database)
 
 
-class _File:
+class _RdbParser:
     """The parser's state within one RDB file."""
 
     def __init__(self, data: mmap) -> None:
-        self._reader = Reader(data, sys.maxsize)
+        self._reader = RdbReader(data, sys.maxsize)
         self._reader.at = _HEADER_BYTES
-        self._is_of_valkey = data[: len(MAGIC)] == _MAGIC_OF_VALKEY
+        self._is_valkey = data[: len(MAGIC)] == _VALKEY_MAGIC
         # Higher type numbers belong to other servers, such as Dragonfly.
         is_new = data[:_HEADER_BYTES] >= b"REDIS0015"
-        self._last_type = 22 if self._is_of_valkey else 255 if is_new else 28
+        self._last_type = 22 if self._is_valkey else 255 if is_new else 28
         # The slot ranges (first, last) that the server was importing.
-        self._slots_coming: list[tuple[int, int]] = []
+        self._importing_slots: list[tuple[int, int]] = []
         self._field_expiry = b""  # of the next key
 
     def records(self, start: int, database: int) -> Iterator[Record]:
         reader, number, expires_ms, key = self._reader, 0, 0, b""
         try:
-            while (code := reader.number(1)) != END:
+            while (code := reader.read_uint(1)) != END:
                 if code < _FIRST_OPCODE and reader.at <= start:
                     # The header before the first key applies to all keys, and has been read. Resume
                     # at ``start``.
                     reader.at, number, expires_ms = start, database, 0
                     self._field_expiry = b""
                 elif code < _FIRST_OPCODE:
-                    key = reader.string()
-                    content = self._content(code, key)
+                    key = reader.read_string()
+                    content = self._read_content(code, key)
                     dropped = frozenset(reader.dropped)
                     reader.dropped.clear()
                     yield Record(reader.at, number, key, content, expires_ms, dropped)
                     expires_ms, self._field_expiry = 0, b""
                 elif code == DATABASE:
-                    number = reader.length()
+                    number = reader.read_length()
                 elif code == EXPIRES_MS:
-                    expires_ms = reader.number(8)
+                    expires_ms = reader.read_uint(8)
                 elif code == _EXPIRES_S:
-                    expires_ms = 1000 * reader.number(4)
+                    expires_ms = 1000 * reader.read_uint(4)
                 elif code == _FUNCTIONS:
-                    library = LibraryCode(reader.string())
+                    library = LibraryCode(reader.read_string())
                     if reader.at > start:
                         yield Record(reader.at, number, b"", library)
                 else:
-                    self._skip(code)
+                    self._skip_opcode(code)
         except IndexError as error:
             raise RdbError("it is cut off") from error
         except UnknownTypeError as error:
-            place = "at" if code < _FIRST_OPCODE else "behind"
+            position = "at" if code < _FIRST_OPCODE else "behind"
             raise RdbError(
-                f'it can\'t be read on {place} "{escaped_line(printable(key))}": {error}, so there is no way to find where the next '
+                f'it can\'t be read on {position} "{escaped_line(printable(key))}": {error}, so there is no way to find where the next '
                 "key begins. Import from the running server, where each key comes by itself"
             ) from error
         except ValueError as error:
             raise RdbError(f"it is damaged before byte {reader.at:,}: {error}") from error
 
-    def _content(self, kind: int, key: bytes) -> Content | str:
+    def _read_content(self, kind: int, key: bytes) -> RdbValue | str:
         """The value of a key, or why it can't be stored. Raises RdbError."""
         try:
             if kind > self._last_type:
                 raise UnknownTypeError(kind)
             content = read_value(self._reader, kind)
-        except ForeignTypeError as error:
+        except UnsupportedTypeError as error:
             return str(error)
-        if self._slots_coming and self._is_coming(key):
+        if self._importing_slots and self._is_importing(key):
             return "its slot was being imported from another shard, whose file has it"
         if self._field_expiry and isinstance(content, HashValue):
             content = _with_field_expiry(key, content, self._field_expiry)
         is_empty = isinstance(content, list) and not content
         return "it is empty, as old versions of Redis left some" if is_empty else content
 
-    def _is_coming(self, key: bytes) -> bool:
-        return any(first <= crc16_slot(key) <= last for first, last in self._slots_coming)
+    def _is_importing(self, key: bytes) -> bool:
+        return any(first <= crc16_slot(key) <= last for first, last in self._importing_slots)
 
-    def _skip(self, code: int) -> None:
+    def _skip_opcode(self, code: int) -> None:
         """Skip an opcode's payload, but record what later keys need."""
         reader = self._reader
         if code == _FREQUENCY:
             reader.take(1)
-        elif code == _FIELD:
-            name, value = reader.strings(2)
+        elif code == _AUX:
+            name, value = reader.read_strings(2)
             if name == _FIELD_EXPIRY:
                 self._field_expiry = value
         elif code == _MODULE:
-            reader.length()
+            reader.read_length()
             skip_module(reader)
-        elif code == _SLOTS_COMING and self._is_of_valkey:
-            reader.string()  # the name of the migration job
-            self._slots_coming += [
-                (reader.length(), reader.length()) for _ in range(reader.length())
+        elif code == _SLOT_IMPORT and self._is_valkey:
+            reader.read_string()  # the name of the migration job
+            self._importing_slots += [
+                (reader.read_length(), reader.read_length()) for _ in range(reader.read_length())
             ]
-        elif code == ABOUT_KEY:
-            skip_about_key(reader)
-        elif code == _TEMPLATE and not self._is_of_valkey:
-            number, count = reader.length(), reader.length()
-            reader.templates[number] = reader.strings(count)
+        elif code == KEY_METADATA:
+            skip_key_metadata(reader)
+        elif code == _TEMPLATE and not self._is_valkey:
+            number, count = reader.read_length(), reader.read_length()
+            reader.templates[number] = reader.read_strings(count)
         elif code in _LENGTHS:
             for _ in range(_LENGTHS[code]):
-                reader.length()
+                reader.read_length()
         else:
             raise UnknownTypeError(code)
 
 
-_LENGTHS: Final = {_SLOT: 3, _IDLE: 1, _SIZES: 2}  # how many lengths follow the opcode
+_LENGTHS: Final = {_SLOT: 3, _IDLE: 1, _RESIZE_DB: 2}  # how many lengths follow the opcode

@@ -67,24 +67,24 @@ class ArgumentParser(argparse.ArgumentParser):
         super().error(escaped(message))
 
 
-def steady(say: Callable[[str], object]) -> Callable[[str], None]:
+def safe_printer(write: Callable[[str], object]) -> Callable[[str], None]:
     """Wrap ``write`` so that it escapes the text and ignores output errors."""
 
-    def say_if_possible(text: str) -> None:
+    def write_if_possible(text: str) -> None:
         with suppress(*_FAILURES):
-            say(escaped(text))
+            write(escaped(text))
 
-    return say_if_possible
+    return write_if_possible
 
 
-def steady_console(stream: TextIO) -> Console:
+def safe_console(stream: TextIO) -> Console:
     """A console for progress bars that ignores output errors."""
     from rich.console import Console
 
-    return Console(file=cast("IO[str]", _Steady(stream)))
+    return Console(file=cast("IO[str]", _ErrorIgnoringStream(stream)))
 
 
-class _Steady(io.TextIOBase):
+class _ErrorIgnoringStream(io.TextIOBase):
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
 

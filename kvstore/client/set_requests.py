@@ -8,24 +8,24 @@ from typing import Final
 
 from kvstore.data.dump import DUMP_BYTES_MAX, encode_dump
 from kvstore.data.rdb.serialization import (
-    Content,
     HashValue,
     ListValue,
+    RdbValue,
     SetValue,
     SortedSetValue,
     StreamValue,
-    in_order,
+    canonical_form,
 )
 from kvstore.data.stream.ids import format_id
 from kvstore.errors import TooLargeError
 
 Request = Sequence[bytes | str | int]
 
-_PIECE_BYTES: Final = DUMP_BYTES_MAX // 2
+_CHUNK_BYTES: Final = DUMP_BYTES_MAX // 2
 _ELEMENT_BYTES: Final = 16  # beside its text: lengths, and a score
 
 
-def requests_to_set(key: bytes, content: Content, expires_ms: int = 0) -> list[Request]:
+def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[Request]:
     """The requests that replace a key. Each must be answered before the next is sent.
 
     There are more than one only for a collection that is larger than RESTORE takes. ``expires_ms``
@@ -34,20 +34,20 @@ def requests_to_set(key: bytes, content: Content, expires_ms: int = 0) -> list[R
     """
     if isinstance(content, bytes):
         return [("SET", key, content, *(("PXAT", expires_ms) if expires_ms else ()))]
-    data, others = dump_in_pieces(key, content, expires_ms)
+    data, others = dump_in_chunks(key, content, expires_ms)
     return [("RESTORE", key, expires_ms, data, "REPLACE", "ABSTTL"), *others]
 
 
-def dump_in_pieces(key: bytes, content: Content, expires_ms: int) -> tuple[bytes, list[Request]]:
+def dump_in_chunks(key: bytes, content: RdbValue, expires_ms: int) -> tuple[bytes, list[Request]]:
     """The payload for RESTORE, and the requests that add the rest. Raises TooLargeError."""
-    first: Content
+    first: RdbValue
     if isinstance(content, StreamValue):
-        first, requests = _stream_in_pieces(key, content)
+        first, requests = _stream_in_chunks(key, content)
     else:
-        first, *others = [*_pieces(content)] or [content]
+        first, *others = [*_split_into_chunks(content)] or [content]
         if others:  # in sorted order each chunk is appended, which is faster
-            first, *others = _pieces(in_order(content))
-        requests = [_request_to_add(key, piece) for piece in others]
+            first, *others = _split_into_chunks(canonical_form(content))
+        requests = [_request_to_add(key, chunk) for chunk in others]
     data = encode_dump(first)
     if len(data) > DUMP_BYTES_MAX:
         raise TooLargeError(f"it takes more than {DUMP_BYTES_MAX} bytes")
@@ -56,20 +56,20 @@ def dump_in_pieces(key: bytes, content: Content, expires_ms: int) -> tuple[bytes
     return data, requests
 
 
-def _request_to_add(key: bytes, piece: Content) -> Request:
-    match piece:
+def _request_to_add(key: bytes, chunk: RdbValue) -> Request:
+    match chunk:
         case ListValue():
-            return "RPUSH", key, *piece
+            return "RPUSH", key, *chunk
         case SetValue():
-            return "SADD", key, *piece
+            return "SADD", key, *chunk
         case HashValue():
-            return "HSET", key, *chain.from_iterable(piece)
+            return "HSET", key, *chain.from_iterable(chunk)
         case SortedSetValue():
-            return "ZADD", key, *[word for member, score in piece for word in (str(score), member)]
+            return "ZADD", key, *[arg for member, score in chunk for arg in (str(score), member)]
     raise TypeError("this has only one piece")
 
 
-def _pieces(content: Content) -> Iterator[Content]:
+def _split_into_chunks(content: RdbValue) -> Iterator[RdbValue]:
     """Split a collection into chunks. A hash with expiring fields is never split."""
     match content:
         case ListValue() | SetValue():
@@ -84,7 +84,7 @@ def _pieces(content: Content) -> Iterator[Content]:
     start = size_bytes = 0
     for end, size in enumerate(sizes, start=1):
         size_bytes += size + _ELEMENT_BYTES
-        if size_bytes > _PIECE_BYTES or end == len(content):
+        if size_bytes > _CHUNK_BYTES or end == len(content):
             yield type(content)(content[start:end])  # type: ignore[arg-type]
             start, size_bytes = end, 0
 
@@ -92,7 +92,7 @@ def _pieces(content: Content) -> Iterator[Content]:
 # ---- Large streams -------------------------------------------------------------------------------
 
 # Runs many commands. In ARGV, each is preceded by its argument count.
-_DO_ALL: Final = """
+_RUN_COMMANDS_SCRIPT: Final = """
 local at = 1
 while at <= #ARGV do
   local count = tonumber(ARGV[at])
@@ -103,12 +103,12 @@ end
 _SCRIPT_BYTES: Final = 256 * 1024  # so that other clients need not wait for long
 
 
-def _stream_in_pieces(key: bytes, stream: StreamValue) -> tuple[StreamValue, list[Request]]:
+def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, list[Request]]:
     """The first chunk of a stream, and the requests that add the rest."""
     size_bytes = count = 0
-    for _, words in stream.entries:
-        size_bytes += sum(map(len, words)) + _ELEMENT_BYTES * len(words)
-        if size_bytes > _PIECE_BYTES:
+    for _, args in stream.entries:
+        size_bytes += sum(map(len, args)) + _ELEMENT_BYTES * len(args)
+        if size_bytes > _CHUNK_BYTES:
             break
         count += 1
     else:
@@ -120,17 +120,17 @@ def _stream_in_pieces(key: bytes, stream: StreamValue) -> tuple[StreamValue, lis
     size_bytes = 0
     for command in _commands_to_complete(key, stream, count):
         script += (len(command), *command)
-        size_bytes += sum(len(word) for word in command if isinstance(word, bytes))
+        size_bytes += sum(len(arg) for arg in command if isinstance(arg, bytes))
         if size_bytes > _SCRIPT_BYTES:
-            requests.append(("EVAL", _DO_ALL, 1, key, *script))
+            requests.append(("EVAL", _RUN_COMMANDS_SCRIPT, 1, key, *script))
             script, size_bytes = [], 0
-    return first, [*requests, ("EVAL", _DO_ALL, 1, key, *script)]
+    return first, [*requests, ("EVAL", _RUN_COMMANDS_SCRIPT, 1, key, *script)]
 
 
 def _commands_to_complete(key: bytes, stream: StreamValue, count: int) -> Iterator[Request]:
     """The commands that complete a stream after ``count`` entries, as in Redis' AOF rewrite."""
-    for number, words in stream.entries[count:]:
-        yield "XADD", key, format_id(number), *words
+    for number, args in stream.entries[count:]:
+        yield "XADD", key, format_id(number), *args
     deleted_id = format_id(stream.deleted_id_max)
     numbers = "ENTRIESADDED", stream.entries_added, "MAXDELETEDID", deleted_id
     yield "XSETID", key, format_id(stream.last_id), *numbers

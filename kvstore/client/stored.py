@@ -18,7 +18,7 @@ from collections.abc import (
 )
 from typing import Protocol, cast, overload
 
-from kvstore.client.pool import JSONValue, expect
+from kvstore.client.pool import JSONValue, expect_type
 from kvstore.errors import BadRequestError
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
@@ -33,15 +33,15 @@ class Execute(Protocol):
     def __call__(self, *argv: str | bytes | int) -> Reply: ...
 
 
-def _value(stored: Reply) -> JSONValue:
-    return cast("JSONValue", json_or_text(expect(bytes, stored)))
+def _decode_value(stored: Reply) -> JSONValue:
+    return cast("JSONValue", json_or_text(expect_type(bytes, stored)))
 
 
-def _text(name: Reply) -> str:
-    return expect(bytes, name).decode("utf-8", "surrogateescape")
+def _decode_name(name: Reply) -> str:
+    return expect_type(bytes, name).decode("utf-8", "surrogateescape")
 
 
-def _stored_member(member: Member) -> bytes:
+def _encode_member(member: Member) -> bytes:
     """Raises TypeError for what could not be read back into a set."""
     if not isinstance(member, Member):
         raise TypeError(f"a member is text, a number, a truth value or None, not {member!r:.80}")
@@ -59,7 +59,7 @@ class StoredHash(MutableMapping[str, JSONValue]):
         stored = self._execute("HGET", self._key, field)
         if stored is None:
             raise KeyError(field)
-        return _value(stored)
+        return _decode_value(stored)
 
     def __setitem__(self, field: str, value: JSONValue) -> None:
         self._execute("HSET", self._key, field, text_or_json_bytes(value))
@@ -72,15 +72,19 @@ class StoredHash(MutableMapping[str, JSONValue]):
         return isinstance(field, str) and self._execute("HEXISTS", self._key, field) == 1
 
     def __iter__(self) -> Iterator[str]:
-        return iter([_text(field) for field in expect(list, self._execute("HKEYS", self._key))])
+        return iter(
+            [_decode_name(field) for field in expect_type(list, self._execute("HKEYS", self._key))]
+        )
 
     def __len__(self) -> int:
-        return expect(int, self._execute("HLEN", self._key))
+        return expect_type(int, self._execute("HLEN", self._key))
 
     def copy(self) -> dict[str, JSONValue]:
         """All fields with their values, read atomically."""
-        words = expect(list, self._execute("HGETALL", self._key))
-        return {_text(f): _value(v) for f, v in zip(words[::2], words[1::2], strict=True)}
+        flat = expect_type(list, self._execute("HGETALL", self._key))
+        return {
+            _decode_name(f): _decode_value(v) for f, v in zip(flat[::2], flat[1::2], strict=True)
+        }
 
     def update(  # type: ignore[override]
         self,
@@ -108,7 +112,7 @@ class StoredHash(MutableMapping[str, JSONValue]):
 
     def increment(self, field: str, by: int = 1) -> int:
         """Add to a whole number, or to 0 if there is no such field; returns the sum."""
-        return expect(int, self._execute("HINCRBY", self._key, field, by))
+        return expect_type(int, self._execute("HINCRBY", self._key, field, by))
 
     def clear(self) -> None:
         self._execute("DEL", self._key)
@@ -125,7 +129,7 @@ class StoredList(Sequence[JSONValue]):
         self._key = key
 
     def __len__(self) -> int:
-        return expect(int, self._execute("LLEN", self._key))
+        return expect_type(int, self._execute("LLEN", self._key))
 
     @overload
     def __getitem__(self, index: int) -> JSONValue: ...
@@ -137,7 +141,7 @@ class StoredList(Sequence[JSONValue]):
         stored = self._execute("LINDEX", self._key, index)
         if stored is None:
             raise IndexError("the list has no such element")
-        return _value(stored)
+        return _decode_value(stored)
 
     def _slice(self, part: slice) -> list[JSONValue]:
         if part.step is not None and part.step < 0:
@@ -146,8 +150,8 @@ class StoredList(Sequence[JSONValue]):
         stop = -1 if part.stop is None else part.stop - 1
         if part.stop == 0:
             return []
-        found = expect(list, self._execute("LRANGE", self._key, start, stop))
-        return [*map(_value, found)][:: part.step]
+        found = expect_type(list, self._execute("LRANGE", self._key, start, stop))
+        return [*map(_decode_value, found)][:: part.step]
 
     def __setitem__(self, index: int, value: JSONValue) -> None:
         try:
@@ -175,17 +179,17 @@ class StoredList(Sequence[JSONValue]):
 
     def pop(self) -> JSONValue:
         """Remove the last element. Raises IndexError if there is none."""
-        return self._popped("RPOP")
+        return self._pop("RPOP")
 
     def popleft(self) -> JSONValue:
         """Remove the first element. Raises IndexError if there is none."""
-        return self._popped("LPOP")
+        return self._pop("LPOP")
 
-    def _popped(self, command: str) -> JSONValue:
+    def _pop(self, command: str) -> JSONValue:
         stored = self._execute(command, self._key)
         if stored is None:
             raise IndexError("the list is empty")
-        return _value(stored)
+        return _decode_value(stored)
 
     def remove(self, value: JSONValue) -> None:
         """Remove the first element with this value. Raises ValueError if there is none."""
@@ -216,18 +220,18 @@ class StoredSet(MutableSet[Member]):
         return self._execute("SISMEMBER", self._key, stored) == 1
 
     def __iter__(self) -> Iterator[Member]:
-        found = expect(list, self._execute("SMEMBERS", self._key))
-        return iter([cast("Member", _value(member)) for member in found])
+        found = expect_type(list, self._execute("SMEMBERS", self._key))
+        return iter([cast("Member", _decode_value(member)) for member in found])
 
     def __len__(self) -> int:
-        return expect(int, self._execute("SCARD", self._key))
+        return expect_type(int, self._execute("SCARD", self._key))
 
     def add(self, value: Member) -> None:
         self.update((value,))
 
     def update(self, members: Iterable[Member]) -> None:
         """Add several members in one write."""
-        if stored := [*map(_stored_member, members)]:
+        if stored := [*map(_encode_member, members)]:
             self._execute("SADD", self._key, *stored)
 
     def discard(self, value: Member) -> None:

@@ -19,8 +19,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Self, cast
 
-from kvstore.client.pool import JSONValue, NodeConnection, expect, seconds_until
-from kvstore.commands.change_messages import FIELDS
+from kvstore.client.pool import JSONValue, NodeConnection, expect_type, seconds_until
+from kvstore.commands.change_messages import FIELDS_PER_KEY
 from kvstore.errors import ChangesGoneError, KVError, NoPrimaryError
 from kvstore.protocol.json_values import json_or_text
 from kvstore.protocol.replies import Reply
@@ -28,8 +28,8 @@ from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
 
 # A node reports its revision every 5 s. After this much silence the watch tries another node.
-SILENCE_S: Final = 12.0
-PAUSE_S: Final = 0.1  # before the same nodes are asked again
+IDLE_TIMEOUT_S: Final = 12.0
+RETRY_DELAY_S: Final = 0.1  # before the same nodes are asked again
 
 
 class Change(NamedTuple):
@@ -67,7 +67,7 @@ class Changes(Iterator[Change]):
         # Behind another pattern, the word SINCE would be the option.
         self._patterns = [b"\\" + each if each.upper() == b"SINCE" else each for each in patterns]
         self._timeout_s = timeout_s
-        self._heard = since  # everything up to this revision has arrived
+        self._received_revision = since  # everything up to this revision has arrived
         self._is_closed = False
         self._process_id = os.getpid()
         # Changes that have arrived. With the last one of a write comes its revision.
@@ -92,7 +92,7 @@ class Changes(Iterator[Change]):
         """End the iteration, also for a thread that waits for the next change."""
         self._is_closed = True
         if (connection := self._connection) is not None:  # its own thread may drop it just now
-            connection.cut()
+            connection.shutdown()
 
     def __next__(self) -> Change:
         while not self._arrived:
@@ -113,27 +113,28 @@ class Changes(Iterator[Change]):
             self._reconnect()
             return
         try:
-            self._take(self._connection.pushes(SILENCE_S))
+            self._handle_messages(self._connection.pushes(IDLE_TIMEOUT_S))
         except (OSError, KVError):  # if the error persists, reconnecting reports it
             self._disconnect()
 
-    def _take(self, messages: Iterable[Reply]) -> None:
+    def _handle_messages(self, messages: Iterable[Reply]) -> None:
         """Queue the changes in ``messages``. Raises KVError if a message is an error."""
         for message in messages:
-            _, revision, *fields = expect(list, message)
+            _, revision, *fields = expect_type(list, message)
             self._incomplete += (
-                _change(*fields[at : at + FIELDS]) for at in range(0, len(fields), FIELDS)
+                _parse_change(*fields[at : at + FIELDS_PER_KEY])
+                for at in range(0, len(fields), FIELDS_PER_KEY)
             )
             if not revision:  # a key of the initial snapshot: more may follow
                 continue
-            self._heard = expect(int, revision)
+            self._received_revision = expect_type(int, revision)
             if self._incomplete:
                 *others, last = self._incomplete
                 self._arrived += ((change, None) for change in others)
-                self._arrived.append((last, self._heard))
+                self._arrived.append((last, self._received_revision))
                 self._incomplete = []
             elif not self._arrived:
-                self.revision = self._heard
+                self.revision = self._received_revision
 
     # ---- Connections ----
 
@@ -145,20 +146,20 @@ class Changes(Iterator[Change]):
         """Resume on any node that has all missing changes. Raises what a request may raise."""
         deadline = time.monotonic() + self._timeout_s
         refusals: dict[Address, KVError] = {}  # permanent errors
-        excuses: dict[Address, str] = {}
+        transient_errors: dict[Address, str] = {}
         while not self._is_closed:
             for address in (nodes := self._nodes()):
                 if address in refusals or self._is_closed:
                     continue
                 try:
-                    self._follow_at(address, deadline)
+                    self._subscribe(address, deadline)
                 except KVError as error:
                     if error.retryable:
-                        excuses[address] = str(error)
+                        transient_errors[address] = str(error)
                     else:
                         refusals[address] = error
                 except OSError as error:
-                    excuses[address] = error.strerror or str(error)
+                    transient_errors[address] = error.strerror or str(error)
                 else:
                     return
             is_late = time.monotonic() > deadline
@@ -166,17 +167,23 @@ class Changes(Iterator[Change]):
                 # ChangesGoneError takes precedence over the other nodes' errors.
                 raise min(refusals.values(), key=lambda e: not isinstance(e, ChangesGoneError))
             if is_late:
-                told = "; ".join(f"{node}: {excuse}" for node, excuse in excuses.items())
-                raise NoPrimaryError(f"no node sent changes within {self._timeout_s:g} s ({told})")
-            time.sleep(PAUSE_S)
+                details = "; ".join(
+                    f"{node}: {reason}" for node, reason in transient_errors.items()
+                )
+                raise NoPrimaryError(
+                    f"no node sent changes within {self._timeout_s:g} s ({details})"
+                )
+            time.sleep(RETRY_DELAY_S)
 
-    def _follow_at(self, address: Address, deadline: float) -> None:
+    def _subscribe(self, address: Address, deadline: float) -> None:
         connection = self._connect(address, deadline)
-        since = [] if self._heard is None else [b"SINCE", b"%d" % self._heard]
+        since = (
+            [] if self._received_revision is None else [b"SINCE", b"%d" % self._received_revision]
+        )
         self._incomplete = []
         try:
             connection.send(encode_request([b"FOLLOW", *self._patterns, *since]), deadline)
-            self._take(connection.pushes(seconds_until(deadline)))
+            self._handle_messages(connection.pushes(seconds_until(deadline)))
         except BaseException:
             connection.close()
             raise
@@ -184,13 +191,13 @@ class Changes(Iterator[Change]):
         # Avoids a warning if the caller never closes the watch.
         self._close_connection = weakref.finalize(self, connection.close)
         if self._is_closed:  # ``close`` may not have seen it
-            connection.cut()
+            connection.shutdown()
 
 
-def _change(key: Reply, kind: Reply, version: Reply, value: Reply) -> Change:
+def _parse_change(key: Reply, kind: Reply, version: Reply, value: Reply) -> Change:
     return Change(
-        expect(bytes, key).decode("utf-8", "surrogateescape"),
-        None if value is None else cast("JSONValue", json_or_text(expect(bytes, value))),
-        expect(int, version),
-        expect(bytes, kind).decode(),
+        expect_type(bytes, key).decode("utf-8", "surrogateescape"),
+        None if value is None else cast("JSONValue", json_or_text(expect_type(bytes, value))),
+        expect_type(int, version),
+        expect_type(bytes, kind).decode(),
     )

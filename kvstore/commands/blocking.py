@@ -27,12 +27,12 @@ from kvstore.data.engine.value_types import (
     WrongTypeError,
     type_of,
 )
-from kvstore.data.stream.consumer_groups import Group, find_group
+from kvstore.data.stream.consumer_groups import ConsumerGroup, find_group
 from kvstore.data.stream.group_commands import NoGroupError
 from kvstore.data.stream.ids import format_id
-from kvstore.data.stream.stream_commands import ReadOptions, id_before, parse_xread
+from kvstore.data.stream.stream_commands import XreadOptions, parse_xread, xread_start_id
 from kvstore.data.stream.stream_state import Stream
-from kvstore.data.zset.sorted_set import find
+from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
 
@@ -50,7 +50,7 @@ class UnblockedError(BadRequestError):
 UNBLOCKED: Final = "client unblocked via CLIENT UNBLOCK"
 
 
-class Queue(NamedTuple):
+class WaitCondition(NamedTuple):
     """What the blocked clients of one queue wait for."""
 
     kind: ValueType
@@ -60,33 +60,35 @@ class Queue(NamedTuple):
 
 
 # By key: the condition, and the request that takes the data from that key.
-Places = Mapping[bytes, tuple[Queue, Argv]]
+WaitTargets = Mapping[bytes, tuple[WaitCondition, Argv]]
 
 
-def finds_nothing(keys: Keyspace, argv: Argv) -> bool:
+def would_block(keys: Keyspace, argv: Argv) -> bool:
     """Whether a validated request has to block. One that would fail does not."""
     if lookup(argv).group != "stream":
-        return not any(map(keys.is_alive, _sources(argv)))
+        return not any(map(keys.is_alive, _source_keys(argv)))
     try:
         options = parse_xread(argv)
         if options.group is not None and any(text != _NEW for _, text in options.streams):
             return False  # a consumer's own entries are there, or not
-        return not any(count(keys, key, queue) for key, queue in _queues(keys, options))
+        return not any(
+            count_ready(keys, key, queue) for key, queue in _stream_conditions(keys, options)
+        )
     except KVError:
         return False
 
 
-def _sources(argv: Argv) -> list[bytes]:
+def _source_keys(argv: Argv) -> list[bytes]:
     """The keys from which a request takes something: not where BLMOVE puts it."""
-    return keys_of(lookup(argv), argv)[: None if target_of(argv) is None else 1]
+    return keys_of(lookup(argv), argv)[: None if destination_of(argv) is None else 1]
 
 
-def target_of(argv: Argv) -> bytes | None:
+def destination_of(argv: Argv) -> bytes | None:
     """The list to which a request moves what it takes, if it does."""
     return argv[2] if lookup(argv).name in ("BLMOVE", "BRPOPLPUSH") else None
 
 
-def end_of(argv: Argv) -> bytes:
+def popped_end(argv: Argv) -> bytes:
     """LEFT or RIGHT: the end that a single-key request pops from; b"" if it is no list pop."""
     match lookup(argv).name:
         case "BLPOP":
@@ -100,40 +102,45 @@ def end_of(argv: Argv) -> bytes:
     return b""
 
 
-def places(keys: Keyspace, argv: Argv) -> Places:
+def wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
     """The keys and conditions that a blocked request waits on. Raises WrongTypeError."""
-    command = lookup(argv)
-    if command.group == "stream":
-        return _places_at_streams(keys, argv)
-    queue = Queue(LIST if command.group == "list" else SORTED_SET)
-    sources = _sources(argv)
+    spec = lookup(argv)
+    if spec.group == "stream":
+        return _stream_wait_targets(keys, argv)
+    queue = WaitCondition(LIST if spec.group == "list" else SORTED_SET)
+    sources = _source_keys(argv)
     if len(sources) == 1:
         return {sources[0]: (queue, argv)}
-    if command.more_keys:  # BLMPOP timeout numkeys key ... end
+    if spec.more_keys:  # BLMPOP timeout numkeys key ... end
         rest = argv[3 + len(sources) :]
         return {key: (queue, [*argv[:2], b"1", key, *rest]) for key in sources}
     return {key: (queue, [argv[0], key, argv[-1]]) for key in sources}
 
 
-def _places_at_streams(keys: Keyspace, argv: Argv) -> Places:
+def _stream_wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
     options = parse_xread(argv)
     before = argv[: len(argv) - 2 * len(options.streams)]
-    found: dict[bytes, tuple[Queue, Argv]] = {}
-    for key, queue in _queues(keys, options):  # a key that comes again counts once
+    found: dict[bytes, tuple[WaitCondition, Argv]] = {}
+    for key, queue in _stream_conditions(keys, options):  # a key that comes again counts once
         found.setdefault(key, (queue, [*before, key, queue.after or _NEW]))
     return found
 
 
-def _queues(keys: Keyspace, options: ReadOptions) -> Iterator[tuple[bytes, Queue]]:
+def _stream_conditions(
+    keys: Keyspace, options: XreadOptions
+) -> Iterator[tuple[bytes, WaitCondition]]:
     """What a reader wants of each stream. Raises WrongTypeError."""
     for key, text in options.streams:
         if options.group is not None:
-            yield key, Queue(STREAM, options.group, claim_ms=options.claim_ms)
+            yield key, WaitCondition(STREAM, options.group, claim_ms=options.claim_ms)
         else:  # $ is the last id as it is now
-            yield key, Queue(STREAM, after=format_id(id_before(Stream(keys, key), text)))
+            yield (
+                key,
+                WaitCondition(STREAM, after=format_id(xread_start_id(Stream(keys, key), text))),
+            )
 
 
-def count(keys: Keyspace, key: bytes, queue: Queue, coming: int = 0) -> int:
+def count_ready(keys: Keyspace, key: bytes, queue: WaitCondition, coming: int = 0) -> int:
     """How many clients of a queue can be served, once ``coming`` more elements are pushed.
 
     Raises the error that unblocks all of them if their data can no longer arrive.
@@ -146,10 +153,10 @@ def count(keys: Keyspace, key: bytes, queue: Queue, coming: int = 0) -> int:
     if queue.kind is LIST:
         return len(BlockList(keys.blocks, *keys.parts(key, LIST))) + coming
     if queue.kind is SORTED_SET:
-        return len(find(keys, key))
+        return len(open_sorted_set(keys, key))
     stream = Stream(keys, key)
     if queue.group is None:
-        return _ALL if any(stream.entries.after(id_before(stream, queue.after))) else 0
+        return _ALL if any(stream.entries.after(xread_start_id(stream, queue.after))) else 0
     group = find_group(stream, queue.group)
     if group is None:
         raise NoGroupError("the consumer group this client was blocked on no longer exists")
@@ -162,7 +169,7 @@ def count(keys: Keyspace, key: bytes, queue: Queue, coming: int = 0) -> int:
     return new_count + sum(1 for _ in takewhile(lambda wait_ms: wait_ms <= 0, waits_ms))
 
 
-def claim_wait_ms(keys: Keyspace, key: bytes, queue: Queue) -> int | None:
+def claim_wait_ms(keys: Keyspace, key: bytes, queue: WaitCondition) -> int | None:
     """In how many milliseconds a pending entry is idle enough for a queue; None: there is none."""
     if queue.claim_ms is None or queue.group is None:
         return None
@@ -173,5 +180,5 @@ def claim_wait_ms(keys: Keyspace, key: bytes, queue: Queue) -> int | None:
     return None
 
 
-def _claim_waits_ms(stream: Stream, group: Group, claim_ms: int) -> Iterator[int]:
+def _claim_waits_ms(stream: Stream, group: ConsumerGroup, claim_ms: int) -> Iterator[int]:
     return (claim_ms - max(stream.now_ms - since_ms, 0) for _, since_ms in group.by_idle_time())

@@ -24,7 +24,7 @@ from collections.abc import Iterator, Sequence
 from enum import Enum
 from typing import Final
 
-from kvstore.commands.text_protocol import encode_line, encode_reply, line_key, line_value
+from kvstore.commands.text_protocol import encode_line, encode_reply, key_to_json, value_to_json
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_push
@@ -33,12 +33,12 @@ from kvstore.protocol.resp import encode_reply as encode_resp
 # Database, key, version, type, value. The value is None if it is long, or no string. A plain tuple,
 # as the garbage collector untracks those. ``DELETED_TYPE`` is the type of a deleted key.
 Change = tuple[int, bytes, int, bytes, bytes | None]
-GONE: Final = b"none"
-WORD: Final = b"changes"
-FIELDS: Final = 4  # in a RESP message
+DELETED_TYPE: Final = b"none"
+MESSAGE_TYPE: Final = b"changes"
+FIELDS_PER_KEY: Final = 4  # in a RESP message
 
 
-class Form(Enum):
+class MessageFormat(Enum):
     """The wire format of change messages. For RESP, the value is the protocol version."""
 
     RESP2 = 2
@@ -47,44 +47,44 @@ class Form(Enum):
     EVENTS = "events"  # server-sent
 
 
-def encode(form: Form, revision: int, changes: Sequence[Change]) -> bytes:
+def encode_changes(form: MessageFormat, revision: int, changes: Sequence[Change]) -> bytes:
     """Encode one write's changes; without changes, a progress notification."""
     match form:
-        case Form.LINES:
-            return b"".join(_objects(changes)) or encode_line({"revision": revision})
-        case Form.EVENTS:
+        case MessageFormat.LINES:
+            return b"".join(_json_lines(changes)) or encode_line({"revision": revision})
+        case MessageFormat.EVENTS:
             # A browser reconnects with the last id, so only the last event of a write has one. An
             # id without data fires no event in the page.
-            events = [b"data: %b\n" % line for line in _objects(changes)] or [b"\n"]
+            events = [b"data: %b\n" % line for line in _json_lines(changes)] or [b"\n"]
             if revision:
                 events[-1] = b"id: %d\n%b" % (revision, events[-1])
             return b"".join(events)
-    items: list[Reply] = [WORD, revision]
+    items: list[Reply] = [MESSAGE_TYPE, revision]
     for _, key, version, kind, value in changes:
         items += (key, kind, version, value)
     return encode_push(items, form.value)
 
 
-def encode_error(form: Form, error: KVError) -> bytes:
+def encode_error(form: MessageFormat, error: KVError) -> bytes:
     """Encode the error that ends the stream of changes."""
     match form:
-        case Form.LINES:
+        case MessageFormat.LINES:
             return encode_reply([], error)
-        case Form.EVENTS:
+        case MessageFormat.EVENTS:
             return b"event: error\ndata: %b\n" % encode_reply([], error)
     return encode_resp(error, form.value)
 
 
-def _objects(changes: Sequence[Change]) -> Iterator[bytes]:
+def _json_lines(changes: Sequence[Change]) -> Iterator[bytes]:
     """A line for each key."""
     for number, (_, key, version, kind, value) in enumerate(changes, 1):
-        fields: dict[str, object] = {"key": line_key(key)}
-        if kind == GONE:
+        fields: dict[str, object] = {"key": key_to_json(key)}
+        if kind == DELETED_TYPE:
             fields["deleted"] = True
         elif value is None:
             fields["type"] = kind.decode()
         else:
-            fields["value"] = line_value(value)
+            fields["value"] = value_to_json(value)
         fields["version"] = version
         if number < len(changes):
             fields["more"] = True

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from kvstore.commands.key_stats import counting
+from kvstore.commands.key_stats import with_hit_counting
 from kvstore.commands.registry import (
     COMMANDS,
     DECLARED,
@@ -21,43 +21,44 @@ from kvstore.commands.registry import (
     lookup,
 )
 from kvstore.data import keys
-from kvstore.data.engine.command_declaration import Function
+from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.stream import group_commands
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol import request_checks
 from kvstore.protocol.arguments import printable, wrong_arity
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import KEY_BYTES_MAX, SESSION_WORDS
+from kvstore.protocol.request_checks import KEY_BYTES_MAX, SESSION_PREFIX_ARGS
 from kvstore.version import PROGRAM
 from raft.core.errors import NewerProgramNeededError
 
-FUNCTIONS: Final[Mapping[str, Function]] = {
-    row.name: counting(row, function) for row, function in (*DECLARED, *keys.internal.declared)
+COMMAND_FUNCTIONS: Final[Mapping[str, CommandFunction]] = {
+    row.name: with_hit_counting(row, function)
+    for row, function in (*DECLARED, *keys.internal.declared)
 }
 
 # By command name: its arity and its function; None if it goes beyond the keys of one database.
-Doing = Mapping[bytes, tuple[int, Function | None]]
+HandlerTable = Mapping[bytes, tuple[int, CommandFunction | None]]
 
 
-def _doing(*flags: str) -> dict[bytes, tuple[int, Function | None]]:
+def _handler_table(*flags: str) -> dict[bytes, tuple[int, CommandFunction | None]]:
     return {
-        word: (row.arity, FUNCTIONS.get(row.name))
-        for row in (*TABLE, *INTERNAL_TABLE)
-        if row.flags.intersection(flags)
-        for word in (row.name.encode(), row.name.lower().encode())
+        spelling: (spec.arity, COMMAND_FUNCTIONS.get(spec.name))
+        for spec in (*TABLE, *INTERNAL_TABLE)
+        if spec.flags.intersection(flags)
+        for spelling in (spec.name.encode(), spec.name.lower().encode())
     }
 
 
-ENTRIES: Final = _doing("write")  # what an entry of the log may hold
-PARTS: Final = _doing("read", "write")  # what may be nested in another command
+ENTRY_HANDLERS: Final = _handler_table("write")  # what an entry of the log may hold
+NESTED_HANDLERS: Final = _handler_table("read", "write")  # what may be nested in another command
 
 
-def function_of(argv: Argv, doing: Doing = PARTS) -> Function | None:
+def find_handler(argv: Argv, handlers: HandlerTable = NESTED_HANDLERS) -> CommandFunction | None:
     """The function for a request. Raises BadRequestError for an unknown command or wrong arity."""
-    found = doing.get(argv[0])
+    found = handlers.get(argv[0])
     if found is None:
-        found = doing.get(argv[0].upper())
+        found = handlers.get(argv[0].upper())
         if found is None:
             raise BadRequestError(f"unknown command '{printable(argv[0])}'")
     arity, function = found
@@ -66,28 +67,28 @@ def function_of(argv: Argv, doing: Doing = PARTS) -> Function | None:
     return function
 
 
-def check(argv: Argv) -> Command:
+def validate(argv: Argv) -> CommandSpec:
     """Run every check that needs no state, and return the spec. Raises BadRequestError."""
-    command = lookup(argv)
-    check_words(command, argv)
-    return command
+    spec = lookup(argv)
+    validate_args(spec, argv)
+    return spec
 
 
-def check_words(command: Command, argv: Argv) -> None:
+def validate_args(spec: CommandSpec, argv: Argv) -> None:
     """Like ``validate``, for a request whose spec is already known."""
-    if command.check is not None:
-        command.check(argv)
-    if "write" in command.flags:
-        for key in keys_of(command, argv):
+    if spec.check is not None:
+        spec.check(argv)
+    if "write" in spec.flags:
+        for key in keys_of(spec, argv):
             if len(key) > KEY_BYTES_MAX:
                 raise TooLargeError(f"a key may have {KEY_BYTES_MAX} bytes at most")
-        if command.name == "SESSION" and argv[1].upper() == b"DO":
-            inner = check(argv[SESSION_WORDS:])
+        if spec.name == "SESSION" and argv[1].upper() == b"DO":
+            inner = validate(argv[SESSION_PREFIX_ARGS:])
             if "write" not in inner.flags:
                 raise BadRequestError(f"'{inner.name.lower()}' is no write, and needs no session")
 
 
-def require_known(argv: Argv, error: KVError) -> None:
+def require_known_command(argv: Argv, error: KVError) -> None:
     """Raises NewerProgramNeededError if an entry's command failed because this version is too old.
 
     The primary validated the command before proposing it. If ``validate`` rejects it here, the
@@ -96,7 +97,7 @@ def require_known(argv: Argv, error: KVError) -> None:
     if not isinstance(error, BadRequestError) or argv[0] in INTERNAL:
         return
     try:
-        check(argv)
+        validate(argv)
     except TooLargeError:
         pass  # limits have changed, and may change again
     except BadRequestError as mistake:
@@ -106,21 +107,21 @@ def require_known(argv: Argv, error: KVError) -> None:
         ) from None
 
 
-def is_blind(argv: Argv) -> bool:
+def can_ack_before_apply(argv: Argv) -> bool:
     """Whether the reply to a write is OK whatever the store holds."""
-    command = lookup(argv)
-    return command.is_blind(argv) if command.is_blind else "blind" in command.flags
+    spec = lookup(argv)
+    return spec.acks_before_apply(argv) if spec.acks_before_apply else "blind" in spec.flags
 
 
 # ---- Simple requests, which skip most validation -----------------------------------------------
 
 
-def _plain_words(command: Command) -> int:
+def _simple_argc(spec: CommandSpec) -> int:
     """The argument count with which a request is simple; 0 if it never is."""
-    if "write" not in command.flags and not command.is_brief_read:
+    if "write" not in spec.flags and not spec.is_brief_read:
         return 0
-    is_plain = command.check is None or not command.flags.isdisjoint({"plain", "numbers"})
-    return abs(command.arity) if is_plain else 0
+    is_simple = spec.check is None or not spec.flags.isdisjoint({"plain", "numbers"})
+    return abs(spec.arity) if is_simple else 0
 
 
 def _check_xreadgroup(argv: Argv) -> None:
@@ -130,35 +131,38 @@ def _check_xreadgroup(argv: Argv) -> None:
 
 
 # By command name: the simple argument count, the request kind, and the check that remains.
-_PLAIN: Final = {
+_SIMPLE_COMMANDS: Final = {
     word: (
-        _plain_words(command),
+        _simple_argc(command),
         "write" if "write" in command.flags else "read",
         command.check if "numbers" in command.flags else None,
     )
     for name, command in COMMANDS.items()
     for word in (name.encode(), name.lower().encode())
 }
-_PLAIN[b"XREADGROUP"] = 9, "write", _check_xreadgroup  # with COUNT
+_SIMPLE_COMMANDS[b"XREADGROUP"] = 9, "write", _check_xreadgroup  # with COUNT
 # A write inside SESSION DO is simple if the write itself is.
 _IN_SESSION: Final = -1
-_PLAIN[b"SESSION"] = _IN_SESSION, "write", request_checks.check_session
-_NOT_PLAIN: Final = (0, "", None)
+_SIMPLE_COMMANDS[b"SESSION"] = _IN_SESSION, "write", request_checks.check_session
+_NOT_SIMPLE: Final = (0, "", None)
 
 
-def plain_way(run: Sequence[Argv]) -> str:
+def simple_request_kind(commands: Sequence[Argv]) -> str:
     """The kind ("read" or "write") of the requests if all are simple and alike; else ""."""
-    way = ""
-    for argv in run:
-        words, its_way, check_numbers = _PLAIN.get(argv[0], _NOT_PLAIN)
-        if words == _IN_SESSION and plain_way([argv[SESSION_WORDS:] or [b""]]) == "write":
-            words = len(argv)
-        if len(argv) != words or its_way != (way or its_way):
+    kind = ""
+    for argv in commands:
+        argc, request_kind, check_numbers = _SIMPLE_COMMANDS.get(argv[0], _NOT_SIMPLE)
+        if (
+            argc == _IN_SESSION
+            and simple_request_kind([argv[SESSION_PREFIX_ARGS:] or [b""]]) == "write"
+        ):
+            argc = len(argv)
+        if len(argv) != argc or request_kind != (kind or request_kind):
             return ""
         if check_numbers is not None:
             try:
                 check_numbers(argv)
             except BadRequestError:
                 return ""
-        way = its_way
-    return way
+        kind = request_kind
+    return kind

@@ -21,11 +21,11 @@ from kvstore.data.basic_types import bitmaps, hashes, hyperloglog, increx, lcs, 
 from kvstore.data.stream import ack_commands, group_commands, stream_commands, xinfo
 from kvstore.data.zset import geo, member_commands, range_commands, union_commands
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import fits, printable, wrong_arity
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.arguments import matches_arity, printable, wrong_arity
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.redis_command_names import module_hint
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import SESSION_WORDS, check_eval
+from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS, check_eval
 
 # The modules that declare commands on keys, in the order of HELP and the docs.
 _MODULES: Final = (
@@ -38,7 +38,7 @@ TABLE: Final = (*(row for row, _ in DECLARED), *server_table.TABLE)
 # No client may send these.
 INTERNAL_TABLE: Final = (*(row for row, _ in keys.internal.declared), *server_table.INTERNAL_TABLE)
 
-COMMANDS: Final[Mapping[str, Command]] = MappingProxyType({row.name: row for row in TABLE})
+COMMANDS: Final[Mapping[str, CommandSpec]] = MappingProxyType({row.name: row for row in TABLE})
 assert not (_twice := [row.name for row in TABLE if COMMANDS[row.name] is not row]), (
     f"{_twice} is there twice"
 )
@@ -46,24 +46,24 @@ INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 
 
 # What a client may send. Both usual spellings of a name are keys, which saves most requests an upper().
-REQUESTS: Final = {
+SPECS_BY_NAME: Final = {
     word: row for row in TABLE for word in (row.name.encode(), row.name.lower().encode())
 }
 # From this cluster level on, all members support every command.
 COMMANDS_LEVEL: Final = max(row.level for row in TABLE)
 
 
-def lookup(argv: Argv) -> Command:
+def lookup(argv: Argv) -> CommandSpec:
     """The spec of a request, which must not be empty.
 
     Raises BadRequestError for an unknown command or wrong arity.
     """
-    command = REQUESTS.get(argv[0]) or REQUESTS.get(argv[0].upper())
-    if command is None:
+    spec = SPECS_BY_NAME.get(argv[0]) or SPECS_BY_NAME.get(argv[0].upper())
+    if spec is None:
         raise BadRequestError(_unknown_command_text(argv))
-    if not fits(command.arity, argv):
-        raise wrong_arity(command.name)
-    return command
+    if not matches_arity(spec.arity, argv):
+        raise wrong_arity(spec.name)
+    return spec
 
 
 def _unknown_command_text(argv: Argv) -> str:
@@ -78,7 +78,7 @@ def _unknown_command_text(argv: Argv) -> str:
     return f"unknown command '{printable(argv[0])}', with args beginning with: {args}{hint}"
 
 
-_NAMES: Final = {word: command.name for word, command in REQUESTS.items()}
+_NAMES: Final = {word: command.name for word, command in SPECS_BY_NAME.items()}
 _UNKNOWN: Final = "UNKNOWN"
 _FULL_NAMES: Final = {
     row.name: {word.encode(): f"{row.name}|{word}" for word in row.subcommands}
@@ -87,17 +87,17 @@ _FULL_NAMES: Final = {
 }
 
 
-def name_of(word: bytes) -> str:
+def command_name(arg: bytes) -> str:
     """The canonical command name for statistics; "UNKNOWN" if there is no such command.
 
     Clients can invent any number of names, so unknown ones must not be stored.
     """
-    return _NAMES.get(word) or _NAMES.get(word.upper(), _UNKNOWN)
+    return _NAMES.get(arg) or _NAMES.get(arg.upper(), _UNKNOWN)
 
 
-def full_name_of(argv: Argv) -> str:
+def full_command_name(argv: Argv) -> str:
     """The command name with its subcommand, as Redis names it: ``CONFIG|GET``."""
-    name = name_of(argv[0])
+    name = command_name(argv[0])
     if name not in _FULL_NAMES or len(argv) < 2:
         return name
     # Unknown subcommands are left out: one with a line break could forge a line in a listing.
@@ -107,42 +107,42 @@ def full_name_of(argv: Argv) -> str:
 # ---- What a request is about -------------------------------------------------------------------
 
 
-def only_reads(command: Command, argv: Argv) -> bool:
+def only_reads(spec: CommandSpec, argv: Argv) -> bool:
     """Whether a request lacks the options with which the command writes."""
-    return command.only_reads is not None and command.only_reads(argv)
+    return spec.only_reads is not None and spec.only_reads(argv)
 
 
-def has_write_subcommand(command: Command, argv: Argv) -> bool:
+def has_write_subcommand(spec: CommandSpec, argv: Argv) -> bool:
     """Whether a request's subcommand changes replicated state, as FUNCTION LOAD does."""
-    return len(argv) > 1 and printable(argv[1]).upper() in command.write_subcommands
+    return len(argv) > 1 and printable(argv[1]).upper() in spec.write_subcommands
 
 
-def acting(argv: Argv) -> Argv:
+def unwrap_session(argv: Argv) -> Argv:
     """The command inside SESSION DO, else ``argv`` itself."""
-    if len(argv) > SESSION_WORDS and argv[0].upper() == b"SESSION":
-        return argv[SESSION_WORDS:]
+    if len(argv) > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION":
+        return argv[SESSION_PREFIX_ARGS:]
     return argv
 
 
 def required_level(argv: Argv) -> int:
     """The level that all members must have reached before this checked write may be proposed."""
-    argv = acting(argv)
-    command = lookup(argv)
-    if command.level_of is not None:
-        return command.level_of(argv)
-    return command.level
+    argv = unwrap_session(argv)
+    spec = lookup(argv)
+    if spec.level_of is not None:
+        return spec.level_of(argv)
+    return spec.level
 
 
-def keys_of(command: Command, argv: Argv) -> list[bytes]:
+def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
     """The keys that a request names. Raises BadRequestError if it does not say how many those are."""
-    if "script" in command.flags:
+    if "script" in spec.flags:
         return list(argv[3 : 3 + check_eval(argv)])
     # Cluster clients treat a shard channel as a key, to find its node. It is none.
-    if command.group == "pubsub":
+    if spec.group == "pubsub":
         return []
-    end = command.last_key + (len(argv) if command.last_key < 0 else 0) + 1
-    names = list(argv[command.first_key : end : command.key_step]) if command.first_key else []
-    return [*names, *command.more_keys(argv)] if command.more_keys else names
+    end = spec.last_key + (len(argv) if spec.last_key < 0 else 0) + 1
+    names = list(argv[spec.first_key : end : spec.key_step]) if spec.first_key else []
+    return [*names, *spec.more_keys(argv)] if spec.more_keys else names
 
 
 def wait_ms(argv: Argv) -> int | None:
@@ -154,34 +154,34 @@ def wait_ms(argv: Argv) -> int | None:
     return read(argv) if read else None
 
 
-def names_unix_time(argv: Argv) -> bool:
+def has_absolute_expiry(argv: Argv) -> bool:
     """Whether a validated write gives an expiry as Unix time, rather than as a TTL."""
-    argv = acting(argv)
-    row = REQUESTS.get(argv[0].upper())
-    return row is not None and row.names_unix_time is not None and row.names_unix_time(argv)
+    argv = unwrap_session(argv)
+    spec = SPECS_BY_NAME.get(argv[0].upper())
+    return (
+        spec is not None and spec.has_absolute_expiry is not None and spec.has_absolute_expiry(argv)
+    )
 
 
 # This store refuses them, but those who come from Redis may try.
 _SECRET_SETTINGS: Final = frozenset((b"requirepass", b"masterauth", b"masteruser"))
 
 
-def without_secrets(argv: Argv) -> Argv:
+def redact_secrets(argv: Argv) -> Argv:
     """A request with its passwords redacted, as other clients may see it."""
-    if [word.upper() for word in argv[:2]] == [b"CONFIG", b"SET"]:
+    if [arg.upper() for arg in argv[:2]] == [b"CONFIG", b"SET"]:
         pairs = pairwise(argv)
-        hidden = (
-            b"(redacted)" if name.lower() in _SECRET_SETTINGS else word for name, word in pairs
-        )
+        hidden = (b"(redacted)" if name.lower() in _SECRET_SETTINGS else arg for name, arg in pairs)
         return [argv[0], *hidden]
-    name = name_of(argv[0])
+    name = command_name(argv[0])
     if name == "HELLO":
-        return _hello_without_secrets(argv)
+        return _redact_hello(argv)
     # An unknown command may be a mistyped AUTH.
-    shown = 1 if name == _UNKNOWN else COMMANDS[name].shown_words or len(argv)
+    shown = 1 if name == _UNKNOWN else COMMANDS[name].visible_args or len(argv)
     return [*argv[:shown], *[b"(redacted)"] * (len(argv) - shown)]
 
 
-def _hello_without_secrets(argv: Argv) -> Argv:
+def _redact_hello(argv: Argv) -> Argv:
     """Redact AUTH's arguments, and everything from an unknown option on: it may be a typo of AUTH."""
     shown = [*argv]
     at = 2
@@ -210,20 +210,20 @@ def crc16_slot(key: bytes) -> int:
 # ---- HELP --------------------------------------------------------------------------------------
 
 
-def help_rows(language: Literal["resp", "lines"]) -> dict[str, tuple[str, str]]:
+def help_entries(language: Literal["resp", "lines"]) -> dict[str, tuple[str, str]]:
     """Usage and summary of each command of this protocol, by name."""
     other = "lines" if language == "resp" else "resp"
     return {
-        row.name: row.line_help if language == "lines" else (row.usage, row.summary)
-        for row in TABLE
-        if other not in row.flags
+        spec.name: spec.line_help if language == "lines" else (spec.usage, spec.summary)
+        for spec in TABLE
+        if other not in spec.flags
     }
 
 
-def is_asked_for(name: str, words: Collection[str]) -> bool:
+def matches_help_topic(name: str, topics: Collection[str]) -> bool:
     """Whether one of HELP's upper-case topics names this command or its group.
 
     SET is a command. So the group of that name is asked for as ``@SET``, as in redis-cli.
     """
-    groups = {word.removeprefix("@") for word in words if word not in COMMANDS}
-    return name in words or COMMANDS[name].group.upper() in groups
+    groups = {arg.removeprefix("@") for arg in topics if arg not in COMMANDS}
+    return name in topics or COMMANDS[name].group.upper() in groups

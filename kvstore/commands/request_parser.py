@@ -26,10 +26,10 @@ from typing import Final, Literal
 from kvstore.commands import registry
 from kvstore.commands.text_protocol import LineScanner, split_line
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.parser import LINE_BYTES_MAX, HangUpError, Item, Parser
-from kvstore.protocol.resp import RequestScanner, scan_whole
+from kvstore.protocol.parser import LINE_BYTES_MAX, HangUpError, ParsedRequest, Parser
+from kvstore.protocol.resp import RequestScanner, scan_complete_requests
 
-Language = Literal["resp", "lines"]
+ClientProtocol = Literal["resp", "lines"]
 
 UNAUTHENTICATED_BYTES_MAX: Final = 16 * 1024
 
@@ -39,7 +39,7 @@ class RequestParser(Parser):
 
     def __init__(self, request_bytes_max: int) -> None:
         super().__init__()
-        self.language: Language | None = None  # None: too little has come to tell
+        self.language: ClientProtocol | None = None  # None: too little has come to tell
         self.is_paused = False  # rule 4: answer the items, then call ``take`` again
         self._is_authenticated = True
         self._authenticated_bytes_max = request_bytes_max
@@ -62,27 +62,29 @@ class RequestParser(Parser):
     @property
     def has_partial(self) -> bool:
         """Whether a request has begun and not ended."""
-        return bool(self._buffer) or (self._scanner is not None and self._scanner.is_amid_request)
+        return bool(self._buffer) or (
+            self._scanner is not None and self._scanner.has_partial_request
+        )
 
-    def take_whole(self, data: bytes) -> Sequence[list[bytes]]:
+    def parse_complete(self, data: bytes) -> Sequence[list[bytes]]:
         """Fast path: the requests in ``data``, if all are complete, short and in RESP.
 
         Otherwise returns none and consumes nothing: use ``feed``. Most clients send such data,
         which is parsed here in a fraction of the time.
         """
         scanner = self._scanner
-        if type(scanner) is not RequestScanner or self._buffer or scanner.is_amid_request:
+        if type(scanner) is not RequestScanner or self._buffer or scanner.has_partial_request:
             return []
-        return scan_whole(data) if len(data) <= self._request_bytes_max else []
+        return scan_complete_requests(data) if len(data) <= self._request_bytes_max else []
 
-    def take(self) -> list[Item]:
+    def take(self) -> list[ParsedRequest]:
         """All requests that are complete. A fatal fault is the last item, and sets ``broken``."""
-        items: list[Item] = []
+        items: list[ParsedRequest] = []
         self.is_paused = False
-        buffer = self._gather()
+        buffer = self._join_buffer()
         if not buffer:
             return items
-        scanner = self._scanner or self._choose_language(buffer)
+        scanner = self._scanner or self._detect_protocol(buffer)
         if scanner is None:
             return items
         try:
@@ -93,20 +95,20 @@ class RequestParser(Parser):
                 self.is_paused = True
             else:
                 items.append(error)
-                self._break()
+                self._mark_broken()
         except HangUpError:
-            self._break()
+            self._mark_broken()
         else:
             self._buffer = buffer[used:]
             self._bytes_needed = scanner.bytes_needed
             self._line_bytes_max = scanner.line_bytes_max
         return items
 
-    def _choose_language(self, buffer: bytes) -> RequestScanner | LineScanner | None:
+    def _detect_protocol(self, buffer: bytes) -> RequestScanner | LineScanner | None:
         line, newline, _ = buffer.partition(b"\n")
         line_bytes_max = min(LINE_BYTES_MAX, self._request_bytes_max)
         is_short = len(line) <= line_bytes_max
-        if buffer[:1] == b"*" or (newline and is_short and _is_for_redis(line)):
+        if buffer[:1] == b"*" or (newline and is_short and _is_inline_resp(line)):
             self.language = "resp"
         elif newline or not is_short:
             self.language = "lines"
@@ -117,7 +119,7 @@ class RequestParser(Parser):
         self._scanner = scanner_type(self._request_bytes_max, self._advice)
         return self._scanner
 
-    def end(self) -> list[Item]:
+    def take_at_eof(self) -> list[ParsedRequest]:
         """The last request, when the client has closed its side: the last line may lack its newline.
 
         ``printf 'GET x' | nc`` sends such a line. So does an application that is killed in the
@@ -127,10 +129,13 @@ class RequestParser(Parser):
         if self.broken or self.language == "resp" or not self._buffer:
             return []
         self.feed(b"\n")
-        return [item if _only_asks(item) else BadRequestError(_MAY_BE_CUT) for item in self.take()]
+        return [
+            item if _is_read_only(item) else BadRequestError(_TRUNCATED_LINE_ERROR)
+            for item in self.take()
+        ]
 
 
-def _is_for_redis(line: bytes) -> bool:
+def _is_inline_resp(line: bytes) -> bool:
     """Whether the first line selects RESP although it does not begin with ``*``."""
     if line[-1:] != b"\r":
         return False
@@ -143,9 +148,13 @@ def _is_for_redis(line: bytes) -> bool:
     return line == b"PING\r" or line.startswith(b"AUTH ")
 
 
-_MAY_BE_CUT: Final = "not done: the last line has no newline, so it may be cut. End it with one"
+_TRUNCATED_LINE_ERROR: Final = (
+    "not done: the last line has no newline, so it may be cut. End it with one"
+)
 
 
-def _only_asks(item: Item) -> bool:
-    row = None if isinstance(item, KVError) else registry.COMMANDS.get(registry.name_of(item[0]))
-    return row is not None and bool(row.flags & {"read", "asks"})
+def _is_read_only(item: ParsedRequest) -> bool:
+    spec = (
+        None if isinstance(item, KVError) else registry.COMMANDS.get(registry.command_name(item[0]))
+    )
+    return spec is not None and bool(spec.flags & {"read", "asks"})

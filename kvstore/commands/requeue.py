@@ -7,8 +7,8 @@ from contextlib import suppress
 from itertools import chain
 from typing import Final, cast
 
-from kvstore.commands.dispatch import FUNCTIONS
-from kvstore.commands.registry import name_of
+from kvstore.commands.dispatch import COMMAND_FUNCTIONS
+from kvstore.commands.registry import command_name
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LIST, WrongTypeError
 from kvstore.protocol.replies import Argv, Double, Reply
@@ -16,9 +16,9 @@ from kvstore.protocol.replies import Argv, Double, Reply
 _PUSHES: Final = {b"LEFT": b"LPUSH", b"RIGHT": b"RPUSH"}
 
 
-def opposite(argv: Argv, reply: Reply) -> Argv:
+def undo_command(argv: Argv, reply: Reply) -> Argv:
     """The command that undoes a pop with this reply; empty if nothing was permanently removed."""
-    name = name_of(argv[0])
+    name = command_name(argv[0])
     if name == "BLMOVE":
         return [b"LMOVE", *argv[2:0:-1], argv[4].upper(), argv[3].upper(), cast("bytes", reply)]
     if name == "BRPOPLPUSH":
@@ -36,7 +36,7 @@ def opposite(argv: Argv, reply: Reply) -> Argv:
     return [b"ZADD", key, b"NX", *chain(*((score.digits(), member) for member, score in pairs))]
 
 
-def put_back(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
+def requeue(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
     """Execute the result of ``undo_command``, and yield each ordinary command run, with its reply.
 
     Does nothing if the key now holds another type.
@@ -48,8 +48,8 @@ def put_back(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
             # Others may have moved more to that end since, and this one may be gone.
             count = b"1" if source_end == b"LEFT" else b"-1"
             removal = [b"LREM", source, count, value]
-            if not (removed := FUNCTIONS["LREM"](keys, removal)):
+            if not (removed := COMMAND_FUNCTIONS["LREM"](keys, removal)):
                 return
             yield removal, removed
             argv = [_PUSHES[end], key, value]
-        yield argv, FUNCTIONS[argv[0].decode()](keys, argv)
+        yield argv, COMMAND_FUNCTIONS[argv[0].decode()](keys, argv)

@@ -35,19 +35,25 @@ from kvstore.errors import (
     WitnessError,
 )
 from kvstore.protocol.json_values import read_json
-from kvstore.protocol.parser import LINE_BYTES_MAX, Item, refuse_browser, skip_blanks, unescape
+from kvstore.protocol.parser import (
+    LINE_BYTES_MAX,
+    ParsedRequest,
+    reject_http_request,
+    skip_blanks,
+    unescape,
+)
 from kvstore.protocol.replies import (
     Argv,
+    ChunkedBytes,
+    ChunkedList,
     Double,
-    Later,
+    LazyReply,
     NullArray,
-    Parts,
-    Pieces,
     RepeatedReply,
     Reply,
     reply_size_bytes,
 )
-from kvstore.protocol.request_checks import SESSION_WORDS
+from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS
 
 Fields = Mapping[str, object]
 
@@ -55,18 +61,18 @@ Fields = Mapping[str, object]
 
 # The commands whose last argument is the rest of the line, with the number of arguments before it.
 # They may be nested in SESSION DO.
-_WORDS_BEFORE_REST: Final = {
+_ARGC_BEFORE_REST: Final = {
     name.encode(): row.line_rest for name, row in registry.COMMANDS.items() if row.line_rest
 }
 _TAKES_REST = re.compile(
     rb"\s{0,8}(?:SESSION\s{1,8}DO\s{1,8}(?:\d{1,19}\s{1,8}){3})?"
-    rb"(?:" + b"|".join(_WORDS_BEFORE_REST) + rb")\s",
+    rb"(?:" + b"|".join(_ARGC_BEFORE_REST) + rb")\s",
     re.IGNORECASE,
 )
 _QUOTED: Final = rb'"((?:\\.|[^"\\])*+)"(?=\s|\Z)'
-_WORD = re.compile(_QUOTED + rb'|[^\s"]\S*+', re.DOTALL)
+_ARG = re.compile(_QUOTED + rb'|[^\s"]\S*+', re.DOTALL)
 # Like ``_ARG``, but also with single quotes, as in redis-cli or a shell.
-TYPED_WORD: Final = re.compile(
+PROMPT_ARG: Final = re.compile(
     _QUOTED + rb"""|'((?:\\'|[^'])*+)'(?=\s|\Z)|[^\s"']\S*+""", re.DOTALL
 )
 # The prompt prints text as JSON, so it reads JSON's escapes too: a surrogate pair, a character, a form feed.
@@ -85,7 +91,7 @@ class LineScanner:
     """Incremental scanner of plain-text requests, the counterpart of ``RequestScanner``."""
 
     bytes_needed = 0  # always a newline
-    is_amid_request = False  # a line is taken whole
+    has_partial_request = False  # a line is taken whole
 
     def __init__(self, request_bytes_max: int, advice: str = "") -> None:
         self.set_limit(request_bytes_max, advice)
@@ -102,7 +108,7 @@ class LineScanner:
         """The offset of the line at which ``scan`` raised, in that call's buffer."""
         return self._request_start
 
-    def scan(self, buffer: bytes, items: list[Item]) -> int:
+    def scan(self, buffer: bytes, items: list[ParsedRequest]) -> int:
         at = 0
         while at < len(buffer):
             self._request_start = at
@@ -136,44 +142,44 @@ def split_line(line: bytes, *, is_typed: bool = False) -> list[bytes]:
     BadRequestError for unclosed quotes, and HangUpError. ``is_typed``: the line comes from the
     prompt.
     """
-    refuse_browser(line)
+    reject_http_request(line)
     argv: list[bytes] = []
-    words_before_rest = None
+    argc_before_rest = None
     may_hold_documents = True
     at = 0
-    while len(argv) != words_before_rest:
+    while len(argv) != argc_before_rest:
         at = skip_blanks(line, at)
         if at == len(line):
             return argv
-        word = (TYPED_WORD if is_typed else _WORD).match(line, at)
-        if word is None:
+        token = (PROMPT_ARG if is_typed else _ARG).match(line, at)
+        if token is None:
             raise BadRequestError(
                 "unbalanced quotes: a quoted argument must end with its closing quote"
             )
-        end = word.end()
+        end = token.end()
         if may_hold_documents and _DOCUMENT_START.match(line, at):
             document_end = _document_end(line, at)
             # After a token that only began like a document, stop looking for documents: the time
             # would not be linear.
             may_hold_documents = document_end is not None
             end = document_end or end
-        argv.append(_meant(word, is_typed) if word.lastindex else line[at:end])
+        argv.append(_unquote(token, is_typed) if token.lastindex else line[at:end])
         at = end
         if len(argv) == 1:
-            words_before_rest = _WORDS_BEFORE_REST.get(argv[0].upper())
-        elif len(argv) == SESSION_WORDS + 1 and argv[0].upper() == b"SESSION":
-            words = _WORDS_BEFORE_REST.get(argv[-1].upper())
-            words_before_rest = words and SESSION_WORDS + words
+            argc_before_rest = _ARGC_BEFORE_REST.get(argv[0].upper())
+        elif len(argv) == SESSION_PREFIX_ARGS + 1 and argv[0].upper() == b"SESSION":
+            argc = _ARGC_BEFORE_REST.get(argv[-1].upper())
+            argc_before_rest = argc and SESSION_PREFIX_ARGS + argc
     if at < len(line):
         argv.append(line[at + 1 :])
     return argv
 
 
-def _meant(word: re.Match[bytes], is_typed: bool) -> bytes:
+def _unquote(token: re.Match[bytes], is_typed: bool) -> bytes:
     """The text of a quoted argument. In single quotes only the quote can be escaped, as in Redis."""
-    if word.lastindex == 2:
-        return word[2].replace(rb"\'", b"'")
-    return unescape(_JSON_ESCAPE.sub(_as_hex_escapes, word[1]) if is_typed else word[1])
+    if token.lastindex == 2:
+        return token[2].replace(rb"\'", b"'")
+    return unescape(_JSON_ESCAPE.sub(_as_hex_escapes, token[1]) if is_typed else token[1])
 
 
 def _as_hex_escapes(escape: re.Match[bytes]) -> bytes:
@@ -209,7 +215,7 @@ class JSONText(str):
     __slots__ = ()
 
 
-def line_value(reply: Reply) -> JSONText:
+def value_to_json(reply: Reply) -> JSONText:
     """Encode a reply, or an element of one, as JSON.
 
     A stored value that is JSON stands there as it was stored; only line breaks between its parts
@@ -217,29 +223,29 @@ def line_value(reply: Reply) -> JSONText:
     value that is not UTF-8 becomes ``{"base64": "..."}``. A document of just that form is shown as
     text, so the two can't be confused.
     """
-    return JSONText(_line_value(reply, reads_json=reply_size_bytes(reply) <= JSON_BYTES_MAX))
+    return JSONText(_value_to_json(reply, reads_json=reply_size_bytes(reply) <= JSON_BYTES_MAX))
 
 
-def _line_value(reply: Reply, *, reads_json: bool) -> str:
+def _value_to_json(reply: Reply, *, reads_json: bool) -> str:
     match reply:
         case bytes():
-            return _line_bytes(reply, reads_json=reads_json)
-        case Pieces():
-            return _line_bytes(b"".join(reply), reads_json=reads_json)
-        case Parts():
-            texts = [_line_value(part, reads_json=reads_json) for part in reply.lists]
+            return _bytes_to_json(reply, reads_json=reads_json)
+        case ChunkedBytes():
+            return _bytes_to_json(b"".join(reply), reads_json=reads_json)
+        case ChunkedList():
+            texts = [_value_to_json(part, reads_json=reads_json) for part in reply.lists]
             inner = ", ".join([text[1:-1] for text in texts if len(text) > 2])
             return f"{texts[0][0]}{inner}{texts[0][-1]}"
         case KVError():
             return _JSON.encode({"code": reply.code, "message": str(reply)})
         case dict():
             items = (
-                f"{_JSON.encode(str(line_key(key)))}: {_line_value(item, reads_json=reads_json)}"
+                f"{_JSON.encode(str(key_to_json(key)))}: {_value_to_json(item, reads_json=reads_json)}"
                 for key, item in reply.items()
             )
             return f"{{{', '.join(items)}}}"
         case list() | tuple():
-            return f"[{', '.join(_line_value(item, reads_json=reads_json) for item in reply)}]"
+            return f"[{', '.join(_value_to_json(item, reads_json=reads_json) for item in reply)}]"
         case NullArray():
             return "null"
         case Double() if math.isinf(reply):
@@ -248,18 +254,18 @@ def _line_value(reply: Reply, *, reads_json: bool) -> str:
             return _JSON.encode(reply)
 
 
-def _line_bytes(value: bytes, *, reads_json: bool) -> str:
+def _bytes_to_json(value: bytes, *, reads_json: bool) -> str:
     try:
         text = value.decode()
     except UnicodeDecodeError:
         return _JSON.encode(_base64(value))
-    if reads_json and _stands_as_json(text):
+    if reads_json and _is_embeddable_json(text):
         # Within a string of JSON a line break is escaped, so these stand between its parts.
         return text.replace("\r", " ").replace("\n", " ")
     return _JSON.encode(text)
 
 
-def _stands_as_json(text: str) -> bool:
+def _is_embeddable_json(text: str) -> bool:
     try:
         found = read_json(text)
     except ValueError:
@@ -267,7 +273,7 @@ def _stands_as_json(text: str) -> bool:
     return not (isinstance(found, dict) and found.keys() == {"base64"})
 
 
-def line_key(key: bytes) -> object:
+def key_to_json(key: bytes) -> object:
     """A key for a reply line: text, even if it looks like JSON; a base64 object if not UTF-8."""
     try:
         return key.decode()
@@ -302,18 +308,18 @@ _JSON = json.JSONEncoder(ensure_ascii=False, allow_nan=False)
 
 def encode_reply(argv: Argv, reply: Reply, revision: int = 0) -> bytes:
     """The line that answers ``argv``; ``revision`` is that of a write."""
-    if isinstance(reply, Later):
+    if isinstance(reply, LazyReply):
         reply = reply.make()
-    return encode_line(_fields(argv, reply, revision))
+    return encode_line(_reply_fields(argv, reply, revision))
 
 
-def _fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _reply_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     name = argv[0].upper().decode(errors="replace") if argv else ""
     if isinstance(reply, KVError):
         return _error_fields(name, reply)
-    if name in _REPLIES:
-        return _REPLIES[name](argv, reply, revision)
-    return {"status": "OK", "value": line_value(reply)}
+    if name in _REPLY_FORMATTERS:
+        return _REPLY_FORMATTERS[name](argv, reply, revision)
+    return {"status": "OK", "value": value_to_json(reply)}
 
 
 def _error_fields(name: str, error: KVError) -> Fields:
@@ -331,76 +337,76 @@ def _error_fields(name: str, error: KVError) -> Fields:
     return fields
 
 
-def _set(argv: Argv, reply: Reply, revision: int) -> Fields:
-    return {"status": "OK", "key": line_key(argv[1]), "version": revision}
+def _set_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+    return {"status": "OK", "key": key_to_json(argv[1]), "version": revision}
 
 
-def _get(argv: Argv, reply: Reply, revision: int) -> Fields:
-    key = line_key(argv[1])
+def _get_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+    key = key_to_json(argv[1])
     if reply is None:
         return {"status": "NOT_FOUND", "key": key}
     assert isinstance(reply, list)
     value, version = reply
-    return {"status": "OK", "key": key, "value": line_value(value), "version": version}
+    return {"status": "OK", "key": key, "value": value_to_json(value), "version": version}
 
 
-def _delete(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _delete_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK" if reply else "NOT_FOUND", "deleted": reply}
 
 
-def _exists(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _exists_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK", "exists": bool(reply), "count": reply}
 
 
-def _keys(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _keys_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     assert isinstance(reply, list)
-    return {"status": "OK", "keys": [line_key(key) for key in reply], "count": len(reply)}
+    return {"status": "OK", "keys": [key_to_json(key) for key in reply], "count": len(reply)}
 
 
-def _cas(argv: Argv, reply: Reply, revision: int) -> Fields:
-    return {"status": "OK", "key": line_key(argv[1]), "version": reply}
+def _cas_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+    return {"status": "OK", "key": key_to_json(argv[1]), "version": reply}
 
 
-def _session(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _session_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     if isinstance(reply, RepeatedReply):
-        return _session(argv, reply.reply, reply.revision)
+        return _session_fields(argv, reply.reply, reply.revision)
     match argv[1].upper():
         case b"OPEN":
             return {"status": "OK", "session": reply}
         case b"CLOSE":
             return {"status": "OK", "closed": reply}
         case _:
-            return _fields(registry.acting(argv), reply, revision)
+            return _reply_fields(registry.unwrap_session(argv), reply, revision)
 
 
-def _json(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     assert isinstance(reply, bytes)
     fields: dict[str, object] = {"status": "OK"}
     fields.update(json.loads(reply))
     return fields
 
 
-def _help(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _help_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     syntax = 'Blanks end a word, but not within "double quotes" or a JSON document.'
     if not reply:
         syntax = "Plain text has no such command. HELP lists those it has; redis-cli has more."
-    return {"status": "OK", "commands": line_value(reply), "syntax": syntax}
+    return {"status": "OK", "commands": value_to_json(reply), "syntax": syntax}
 
 
 # By command. All others answer {"status": "OK", "value": ...}.
-_REPLIES: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
-    "SET": _set,
-    "GET": _get,  # executed as GETS, because the reply includes the version
-    "GETS": _get,
-    "DEL": _delete,
-    "DELETE": _delete,
-    "EXISTS": _exists,
-    "KEYS": _keys,
-    "CAS": _cas,
-    "SESSION": _session,
-    "STATUS": _json,
-    "CLUSTER": _json,
-    "MEMBER": _json,
-    "FAILOVER": _json,
-    "HELP": _help,
+_REPLY_FORMATTERS: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
+    "SET": _set_fields,
+    "GET": _get_fields,  # executed as GETS, because the reply includes the version
+    "GETS": _get_fields,
+    "DEL": _delete_fields,
+    "DELETE": _delete_fields,
+    "EXISTS": _exists_fields,
+    "KEYS": _keys_fields,
+    "CAS": _cas_fields,
+    "SESSION": _session_fields,
+    "STATUS": _json_fields,
+    "CLUSTER": _json_fields,
+    "MEMBER": _json_fields,
+    "FAILOVER": _json_fields,
+    "HELP": _help_fields,
 }

@@ -9,26 +9,26 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-from kvstore.data.engine.blocks import length_of
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.blocks import string_length
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LONG_STRING, type_of, unpack
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import (
-    Content,
-    ForeignTypeError,
     RdbError,
-    Reader,
+    RdbReader,
+    RdbValue,
+    UnsupportedTypeError,
     read_value,
     write_value,
 )
-from kvstore.data.value_export import read_content, write_content
+from kvstore.data.value_export import export_value, import_value
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, Expiry, parse_expiry, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, USERS_LEVEL
 
-commands: Final = Commands("generic", level=6)
+commands: Final = CommandGroup("generic", level=6)
 
 VERSION: Final = 10  # of the format, as Redis 7.0 writes it
 # Every node stalls while it parses the elements: some 30 ms a MiB.
@@ -40,12 +40,12 @@ _TRAILER_BYTES: Final = 10
 OLD_DUMP_BYTES_MAX: Final = 1024 * 1024
 # The first byte of a dump is its type: see ``kvstore/data/rdb/serialization.py``. Version 0.5.0
 # knows the types up to this one.
-LAST_OLD_DUMP: Final = b"\x19"
+LAST_OLD_DUMP_TYPE: Final = b"\x19"
 
 # ---- Dumps ---------------------------------------------------------------------------------------
 
 
-def encode_dump(content: Content) -> bytes:
+def encode_dump(content: RdbValue) -> bytes:
     """A value as DUMP answers it."""
     return with_trailer(write_value(content))
 
@@ -72,12 +72,12 @@ def check_dump(data: bytes) -> None:
     decode_dump(data)
 
 
-def decode_dump(data: bytes) -> Content:
+def decode_dump(data: bytes) -> RdbValue:
     """The value in a dump whose checksum was right. Raises BadRequestError."""
-    reader = Reader(data[:-_TRAILER_BYTES], room_bytes=DUMP_BYTES_MAX)
+    reader = RdbReader(data[:-_TRAILER_BYTES], decompress_budget=DUMP_BYTES_MAX)
     try:
         content = read_value(reader)
-    except ForeignTypeError as error:
+    except UnsupportedTypeError as error:
         raise BadRequestError(f"Bad data format: {error}") from None
     except RdbError:
         raise BadRequestError("Bad data format") from None
@@ -110,10 +110,10 @@ def dump(keys: Keyspace, key: bytes) -> Reply:
     if size_bytes > _MEMORY_FACTOR * DUMP_BYTES_MAX:
         raise _too_large("DUMP")
     if isinstance(value, str) and type_of(value) is LONG_STRING:
-        if length_of(*unpack(value)) > DUMP_BYTES_MAX:
+        if string_length(*unpack(value)) > DUMP_BYTES_MAX:
             raise _too_large("DUMP")
-        keys.blocks.require_few(size_bytes // _ELEMENT_BYTES)
-    data = encode_dump(read_content(keys, value))
+        keys.blocks.charge_read(size_bytes // _ELEMENT_BYTES)
+    data = encode_dump(export_value(keys, value))
     if len(data) > DUMP_BYTES_MAX:
         raise _too_large("DUMP")
     return data
@@ -129,22 +129,22 @@ class RestoreOptions(NamedTuple):
 def parse_restore(argv: Argv) -> RestoreOptions:
     """Raises BadRequestError. Does not look at the value."""
     replace = is_absolute = False
-    rated = b""
+    hint_option = b""
     rest = iter(argv[4:])
-    for word in rest:
-        option = word.upper()
+    for arg in rest:
+        option = arg.upper()
         if option == b"REPLACE":
             replace = True
         elif option == b"ABSTTL":
             is_absolute = True
         elif (
-            option in _RATINGS
-            and rated in {b"", option}
-            and (rating := next(rest, None)) is not None
+            option in _EVICTION_HINT_MAX
+            and hint_option in {b"", option}
+            and (hint := next(rest, None)) is not None
         ):
             # Eviction hints are validated and ignored: a restored key starts afresh.
-            rated = option
-            _check_rating(option, parse_int(rating))
+            hint_option = option
+            _check_eviction_hint(option, parse_int(hint))
         else:
             raise syntax_error()
     ms = parse_int(argv[2])
@@ -154,12 +154,12 @@ def parse_restore(argv: Argv) -> RestoreOptions:
     return RestoreOptions(expiry if ms else None, replace)
 
 
-_RATINGS: Final = {b"IDLETIME": INT64_MAX, b"FREQ": 255}
+_EVICTION_HINT_MAX: Final = {b"IDLETIME": INT64_MAX, b"FREQ": 255}
 
 
-def _check_rating(option: bytes, rating: int) -> None:
-    largest = _RATINGS[option]
-    if not 0 <= rating <= largest:
+def _check_eviction_hint(option: bytes, hint: int) -> None:
+    largest = _EVICTION_HINT_MAX[option]
+    if not 0 <= hint <= largest:
         limit = f" and <= {largest}" if largest < INT64_MAX else ""
         raise BadRequestError(f"Invalid {option.decode()} value, must be >= 0{limit}")
 
@@ -170,12 +170,12 @@ def check_restore(argv: Argv) -> None:
     check_dump(argv[3])
 
 
-def _level_of(argv: Argv) -> int:
+def _restore_level(argv: Argv) -> int:
     """The level at which all members can read the dump of a RESTORE."""
     kind = argv[3][:1]
     if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
         return USERS_LEVEL  # a string, which members knew before there were collections
-    return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP else BLOCKS_LEVEL
+    return NEW_DUMPS_LEVEL if kind > LAST_OLD_DUMP_TYPE else BLOCKS_LEVEL
 
 
 @commands.write(
@@ -183,18 +183,18 @@ def _level_of(argv: Argv) -> int:
     "2.6.0 resp: OW update",
     parse_restore,
     check=check_restore,
-    level_of=_level_of,
-    names_unix_time=lambda argv: True,  # a dump may hold absolute expiries
-    also="dangerous",
+    level_of=_restore_level,
+    has_absolute_expiry=lambda argv: True,  # a dump may hold absolute expiries
+    extra_categories="dangerous",
 )
 @commands.write(
     "RESTORE-ASKING key ttl dump [REPLACE|ABSTTL|IDLETIME seconds|FREQ frequency ...]",
     "3.0.0 resp: OW update",
     parse_restore,
     check=check_restore,
-    level_of=_level_of,
-    names_unix_time=lambda argv: True,  # a dump may hold absolute expiries
-    also="dangerous",
+    level_of=_restore_level,
+    has_absolute_expiry=lambda argv: True,  # a dump may hold absolute expiries
+    extra_categories="dangerous",
 )
 def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) -> Reply:
     """Sets a key to what DUMP has returned. With ttl 0, the key never expires.
@@ -205,9 +205,9 @@ def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) ->
     if is_there and not options.replace:
         raise BusyKeyError("Target key name already exists.")
     expiry = options.expiry
-    deadline = keys.deadline_after(expiry) if expiry else None
-    if deadline is None or not keys.moment.has_passed(deadline):
-        keys.put(key, write_content(keys, decode_dump(dump)), deadline, "restore")
+    expires_at = keys.resolve_expiry(expiry) if expiry else None
+    if expires_at is None or not keys.context.has_passed(expires_at):
+        keys.put(key, import_value(keys, decode_dump(dump)), expires_at, "restore")
     elif is_there:  # otherwise nothing happens, not even for clients that watch the key
-        keys.put(key, b"", deadline)
+        keys.put(key, b"", expires_at)
     return OK

@@ -10,15 +10,15 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from kvstore.data.basic_types import hashes, lists, sets
-from kvstore.data.engine.block_strings import as_reply
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.block_strings import string_reply
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import EXPIRING_HASH, HASH, LIST, SET, SORTED_SET, STREAM
 from kvstore.data.stream import stream_commands
 from kvstore.data.zset import sorted_set
 from kvstore.protocol.replies import Double, Reply
 
-commands: Final = Commands("string")
+commands: Final = CommandGroup("string")
 
 
 @commands.read("GETS key", "kv-0.1 fast")
@@ -26,12 +26,12 @@ def gets(keys: Keyspace, key: bytes) -> Reply:
     """Returns the value of a key, of any type, with its version; or null."""
     value = keys.get(key)
     read = _READERS.get(value[0]) if isinstance(value, str) else None
-    reply = as_reply(keys, value) if read is None else read(keys, key)
+    reply = string_reply(keys, value) if read is None else read(keys, key)
     return None if reply is None else [reply, keys.version(key)]
 
 
 def _scores(keys: Keyspace, key: bytes) -> Reply:
-    members = sorted_set.find(keys, key)
+    members = sorted_set.open_sorted_set(keys, key)
     return {member: Double(score) for member, score in members.slice(0, len(members))}
 
 

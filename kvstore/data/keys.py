@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.expire_options import ExpireOptions
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.rng import Chance
+from kvstore.data.engine.rng import DeterministicRng
 from kvstore.data.engine.scan_options import parse_cursor, parse_scan_options
 from kvstore.data.engine.scan_order import POSITIONS
 from kvstore.data.engine.value_types import Value, type_of
@@ -23,11 +23,11 @@ from kvstore.protocol.arguments import (
     syntax_error,
 )
 from kvstore.protocol.glob_patterns import Matcher, compile_glob
-from kvstore.protocol.replies import OK, Argv, Later, Reply, SimpleString
+from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
 
-commands: Final = Commands("generic")
+commands: Final = CommandGroup("generic")
 # No client may send these: they are for the log, and for WATCH.
-internal: Final = Commands("generic")
+internal: Final = CommandGroup("generic")
 
 # ---- Which keys there are ----------------------------------------------------------------------
 
@@ -59,13 +59,13 @@ def check_keys(argv: Argv) -> None:
     compile_glob(argv[1])
 
 
-@commands.read("KEYS pattern", "1.0.0", check=check_keys, also="dangerous")
+@commands.read("KEYS pattern", "1.0.0", check=check_keys, extra_categories="dangerous")
 def keys_(keys: Keyspace, pattern: bytes) -> Reply:
     """Returns all keys that match a glob pattern."""
     matches = compile_glob(pattern)
-    if keys.blocks.is_long(len(keys)):
+    if keys.blocks.exceeds_read_budget(len(keys)):
         names, gone = [*keys], _expired_matches(keys, matches)
-        return Later(lambda: [key for key in names if matches(key) and key not in gone])
+        return LazyReply(lambda: [key for key in names if matches(key) and key not in gone])
     found = [key for key in keys if matches(key)]
     keys.report_expired(found)
     return [key for key in found if keys.get(key) is not None]
@@ -73,10 +73,10 @@ def keys_(keys: Keyspace, pattern: bytes) -> Reply:
 
 def _expired_matches(keys: Keyspace, matches: Matcher) -> set[bytes]:
     """The stored keys that match but have expired. Raises ExpiredKeysError."""
-    return {key for key in keys.overdue() if matches(key) and keys.get(key) is None}
+    return {key for key in keys.expiry_candidates() if matches(key) and keys.get(key) is None}
 
 
-@commands.read("DBSIZE", "1.0.0 fast", group="server", also="keyspace")
+@commands.read("DBSIZE", "1.0.0 fast", group="server", extra_categories="keyspace")
 def dbsize(keys: Keyspace) -> Reply:
     """Returns the number of keys in this database."""
     return len(keys)
@@ -90,9 +90,9 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
     """
     position, options = parse_cursor(argv[1]), parse_scan_options(argv, 2)
     matches = compile_glob(options.pattern)
-    page, position = keys.order().page(position, options.count_min)
-    if keys.blocks.is_long(len(page)):
-        values, gone = keys.stored(page), _expired_matches(keys, matches)
+    page, position = keys.scan_order().page(position, options.count_min)
+    if keys.blocks.exceeds_read_budget(len(page)):
+        values, gone = keys.stored_values(page), _expired_matches(keys, matches)
 
         def select() -> Reply:
             selected = {
@@ -103,25 +103,25 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
             }
             return [b"%d" % position, [*selected]]
 
-        return Later(select)
+        return LazyReply(select)
     found = [key for key in dict.fromkeys(page) if matches(key)]
     keys.report_expired(found)
     found = [key for key in found if keys.is_alive(key)]
     if options.type is not None:
-        found = [key for key in found if _type_name(keys.held(key)) == options.type]
+        found = [key for key in found if _type_name(keys.peek(key)) == options.type]
     return [b"%d" % position, found]
 
 
 @commands.read("RANDOMKEY", "1.0.0 sorted")
 def randomkey(keys: Keyspace) -> Reply:
     """Returns a random key, or null."""
-    order, chance = keys.order(), Chance.of_read(keys.moment)
-    for position in (chance.below(POSITIONS), 0):
+    order, rng = keys.scan_order(), DeterministicRng.for_read(keys.context)
+    for position in (rng.below(POSITIONS), 0):
         while True:
             page, position = order.page(position, 1)
             keys.report_expired(page)
             if alive := [key for key in page if keys.is_alive(key)]:
-                return alive[chance.below(len(alive))]
+                return alive[rng.below(len(alive))]
             if not position:
                 break
     return None
@@ -165,10 +165,10 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
         case b"ENCODING":
             return encoding_of(keys.blocks, value)
         case b"FREQ":
-            return keys.moment.uses.frequency(keys.number, argv[2])
+            return keys.context.key_access.frequency(keys.number, argv[2])
         case b"IDLETIME":
-            version, now_ms = keys.version(argv[2]), keys.moment.now_ms
-            return keys.moment.uses.idle_s(keys.number, argv[2], version, now_ms)
+            version, now_ms = keys.version(argv[2]), keys.context.now_ms
+            return keys.context.key_access.idle_s(keys.number, argv[2], version, now_ms)
         case _:
             return 1
 
@@ -227,12 +227,12 @@ def renamenx(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
 
 
 def _rename(keys: Keyspace, key: bytes, new_key: bytes) -> None:
-    value, deadline = keys.get(key), keys.deadline(key)
+    value, expires_at = keys.get(key), keys.expiry_of(key)
     if value is None:
         raise BadRequestError("no such key")
     if new_key != key:
         keys.delete(key, "rename_from", keeps_blocks=True)
-        keys.put(new_key, value, deadline, "rename_to")
+        keys.put(new_key, value, expires_at, "rename_to")
 
 
 class CopyOptions(NamedTuple):
@@ -246,8 +246,8 @@ def parse_copy(argv: Argv) -> CopyOptions:
     """The options of COPY. Raises BadRequestError."""
     options = CopyOptions()
     rest = iter(argv[3:])
-    for word in rest:
-        match word.upper():
+    for arg in rest:
+        match arg.upper():
             case b"REPLACE":
                 options = options._replace(replace=True)
             case b"DB" if (number := next(rest, None)) is not None:
@@ -304,22 +304,22 @@ def _copy(
     """Copy a key; returns 1, or 0 if it is missing or the new key exists."""
     if (target, new_key) == (keys, key):
         raise BadRequestError("source and destination objects are the same")
-    value, deadline = keys.get(key), keys.deadline(key)
+    value, expires_at = keys.get(key), keys.expiry_of(key)
     if value is None or (target.get(new_key) is not None and not replace):
         return 0
     if event == "copy_to":
-        value = keys.copied(value)
-    target.put(new_key, value, deadline, event)
+        value = keys.copy_value(value)
+    target.put(new_key, value, expires_at, event)
     return 1
 
 
 def parse_swapdb(argv: Argv) -> tuple[int, int]:
     """The numbers of both databases; raises BadRequestError."""
-    for word, place in zip(argv[1:], ("first", "second"), strict=True):
+    for arg, ordinal in zip(argv[1:], ("first", "second"), strict=True):
         try:
-            parse_int(word)
+            parse_int(arg)
         except BadRequestError:
-            raise BadRequestError(f"invalid {place} DB index") from None
+            raise BadRequestError(f"invalid {ordinal} DB index") from None
     return parse_database(argv[1]), parse_database(argv[2])
 
 
@@ -329,7 +329,7 @@ def parse_swapdb(argv: Argv) -> tuple[int, int]:
     parse_swapdb,
     group="server",
     level=4,
-    also="dangerous keyspace",
+    extra_categories="dangerous keyspace",
 )
 def swapdb(keys: Keyspace, numbers: tuple[int, int]) -> Reply:
     """Swaps two databases."""
@@ -371,7 +371,7 @@ def check_flush(argv: Argv) -> None:
     "1.0.0 blind frees",
     check_flush,
     group="server",
-    also="dangerous keyspace",
+    extra_categories="dangerous keyspace",
 )
 def flushall(keys: Keyspace, _: None) -> Reply:
     """Deletes every key of every database.
@@ -390,7 +390,7 @@ def flushall(keys: Keyspace, _: None) -> Reply:
     check_flush,
     group="server",
     level=4,
-    also="dangerous keyspace",
+    extra_categories="dangerous keyspace",
 )
 def flushdb(keys: Keyspace, _: None) -> Reply:
     """Deletes every key of this database."""
@@ -409,8 +409,8 @@ def purge(keys: Keyspace, words: Argv) -> Reply:
     the expired fields: if there are many, the next PURGE removes the rest.
     """
     count = fields = 0
-    for key, deadline in zip(words[::2], words[1::2], strict=True):
-        if keys.deadline(key) == int(deadline) and not keys.is_alive(key):
+    for key, expires_at in zip(words[::2], words[1::2], strict=True):
+        if keys.expiry_of(key) == int(expires_at) and not keys.is_alive(key):
             keys.delete(key, "expired")
             count += 1
         elif fields < PURGED_FIELDS_MAX:
@@ -440,50 +440,50 @@ def evict(keys: Keyspace, argv: Argv) -> Reply:
 @commands.read("PTTL key", "2.6.0 fast")
 def pttl(keys: Keyspace, key: bytes) -> Reply:
     """Like TTL, in milliseconds."""
-    return _left_ms(keys, key)
+    return _ttl_ms(keys, key)
 
 
 @commands.read("TTL key", "1.0.0 fast")
 def ttl(keys: Keyspace, key: bytes) -> Reply:
     """Returns the seconds until a key expires; -1 if it never does, -2 if there is no such key."""
-    left_ms = _left_ms(keys, key)
+    left_ms = _ttl_ms(keys, key)
     return left_ms if left_ms < 0 else (left_ms + 500) // 1000
 
 
-def _left_ms(keys: Keyspace, key: bytes) -> int:
+def _ttl_ms(keys: Keyspace, key: bytes) -> int:
     """The time until a key expires; -1 if it never does, -2 without a key (Redis' numbers)."""
     if keys.get(key) is None:
         return -2
-    deadline_ms = keys.deadline_ms(key)
-    return -1 if deadline_ms is None else deadline_ms - keys.moment.now_ms
+    expires_at_ms = keys.expiry_ms(key)
+    return -1 if expires_at_ms is None else expires_at_ms - keys.context.now_ms
 
 
 @commands.read("PEXPIRETIME key", "7.0.0 fast")
 def pexpiretime(keys: Keyspace, key: bytes) -> Reply:
     """Like EXPIRETIME, in milliseconds."""
-    return _deadline_unix_ms(keys, key)
+    return _expire_time_ms(keys, key)
 
 
 @commands.read("EXPIRETIME key", "7.0.0 fast")
 def expiretime(keys: Keyspace, key: bytes) -> Reply:
     """Returns the Unix time when a key expires; -1 if it never does, -2 if there is no such key."""
-    unix_ms = _deadline_unix_ms(keys, key)
+    unix_ms = _expire_time_ms(keys, key)
     return unix_ms if unix_ms < 0 else (unix_ms + 500) // 1000
 
 
-def _deadline_unix_ms(keys: Keyspace, key: bytes) -> int:
+def _expire_time_ms(keys: Keyspace, key: bytes) -> int:
     """When a key expires, in Unix time; -1 and -2 as in ``_ttl_ms``."""
-    if _left_ms(keys, key) < 0:
-        return _left_ms(keys, key)
-    return (keys.deadline_ms(key) or 0) + keys.moment.clock_offset_ms
+    if _ttl_ms(keys, key) < 0:
+        return _ttl_ms(keys, key)
+    return (keys.expiry_ms(key) or 0) + keys.context.clock_offset_ms
 
 
 def parse_expire(argv: Argv) -> ExpireOptions:
     """The arguments of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT; raises BadRequestError."""
-    flags = {word.upper() for word in argv[3:]}
-    for word in argv[3:]:
-        if word.upper() not in {b"NX", b"XX", b"GT", b"LT"}:
-            raise BadRequestError(f"Unsupported option {printable(word)}")
+    flags = {arg.upper() for arg in argv[3:]}
+    for arg in argv[3:]:
+        if arg.upper() not in {b"NX", b"XX", b"GT", b"LT"}:
+            raise BadRequestError(f"Unsupported option {printable(arg)}")
     if b"NX" in flags and len(flags) > 1:
         raise BadRequestError("NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= flags:
@@ -513,10 +513,10 @@ def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
     value = keys.get(key)
     if value is None:
         return 0
-    deadline = keys.deadline_after(options.expiry)
-    if not options.allow(keys.deadline_ms(key), keys.moment.deadline_ms(deadline)):
+    expires_at = keys.resolve_expiry(options.expiry)
+    if not options.allow(keys.expiry_ms(key), keys.context.to_cluster_ms(expires_at)):
         return 0
-    keys.put(key, value, deadline, "expire")
+    keys.put(key, value, expires_at, "expire")
     return 1
 
 
@@ -524,7 +524,7 @@ def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
 def persist(keys: Keyspace, key: bytes) -> Reply:
     """Removes a key's expiry. Returns 1, or 0 if it has none."""
     value = keys.get(key)
-    if value is None or keys.deadline(key) is None:
+    if value is None or keys.expiry_of(key) is None:
         return 0
     keys.put(key, value, event="persist")
     return 1

@@ -25,11 +25,11 @@ from kvstore.data.engine.value_types import (
 from kvstore.protocol.arguments import canonical_int
 
 _EMBEDDED_BYTES_MAX: Final = 44
-_ALWAYS: Final = {LONG_STRING: b"raw", LIST: b"quicklist", STREAM: b"stream"}
+_FIXED_ENCODINGS: Final = {LONG_STRING: b"raw", LIST: b"quicklist", STREAM: b"stream"}
 
 # Redis packs a map with up to this many names, and strings of up to this many bytes.
 _NAMES_MAX: Final = {HASH: 512, EXPIRING_HASH: 512, SET: 512, SORTED_SET: 128}
-_WORD_BYTES_MAX: Final = 64
+_STRING_BYTES_MAX: Final = 64
 # No packed one has larger blocks, so there is no need to read the elements of any that has.
 _PACKED_BYTES_MAX: Final = 256 * 1024
 
@@ -41,15 +41,15 @@ def encoding_of(blocks: Blocks, value: Value) -> bytes:
             return b"int"
         return b"embstr" if len(value) <= _EMBEDDED_BYTES_MAX else b"raw"
     kind = type_of(value)
-    if kind in _ALWAYS:
-        return _ALWAYS[kind]
+    if kind in _FIXED_ENCODINGS:
+        return _FIXED_ENCODINGS[kind]
     part = unpack(value)[0]  # where a map of any type has all names
     names = BlockMap(blocks, part)
     is_small = len(names) <= _NAMES_MAX[kind] and blocks.size_bytes(part) <= _PACKED_BYTES_MAX
     if kind is SET:
         is_packed = is_small and None not in map(canonical_int, names.names())
         return b"intset" if is_packed else b"hashtable"
-    is_packed = is_small and max(map(len, names.words())) <= _WORD_BYTES_MAX
+    is_packed = is_small and max(map(len, names.flat_items())) <= _STRING_BYTES_MAX
     if is_packed:
         return b"listpack"
     return b"skiplist" if kind is SORTED_SET else b"hashtable"

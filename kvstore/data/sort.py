@@ -9,19 +9,19 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.data.basic_types.hashes import find_fields
+from kvstore.data.basic_types.hashes import open_hash
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import NO_LIMIT
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LIST, SET, WrongTypeError, type_of
 from kvstore.data.zset import sorted_set
 from kvstore.data.zset.sorted_set import SortedSet
-from kvstore.protocol.arguments import options_of, parse_double, parse_int, syntax_error
-from kvstore.protocol.replies import Argv, Later, Reply
+from kvstore.protocol.arguments import iter_options, parse_double, parse_int, syntax_error
+from kvstore.protocol.replies import Argv, LazyReply, Reply
 
-commands: Final = Commands("generic", level=6)
+commands: Final = CommandGroup("generic", level=6)
 
 _LOOK_UP_COST: Final = 4  # elements that are read in the time that a pattern takes to find one key
 _COPIED_PER_LOOK_UP: Final = 20  # keys of a database that are copied in that time
@@ -43,7 +43,7 @@ class SortOptions(NamedTuple):
     destination: bytes | None = None
 
     @property
-    def reads_others(self) -> bool:
+    def reads_other_keys(self) -> bool:
         """Whether a pattern leads to keys that the request does not name."""
         return bool(self.key_patterns)
 
@@ -57,15 +57,15 @@ class SortOptions(NamedTuple):
         """Whether the elements are compared at all."""
         return self.by is None or b"*" in self.by
 
-    def part(self, length: int) -> slice:
+    def limit_slice(self, length: int) -> slice:
         """The slice that LIMIT selects from ``length`` elements."""
         start = min(max(self.start, 0), length)
         return slice(start, length if self.limit < 0 else min(start + self.limit, length))
 
 
-def sort_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
+def iter_sort_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
     """Each option of a SORT, with its arguments."""
-    return options_of(argv[2:], {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1})
+    return iter_options(argv[2:], {b"LIMIT": 2, b"BY": 1, b"GET": 1, b"STORE": 1})
 
 
 def parse_sort(argv: Argv) -> SortOptions:
@@ -73,7 +73,7 @@ def parse_sort(argv: Argv) -> SortOptions:
     options = SortOptions()
     gets = []
     may_store = not argv[0].upper().endswith(b"_RO")
-    for option in sort_options(argv):
+    for option in iter_sort_options(argv):
         match option:
             case (b"ASC" | b"DESC") as order, _:
                 options = options._replace(is_descending=order == b"DESC")
@@ -92,59 +92,63 @@ def parse_sort(argv: Argv) -> SortOptions:
     return options._replace(gets=tuple(gets))
 
 
-def _stored(argv: Argv) -> Argv:
+def _store_key(argv: Argv) -> Argv:
     """The key that gets the result, if there is one. The last STORE counts."""
-    return [(), *(rest for word, rest in sort_options(argv) if word == b"STORE")][-1]
+    return [(), *(rest for option, rest in iter_sort_options(argv) if option == b"STORE")][-1]
 
 
 @commands.write(
     "SORT key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA] [STORE key]",
     "1.0.0: RO access, OW update",
     parse_sort,
-    more_keys=_stored,
-    only_reads=lambda argv: not _stored(argv),
-    also="dangerous list set sortedset",
+    more_keys=_store_key,
+    only_reads=lambda argv: not _store_key(argv),
+    extra_categories="dangerous list set sortedset",
 )
 @commands.read(
     "SORT_RO key [BY pattern] [LIMIT offset count] [GET pattern ...] [ASC|DESC] [ALPHA]",
     "7.0.0",
     parse_sort,
     more_keys=lambda argv: (),  # there are none, but clients get the flag that Redis gives them
-    also="dangerous list set sortedset",
+    extra_categories="dangerous list set sortedset",
 )
 def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     """Returns or stores the elements of a list, set or sorted set in order.
 
     SORT_RO: Like SORT, but can only read.
     """
-    if options.reads_others:  # which the store's snapshot would lack
-        length = len(_collection(keys, key))
-        count = length if options.is_sorting else len(range(length)[options.part(length)])
+    if options.reads_other_keys:  # which the store's snapshot would lack
+        length = len(_open_collection(keys, key))
+        count = length if options.is_sorting else len(range(length)[options.limit_slice(length)])
         look_ups = count * len(options.key_patterns)
-        is_long = keys.blocks.is_long(_LOOK_UP_COST * look_ups)
-        keys.blocks.read_max = NO_LIMIT
+        is_long = keys.blocks.exceeds_read_budget(_LOOK_UP_COST * look_ups)
+        keys.blocks.read_budget = NO_LIMIT
         if is_long:
-            return Later(partial(_sort, _frozen(keys, key, options, look_ups), key, options))
+            return LazyReply(
+                partial(_sort, _snapshot_for_patterns(keys, key, options, look_ups), key, options)
+            )
     return _sort(keys, key, options)
 
 
-def _frozen(keys: Keyspace, key: bytes, options: SortOptions, look_ups: int) -> Keyspace:
+def _snapshot_for_patterns(
+    keys: Keyspace, key: bytes, options: SortOptions, look_ups: int
+) -> Keyspace:
     """A snapshot with all keys that the patterns refer to."""
     if len(keys) < _COPIED_PER_LOOK_UP * look_ups:
-        return keys.frozen_whole()
+        return keys.snapshot_all()
     elements = _elements(keys, key, SortOptions() if options.is_sorting else options)
     patterns = [*map(_split_pattern, options.key_patterns)]
-    return keys.frozen([key, *(a + element + b for a, b, _ in patterns for element in elements)])
+    return keys.snapshot([key, *(a + element + b for a, b, _ in patterns for element in elements)])
 
 
 def _sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     if options.is_sorting:
-        elements = _in_order(keys, _elements(keys, key, SortOptions()), options)
+        elements = _sort_elements(keys, _elements(keys, key, SortOptions()), options)
     else:
         elements = _elements(keys, key, options)
     found: Sequence[bytes | None] = elements
     if options.gets:
-        readers = [_reader(keys, pattern) for pattern in options.gets]
+        readers = [_pattern_lookup(keys, pattern) for pattern in options.gets]
         found = [read(element) for element in elements for read in readers]
     if options.destination is None:
         return found
@@ -154,7 +158,7 @@ def _sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     return len(found)
 
 
-def _collection(keys: Keyspace, key: bytes) -> BlockList | BlockMap | SortedSet:
+def _open_collection(keys: Keyspace, key: bytes) -> BlockList | BlockMap | SortedSet:
     """The list, set or sorted set that a key holds. Raises WrongTypeError."""
     value = keys.get(key)
     kind = type_of(value) if isinstance(value, str) else None
@@ -162,7 +166,7 @@ def _collection(keys: Keyspace, key: bytes) -> BlockList | BlockMap | SortedSet:
         return BlockList(keys.blocks, *keys.parts(key, LIST))
     if kind is SET:
         return BlockMap(keys.blocks, *keys.parts(key, SET))
-    return sorted_set.find(keys, key)
+    return sorted_set.open_sorted_set(keys, key)
 
 
 def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
@@ -170,9 +174,9 @@ def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
 
     Those of a set have none, so they are in that of their bytes. Raises WrongTypeError.
     """
-    elements = _collection(keys, key)
+    elements = _open_collection(keys, key)
     length = len(elements)
-    start, stop, _ = options.part(length).indices(length)
+    start, stop, _ = options.limit_slice(length).indices(length)
     if options.is_descending:
         start, stop = length - stop, length - start
     found = elements.slice(start, stop)
@@ -180,23 +184,23 @@ def _elements(keys: Keyspace, key: bytes, options: SortOptions) -> list[bytes]:
     return names[::-1] if options.is_descending else names
 
 
-def _in_order(keys: Keyspace, elements: list[bytes], options: SortOptions) -> list[bytes]:
+def _sort_elements(keys: Keyspace, elements: list[bytes], options: SortOptions) -> list[bytes]:
     """The sorted elements that LIMIT asks for."""
-    part = options.part(len(elements))
-    in_order = partial(keys.blocks.in_order, is_reversed=options.is_descending, limit=part.stop)
+    part = options.limit_slice(len(elements))
+    in_order = partial(keys.blocks.sort_items, is_reversed=options.is_descending, limit=part.stop)
     weights: Sequence[bytes | None] = elements
     if options.by is not None:
-        weights = [*map(_reader(keys, options.by), elements)]
+        weights = [*map(_pattern_lookup(keys, options.by), elements)]
     # No tuples as sort keys: they compare three times as slowly, and keep the garbage collector busy.
     if options.is_alpha:
         texts = [b"" if weight is None else b"+" + weight for weight in weights]
     else:
-        pairs = zip(map(_number, weights), elements, strict=True)
+        pairs = zip(map(_parse_weight, weights), elements, strict=True)
         texts = [sorted_set.order_key(element, number) for number, element in pairs]
     return [elements[i] for i in in_order(range(len(texts)), texts.__getitem__)[part]]
 
 
-def _number(weight: bytes | None) -> float:
+def _parse_weight(weight: bytes | None) -> float:
     if weight and weight.isdigit() and len(weight) < 20:  # most are, and this is four times as fast
         return float(weight)
     text = (weight or b"").partition(b"\0")[0]  # C's texts end there
@@ -212,7 +216,7 @@ def _split_pattern(pattern: bytes) -> tuple[bytes, bytes, bytes]:
     return before, end if field else after, field
 
 
-def _reader(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes | None]:
+def _pattern_lookup(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes | None]:
     """A function that returns the value that a BY or GET pattern gives for an element."""
     if b"*" not in pattern:
         return (lambda element: element) if pattern == b"#" else (lambda element: None)
@@ -221,9 +225,9 @@ def _reader(keys: Keyspace, pattern: bytes) -> Callable[[bytes], bytes | None]:
     def read(element: bytes) -> bytes | None:
         try:
             if field:
-                return find_fields(keys, before + element + after).get(field)
+                return open_hash(keys, before + element + after).get(field)
             value = keys.get(before + element + after)
-            return value if value is None or type(value) is bytes else keys.whole(value)
+            return value if value is None or type(value) is bytes else keys.string_bytes(value)
         except WrongTypeError:
             return None
 

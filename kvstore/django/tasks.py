@@ -86,7 +86,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # A node that hangs is abandoned after this time.
-_SILENCE_S: Final = 5.0
+_SOCKET_TIMEOUT_S: Final = 5.0
 _PAUSE_S: Final = 0.1
 # New tasks wake an idle worker through a list of one element. It polls this often for delayed
 # tasks.
@@ -107,7 +107,7 @@ local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 """
 # KEYS has the two sets of each queue. What was due moves a hundred at a time, so that no call is long.
-_TAKE: Final = f"""{_NOW}
+_CLAIM: Final = f"""{_NOW}
 local tasks, lease, worker, moment = unpack(ARGV)
 local first, place
 for i = 1, #KEYS, 2 do
@@ -138,7 +138,10 @@ def _nodes(*urls: str) -> deque[redis.Redis]:
     """A client for each node, shared by all threads. The first is the one to ask."""
     return deque(
         redis.Redis.from_url(
-            url, decode_responses=True, socket_timeout=_SILENCE_S, retry=Retry(NoBackoff(), 0)
+            url,
+            decode_responses=True,
+            socket_timeout=_SOCKET_TIMEOUT_S,
+            retry=Retry(NoBackoff(), 0),
         )
         for url in urls
     )
@@ -146,21 +149,21 @@ def _nodes(*urls: str) -> deque[redis.Redis]:
 
 # Replies by which a node says that it can't serve the request now. redis-py has classes for some of them,
 # in some versions, and then removes the code from the text. In a transaction it puts a prefix before it.
-_NOT_HERE_CLASSES: Final = AskError, ClusterDownError, ReadOnlyError, TryAgainError
-_NOT_HERE: Final = re.compile(
+_RETRYABLE_CLASSES: Final = AskError, ClusterDownError, ReadOnlyError, TryAgainError
+_RETRYABLE_PATTERN: Final = re.compile(
     r"(^|of pipeline caused error: \W*)"
     rf"((UNKNOWN|MOVED|CLUSTERDOWN|MASTERDOWN|TRYAGAIN|BUSY|NOREPLICAS)\b|{NO_DATA_AT_WITNESS})"
 )
 
 
-def _may_pass(error: redis.RedisError) -> bool:
+def _is_retryable(error: redis.RedisError) -> bool:
     """Whether another node may answer, or the same one later."""
     if isinstance(error, redis.ResponseError):
-        return isinstance(error, _NOT_HERE_CLASSES) or bool(_NOT_HERE.search(str(error)))
+        return isinstance(error, _RETRYABLE_CLASSES) or bool(_RETRYABLE_PATTERN.search(str(error)))
     return not isinstance(error, redis.AuthenticationError) or UNKNOWN_AT_WITNESS in str(error)
 
 
-class Taken(NamedTuple):
+class ClaimedTask(NamedTuple):
     """A task that a worker has leased."""
 
     task_id: str
@@ -214,42 +217,44 @@ class TaskBackend(BaseTaskBackend):
         # Tasks are done in the order of their ids: by priority, then by age.
         rank = f"{TASK_MAX_PRIORITY - task.priority:03}{time.time_ns() // 1_000_000}"
         task_id = rank + get_random_string(32)
-        result = self._result(task_id, fields)
+        result = self._load_result(task_id, fields)
 
-        moment_ms = task.run_after and math.ceil(task.run_after.timestamp() * 1000)
-        queue = self._key("later" if moment_ms else "ready", task.queue_name)
+        run_after_ms = task.run_after and math.ceil(task.run_after.timestamp() * 1000)
+        queue = self._key("later" if run_after_ms else "ready", task.queue_name)
         keys = self._key("task", task_id), queue, self._key("wake", task.queue_name)
-        self._ask(
-            lambda node: node.eval(_ENQUEUE, 3, *keys, fields["call"], moment_ms or 0, task_id)
+        self._request_with_retry(
+            lambda node: node.eval(_ENQUEUE, 3, *keys, fields["call"], run_after_ms or 0, task_id)
         )
         task_enqueued.send_robust(type(self), task_result=result)
         return result
 
     def get_result(self, result_id: str) -> TaskResult:
         """The task's current result. Raises TaskResultDoesNotExist a day after it has finished."""
-        fields: Any = self._ask(lambda node: node.hgetall(self._key("task", result_id)))
+        fields: Any = self._request_with_retry(
+            lambda node: node.hgetall(self._key("task", result_id))
+        )
         if "call" not in fields:
             raise TaskResultDoesNotExist(result_id)
-        return self._result(result_id, fields)
+        return self._load_result(result_id, fields)
 
     # ---- For workers -----------------------------------------------------------------------------
 
     def wait(self, queues: Sequence[str]) -> None:
         """Wait for a new task, for a second at most."""
         keys = [self._key("wake", queue) for queue in queues]
-        self._ask(lambda node: node.blpop(keys, timeout=_IDLE_S))
+        self._request_with_retry(lambda node: node.blpop(keys, timeout=_IDLE_S))
 
     def run_next(self, queues: Sequence[str], worker_id: str) -> bool:
         """Run the first task that may begin, and store its outcome. False if there is none."""
-        taken = self._take(queues, worker_id)
-        if taken is None:
+        claimed = self._claim(queues, worker_id)
+        if claimed is None:
             return False
-        with self._lease(taken):
+        with self._lease(claimed):
             try:
-                result = self._result(taken.task_id, taken.fields)
+                result = self._load_result(claimed.task_id, claimed.fields)
             except Exception as error:  # whatever a module does when it is imported
-                log.exception("task %s can't begin", taken.task_id)
-                self._store(taken, _failure(error))
+                log.exception("task %s can't begin", claimed.task_id)
+                self._store_outcome(claimed, _failure(error))
                 return True
             task_started.send_robust(type(self), task_result=result)
             try:
@@ -257,32 +262,32 @@ class TaskBackend(BaseTaskBackend):
             except KeyboardInterrupt:
                 raise  # the worker is being stopped: the task has not failed
             except BaseException as error:  # noqa: BLE001  # SystemExit too, as in Django's backends
-                self._finish(taken, _failure(error))  # here, so that its traceback is logged
+                self._finish(claimed, _failure(error))  # here, so that its traceback is logged
             else:
-                self._finish(taken, outcome)
+                self._finish(claimed, outcome)
         return True
 
-    def _take(self, queues: Sequence[str], worker_id: str) -> Taken | None:
+    def _claim(self, queues: Sequence[str], worker_id: str) -> ClaimedTask | None:
         keys = [self._key(kind, queue) for queue in queues for kind in ("ready", "later")]
-        words = self._key("task", ""), self._lease_ms, worker_id, timezone.now().isoformat()
-        taken = self._ask(lambda node: node.eval(_TAKE, len(keys), *keys, *words))
-        if taken is None:
+        args = self._key("task", ""), self._lease_ms, worker_id, timezone.now().isoformat()
+        claimed = self._request_with_retry(lambda node: node.eval(_CLAIM, len(keys), *keys, *args))
+        if claimed is None:
             return None
-        task_id, ready, later, pairs = taken
-        return Taken(task_id, ready, later, dict(zip(pairs[::2], pairs[1::2], strict=True)))
+        task_id, ready, later, pairs = claimed
+        return ClaimedTask(task_id, ready, later, dict(zip(pairs[::2], pairs[1::2], strict=True)))
 
     @contextmanager
-    def _lease(self, taken: Taken) -> Iterator[None]:
+    def _lease(self, claimed: ClaimedTask) -> Iterator[None]:
         """Keep the task for this worker, by a thread that renews the lease."""
         done = threading.Event()
 
         def renew() -> None:
-            words = taken.later, self._lease_ms, taken.task_id
+            args = claimed.later, self._lease_ms, claimed.task_id
             while not done.wait(self.lease_s / 3):
                 try:
-                    self._ask(lambda node: node.eval(_RENEW, 1, *words))
+                    self._request_with_retry(lambda node: node.eval(_RENEW, 1, *args))
                 except redis.RedisError:
-                    log.exception("the lease of task %s was not renewed", taken.task_id)
+                    log.exception("the lease of task %s was not renewed", claimed.task_id)
 
         threading.Thread(target=renew, name="kv-lease", daemon=True).start()
         try:
@@ -290,24 +295,24 @@ class TaskBackend(BaseTaskBackend):
         finally:
             done.set()
 
-    def _finish(self, taken: Taken, outcome: str) -> None:
-        self._store(taken, outcome)
-        result = self._result(taken.task_id, {**taken.fields, "outcome": outcome})
+    def _finish(self, claimed: ClaimedTask, outcome: str) -> None:
+        self._store_outcome(claimed, outcome)
+        result = self._load_result(claimed.task_id, {**claimed.fields, "outcome": outcome})
         task_finished.send_robust(type(self), task_result=result)
 
-    def _store(self, taken: Taken, outcome: str) -> None:
+    def _store_outcome(self, claimed: ClaimedTask, outcome: str) -> None:
         """Store the outcome, unless another worker was faster, and forget the task."""
-        task = self._key("task", taken.task_id)
+        task = self._key("task", claimed.task_id)
 
         def store(node: redis.Redis) -> None:
             with node.pipeline() as transaction:
                 transaction.hsetnx(task, "outcome", outcome)
                 transaction.expire(task, self.outcome_s)
-                transaction.zrem(taken.ready, taken.task_id)  # the lease may have ended
-                transaction.zrem(taken.later, taken.task_id)
+                transaction.zrem(claimed.ready, claimed.task_id)  # the lease may have ended
+                transaction.zrem(claimed.later, claimed.task_id)
                 transaction.execute()
 
-        self._ask(store)
+        self._request_with_retry(store)
 
     # ---- For both --------------------------------------------------------------------------------
 
@@ -318,7 +323,7 @@ class TaskBackend(BaseTaskBackend):
     def _key(self, kind: str, name: str) -> str:
         return f"django-tasks:{self.alias}:{kind}:{name}"
 
-    def _ask(self, request: Callable[[redis.Redis], T]) -> T:
+    def _request_with_retry(self, request: Callable[[redis.Redis], T]) -> T:
         """Run ``request`` on one node after another until one replies. It may execute twice."""
         nodes = _nodes(*self.options["nodes"])
         started_s = time.monotonic()
@@ -329,7 +334,7 @@ class TaskBackend(BaseTaskBackend):
                 return request(node)
             except redis.RedisError as error:
                 waited_s = time.monotonic() - started_s
-                if not _may_pass(error) or waited_s > self.patience_s:
+                if not _is_retryable(error) or waited_s > self.patience_s:
                     raise
                 failures += 1
                 if failures == 1:
@@ -338,7 +343,7 @@ class TaskBackend(BaseTaskBackend):
                 nodes.rotate(-1)
             time.sleep(_PAUSE_S)
 
-    def _result(self, task_id: str, fields: Mapping[str, str]) -> TaskResult:
+    def _load_result(self, task_id: str, fields: Mapping[str, str]) -> TaskResult:
         """A stored task. Raises ImportError or ValueError if this process does not know it."""
         call = parse_json(fields["call"])
         task = import_string(call["path"])
@@ -351,15 +356,15 @@ class TaskBackend(BaseTaskBackend):
             task=task.using(
                 priority=call["priority"],
                 queue_name=call["queue_name"],
-                run_after=_moment(call["run_after"]),
+                run_after=_parse_datetime(call["run_after"]),
                 backend=self.alias,
             ),
             id=task_id,
             status=TaskResultStatus(outcome.get("status", begun)),
-            enqueued_at=_moment(call["enqueued_at"]),
-            started_at=_moment(fields.get("started_at")),
-            last_attempted_at=_moment(fields.get("last_attempted_at")),
-            finished_at=_moment(outcome.get("finished_at")),
+            enqueued_at=_parse_datetime(call["enqueued_at"]),
+            started_at=_parse_datetime(fields.get("started_at")),
+            last_attempted_at=_parse_datetime(fields.get("last_attempted_at")),
+            finished_at=_parse_datetime(outcome.get("finished_at")),
             args=call["args"],
             kwargs=call["kwargs"],
             backend=self.alias,
@@ -370,7 +375,7 @@ class TaskBackend(BaseTaskBackend):
         return result
 
 
-def _moment(text: str | None) -> datetime | None:
+def _parse_datetime(text: str | None) -> datetime | None:
     return datetime.fromisoformat(text) if text else None
 
 
@@ -388,8 +393,8 @@ def _success(value: object) -> str:
 
 def _failure(error: BaseException) -> str:
     name = f"{type(error).__module__}.{type(error).__qualname__}"
-    told = {"exception_class_path": name, "traceback": "".join(format_exception(error))}
-    return _outcome(TaskResultStatus.FAILED, errors=[told])
+    task_error = {"exception_class_path": name, "traceback": "".join(format_exception(error))}
+    return _outcome(TaskResultStatus.FAILED, errors=[task_error])
 
 
 def _outcome(status: TaskResultStatus, **more: object) -> str:

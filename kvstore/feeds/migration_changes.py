@@ -12,16 +12,16 @@ from collections.abc import Iterable
 from itertools import chain
 from typing import Final, NamedTuple
 
-from kvstore.data.engine.dirty_rows import Touched
-from kvstore.protocol.fast_path import PlainSets
+from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.state_machine import StoreMachine
 
-SILENCE_S: Final = 60.0  # without a poll, until tracking stops
+IDLE_TIMEOUT_S: Final = 60.0  # without a poll, until tracking stops
 NAMES_MAX: Final = 1_000_000  # some 200 MB
 
 
-class Changed(NamedTuple):
+class KeyChanges(NamedTuple):
     """The keys changed after ``since``, up to ``revision``. Earlier changes are unknown."""
 
     since: int
@@ -35,30 +35,30 @@ class ChangedKeys:
     def __init__(self, machine: StoreMachine) -> None:
         self._machine = machine
         # The store lock guards the fields below.
-        self._asked_s = 0.0
+        self._last_poll_s = 0.0
         self._since = 0  # the revision after which all changes are here
         self._revisions = OrderedDict[bytes, int]()  # each key's last change, oldest first
 
-    def after(self, revision: int) -> Changed:
+    def changed_after(self, revision: int) -> KeyChanges:
         """Return the keys changed or deleted after this revision."""
-        self._asked_s = time.monotonic()
+        self._last_poll_s = time.monotonic()
         with self._machine.lock:
             store = self._machine.store
             if self not in store.followers:
-                store.add_follower(self)
-                self._forget()
+                store.add_observer(self)
+                self._reset()
             keys = []
             for key, changed in reversed(self._revisions.items()):
                 if changed <= revision:
                     break
                 keys.append(key)
-            return Changed(max(revision, self._since), store.revision, keys)
+            return KeyChanges(max(revision, self._since), store.revision, keys)
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._since = self._machine.store.revision
         self._revisions.clear()
 
-    def _note(self, keys: Iterable[bytes], revision: int) -> None:
+    def _record(self, keys: Iterable[bytes], revision: int) -> None:
         revisions = self._revisions
         for key in keys:
             revisions[key] = revision
@@ -68,29 +68,29 @@ class ChangedKeys:
 
     # ---- ``ApplyObserver`` ----
 
-    def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
-        self._note(sets.keys, revision)
+    def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
+        self._record(sets.keys, revision)
 
     def on_command(
-        self, index: int, database: int, argv: Argv, reply: Reply, touched: Touched
+        self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
         revision = self._machine.store.revision
-        self._note((key for number, key in touched.keys if number == 0), revision)
+        self._record((key for number, key in touched.keys if number == 0), revision)
         if 0 in touched.emptied:  # it may now have another database's keys
-            self._note(chain.from_iterable(touched.emptied.values()), revision)
+            self._record(chain.from_iterable(touched.emptied.values()), revision)
 
     def on_transaction(self, *, begins: bool) -> None:
         pass
 
-    def on_other_state(self) -> None:
-        self._forget()
+    def on_state_replaced(self) -> None:
+        self._reset()
 
-    def applied(self, index: int) -> None:
-        if not self._is_asked():
+    def on_applied(self, index: int) -> None:
+        if not self._is_polled():
             with self._machine.lock:
-                if not self._is_asked():  # check again under the lock
-                    self._machine.store.drop_follower(self)
+                if not self._is_polled():  # check again under the lock
+                    self._machine.store.remove_observer(self)
                     self._revisions.clear()
 
-    def _is_asked(self) -> bool:
-        return time.monotonic() - self._asked_s <= SILENCE_S
+    def _is_polled(self) -> bool:
+        return time.monotonic() - self._last_poll_s <= IDLE_TIMEOUT_S

@@ -14,12 +14,12 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from kvstore.commands.registry import COMMANDS, name_of, without_secrets
+from kvstore.commands.registry import COMMANDS, command_name, redact_secrets
 from kvstore.feeds.pubsub import Subscriber
 from kvstore.protocol.parser import quoted
 from kvstore.protocol.replies import Argv
 
-PART_BYTES: Final = 16 * 1024
+CHUNK_BYTES: Final = 16 * 1024
 
 
 class Monitors:
@@ -47,13 +47,13 @@ class Monitors:
         with self._lock:
             self._clients.discard(client)
 
-    def tell(self, requests: Iterable[Argv], database: int, address: str) -> None:
+    def broadcast(self, requests: Iterable[Argv], database: int, address: str) -> None:
         """Send a client's executed commands to all monitors."""
         source = b"%.6f [%d %s] " % (time.time(), database, address.encode())
         lines = [
-            b"+%s\r\n" % (source + b" ".join(map(_quoted, without_secrets(argv))))
+            b"+%s\r\n" % (source + b" ".join(map(_quote_in_chunks, redact_secrets(argv))))
             for argv in requests
-            if not _is_for_operators(argv)
+            if not _is_admin_command(argv)
         ]
         message = b"".join(lines)
         with self._lock:
@@ -61,15 +61,15 @@ class Monitors:
                 client.push(message)
 
 
-def _is_for_operators(argv: Argv) -> bool:
-    row = COMMANDS[name_of(argv[0])]
+def _is_admin_command(argv: Argv) -> bool:
+    spec = COMMANDS[command_name(argv[0])]
     subcommand = argv[1].upper().decode("latin-1") if len(argv) > 1 else ""
-    return "admin" in row.flags or subcommand in row.admin_subcommands
+    return "admin" in spec.flags or subcommand in spec.admin_subcommands
 
 
-def _quoted(word: bytes) -> bytes:
+def _quote_in_chunks(arg: bytes) -> bytes:
     """Like ``quoted``, but in chunks, because each call holds the GIL."""
-    if len(word) <= PART_BYTES:
-        return quoted(word)
-    parts = (quoted(word[at : at + PART_BYTES])[1:-1] for at in range(0, len(word), PART_BYTES))
+    if len(arg) <= CHUNK_BYTES:
+        return quoted(arg)
+    parts = (quoted(arg[at : at + CHUNK_BYTES])[1:-1] for at in range(0, len(arg), CHUNK_BYTES))
     return b'"%b"' % b"".join(parts)

@@ -25,25 +25,27 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Pieces, reply_size_bytes
-from kvstore.sockets import send_part
-from raft.transport.sockets import Receiver, cut, send_without_waiting
+from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
+from kvstore.sockets import send_large
+from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 
 log = logging.getLogger(__name__)
 
 REPLIES_WAITING_BYTES_MAX: Final = 256 * 1024 * 1024
 # Longer replies are sent in chunks of this size. Shorter ones don't count toward the limit.
-PART_BYTES: Final = 64 * 1024
+CHUNK_BYTES: Final = 64 * 1024
 # A client that accepts no chunk for this long counts as not reading.
 IDLE_S: Final = 5.0
-LOOK_S: Final = 0.02  # how often to read from a client while its replies are slow to send
-ROOM_LOOK_S: Final = 1.0  # how often to recheck whether more requests may be buffered
+READ_AHEAD_POLL_S: Final = (
+    0.02  # how often to read from a client while its replies are slow to send
+)
+BUFFER_POLL_S: Final = 1.0  # how often to recheck whether more requests may be buffered
 # A client with this much unread is disconnected at the next push, as in Redis. CONFIG SET
 # client-output-buffer-limit changes it for subscribers.
 PUSHES_WAITING_BYTES_MAX: Final = 32 * 1024 * 1024
 
 
-def grouped(replies: Iterable[Encoded]) -> Iterator[Encoded]:
+def coalesce_replies(replies: Iterable[Encoded]) -> Iterator[Encoded]:
     """Join short replies into larger writes. A long reply is passed on without copying.
 
     An empty reply is a flush: everything gathered is yielded before the next reply is requested.
@@ -51,7 +53,7 @@ def grouped(replies: Iterable[Encoded]) -> Iterator[Encoded]:
     group: list[bytes] = []
     size_bytes = 0
     for reply in replies:
-        if isinstance(reply, Pieces) or len(reply) > REPLIES_BYTES_MAX:
+        if isinstance(reply, ChunkedBytes) or len(reply) > REPLIES_BYTES_MAX:
             if group:
                 yield b"".join(group)
             yield reply
@@ -70,34 +72,34 @@ def grouped(replies: Iterable[Encoded]) -> Iterator[Encoded]:
         yield b"".join(group)
 
 
-def parts_of(pieces: Iterable[bytes]) -> Iterator[bytes | memoryview]:
+def rechunk(buffers: Iterable[bytes]) -> Iterator[bytes | memoryview]:
     """Yield the same bytes in chunks of up to CHUNK_BYTES."""
     group: list[bytes] = []
     size_bytes = 0
-    for piece in pieces:
-        size_bytes += len(piece)
-        if size_bytes > PART_BYTES and group:
+    for buffer in buffers:
+        size_bytes += len(buffer)
+        if size_bytes > CHUNK_BYTES and group:
             yield b"".join(group)
             group.clear()
-            size_bytes = len(piece)
-        if size_bytes <= PART_BYTES:
-            group.append(piece)
+            size_bytes = len(buffer)
+        if size_bytes <= CHUNK_BYTES:
+            group.append(buffer)
             continue
-        with memoryview(piece) as view:
-            for begin in range(0, len(piece), PART_BYTES):
-                yield view[begin : begin + PART_BYTES]
+        with memoryview(buffer) as view:
+            for begin in range(0, len(buffer), CHUNK_BYTES):
+                yield view[begin : begin + CHUNK_BYTES]
         size_bytes = 0
     if group:
         yield b"".join(group)
 
 
 @dataclass(eq=False, slots=True)
-class _Waiting:
+class _PendingSend:
     """A large reply that is being sent."""
 
-    pieces: Sequence[bytes]
-    cut_off: Callable[[], None]
-    moved_s: float  # when the client last accepted a chunk
+    buffers: Sequence[bytes]
+    disconnect: Callable[[], None]
+    progress_s: float  # when the client last accepted a chunk
 
 
 class Sendable(Protocol):
@@ -106,7 +108,7 @@ class Sendable(Protocol):
     def sendall(self, data: bytes | memoryview, /) -> None: ...
 
 
-class Flow:
+class ByteCounter:
     """Counts client traffic in one direction. Any thread.
 
     Every request records a size, and a list append is four times as fast as a method call.
@@ -115,16 +117,16 @@ class Flow:
 
     def __init__(self) -> None:
         self._sizes: list[int] = []
-        self.note: Final = self._sizes.append  # takes the bytes that one system call moved
+        self.record: Final = self._sizes.append  # takes the bytes that one system call moved
         self._lock = threading.Lock()  # guards the next two
         self._calls_count = self._bytes = 0
 
     def reset(self) -> None:
-        self.look()
+        self.totals()
         with self._lock:
             self._calls_count = self._bytes = 0
 
-    def look(self) -> tuple[int, int]:
+    def totals(self) -> tuple[int, int]:
         """Return the total bytes, and the number of system calls that moved any."""
         with self._lock:
             sizes = self._sizes[:]
@@ -140,14 +142,14 @@ class Traffic:
     """The byte counters for data received from and sent to clients."""
 
     def __init__(self) -> None:
-        self.received, self.sent = Flow(), Flow()
+        self.received, self.sent = ByteCounter(), ByteCounter()
 
     def reset(self) -> None:
         self.received.reset()
         self.sent.reset()
 
 
-class WaitingReplies:
+class ReplySender:
     """Sends replies, and limits the memory that unsent ones hold across all connections."""
 
     def __init__(
@@ -160,12 +162,12 @@ class WaitingReplies:
         self._clock = clock
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
-        self._waiting: set[_Waiting] = set()
+        self._waiting: set[_PendingSend] = set()
         self._bytes = 0  # in total; shared buffers count once per client
         self.requests_bytes = 0  # requests buffered behind those replies: see ``DuplexSocket``
         self.traffic = traffic or Traffic()
 
-    def has_room(self, own_bytes: int) -> bool:
+    def can_buffer_requests(self, own_bytes: int) -> bool:
         """Whether a client with ``own_bytes`` of buffered requests may buffer more.
 
         It may use only as much as it leaves free, so a client that never reads can't block the
@@ -173,54 +175,56 @@ class WaitingReplies:
         """
         return own_bytes < self._bytes_max - self._bytes - self.requests_bytes
 
-    def note_requests(self, added_bytes: int) -> None:
+    def count_buffered_requests(self, added_bytes: int) -> None:
         """Adjust the total of buffered requests. ``added_bytes`` may be negative."""
         with self._lock:
             self.requests_bytes += added_bytes
 
-    def send(self, sock: Sendable, replies: Encoded, cut_off: Callable[[], None]) -> None:
+    def send(self, sock: Sendable, replies: Encoded, disconnect: Callable[[], None]) -> None:
         """Send all of ``replies``. Another thread may call ``disconnect`` meanwhile. Raises OSError."""
-        if isinstance(replies, bytes) and len(replies) <= PART_BYTES:
+        if isinstance(replies, bytes) and len(replies) <= CHUNK_BYTES:
             sock.sendall(replies)
-            self.traffic.sent.note(len(replies))
+            self.traffic.sent.record(len(replies))
             return
-        pieces = replies if isinstance(replies, Pieces) else (replies,)
+        buffers = replies if isinstance(replies, ChunkedBytes) else (replies,)
         size_bytes = reply_size_bytes(replies)
-        waiting = _Waiting(pieces, cut_off, self._clock())
+        waiting = _PendingSend(buffers, disconnect, self._clock())
         with self._lock:
             self._waiting.add(waiting)
             self._bytes += size_bytes
         try:
-            for part in parts_of(pieces):
-                sock.sendall(part)
-                self.traffic.sent.note(len(part))
-                waiting.moved_s = self._clock()
+            for chunk in rechunk(buffers):
+                sock.sendall(chunk)
+                self.traffic.sent.record(len(chunk))
+                waiting.progress_s = self._clock()
         finally:
             with self._lock:
                 self._waiting.discard(waiting)
                 self._bytes -= size_bytes
 
-    def make_room(self) -> None:
+    def enforce_limit(self) -> None:
         """Disconnect clients that are not reading, if over the limit. Called periodically."""
         if self._bytes <= self._bytes_max:
             return
         with self._lock:
-            waiting = sorted(self._waiting, key=lambda w: w.moved_s)
+            waiting = sorted(self._waiting, key=lambda w: w.progress_s)
         # A shared buffer is in memory once, until the last of its clients is disconnected.
-        sharers = Counter(id(piece) for w in waiting for piece in w.pieces)
-        held_bytes = sum({id(piece): len(piece) for w in waiting for piece in w.pieces}.values())
+        sharers = Counter(id(buffer) for w in waiting for buffer in w.buffers)
+        held_bytes = sum(
+            {id(buffer): len(buffer) for w in waiting for buffer in w.buffers}.values()
+        )
         for slowest in waiting:
-            if held_bytes <= self._bytes_max or slowest.moved_s > self._clock() - IDLE_S:
+            if held_bytes <= self._bytes_max or slowest.progress_s > self._clock() - IDLE_S:
                 break
-            for piece in slowest.pieces:
-                sharers[id(piece)] -= 1
-                if not sharers[id(piece)]:
-                    held_bytes -= len(piece)
+            for buffer in slowest.buffers:
+                sharers[id(buffer)] -= 1
+                if not sharers[id(buffer)]:
+                    held_bytes -= len(buffer)
             log.warning("a client that does not read is cut off: too many replies wait")
-            slowest.cut_off()
+            slowest.disconnect()
 
 
-class TwoWaySocket:
+class DuplexSocket:
     """Sends replies, and buffers the client's requests while it is not reading.
 
     Most libraries send a whole pipeline before reading any reply. If the server stopped reading,
@@ -231,7 +235,7 @@ class TwoWaySocket:
     def __init__(
         self,
         sock: socket.socket,
-        replies: WaitingReplies,
+        replies: ReplySender,
         stall_s: float,
         may_receive: Callable[[], bool],
     ) -> None:
@@ -251,57 +255,57 @@ class TwoWaySocket:
     def has_received(self) -> bool:
         return bool(self._received)
 
-    def take(self) -> bytes:
+    def pop_received(self) -> bytes:
         """Return the next buffered bytes. Empty data means EOF."""
         data = self._received.popleft()
-        self._note(-sys.getsizeof(data))
+        self._count_buffered(-sys.getsizeof(data))
         return data
 
-    def _note(self, added_bytes: int) -> None:
+    def _count_buffered(self, added_bytes: int) -> None:
         self.received_bytes += added_bytes
-        self._replies.note_requests(added_bytes)
+        self._replies.count_buffered_requests(added_bytes)
 
     def sendall(self, data: bytes | memoryview, /) -> None:
         """Raises OSError, such as BlockingIOError if the client neither reads nor sends."""
         with memoryview(data) as view:
-            at, moved_s = 0, time.monotonic()
+            at, progress_s = 0, time.monotonic()
             while at < len(view):
                 try:
-                    at += send_part(self._sock, view[at:])
+                    at += send_large(self._sock, view[at:])
                 except BlockingIOError:
-                    if self._wait():
-                        moved_s = time.monotonic()
-                    elif time.monotonic() > moved_s + self._stall_s:
+                    if self._poll():
+                        progress_s = time.monotonic()
+                    elif time.monotonic() > progress_s + self._stall_s:
                         raise
 
-    def _wait(self) -> bool:
+    def _poll(self) -> bool:
         """Wait briefly. Returns whether the socket became writable or received data."""
-        receives = self._may_keep_more()  # memory may have been freed since the last poll
+        receives = self._may_buffer_more()  # memory may have been freed since the last poll
         poll = select.poll()
         poll.register(self._sock, select.POLLOUT | (select.POLLIN if receives else 0))
-        events = poll.poll(ROOM_LOOK_S * 1000)
+        events = poll.poll(BUFFER_POLL_S * 1000)
         if events and receives and events[0][1] & select.POLLIN:
             self._receive()
         return bool(events)
 
     def receive_now(self) -> None:
         """Buffer some received data without blocking, while another thread sends. Raises OSError."""
-        for _ in range(REPLIES_BYTES_MAX // PART_BYTES):  # others may wait for the caller's lock
-            if not self._may_keep_more() or not self._receive():
+        for _ in range(REPLIES_BYTES_MAX // CHUNK_BYTES):  # others may wait for the caller's lock
+            if not self._may_buffer_more() or not self._receive():
                 return
 
-    def _may_keep_more(self) -> bool:
-        has_room = self._replies.has_room(self.received_bytes)
-        return not self._has_ended and has_room and self._may_receive()
+    def _may_buffer_more(self) -> bool:
+        can_buffer = self._replies.can_buffer_requests(self.received_bytes)
+        return not self._has_ended and can_buffer and self._may_receive()
 
     def _receive(self) -> bool:
         """Buffer one read. Returns False if there is no data, or only part of a TLS record."""
         try:
-            data = Receiver(PART_BYTES).receive(self._sock)
+            data = SocketReader(CHUNK_BYTES).receive(self._sock)
         except BlockingIOError:
             return False
         self._received.append(data)
-        self._note(sys.getsizeof(data))
+        self._count_buffered(sys.getsizeof(data))
         self._has_ended = not data
         return True
 
@@ -311,7 +315,7 @@ class TwoWaySocket:
             False
         )  # break the cycle, so that the memory is freed with the connection
         while self._received:
-            self.take()
+            self.pop_received()
 
 
 class BufferLimit(NamedTuple):
@@ -322,7 +326,7 @@ class BufferLimit(NamedTuple):
     soft_s: int = 0
 
 
-class Outbox:
+class OutputBuffer:
     """Serializes the pushes and replies for a client that receives pushes.
 
     The kernel accepts most data immediately. A thread ``client-slow`` sends the rest, and exits
@@ -332,7 +336,7 @@ class Outbox:
     def __init__(
         self,
         sock: socket.socket,
-        replies: WaitingReplies,
+        replies: ReplySender,
         limit: Callable[[], BufferLimit | None] = lambda: None,
         clock: Callable[[], float] = time.monotonic,
         address: str = "",
@@ -387,7 +391,7 @@ class Outbox:
             )
             self._close_locked()
 
-    def send(self, replies: Encoded, meanwhile: Callable[[], None] = lambda: None) -> None:
+    def send(self, replies: Encoded, while_waiting: Callable[[], None] = lambda: None) -> None:
         """Send replies after everything queued, and wait until they are sent. Raises OSError.
 
         ``while_waiting`` is called periodically during a slow send. It must not block.
@@ -396,8 +400,8 @@ class Outbox:
             self._add_locked(replies)
             mine = self._added_count
             while self._waiting and self._sent_count < mine:
-                if not self._progress.wait(LOOK_S):
-                    meanwhile()
+                if not self._progress.wait(READ_AHEAD_POLL_S):
+                    while_waiting()
             if self._is_closed:
                 raise ConnectionError("the client is cut off")
 
@@ -414,13 +418,13 @@ class Outbox:
         return not self._waiting
 
     @property
-    def waiting(self) -> tuple[int, int]:
+    def backlog(self) -> tuple[int, int]:
         """The number of unsent replies and pushes, and their size."""
         return len(self._waiting), self._waiting_bytes
 
     def _close_locked(self) -> None:
         self._is_closed = True
-        cut(self._sock)
+        shutdown_socket(self._sock)
 
     def _add_locked(self, data: Encoded) -> None:
         if self._is_closed:
@@ -428,9 +432,9 @@ class Outbox:
         if not self._waiting:
             try:
                 # A long message is queued whole: slicing it would make a copy per slow subscriber.
-                if isinstance(data, bytes) and len(data) <= PART_BYTES:
-                    sent_bytes = send_without_waiting(self._sock, data)
-                    self._replies.traffic.sent.note(sent_bytes)
+                if isinstance(data, bytes) and len(data) <= CHUNK_BYTES:
+                    sent_bytes = send_nonblocking(self._sock, data)
+                    self._replies.traffic.sent.record(sent_bytes)
                     data = data[sent_bytes:]
             except BlockingIOError:
                 pass
@@ -439,7 +443,7 @@ class Outbox:
             if not data:
                 return
             try:
-                threading.Thread(target=self._run_slow, name="client-slow", daemon=True).start()
+                threading.Thread(target=self._send_backlog, name="client-slow", daemon=True).start()
             except RuntimeError:  # no thread is left
                 self._close_locked()
                 return
@@ -449,13 +453,13 @@ class Outbox:
 
     # ---- Thread client-slow ----
 
-    def _run_slow(self) -> None:
+    def _send_backlog(self) -> None:
         while True:
             with self._lock:
                 waiting = tuple(self._waiting)
             try:
-                for group in grouped(waiting):
-                    self._replies.send(self._sock, group, partial(cut, self._sock))
+                for group in coalesce_replies(waiting):
+                    self._replies.send(self._sock, group, partial(shutdown_socket, self._sock))
             except OSError:  # the client is gone, was disconnected, or stalled
                 with self._lock:
                     self._close_locked()

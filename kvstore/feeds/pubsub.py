@@ -27,7 +27,7 @@ NAMES_BYTES_MAX: Final = 32 << 20  # of one client's channels and patterns
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
 
 
-class Kind(Enum):
+class SubscriptionKind(Enum):
     """The kind of a subscription. The value is its prefix in Redis' message types: ``psubscribe``."""
 
     CHANNEL = b""
@@ -45,7 +45,7 @@ class Subscriber(Protocol):
 
 
 Listeners = dict[Subscriber, None]  # a set in the order of subscriptions
-_NOBODY: Final[Listeners] = {}
+_NO_LISTENERS: Final[Listeners] = {}
 
 
 class PubSub:
@@ -54,51 +54,59 @@ class PubSub:
     def __init__(self, lock: AbstractContextManager[object]) -> None:
         # Guards the fields below, and is held while messages are pushed.
         self._lock = lock
-        self._listeners: Mapping[Kind, dict[bytes, Listeners]] = {kind: {} for kind in Kind}
+        self._listeners: Mapping[SubscriptionKind, dict[bytes, Listeners]] = {
+            kind: {} for kind in SubscriptionKind
+        }
         # The reverse index. It holds only clients that have a subscription.
-        self._names: dict[Subscriber, Mapping[Kind, dict[bytes, None]]] = {}
+        self._names: dict[Subscriber, Mapping[SubscriptionKind, dict[bytes, None]]] = {}
         self._names_bytes: Counter[Subscriber] = Counter()
         self._patterns: dict[bytes, Matcher] = {}
 
-    def subscribe(self, subscriber: Subscriber, kind: Kind, names: Sequence[bytes]) -> None:
+    def subscribe(
+        self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes]
+    ) -> None:
         """Subscribe to the names, confirming each with a push.
 
         Raises TooLargeError if a pattern is too long or the client has too many names.
         """
         # Compiling a pattern may take 0.1 s, so do it outside the lock.
-        compiled = {name: compile_glob(name) for name in names if kind is Kind.PATTERN}
+        compiled = {name: compile_glob(name) for name in names if kind is SubscriptionKind.PATTERN}
         with self._lock:
             for name in names:
                 if self._names_bytes[subscriber] > NAMES_BYTES_MAX:
                     raise TooLargeError(
                         f"a client may listen to names of {NAMES_BYTES_MAX} bytes at most"
                     )
-                if kind is Kind.PATTERN:
+                if kind is SubscriptionKind.PATTERN:
                     self._patterns[name] = compiled[name]
-                own = self._names.setdefault(subscriber, {kind: {} for kind in Kind})
+                own = self._names.setdefault(subscriber, {kind: {} for kind in SubscriptionKind})
                 if name not in own[kind]:
                     own[kind][name] = None
                     self._names_bytes[subscriber] += len(name) + NAME_OVERHEAD_BYTES
                 self._listeners[kind].setdefault(name, {})[subscriber] = None
                 self._confirm(subscriber, kind, b"subscribe", name)
 
-    def unsubscribe(self, subscriber: Subscriber, kind: Kind, names: Sequence[bytes] = ()) -> None:
+    def unsubscribe(
+        self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes] = ()
+    ) -> None:
         """Unsubscribe from the names, or from all of this kind, confirming each with a push."""
         with self._lock:
             own = self._names.get(subscriber)
             for name in names or (tuple(own[kind]) if own else ()) or (None,):
                 if name is not None:
-                    self._forget(subscriber, kind, name)
+                    self._remove_subscription(subscriber, kind, name)
                 self._confirm(subscriber, kind, b"unsubscribe", name)
 
-    def leave(self, subscriber: Subscriber) -> None:
+    def remove_subscriber(self, subscriber: Subscriber) -> None:
         """Drop all of a client's subscriptions without confirmations."""
         with self._lock:
             for kind, names in self._names.get(subscriber, {}).items():
                 for name in tuple(names):
-                    self._forget(subscriber, kind, name)
+                    self._remove_subscription(subscriber, kind, name)
 
-    def _forget(self, subscriber: Subscriber, kind: Kind, name: bytes) -> None:
+    def _remove_subscription(
+        self, subscriber: Subscriber, kind: SubscriptionKind, name: bytes
+    ) -> None:
         own = self._names.get(subscriber)
         if own is None or name not in own[kind]:
             return
@@ -110,33 +118,38 @@ class PubSub:
         del listeners[subscriber]
         if not listeners:
             del self._listeners[kind][name]
-            if kind is Kind.PATTERN:
+            if kind is SubscriptionKind.PATTERN:
                 del self._patterns[name]
 
-    def _confirm(self, subscriber: Subscriber, kind: Kind, word: bytes, name: bytes | None) -> None:
-        is_shard = kind is Kind.SHARD
-        count = self.count(subscriber, *((kind,) if is_shard else (Kind.CHANNEL, Kind.PATTERN)))
-        subscriber.push(encode_push([kind.value + word, name, count], subscriber.protocol))
+    def _confirm(
+        self, subscriber: Subscriber, kind: SubscriptionKind, action: bytes, name: bytes | None
+    ) -> None:
+        is_shard = kind is SubscriptionKind.SHARD
+        count = self.count(
+            subscriber,
+            *((kind,) if is_shard else (SubscriptionKind.CHANNEL, SubscriptionKind.PATTERN)),
+        )
+        subscriber.push(encode_push([kind.value + action, name, count], subscriber.protocol))
 
-    def requests_of(self, subscriber: Subscriber) -> list[Argv]:
+    def subscription_commands(self, subscriber: Subscriber) -> list[Argv]:
         """Return the commands that would recreate the client's subscriptions."""
         with self._lock:
             own = self._names.get(subscriber, {})
             return [[kind.value.upper() + b"SUBSCRIBE", *own[kind]] for kind in own if own[kind]]
 
     @property
-    def listeners_count(self) -> int:
+    def subscribers_count(self) -> int:
         """The number of clients with any subscription."""
         return len(self._names)
 
     @property
-    def is_heard(self) -> bool:
+    def has_subscribers(self) -> bool:
         return bool(self._names)
 
-    def is_listening(self, subscriber: Subscriber) -> bool:
+    def is_subscribed(self, subscriber: Subscriber) -> bool:
         return subscriber in self._names
 
-    def count(self, subscriber: Subscriber, *kinds: Kind) -> int:
+    def count(self, subscriber: Subscriber, *kinds: SubscriptionKind) -> int:
         """Return the number of the client's subscriptions of these kinds."""
         own = self._names.get(subscriber)
         return sum(len(own[kind]) for kind in kinds) if own else 0
@@ -145,44 +158,44 @@ class PubSub:
         self,
         channel: bytes,
         message: bytes,
-        kind: Kind = Kind.CHANNEL,
+        kind: SubscriptionKind = SubscriptionKind.CHANNEL,
         *,
-        hand_on: Callable[[], None] | None = None,
+        forward: Callable[[], None] | None = None,
     ) -> int:
         """Send a message to the local subscribers, and return their number.
 
         ``forward`` sends it to the other nodes. It is called in message order.
         """
-        if not self.is_heard and hand_on is None:
+        if not self.has_subscribers and forward is None:
             return 0
         with self._lock:
-            if hand_on is not None:
-                hand_on()
-            listeners = self._listeners[kind].get(channel, _NOBODY)
+            if forward is not None:
+                forward()
+            listeners = self._listeners[kind].get(channel, _NO_LISTENERS)
             _push(listeners, [kind.value + b"message", channel, message])
             count = len(listeners)
-            if kind is Kind.CHANNEL:
+            if kind is SubscriptionKind.CHANNEL:
                 for pattern, matches in self._patterns.items():
                     if matches(channel):
-                        listeners = self._listeners[Kind.PATTERN][pattern]
+                        listeners = self._listeners[SubscriptionKind.PATTERN][pattern]
                         _push(listeners, [b"pmessage", pattern, channel, message])
                         count += len(listeners)
         return count
 
     # ---- Introspection ----
 
-    def names_count(self, kind: Kind) -> int:
+    def names_count(self, kind: SubscriptionKind) -> int:
         """Return the number of distinct channels or patterns with subscribers."""
         return len(self._listeners[kind])
 
-    def names(self, kind: Kind, pattern: bytes = b"*") -> list[bytes]:
+    def names(self, kind: SubscriptionKind, pattern: bytes = b"*") -> list[bytes]:
         """Return the subscribed names that match ``pattern``. Raises TooLargeError."""
         with self._lock:
             return [name for name in self._listeners[kind] if glob_match(pattern, name)]
 
-    def listener_count(self, kind: Kind, name: bytes) -> int:
+    def listener_count(self, kind: SubscriptionKind, name: bytes) -> int:
         """Return the number of subscribers to exactly this name."""
-        return len(self._listeners[kind].get(name, _NOBODY))
+        return len(self._listeners[kind].get(name, _NO_LISTENERS))
 
 
 def _push(listeners: Listeners, message: Sequence[bytes]) -> None:

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
 from kvstore.commands.change_messages import Change
-from kvstore.protocol.fast_path import CRLF, plain_sets
+from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 
 # The changes of one write, or raw fast-path SETs in database 0, which take one revision each.
 Item = tuple[Change, ...] | bytes
@@ -45,9 +45,9 @@ class RecentChanges:
         self._bytes += size_bytes
         self.end = revision
         if self._bytes > self.bytes_max:
-            self._forget_some()
+            self._trim()
 
-    def _forget_some(self) -> None:
+    def _trim(self) -> None:
         """Drop the oldest quarter at once, since each trim moves all remaining items.
 
         The newest item always stays, however large. Otherwise no watcher could get past it.
@@ -71,7 +71,7 @@ def writes_in(revision: int, item: Item) -> Iterator[tuple[int, Sequence[Change]
     if isinstance(item, tuple):
         yield revision, item
         return
-    sets = plain_sets(item, item.split(CRLF))
+    sets = parse_fast_path_sets(item, item.split(CRLF))
     assert sets is not None
     pairs = zip(sets.keys, sets.values, strict=True)
     for number, (key, value) in enumerate(pairs, revision - len(sets) + 1):

@@ -18,13 +18,13 @@ W = TypeVar("W")
 
 _SPECIAL: Final = re.compile(rb"[*?\[\\]")
 # Each prefix length in use costs a lookup for every written key.
-START_BYTES_MAX: Final = 64
+PREFIX_BYTES_MAX: Final = 64
 
 
-def literal_start(pattern: bytes) -> bytes:
+def literal_prefix(pattern: bytes) -> bytes:
     """Return the prefix shared by all matching keys: the whole pattern if it has no wildcard."""
     special = _SPECIAL.search(pattern)
-    return pattern[: min(special.start(), START_BYTES_MAX)] if special else pattern
+    return pattern[: min(special.start(), PREFIX_BYTES_MAX)] if special else pattern
 
 
 class WatchIndex(Generic[W]):
@@ -32,53 +32,53 @@ class WatchIndex(Generic[W]):
 
     def __init__(self) -> None:
         # By prefix length and prefix: the patterns and their watchers. Invariant: no dict is empty.
-        self._starts: dict[int, dict[bytes, dict[bytes, dict[W, None]]]] = {}
+        self._by_prefix: dict[int, dict[bytes, dict[bytes, dict[W, None]]]] = {}
         self._exact: dict[bytes, dict[W, None]] = {}
         self._matchers: dict[bytes, Matcher] = {}
 
     def add(self, watcher: W, patterns: Mapping[bytes, Matcher]) -> None:
         """Index a watcher under its patterns."""
         for pattern, matcher in patterns.items():
-            start = literal_start(pattern)
+            start = literal_prefix(pattern)
             if start == pattern:
                 self._exact.setdefault(pattern, {})[watcher] = None
                 continue
-            starts = self._starts.setdefault(len(start), {})
+            starts = self._by_prefix.setdefault(len(start), {})
             starts.setdefault(start, {}).setdefault(pattern, {})[watcher] = None
             self._matchers[pattern] = matcher
 
     def discard(self, watcher: W, patterns: Iterable[bytes]) -> None:
         """Remove a watcher that was added with these patterns."""
         for pattern in patterns:
-            start = literal_start(pattern)
+            start = literal_prefix(pattern)
             if start == pattern:
                 _drop(self._exact, pattern, watcher)
                 continue
-            starts = self._starts[len(start)]
+            starts = self._by_prefix[len(start)]
             _drop(starts[start], pattern, watcher)
             if pattern not in starts[start]:
                 del self._matchers[pattern]
             if not starts[start]:
                 del starts[start]
             if not starts:
-                del self._starts[len(start)]
+                del self._by_prefix[len(start)]
 
     def __bool__(self) -> bool:
-        return bool(self._exact or self._starts)
+        return bool(self._exact or self._by_prefix)
 
-    def may_concern(self, keys: Sequence[bytes]) -> bool:
+    def may_match(self, keys: Sequence[bytes]) -> bool:
         """A quick filter. False means that no watcher matches any of these keys."""
         if not self._exact.keys().isdisjoint(keys):
             return True
         return any(
             not starts.keys().isdisjoint([key[:length] for key in keys])
-            for length, starts in self._starts.items()
+            for length, starts in self._by_prefix.items()
         )
 
     def watchers(self, key: bytes) -> Iterator[W]:
         """Yield the watchers of a key, once per matching pattern."""
         yield from self._exact.get(key, ())
-        for length, starts in self._starts.items():
+        for length, starts in self._by_prefix.items():
             for pattern, watchers in starts.get(key[:length], {}).items():
                 if self._matchers[pattern](key):
                     yield from watchers

@@ -45,7 +45,7 @@ from kvstore.version import PROGRAM, WITNESS_LEVEL
 from raft.core.entries import encode_entries
 from raft.core.errors import NotLeaderError, RaftError
 from raft.core.membership import Identity, Member, MemberId, Membership, new_id
-from raft.core.messages import FIRST_PROGRAM
+from raft.core.messages import FIRST_VERSION
 from raft.core.ready import Role
 from raft.node import RaftNode
 from raft.status import MemberStatus, NodeStatus
@@ -84,7 +84,7 @@ class NodeRole(StrEnum):
         return cls.SECONDARY if status.is_voter else cls.LEARNER
 
 
-def memory_trouble(store: KeyValueStore, settings: Settings) -> str:
+def memory_alarm(store: KeyValueStore, settings: Settings) -> str:
     """Return a warning if writes are, or will soon be, refused for lack of memory; else ""."""
     limit = data_bytes_max(settings.memory_bytes_max)
     if not limit or store.memory_bytes < MEMORY_WARNING * limit:
@@ -98,14 +98,14 @@ def memory_trouble(store: KeyValueStore, settings: Settings) -> str:
     return f"the data takes {store.memory_bytes / limit:.0%} of --max-memory"
 
 
-def raft_trouble(status: NodeStatus) -> str:
+def raft_alarm(status: NodeStatus) -> str:
     """Return Raft's current problem as human-readable text."""
     return f"{status.trouble}. See {manual.STRANDED}" if status.is_stranded else status.trouble
 
 
 def status(client: Client, argv: Argv) -> Reply:
     """STATUS: this node's state as JSON."""
-    return json.dumps(_fields_of(client.service, client.service.node.status())).encode()
+    return json.dumps(_service_status_fields(client.service, client.service.node.status())).encode()
 
 
 def cluster(client: Client, argv: Argv) -> Reply:
@@ -117,24 +117,24 @@ def cluster_fields(service: Service) -> dict[str, object]:
     """Return the fields of the reply to CLUSTER."""
     status = service.node.status()
     members = [_member_fields(member) for member in status.members]
-    return _fields_of(service, status) | {"members": members}
+    return _service_status_fields(service, status) | {"members": members}
 
 
-def _fields_of(service: Service, status: NodeStatus) -> dict[str, object]:
+def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, object]:
     with service.machine.lock:
         return _status_fields(
             status,
             service.store,
             service.settings,
             service.statistics.started_s,
-            service.troubles.texts(),
+            service.alarms.texts(),
             service.restorable_since_ms,
-            service.live_settings.config_set(),
-            service.signposts.other_shards,
+            service.runtime_config.effective_overrides(),
+            service.routing.other_shards,
         )
 
 
-def waiting_fields(
+def unjoined_fields(
     identity: Identity, waits_for: str, settings: Settings, started_s: float
 ) -> dict[str, object]:
     """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
@@ -147,7 +147,7 @@ def _status_fields(
     store: KeyValueStore,
     settings: Settings,
     started_s: float,
-    troubles: Iterable[str] = (),
+    alarms: Iterable[str] = (),
     restorable_since_ms: int | None = None,
     config_set: Mapping[str, str] | None = None,
     other_shards: Sequence[Shard] = (),
@@ -157,7 +157,7 @@ def _status_fields(
     moved_to = str(other_shards[0].master) if other_shards else None
     if moved_to:
         behind.append(f"all keys have moved to {moved_to}")
-    trouble = [*troubles, raft_trouble(status), *behind, memory_trouble(store, settings)]
+    problems = [*alarms, raft_alarm(status), *behind, memory_alarm(store, settings)]
     return {
         "status": "OK",
         "node_id": status.identity.node_id,
@@ -182,7 +182,7 @@ def _status_fields(
         "voters": status.voters,
         "failures_tolerated": status.failures_tolerated,
         "serving": status.is_serving,
-        "trouble": "; ".join(filter(None, trouble)) or None,
+        "trouble": "; ".join(filter(None, problems)) or None,
         "level": None if status.is_witness else store.agreement.level,
         "program_level": PROGRAM.level,
         "memory_bytes": store.memory_bytes,
@@ -230,7 +230,7 @@ class OnlyPrimaryError(NotPrimaryError):
     """Only the primary can change the cluster. Waiting or retrying on this node is useless."""
 
 
-def _at_primary(change: Callable[[], Reply]) -> Reply:
+def _run_on_primary(change: Callable[[], Reply]) -> Reply:
     """Run a cluster change. Raises OnlyPrimaryError on a secondary."""
     try:
         return change()
@@ -243,7 +243,7 @@ def _at_primary(change: Callable[[], Reply]) -> Reply:
 
 
 def member(client: Client, argv: Argv) -> Reply:
-    return _at_primary(lambda: change_members(client.service.node, argv))
+    return _run_on_primary(lambda: change_members(client.service.node, argv))
 
 
 def change_members(node: RaftNode, argv: Argv) -> Reply:
@@ -252,37 +252,37 @@ def change_members(node: RaftNode, argv: Argv) -> Reply:
     if subcommand == b"LIST" and len(argv) == 2:
         return json.dumps({"members": [_member_fields(m) for m in node.status().members]}).encode()
     if subcommand == b"REMOVE" and len(argv) == 3:
-        _remove(node, _text(argv[2]))
-        return json.dumps({"removed": _text(argv[2])}).encode()
+        _remove_member(node, _decode_ascii(argv[2]))
+        return json.dumps({"removed": _decode_ascii(argv[2])}).encode()
     role = argv[-1].upper() if argv[-1].upper() in (b"LEARNER", b"WITNESS") else b""
-    words = list(map(_text, argv[2:-1] if role else argv[2:]))
-    if subcommand == b"ADD" and len(words) == 4:
-        _announce(node, _newcomer(words[0], new_id(), *words[1:], role=role))
-        return _identity_of(node)
-    if subcommand == b"JOIN" and len(words) == 6:
-        _admit(node, _newcomer(*words[:5], role=role), words[5])
-        return _identity_of(node)
+    args = list(map(_decode_ascii, argv[2:-1] if role else argv[2:]))
+    if subcommand == b"ADD" and len(args) == 4:
+        _preregister(node, _parse_newcomer(args[0], new_id(), *args[1:], role=role))
+        return _identity_reply(node)
+    if subcommand == b"JOIN" and len(args) == 6:
+        _join_member(node, _parse_newcomer(*args[:5], role=role), args[5])
+        return _identity_reply(node)
     raise BadRequestError(
         "usage: MEMBER LIST, MEMBER REMOVE node-id, or MEMBER ADD node-id host port peer-port "
         "[LEARNER|WITNESS]"
     )
 
 
-def _identity_of(node: RaftNode) -> bytes:
+def _identity_reply(node: RaftNode) -> bytes:
     identity = node.identity
     return json.dumps({"cluster_id": identity.cluster_id, "node_id": identity.node_id}).encode()
 
 
-def _announce(node: RaftNode, newcomer: Member) -> None:
+def _preregister(node: RaftNode, newcomer: Member) -> None:
     """Add a learner that will be started later. It replaces this placeholder when it joins."""
     members = node.settled_membership()
-    known = _named(members, newcomer.node_id)
+    known = _find_by_name(members, newcomer.node_id)
     if known is not None and newcomer[2:5] == known[2:5]:  # host and ports
         return
-    _add(node, members, newcomer)
+    _add_member(node, members, newcomer)
 
 
-def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
+def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     """Add a node that asks to join. Idempotent.
 
     A new node becomes a learner, and a voter once it has caught up. If its name belongs to a dead
@@ -297,7 +297,7 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     members = node.settled_membership()
     known = members.get(newcomer.member_id)
     if known is not None:
-        if node.peers.is_alive(known.member_id, but_for=boot_id):
+        if node.peers.is_alive(known.member_id, except_boot_id=boot_id):
             raise BadRequestError(
                 f"{known.node_id} is already running as the same member, at {known.host}:{known.port}: "
                 "never start a copy of a data directory"
@@ -308,9 +308,9 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
             )
         moved = newcomer._replace(voter=known.voter, stays_learner=known.stays_learner)
         if moved != known:
-            move(node, moved)
+            update_member_address(node, moved)
         return
-    former = _named(members, newcomer.node_id)
+    former = _find_by_name(members, newcomer.node_id)
     if former is not None and not node.peers.is_alive(former.member_id):
         others = members.without_member(former.member_id)
         _check_newcomer(node, others, newcomer)
@@ -322,7 +322,7 @@ def _admit(node: RaftNode, newcomer: Member, boot_id: str) -> None:
         log.warning("node=%s returns as a new member: the old one is removed", former.node_id)
         node.change_members(members, others)
         members = node.settled_membership()
-    _add(node, members, newcomer)
+    _add_member(node, members, newcomer)
 
 
 def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
@@ -333,17 +333,17 @@ def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     can be opened.
     """
     try:
-        answer = node.peers.who_listens(newcomer)
+        answer = node.peers.probe_address(newcomer)
     except (OSError, FrameError, ValueError) as error:  # ValueError: no host can have that name
         found = getattr(error, "strerror", None) or str(error)
     else:
         if answer is None or (answer.sender, answer.boot_id) == (newcomer.member_id, boot_id):
             # Version 0.1.0 leaves connections waiting while it joins.
-            program = answer.program if isinstance(answer, Hello) else FIRST_PROGRAM
-            if program.level >= (level := node.driver.machine.level):
+            peer_version = answer.peer_version if isinstance(answer, Hello) else FIRST_VERSION
+            if peer_version.level >= (level := node.driver.machine.level):
                 return
             raise BusyError(
-                f"{newcomer.node_id} runs version {program.version} of level {program.level}, or does "
+                f"{newcomer.node_id} runs version {peer_version.version} of level {peer_version.level}, or does "
                 f"not answer in time; the members have agreed on level {level}: start a newer version"
             )
         found = "another node answers"
@@ -355,7 +355,7 @@ def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     )
 
 
-def _add(node: RaftNode, members: Membership, newcomer: Member) -> None:
+def _add_member(node: RaftNode, members: Membership, newcomer: Member) -> None:
     _check_newcomer(node, members, newcomer)
     node.change_members(members, members.with_member(newcomer))
 
@@ -371,7 +371,7 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
                 f"{member.node_id} at this address is {its}: start it {flag} --witness. To change the role, "
                 f"first run cluster_manager.py --action remove --node-id {member.node_id}"
             )
-    if objection := members.objection_to(newcomer):
+    if objection := members.reason_not_to_add(newcomer):
         raise BadRequestError(objection)
     if newcomer.witness and node.driver.machine.level < WITNESS_LEVEL:
         raise BusyError(NO_WITNESS_YET)
@@ -380,7 +380,7 @@ def _check_newcomer(node: RaftNode, members: Membership, newcomer: Member) -> No
         raise BusyError("a witness can join once two nodes with data vote: start the second one")
 
 
-def move(node: RaftNode, moved: Member) -> None:
+def update_member_address(node: RaftNode, moved: Member) -> None:
     """Change a member's name and address. Raises KVError or RaftError.
 
     Learners are named after their addresses. If two have swapped addresses, they swap names too,
@@ -388,43 +388,43 @@ def move(node: RaftNode, moved: Member) -> None:
     """
     members = node.settled_membership()
     changed = members.with_member(moved)
-    known, namesake = members.get(moved.member_id), _named(members, moved.node_id)
+    known, namesake = members.get(moved.member_id), _find_by_name(members, moved.node_id)
     if known is not None and namesake is not None and namesake.member_id != known.member_id:
         changed = changed.with_member(namesake._replace(node_id=known.node_id))
     node.change_members(members, changed)
 
 
-def _remove(node: RaftNode, node_id: str) -> None:
+def _remove_member(node: RaftNode, node_id: str) -> None:
     members = node.settled_membership()
-    member = _named(members, node_id)
+    member = _find_by_name(members, node_id)
     if member is None:
         raise BadRequestError(f"there is no member {node_id}")
-    objection = members.objection_to_leaving(member.member_id)
+    objection = members.reason_not_to_remove(member.member_id)
     if objection:
         raise BadRequestError(objection)
     node.change_members(members, members.without_member(member.member_id))
 
 
-def _named(membership: Membership, node_id: str) -> Member | None:
+def _find_by_name(membership: Membership, node_id: str) -> Member | None:
     return next((m for m in membership.members if m.node_id == node_id), None)
 
 
-def _newcomer(
+def _parse_newcomer(
     node_id: str, member_id: str, host: str, port: str, peer_port: str, *, role: bytes
 ) -> Member:
     return Member(
         _checked_member_id(member_id),
-        _parsed(parse_node_id, node_id),
-        _parsed(parse_host, host),
-        _parsed(parse_port, port),
-        _parsed(parse_port, peer_port),
+        _parse_field(parse_node_id, node_id),
+        _parse_field(parse_host, host),
+        _parse_field(parse_port, port),
+        _parse_field(parse_port, peer_port),
         voter=False,
         stays_learner=role == b"LEARNER",
         witness=role == b"WITNESS",
     )
 
 
-def _parsed(parse: Callable[[str], _Value], text: str) -> _Value:
+def _parse_field(parse: Callable[[str], _Value], text: str) -> _Value:
     """Parse part of an address by the same rules as the settings, because every node will dial it."""
     try:
         return parse(text)
@@ -432,9 +432,9 @@ def _parsed(parse: Callable[[str], _Value], text: str) -> _Value:
         raise BadRequestError(f"{error}, not '{text}'") from None
 
 
-def _text(word: bytes) -> str:
+def _decode_ascii(arg: bytes) -> str:
     try:
-        return word.decode("ascii")
+        return arg.decode("ascii")
     except UnicodeDecodeError:
         raise BadRequestError("names and addresses are ASCII") from None
 
@@ -449,7 +449,7 @@ def _checked_member_id(member_id: str) -> MemberId:
 
 
 def failover(client: Client, argv: Argv) -> Reply:
-    return _at_primary(lambda: _fail_over(client.service.node, argv))
+    return _run_on_primary(lambda: _fail_over(client.service.node, argv))
 
 
 def _fail_over(node: RaftNode, argv: Argv) -> Reply:
@@ -457,9 +457,9 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
     if len(argv) == 1:
         primary = node.transfer_leadership(None)
     elif len(argv) == 3 and argv[1].upper() == b"TO":
-        target = _named(node.membership, _text(argv[2]))
+        target = _find_by_name(node.membership, _decode_ascii(argv[2]))
         if target is None or not target.voter:
-            raise BadRequestError(f"there is no voter {_text(argv[2])}")
+            raise BadRequestError(f"there is no voter {_decode_ascii(argv[2])}")
         if target.witness:
             raise BadRequestError(f"{target.node_id} is the witness: it has no data to serve")
         leads = target.member_id == node.identity.member_id and node.is_leader
@@ -472,14 +472,14 @@ def _fail_over(node: RaftNode, argv: Argv) -> Reply:
 # ---- Backup ------------------------------------------------------------------------------------
 
 
-def open_copy(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
+def open_backup(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> SnapshotReader:
     """Open a snapshot with every write acknowledged so far on any node. Raises KVError.
 
     With ``whole``, use whatever this node has, even without a majority.
     """
     try:
         if not whole:
-            node.read_barrier(may_follow=True)
+            node.read_barrier(forward_to_leader=True)
         node.save_state()
         return machine.open_snapshot()
     except RaftError as error:
@@ -491,7 +491,7 @@ def open_copy(node: RaftNode, machine: StoreMachine, *, whole: bool = False) -> 
         raise NoSpaceError(f"the state can't be copied: {error}") from error
 
 
-def backup(
+def stream_backup(
     node: RaftNode, machine: StoreMachine, slots: Semaphore, *, whole: bool = False
 ) -> Generator[bytes]:
     """Yield a JSON line, then the node's state in length-prefixed chunks, ending with length 0.
@@ -501,24 +501,24 @@ def backup(
     only output is an error line.
     """
     if not slots.acquire(blocking=False):
-        yield _refusal(BusyError("too many backups are in progress: try again later"))
+        yield _error_line(BusyError("too many backups are in progress: try again later"))
         return
     try:
-        yield from _backup(node, machine, whole=whole)
+        yield from _backup_chunks(node, machine, whole=whole)
     finally:
         slots.release()
 
 
-def _refusal(error: KVError) -> bytes:
+def _error_line(error: KVError) -> bytes:
     fields = {"status": "ERROR", "code": error.code, "message": str(error)}
     return json.dumps(fields).encode() + b"\n"
 
 
-def _backup(node: RaftNode, machine: StoreMachine, *, whole: bool) -> Iterator[bytes]:
+def _backup_chunks(node: RaftNode, machine: StoreMachine, *, whole: bool) -> Iterator[bytes]:
     try:
-        reader = open_copy(node, machine, whole=whole)
+        reader = open_backup(node, machine, whole=whole)
     except KVError as error:
-        yield _refusal(error)
+        yield _error_line(error)
         return
     try:
         header = reader.header

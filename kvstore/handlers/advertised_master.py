@@ -24,29 +24,29 @@ from raft.status import MemberStatus, NodeStatus
 # A connection that merely broke is back within this time. A dead process loses its connections in
 # both directions. If one direction is left, the other may need a handshake.
 DEAD_S: Final = 0.1
-CUT_OFF_S: Final = 1.0
+PARTITIONED_S: Final = 1.0
 CHANGE_S: Final = 1.0  # until another master is advertised, given a majority
 
 
-def _member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None:
+def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None:
     return next((m for m in status.members if m.member.member_id == member_id), None)
 
 
 # ---- The clients' view ----
 
 
-def as_told(status: NodeStatus, announced: MemberId) -> NodeStatus:
+def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStatus:
     """Return the status as if the advertised master were the leader.
 
     It is unchanged while there is no leader, because then no node serves.
     """
-    master = _member(status, announced)
+    master = _find_member(status, advertised)
     leads_unsure = status.role is Role.LEADER and not status.is_serving
     if master is None or status.leader is None or leads_unsure:
         return status
     return replace(
         status,
-        role=Role.LEADER if announced == status.identity.member_id else Role.FOLLOWER,
+        role=Role.LEADER if advertised == status.identity.member_id else Role.FOLLOWER,
         leader=master.member,
         members=tuple(replace(m, is_leader=m is master) for m in status.members),
     )
@@ -67,33 +67,37 @@ def without_other_learners(status: NodeStatus) -> NodeStatus:
     )
 
 
-def told_status(service: Service) -> NodeStatus:
+def advertised_status(service: Service) -> NodeStatus:
     """Return the node's status as Redis clients should see it."""
     status = without_other_learners(service.node.status())
-    return as_told(status, service.signposts.master) if service.full_nodes_serve_all else status
+    return (
+        with_advertised_leader(status, service.routing.master)
+        if service.full_nodes_serve_as_secondaries
+        else status
+    )
 
 
 def settled_status(service: Service) -> NodeStatus:
     """Like ``advertised_status``, but wait up to CHANGE_S for a successor if the master has just died."""
-    told = told_status(service)
+    status = advertised_status(service)
     until_s = time.monotonic() + CHANGE_S
-    if told.leader is not None:
-        while not _has_live_master(service, told) and time.monotonic() < until_s:
+    if status.leader is not None:
+        while not _has_live_master(service, status) and time.monotonic() < until_s:
             time.sleep(0.01)
-            told = told_status(service)
-    return told
+            status = advertised_status(service)
+    return status
 
 
-def _has_live_master(service: Service, told: NodeStatus) -> bool:
-    if not service.signposts.are_known:
+def _has_live_master(service: Service, status: NodeStatus) -> bool:
+    if not service.routing.is_known:
         return False
-    return told.leader is not None and service.node.peers.is_alive(told.leader.member_id)
+    return status.leader is not None and service.node.peers.is_alive(status.leader.member_id)
 
 
 # ---- The leader's part ----
 
 
-class Announcer:
+class MasterAdvertiser:
     """Decides when the leader should advertise itself as master."""
 
     def __init__(self, service: Service, clock: Callable[[], float] = time.monotonic) -> None:
@@ -103,24 +107,24 @@ class Announcer:
             None  # since when the advertised master is unreachable
         )
 
-    def due(self) -> MemberId | None:
+    def due_master(self) -> MemberId | None:
         """Return this node's id if it leads and should be advertised now. Called periodically."""
         service = self._service
         status = service.node.status()
-        if not (service.serves_all and status.role is Role.LEADER and status.is_serving):
+        if not (service.serves_as_secondary and status.role is Role.LEADER and status.is_serving):
             self._missing_since_s = None
             return None
-        me, announced = status.identity.member_id, service.signposts.master
-        return me if announced != me and self._is_gone(_member(status, announced)) else None
+        me, advertised = status.identity.member_id, service.routing.master
+        return me if advertised != me and self._is_gone(_find_member(status, advertised)) else None
 
-    def _is_gone(self, announced: MemberStatus | None) -> bool:
-        if announced is None or not announced.member.voter:
+    def _is_gone(self, advertised: MemberStatus | None) -> bool:
+        if advertised is None or not advertised.member.voter:
             return True
-        if announced.link == "up":
+        if advertised.link == "up":
             self._missing_since_s = None
             return False
         now_s = self._clock()
         if self._missing_since_s is None:
             self._missing_since_s = now_s
-        is_alive = self._service.node.peers.is_alive(announced.member.member_id)
-        return now_s - self._missing_since_s >= (CUT_OFF_S if is_alive else DEAD_S)
+        is_alive = self._service.node.peers.is_alive(advertised.member.member_id)
+        return now_s - self._missing_since_s >= (PARTITIONED_S if is_alive else DEAD_S)

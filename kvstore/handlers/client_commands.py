@@ -14,11 +14,11 @@ from typing import Final
 
 from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError
-from kvstore.handlers.subcommands import check_words
-from kvstore.protocol.arguments import parse_int, printable, syntax_error, whole_text
+from kvstore.handlers.subcommands import check_max_args
+from kvstore.protocol.arguments import decode_arg, parse_int, printable, syntax_error
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, Verbatim
-from kvstore.service.client import Client
-from kvstore.service.cluster_query import Question, unknown_at
+from kvstore.service.client import Client, local_clients
+from kvstore.service.cluster_query import ClusterQuery, unanswered_error
 from kvstore.service.service import Service
 
 Filter = Callable[[Client], bool]
@@ -41,32 +41,32 @@ def _has_type(text: bytes) -> Filter:
 
 # ---- LIST ----------------------------------------------------------------------------------------
 
-ROWS_TOGETHER: Final = 100  # about a millisecond's work, between yields to other threads
+LINES_PER_CHUNK: Final = 100  # about a millisecond's work, between yields to other threads
 
 
-def list_(client: Client, argv: Argv) -> Reply:
+def client_list(client: Client, argv: Argv) -> Reply:
     """CLIENT LIST. The clients of a node that does not answer are omitted."""
-    own = [*_rows(_listed(client.service, argv[2:]), {client: argv})]
-    found = client.service.all_nodes.ask(_ROWS, *argv[2:], own=own).found
+    own = [*_format_lines(_select_clients(client.service, argv[2:]), {client: argv})]
+    found = client.service.cluster_queries.query_all(_LIST_QUERY, *argv[2:], own=own).found
     return Verbatim(b"".join(chain.from_iterable(found)).decode())
 
 
-def _rows_here(service: Service, words: Argv) -> Iterator[bytes]:
-    return _rows(_listed(service, words), {})
+def _local_list(service: Service, args: Argv) -> Iterator[bytes]:
+    return _format_lines(_select_clients(service, args), {})
 
 
-_ROWS: Final = Question("CLIENTS", _rows_here, reads=True)
+_LIST_QUERY: Final = ClusterQuery("CLIENTS", _local_list, reads=True)
 
 
-def _listed(service: Service, words: Argv) -> Sequence[Client]:
-    clients = list(service.clients.values())
-    match [word.upper() for word in words[:1]]:
+def _select_clients(service: Service, args: Argv) -> Sequence[Client]:
+    clients = list(local_clients(service).values())
+    match [arg.upper() for arg in args[:1]]:
         case []:
             return clients
-        case [b"TYPE"] if len(words) == 2:
-            return [*filter(_has_type(words[1]), clients)]
-        case [b"ID"] if len(words) > 1:
-            ids = {_parse_listed_id(word) for word in words[1:]}
+        case [b"TYPE"] if len(args) == 2:
+            return [*filter(_has_type(args[1]), clients)]
+        case [b"ID"] if len(args) > 1:
+            ids = {_parse_listed_id(arg) for arg in args[1:]}
             return [each for each in clients if each.id in ids]
     raise syntax_error()
 
@@ -78,61 +78,67 @@ def _parse_listed_id(text: bytes) -> int:
         raise BadRequestError("Invalid client ID") from None
 
 
-def _rows(clients: Sequence[Client], requests: Mapping[Client, Argv]) -> Iterator[bytes]:
+def _format_lines(clients: Sequence[Client], requests: Mapping[Client, Argv]) -> Iterator[bytes]:
     """Yield the clients' lines in chunks. ``requests`` has their current commands, where known."""
-    for start in range(0, len(clients), ROWS_TOGETHER):
-        some = clients[start : start + ROWS_TOGETHER]
-        rows = "".join(f"{each.describe(requests.get(each, ()))}\n" for each in some)
-        yield rows.encode(errors="backslashreplace")  # names of users can have any bytes
+    for start in range(0, len(clients), LINES_PER_CHUNK):
+        some = clients[start : start + LINES_PER_CHUNK]
+        lines = "".join(f"{each.describe(requests.get(each, ()))}\n" for each in some)
+        yield lines.encode(errors="backslashreplace")  # names of users can have any bytes
         time.sleep(0)
 
 
 # ---- KILL ----------------------------------------------------------------------------------------
 
 
-def kill(client: Client, argv: Argv) -> Reply:
+def client_kill(client: Client, argv: Argv) -> Reply:
     """CLIENT KILL by ``ip:port``, or by filters, which replies with the number killed."""
     service = client.service
     if len(argv) == 3:
         # Clients on different nodes can share this address. Kill both: the wrong one just
         # reconnects.
-        words: Argv = (b"ADDR", argv[2])
-        own = _cut_off(_matching(service, words), asking=client)
-        answers = service.all_nodes.ask(_KILL, *words, own=[b"%d" % own])
+        args: Argv = (b"ADDR", argv[2])
+        own = _disconnect_clients(_matching(service, args), caller=client)
+        answers = service.cluster_queries.query_all(_KILL_QUERY, *args, own=[b"%d" % own])
         if answers.total:
             return OK
-        raise unknown_at(answers.missing) if answers.missing else BadRequestError("No such client")
-    words, spares_itself = _parse_filters(service, argv[2:])
-    doomed = _matching(service, words)
-    own = _cut_off([c for c in doomed if c is not client or not spares_itself], asking=client)
-    ids = {int(value) for word, value in _pairs(words) if word == b"ID"}
-    if ids and (own or any(_is_here_alone(service, each) for each in ids)):
+        raise (
+            unanswered_error(answers.missing)
+            if answers.missing
+            else BadRequestError("No such client")
+        )
+    args, spares_itself = _parse_filters(service, argv[2:])
+    victims = _matching(service, args)
+    own = _disconnect_clients(
+        [c for c in victims if c is not client or not spares_itself], caller=client
+    )
+    ids = {int(value) for arg, value in _pairs(args) if arg == b"ID"}
+    if ids and (own or any(_is_local_id(service, each) for each in ids)):
         return own
     if ids:
-        return service.all_nodes.find(_KILL, *words)
-    return service.all_nodes.ask(_KILL, *words, own=[b"%d" % own]).total
+        return service.cluster_queries.query_until_found(_KILL_QUERY, *args)
+    return service.cluster_queries.query_all(_KILL_QUERY, *args, own=[b"%d" % own]).total
 
 
-def _is_here_alone(service: Service, client_id: int) -> bool:
+def _is_local_id(service: Service, client_id: int) -> bool:
     """Whether no other node can have this client."""
     return client_id in service.clients or service.client_ids.is_own(client_id)
 
 
-def _kill_here(service: Service, words: Argv) -> Sequence[bytes]:
-    return [b"%d" % _cut_off(_matching(service, words))]
+def _local_kill(service: Service, args: Argv) -> Sequence[bytes]:
+    return [b"%d" % _disconnect_clients(_matching(service, args))]
 
 
-_KILL: Final = Question("KILL", _kill_here)
+_KILL_QUERY: Final = ClusterQuery("KILL", _local_kill)
 
 
-def _cut_off(doomed: Sequence[Client], asking: Client | None = None) -> int:
+def _disconnect_clients(victims: Sequence[Client], caller: Client | None = None) -> int:
     """Disconnect the clients, and return their number."""
-    for each in doomed:
-        if each is asking:
-            each.is_leaving = True  # after this reply
+    for each in victims:
+        if each is caller:
+            each.close_after_reply = True  # after this reply
         else:
-            each.link.cut_off()
-    return len(doomed)
+            each.socket.disconnect()
+    return len(victims)
 
 
 def _parse_filters(service: Service, argv: Argv) -> tuple[Argv, bool]:
@@ -141,32 +147,32 @@ def _parse_filters(service: Service, argv: Argv) -> tuple[Argv, bool]:
         raise syntax_error()
     filters: list[bytes] = []
     spares_itself = True
-    for word, value in _pairs(argv):
-        if word == b"SKIPME" and value.lower() in {b"yes", b"no"}:
+    for arg, value in _pairs(argv):
+        if arg == b"SKIPME" and value.lower() in {b"yes", b"no"}:
             spares_itself = value.lower() == b"yes"
             continue
-        _filter_of(word, value)
-        if word == b"USER" and service.access.find(whole_text(value)) is None:
+        _filter_of(arg, value)
+        if arg == b"USER" and service.access.find_user(decode_arg(value)) is None:
             raise BadRequestError(f"No such user '{printable(value)}'")
-        filters += (word, value)
+        filters += (arg, value)
     return filters, spares_itself
 
 
-def _pairs(words: Argv) -> Iterator[tuple[bytes, bytes]]:
-    return ((word.upper(), value) for word, value in zip(words[::2], words[1::2], strict=True))
+def _pairs(args: Argv) -> Iterator[tuple[bytes, bytes]]:
+    return ((arg.upper(), value) for arg, value in zip(args[::2], args[1::2], strict=True))
 
 
-def _matching(service: Service, words: Argv) -> Sequence[Client]:
+def _matching(service: Service, args: Argv) -> Sequence[Client]:
     """The clients of this node that match every filter."""
-    filters = [_filter_of(word, value) for word, value in _pairs(words)]
-    clients = list(service.clients.values())
+    filters = [_filter_of(arg, value) for arg, value in _pairs(args)]
+    clients = list(local_clients(service).values())
     return [each for each in clients if all(matches(each) for matches in filters)]
 
 
-def _filter_of(word: bytes, value: bytes) -> Filter:
-    if word not in _FILTERS:
+def _filter_of(arg: bytes, value: bytes) -> Filter:
+    if arg not in _FILTERS:
         raise syntax_error()
-    return _FILTERS[word](value)
+    return _FILTERS[arg](value)
 
 
 def _has_id(text: bytes) -> Filter:
@@ -180,15 +186,15 @@ def _has_id(text: bytes) -> Filter:
 
 
 def _has_address(text: bytes) -> Filter:
-    return lambda client: client.link.address.encode() == text
+    return lambda client: client.socket.address.encode() == text
 
 
 def _has_own_address(text: bytes) -> Filter:
-    return lambda client: client.link.own_address.encode() == text
+    return lambda client: client.socket.local_address.encode() == text
 
 
 def _is_user(text: bytes) -> Filter:
-    return lambda client: client.user is not None and client.user.name == whole_text(text)
+    return lambda client: client.user is not None and client.user.name == decode_arg(text)
 
 
 def _has_age(text: bytes) -> Filter:
@@ -213,38 +219,40 @@ _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {
 # ---- UNBLOCK -------------------------------------------------------------------------------------
 
 
-_ELSEWHERE, _UNBLOCKED, _DOES_NOT_WAIT = range(3)  # a node's answer about a client
+_ELSEWHERE, _UNBLOCKED, _NOT_BLOCKED = range(3)  # a node's answer about a client
 
 
-def unblock(client: Client, argv: Argv) -> Reply:
+def client_unblock(client: Client, argv: Argv) -> Reply:
     """CLIENT UNBLOCK: returns 1 if the client was in WAIT or a blocking command."""
-    check_words(argv, 4)
+    check_max_args(argv, 4)
     how = argv[3].upper() if len(argv) == 4 else b"TIMEOUT"
     if how not in (b"TIMEOUT", b"ERROR"):
         raise BadRequestError("CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
     number, service = parse_int(argv[2]), client.service
-    if _is_here_alone(service, number):
+    if _is_local_id(service, number):
         return int(_unblock(service, number, how) == _UNBLOCKED)
-    return int(service.all_nodes.find(_UNBLOCK, argv[2], how) == _UNBLOCKED)
+    return int(
+        service.cluster_queries.query_until_found(_UNBLOCK_QUERY, argv[2], how) == _UNBLOCKED
+    )
 
 
-def _unblock_here(service: Service, words: Argv) -> Sequence[bytes]:
-    number, how = words
+def _answer_unblock(service: Service, args: Argv) -> Sequence[bytes]:
+    number, how = args
     return [b"%d" % _unblock(service, int(number), how)]
 
 
-_UNBLOCK: Final = Question("UNBLOCK", _unblock_here)
+_UNBLOCK_QUERY: Final = ClusterQuery("UNBLOCK", _answer_unblock)
 
 
 def _unblock(service: Service, number: int, how: bytes) -> int:
-    target = service.clients.get(number)
+    target = local_clients(service).get(number)
     if target is None:
         return _ELSEWHERE
     if (blocked := target.blocked) is not None:
         reply = UnblockedError(UNBLOCKED) if how == b"ERROR" else NULL_ARRAY
-        service.blocked_clients.end(blocked, (reply, 0))
+        service.blocked_clients.unblock(blocked, (reply, 0))
         return _UNBLOCKED
     if target.blocked_by != "WAIT" or target.unblocked_with:
-        return _DOES_NOT_WAIT
+        return _NOT_BLOCKED
     target.unblocked_with = how.decode()
     return _UNBLOCKED

@@ -15,10 +15,15 @@ from collections.abc import Collection, Mapping
 from functools import partial
 from typing import Final
 
-from kvstore.handlers.config_parameters import FOR_ALL_NODES, FOR_THIS_NODE, checked, value_of
+from kvstore.handlers.config_parameters import (
+    FOR_ALL_NODES,
+    FOR_THIS_NODE,
+    current_value,
+    prepare_change,
+)
 from kvstore.protocol.arguments import printable
 from kvstore.service.service import Service
-from kvstore.state.entry_payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.state.store import SETTINGS
 from kvstore.version import SETTINGS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError
@@ -36,53 +41,55 @@ _FLAGS: Final = {
 def _encode(values: Mapping[str, bytes]) -> bytes:
     """Encode the values for the system key; empty if there are none."""
     rows = [(name.encode(), value) for name, value in sorted(values.items())]
-    return encode_words(0, rows) if rows else b""
+    return encode_argvs(0, rows) if rows else b""
 
 
 def _decode(text: bytes) -> dict[str, bytes]:
-    return {name.decode(): value for name, value in decode_words(text)[1]} if text else {}
+    return {name.decode(): value for name, value in decode_argvs(text)[1]} if text else {}
 
 
-def begin(service: Service) -> None:
+def start(service: Service) -> None:
     """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
     names = FOR_ALL_NODES | FOR_THIS_NODE
-    service.live_settings.own = {name: value_of(service, name) for name in names}
-    service.machine.on_settings = partial(follow, service)
-    follow(service)
-    if agreed := service.live_settings.agreed:  # including those of a restored backup
-        values = " ".join(f"{name}={printable(value)!r}" for name, value in agreed.items())
+    service.runtime_config.startup_values = {name: current_value(service, name) for name in names}
+    service.machine.on_settings = partial(apply_changes, service)
+    apply_changes(service)
+    if (
+        cluster_values := service.runtime_config.cluster_values
+    ):  # including those of a restored backup
+        values = " ".join(f"{name}={printable(value)!r}" for name, value in cluster_values.items())
         log.info("CONFIG SET has set for all nodes: %s", values)
 
 
-def follow(service: Service, names: Collection[str] = ()) -> None:
+def apply_changes(service: Service, names: Collection[str] = ()) -> None:
     """Apply the cluster-wide settings that have changed, and reapply ``names``."""
-    live = service.live_settings
-    with live.changing:
+    config = service.runtime_config
+    with config.lock:
         with service.machine.lock:
-            agreed = _decode(service.store.system_text(SETTINGS) or b"")
-        before, live.agreed = live.agreed, agreed
-        for name in sorted({*before, *agreed, *names}):
-            if before.get(name) != agreed.get(name) or name in names:
-                _put(service, name, agreed.get(name))
+            cluster_values = _decode(service.store.system_value(SETTINGS) or b"")
+        before, config.cluster_values = config.cluster_values, cluster_values
+        for name in sorted({*before, *cluster_values, *names}):
+            if before.get(name) != cluster_values.get(name) or name in names:
+                _apply_value(service, name, cluster_values.get(name))
 
 
-def _put(service: Service, name: str, value: bytes | None) -> None:
+def _apply_value(service: Service, name: str, value: bytes | None) -> None:
     """Apply a cluster-wide value, or this node's startup value if it is None."""
-    own = service.live_settings.own.get(name)
+    own = service.runtime_config.startup_values.get(name)
     if own is None:
         log.warning("CONFIG SET %s has no effect here: this version does not know it", name)
         return
-    had_effect = value_of(service, name) == own
+    had_effect = current_value(service, name) == own
     try:
-        checked(service, name, own if value is None else value)()
+        prepare_change(service, name, own if value is None else value)()
     except ValueError as error:
         log.warning("this node can't use what CONFIG SET says of %s: %s", name, error)
-        checked(service, name, own)()
+        prepare_change(service, name, own)()
     except Exception:  # a bug, which would otherwise crash all nodes after every restart
         log.exception("CONFIG SET %s has failed at this node", name)
     # Warn once, without the value: a starting node may replay every earlier value.
     origin = service.settings.origins.get(_FLAGS.get(name, ""))
-    if origin and had_effect and value_of(service, name) != own:
+    if origin and had_effect and current_value(service, name) != own:
         log.warning(
             "%s has no effect: CONFIG SET %s holds at all nodes. To undo that: CONFIG SET %s default",
             *(origin, name, name),
@@ -93,7 +100,7 @@ def _put(service: Service, name: str, value: bytes | None) -> None:
         log.info("%s has effect again: CONFIG SET %s was undone", origin, name)
 
 
-def change(service: Service, new: Mapping[str, bytes | None]) -> bool:
+def set_cluster_wide(service: Service, new: Mapping[str, bytes | None]) -> bool:
     """Set validated values on all nodes; None restores each node's own. Returns False if unchanged.
 
     Returns once they apply on this node. Raises NotYetKnownError while a member runs an older
@@ -106,7 +113,9 @@ def change(service: Service, new: Mapping[str, bytes | None]) -> bool:
         return None if new_text == text else new_text
 
     try:
-        is_new = service.proposals.change_text(SETTINGS, SETTINGS_LEVEL, changed, may_follow=True)
+        is_new = service.proposer.update_system_key(
+            SETTINGS, SETTINGS_LEVEL, changed, forward_to_leader=True
+        )
     except AskAgainError:
         raise
     except NoLeaderError as error:
@@ -115,15 +124,15 @@ def change(service: Service, new: Mapping[str, bytes | None]) -> bool:
             "needs a majority of them. Start the missing nodes, then try again"
         ) from None
     if not is_new:  # this node may still have a local value from when a member ran an older version
-        follow(service, new)
+        apply_changes(service, new)
     return is_new
 
 
-def forgotten_names(service: Service) -> list[str]:
+def unpersisted_names(service: Service) -> list[str]:
     """Return the settings changed on this node only, which a restart would lose."""
-    live = service.live_settings
+    config = service.runtime_config
     return [
         name
-        for name, own in sorted(live.own.items())
-        if name not in live.agreed and value_of(service, name) != own
+        for name, own in sorted(config.startup_values.items())
+        if name not in config.cluster_values and current_value(service, name) != own
     ]

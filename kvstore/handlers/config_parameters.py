@@ -13,22 +13,22 @@ from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 
-from kvstore.handlers.advertised_master import told_status
-from kvstore.handlers.discovery_commands import is_serving_primary, known_primary, sure_copies
+from kvstore.handlers.advertised_master import advertised_status
+from kvstore.handlers.discovery_commands import guaranteed_copies, is_serving_primary, known_primary
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.keyspace_events import parse_classes, show_classes
+from kvstore.protocol.keyspace_events import format_classes, parse_classes
 from kvstore.scripts.worker_process import SCRIPT_S_MAX
-from kvstore.service.buffer_limits import parse_limits, show_limits
-from kvstore.service.rdb_saves import FILE_NAME, parse_points
+from kvstore.service.buffer_limits import format_limits, parse_limits
+from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
 from kvstore.service.redis_config import (
+    ALIASES,
     FIXED,
     IMMUTABLE,
     INT32_MAX,
-    NEWER_NAMES,
     SETTABLE,
     YES_OR_NO,
-    Form,
-    choice,
+    ValueParser,
+    enum_parser,
     parse_bytes,
     parse_number,
 )
@@ -39,7 +39,7 @@ from kvstore.state.memory_budget import memory_of_host, memory_warnings
 
 log = logging.getLogger(__name__)
 
-Put = Callable[[], None]
+ApplyChange = Callable[[], None]
 
 SLOW_COMMANDS_MAX: Final = 100_000  # each takes up to four kilobytes
 
@@ -50,54 +50,56 @@ class Parameter(NamedTuple):
     get: Callable[[Service], object]
     # Validates a new value and returns a function that applies it, or raises ValueError. None: the
     # parameter can't change at runtime.
-    set: Callable[[Service, bytes], Put] | None = None
-    why_not: str = IMMUTABLE
+    set: Callable[[Service, bytes], ApplyChange] | None = None
+    immutable_reason: str = IMMUTABLE
     # Merges a partial value with the current one. Raises ValueError.
     complete: Callable[[Service, bytes], bytes] = lambda service, text: text
 
 
-def _by_flag(get: Callable[[Service], object], flag: str) -> Parameter:
+def _startup_flag(get: Callable[[Service], object], flag: str) -> Parameter:
     """Return a read-only parameter that a flag sets at startup."""
-    return Parameter(get, why_not=f"--{flag} sets it when the node starts")
+    return Parameter(get, immutable_reason=f"--{flag} sets it when the node starts")
 
 
 # ---- New values --------------------------------------------------------------------------------
 
 
-def _change(service: Service, **changes: object) -> None:
-    service.change_settings(replace(service.settings, **changes))  # type: ignore[arg-type]
+def _update_settings(service: Service, **changes: object) -> None:
+    service.apply_settings(replace(service.settings, **changes))  # type: ignore[arg-type]
 
 
-def _set_memory_max(service: Service, text: bytes) -> Put:
+def _set_memory_max(service: Service, text: bytes) -> ApplyChange:
     size_bytes = parse_bytes(text)
 
     def put() -> None:
         for warning in memory_warnings(size_bytes, memory_of_host()):
             log.warning("%s", warning)
-        _change(service, memory_bytes_max=size_bytes)
+        _update_settings(service, memory_bytes_max=size_bytes)
 
     return put
 
 
-def _set_max_clients(service: Service, text: bytes) -> Put:
+def _set_max_clients(service: Service, text: bytes) -> ApplyChange:
     count = parse_number(text, 1, 2**32 - 1)
     if (allowed := clients_allowed(count)) < count:
         raise ValueError(
             "The operating system is not able to handle the specified number of clients, "
             f"try with {allowed}"
         )
-    return partial(_change, service, max_clients=count)
+    return partial(_update_settings, service, max_clients=count)
 
 
-def _set_memory_policy(service: Service, text: bytes) -> Put:
-    return partial(_change, service, memory_policy=choice(*MEMORY_POLICIES)(text))
+def _set_memory_policy(service: Service, text: bytes) -> ApplyChange:
+    return partial(_update_settings, service, memory_policy=enum_parser(*MEMORY_POLICIES)(text))
 
 
-def _set_notified_events(service: Service, text: bytes) -> Put:
-    return partial(_change, service, notify_keyspace_events=parse_classes(text.decode("latin-1")))
+def _set_notified_events(service: Service, text: bytes) -> ApplyChange:
+    return partial(
+        _update_settings, service, notify_keyspace_events=parse_classes(text.decode("latin-1"))
+    )
 
 
-def _set_slow_time(service: Service, text: bytes) -> Put:
+def _set_slow_time(service: Service, text: bytes) -> ApplyChange:
     us = parse_number(text, -1)
 
     def put() -> None:
@@ -106,25 +108,25 @@ def _set_slow_time(service: Service, text: bytes) -> Put:
     return put
 
 
-def _set_slow_count(service: Service, text: bytes) -> Put:
+def _set_slow_count(service: Service, text: bytes) -> ApplyChange:
     return partial(service.machine.slow_log.resize, parse_number(text, 0, SLOW_COMMANDS_MAX))
 
 
-def _set_tracked_keys(service: Service, text: bytes) -> Put:
+def _set_tracked_keys(service: Service, text: bytes) -> ApplyChange:
     return partial(service.feeds.tracking.limit_keys, parse_number(text, 0))
 
 
-def _set_spike_time(service: Service, text: bytes) -> Put:
-    return partial(service.statistics.remember_spikes, parse_number(text, 0) / 1000 or math.inf)
+def _set_spike_time(service: Service, text: bytes) -> ApplyChange:
+    return partial(service.statistics.set_spike_threshold, parse_number(text, 0) / 1000 or math.inf)
 
 
-def _seconds(name: str) -> Parameter:
+def _seconds_parameter(name: str) -> Parameter:
     """Return a parameter for a duration field of ``RuntimeConfig``."""
 
-    def change(service: Service, text: bytes) -> Put:
-        return partial(setattr, service.live_settings, name, parse_number(text, 0, INT32_MAX))
+    def change(service: Service, text: bytes) -> ApplyChange:
+        return partial(setattr, service.runtime_config, name, parse_number(text, 0, INT32_MAX))
 
-    return Parameter(lambda s: getattr(s.live_settings, name), change)
+    return Parameter(lambda s: getattr(s.runtime_config, name), change)
 
 
 # Redis' log levels, mapped to those of Python's logging. Redis has one more.
@@ -136,141 +138,147 @@ def _log_level(service: Service) -> str:
     return [name for name, number in _LOG_LEVELS.items() if number <= level][-1]
 
 
-def _set_log_level(service: Service, text: bytes) -> Put:
-    return partial(logging.getLogger().setLevel, _LOG_LEVELS[choice(*_LOG_LEVELS)(text)])
+def _set_log_level(service: Service, text: bytes) -> ApplyChange:
+    return partial(logging.getLogger().setLevel, _LOG_LEVELS[enum_parser(*_LOG_LEVELS)(text)])
 
 
-def _nothing() -> None:
+def _no_change() -> None:
     """Apply nothing."""
 
 
-def _keep(is_kept: object, why_not: str) -> Put:
+def _accept_if(is_satisfied: object, reason: str) -> ApplyChange:
     """Accept, as a no-op, a value that promises no more than is true. Otherwise raise ValueError."""
-    if not is_kept:
-        raise ValueError(why_not)
-    return _nothing
+    if not is_satisfied:
+        raise ValueError(reason)
+    return _no_change
 
 
-def _set_durable(service: Service, text: bytes) -> Put:
-    is_kept = YES_OR_NO(text) == "no" or not service.settings.in_memory
-    return _keep(is_kept, "this node was started with --in-memory")
+def _set_durable(service: Service, text: bytes) -> ApplyChange:
+    is_satisfied = YES_OR_NO(text) == "no" or not service.settings.in_memory
+    return _accept_if(is_satisfied, "this node was started with --in-memory")
 
 
-def _set_fsync(service: Service, text: bytes) -> Put:
-    is_kept = choice("everysec", "always", "no")(text) == "no" or service.settings.fsync == "always"
-    return _keep(is_kept, "this node was started with --fsync no")
+def _set_fsync(service: Service, text: bytes) -> ApplyChange:
+    is_satisfied = (
+        enum_parser("everysec", "always", "no")(text) == "no" or service.settings.fsync == "always"
+    )
+    return _accept_if(is_satisfied, "this node was started with --fsync no")
 
 
-def _set_request_bytes(service: Service, text: bytes) -> Put:
+def _set_request_bytes(service: Service, text: bytes) -> ApplyChange:
     limit_bytes = service.settings.request_bytes_max
-    why_not = f"a request has at most {limit_bytes} bytes here (--max-request-bytes)"
-    return _keep(parse_bytes(text, 1024 * 1024) <= limit_bytes, why_not)
+    reason = f"a request has at most {limit_bytes} bytes here (--max-request-bytes)"
+    return _accept_if(parse_bytes(text, 1024 * 1024) <= limit_bytes, reason)
 
 
-def _set_protected(service: Service, text: bytes) -> Put:
+def _set_protected(service: Service, text: bytes) -> ApplyChange:
     """Accepted without effect: clients of other hosts always have to log in."""
     YES_OR_NO(text)
-    return _nothing
+    return _no_change
 
 
-def _set_query_buffer(service: Service, text: bytes) -> Put:
+def _set_query_buffer(service: Service, text: bytes) -> ApplyChange:
     """Accepted without effect: ``--max-request-bytes`` bounds what is buffered for a client."""
     parse_bytes(text, 1024 * 1024)
-    return _nothing
+    return _no_change
 
 
-def _set_stale_data(service: Service, text: bytes) -> Put:
-    is_kept = YES_OR_NO(text) == "yes" or service.settings.replica_reads != "stale"
-    return _keep(is_kept, "this node was started with --replica-reads stale")
+def _set_stale_data(service: Service, text: bytes) -> ApplyChange:
+    is_satisfied = YES_OR_NO(text) == "yes" or service.settings.replica_reads != "stale"
+    return _accept_if(is_satisfied, "this node was started with --replica-reads stale")
 
 
-def _all_buffer_limits(service: Service, text: bytes) -> bytes:
+def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
     """The limits of all classes, with new ones for those in ``text``."""
     limits = parse_limits(text)
-    service.proposals.catch_up_soon()  # another node may just have set another class
-    return show_limits({**service.live_settings.buffer_limits, **limits}).encode()
+    service.proposer.try_catch_up()  # another node may just have set another class
+    return format_limits({**service.runtime_config.buffer_limits, **limits}).encode()
 
 
-def _set_buffer_limits(service: Service, text: bytes) -> Put:
-    return partial(setattr, service.live_settings, "buffer_limits", parse_limits(text))
+def _set_buffer_limits(service: Service, text: bytes) -> ApplyChange:
+    return partial(setattr, service.runtime_config, "buffer_limits", parse_limits(text))
 
 
-def _set_password(service: Service, text: bytes) -> Put:
-    return _keep(not text, "use ACL SETUSER default >PASSWORD, or --password-file")
+def _set_password(service: Service, text: bytes) -> ApplyChange:
+    return _accept_if(not text, "use ACL SETUSER default >PASSWORD, or --password-file")
 
 
 def _read_only(service: Service) -> str:
     """StackExchange.Redis sends no write to a replica that says yes."""
-    return "no" if service.serves_all else "yes"
+    return "no" if service.serves_as_secondary else "yes"
 
 
-def _set_read_only(service: Service, text: bytes) -> Put:
-    return _keep(YES_OR_NO(text) == "yes" or service.serves_all, "writes go to the primary")
+def _set_read_only(service: Service, text: bytes) -> ApplyChange:
+    return _accept_if(
+        YES_OR_NO(text) == "yes" or service.serves_as_secondary, "writes go to the primary"
+    )
 
 
 def _primary(service: Service) -> str:
     """Return the master's address as in INFO and ROLE, or "" on the master."""
-    status = told_status(service)
+    status = advertised_status(service)
     primary = None if is_serving_primary(status) else known_primary(status)
     return f"{primary.host} {primary.port}" if primary else ""
 
 
-def _sure_replicas(service: Service) -> int:
+def _guaranteed_replicas(service: Service) -> int:
     """Return how many other nodes have a write when it is acknowledged."""
     is_sure = service.settings.replication == "quorum"
-    return sure_copies(service.node.membership) if is_sure else 0
+    return guaranteed_copies(service.node.membership) if is_sure else 0
 
 
-def _set_sure_replicas(service: Service, text: bytes) -> Put:
-    sure = _sure_replicas(service)
-    why_not = f"a write is answered when {sure} others have it: for more use WAIT"
-    return _keep(parse_number(text, 0, INT32_MAX) <= sure, why_not)
+def _set_min_replicas(service: Service, text: bytes) -> ApplyChange:
+    sure = _guaranteed_replicas(service)
+    reason = f"a write is answered when {sure} others have it: for more use WAIT"
+    return _accept_if(parse_number(text, 0, INT32_MAX) <= sure, reason)
 
 
 def _save_points(service: Service) -> str:
-    return " ".join(f"{seconds} {changes}" for seconds, changes in service.saves.points)
+    return " ".join(f"{seconds} {changes}" for seconds, changes in service.rdb_saver.points)
 
 
-def _set_save_points(service: Service, text: bytes) -> Put:
-    points = parse_points(printable(text))
-    _keep(not (points and service.settings.in_memory), "this node was started with --in-memory")
-    return partial(setattr, service.saves, "points", points)
+def _set_save_points(service: Service, text: bytes) -> ApplyChange:
+    points = parse_save_points(printable(text))
+    _accept_if(
+        not (points and service.settings.in_memory), "this node was started with --in-memory"
+    )
+    return partial(setattr, service.rdb_saver, "points", points)
 
 
-def _ignored(name: str, form: Form, default: str) -> Parameter:
+def _ignored_parameter(name: str, parser: ValueParser, default: str) -> Parameter:
     """Return a parameter without effect, whose value tools can set and read back."""
 
-    def check(service: Service, text: bytes) -> Put:
-        return partial(service.live_settings.ignored.__setitem__, name, form(text))
+    def check(service: Service, text: bytes) -> ApplyChange:
+        return partial(service.runtime_config.ignored.__setitem__, name, parser(text))
 
-    return Parameter(lambda s: s.live_settings.ignored.get(name, default), check)
+    return Parameter(lambda s: s.runtime_config.ignored.get(name, default), check)
 
 
 def _yes_or_no(value: object) -> str:
     return "yes" if value else "no"
 
 
-def _fixed(value: str, why_not: str) -> Parameter:
-    return Parameter(lambda _: value, why_not=why_not)
+def _fixed_parameter(value: str, reason: str) -> Parameter:
+    return Parameter(lambda _: value, immutable_reason=reason)
 
 
 _BUSY: Final = "busy-reply-threshold"
 
 
-def _set_busy_threshold(service: Service, text: bytes) -> Put:
+def _set_busy_threshold(service: Service, text: bytes) -> ApplyChange:
     """Set busy-reply-threshold. No client gets BUSY here, but a higher value extends the script
     time limit.
     """
     ms = parse_number(text, 0)
 
     def put() -> None:
-        service.live_settings.ignored[_BUSY] = str(ms)
+        service.runtime_config.ignored[_BUSY] = str(ms)
         service.scripts.script_s_max = max(ms / 1000, SCRIPT_S_MAX) if ms else math.inf
 
     return put
 
 
-def _number_of(seconds: float, units: int, never: int) -> int:
+def _seconds_to_units(seconds: float, units: int, never: int) -> int:
     return never if seconds == math.inf else round(seconds * units)
 
 
@@ -281,23 +289,23 @@ _OWN: Final[dict[str, Parameter]] = {
     "maxmemory-policy": Parameter(lambda s: s.settings.memory_policy, _set_memory_policy),
     "maxclients": Parameter(lambda s: s.settings.max_clients, _set_max_clients),
     "notify-keyspace-events": Parameter(
-        lambda s: show_classes(s.settings.notify_keyspace_events), _set_notified_events
+        lambda s: format_classes(s.settings.notify_keyspace_events), _set_notified_events
     ),
     "slowlog-log-slower-than": Parameter(
-        lambda s: _number_of(s.machine.slow_log.slower_than_s, 1_000_000, -1), _set_slow_time
+        lambda s: _seconds_to_units(s.machine.slow_log.slower_than_s, 1_000_000, -1), _set_slow_time
     ),
     "slowlog-max-len": Parameter(lambda s: s.machine.slow_log.entries.maxlen, _set_slow_count),
     "latency-monitor-threshold": Parameter(
-        lambda s: _number_of(s.statistics.reads.spike_s, 1000, 0), _set_spike_time
+        lambda s: _seconds_to_units(s.statistics.reads.spike_s, 1000, 0), _set_spike_time
     ),
     "tracking-table-max-keys": Parameter(
         lambda s: s.feeds.tracking.table.keys_max, _set_tracked_keys
     ),
-    "timeout": _seconds("idle_s_max"),
-    "tcp-keepalive": _seconds("keepalive_s"),
+    "timeout": _seconds_parameter("idle_s_max"),
+    "tcp-keepalive": _seconds_parameter("keepalive_s"),
     "loglevel": Parameter(_log_level, _set_log_level),
     "save": Parameter(_save_points, _set_save_points),
-    _BUSY: Parameter(lambda s: s.live_settings.ignored.get(_BUSY, "5000"), _set_busy_threshold),
+    _BUSY: Parameter(lambda s: s.runtime_config.ignored.get(_BUSY, "5000"), _set_busy_threshold),
     # These report this store's guarantees. Libraries read some on every connect.
     "appendonly": Parameter(lambda s: _yes_or_no(not s.settings.in_memory), _set_durable),
     "appendfsync": Parameter(lambda s: s.settings.fsync, _set_fsync),
@@ -309,52 +317,54 @@ _OWN: Final[dict[str, Parameter]] = {
         lambda s: s.settings.request_bytes_max, _set_query_buffer
     ),
     "client-output-buffer-limit": Parameter(
-        lambda s: show_limits(s.live_settings.buffer_limits),
+        lambda s: format_limits(s.runtime_config.buffer_limits),
         _set_buffer_limits,
-        complete=_all_buffer_limits,
+        complete=_merge_buffer_limits,
     ),
     "replicaof": Parameter(_primary),
     "replica-read-only": Parameter(_read_only, _set_read_only),
-    "min-replicas-to-write": Parameter(_sure_replicas, _set_sure_replicas),
+    "min-replicas-to-write": Parameter(_guaranteed_replicas, _set_min_replicas),
     # Ours, under Redis' names.
-    "port": _by_flag(lambda s: s.settings.port, "port"),
-    "bind": _by_flag(lambda s: s.settings.host, "host"),
-    "unixsocket": _by_flag(lambda s: s.settings.unix_socket or "", "unix-socket"),
-    "unixsocketperm": _fixed(f"{SOCKET_MODE:o}", "the group of the directory says who may connect"),
-    "replica-announce-ip": _by_flag(lambda s: s.settings.advertise_host, "advertise-host"),
-    "replica-announce-port": _by_flag(lambda s: s.settings.advertise_port, "advertise-port"),
+    "port": _startup_flag(lambda s: s.settings.port, "port"),
+    "bind": _startup_flag(lambda s: s.settings.host, "host"),
+    "unixsocket": _startup_flag(lambda s: s.settings.unix_socket or "", "unix-socket"),
+    "unixsocketperm": _fixed_parameter(
+        f"{SOCKET_MODE:o}", "the group of the directory says who may connect"
+    ),
+    "replica-announce-ip": _startup_flag(lambda s: s.settings.advertise_host, "advertise-host"),
+    "replica-announce-port": _startup_flag(lambda s: s.settings.advertise_port, "advertise-port"),
     "replica-serve-stale-data": Parameter(
         lambda s: _yes_or_no(s.settings.replica_reads == "stale"), _set_stale_data
     ),
-    "dir": _by_flag(lambda s: s.settings.data_dir.absolute(), "data-dir"),
-    "dbfilename": Parameter(lambda s: FILE_NAME, why_not="can't set protected config"),
-    "tls-port": _by_flag(lambda s: s.settings.port if s.settings.tls else 0, "tls-cert"),
-    "tls-cluster": _by_flag(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
-    "tls-replication": _by_flag(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
-    "tls-cert-file": _by_flag(lambda s: s.settings.tls_cert or "", "tls-cert"),
-    "tls-key-file": _by_flag(lambda s: s.settings.tls_key or "", "tls-key"),
-    "tls-ca-cert-file": _by_flag(lambda s: s.settings.tls_ca or "", "tls-ca"),
-    "tls-auth-clients": _by_flag(
+    "dir": _startup_flag(lambda s: s.settings.data_dir.absolute(), "data-dir"),
+    "dbfilename": Parameter(lambda s: FILE_NAME, immutable_reason="can't set protected config"),
+    "tls-port": _startup_flag(lambda s: s.settings.port if s.settings.tls else 0, "tls-cert"),
+    "tls-cluster": _startup_flag(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
+    "tls-replication": _startup_flag(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
+    "tls-cert-file": _startup_flag(lambda s: s.settings.tls_cert or "", "tls-cert"),
+    "tls-key-file": _startup_flag(lambda s: s.settings.tls_key or "", "tls-key"),
+    "tls-ca-cert-file": _startup_flag(lambda s: s.settings.tls_ca or "", "tls-ca"),
+    "tls-auth-clients": _startup_flag(
         lambda s: _yes_or_no(s.settings.tls_auth_clients), "tls-auth-clients"
     ),
     # Ours, under the names of their flags.
-    "replication": _by_flag(lambda s: s.settings.replication, "replication"),
-    "read-mode": _by_flag(lambda s: s.settings.read_mode, "read-mode"),
-    "replica-reads": _by_flag(lambda s: s.settings.replica_reads, "replica-reads"),
-    "secondaries": _by_flag(lambda s: s.settings.secondaries, "secondaries"),
-    "max-request-bytes": _by_flag(lambda s: s.settings.request_bytes_max, "max-request-bytes"),
-    "heartbeat-interval": _by_flag(
+    "replication": _startup_flag(lambda s: s.settings.replication, "replication"),
+    "read-mode": _startup_flag(lambda s: s.settings.read_mode, "read-mode"),
+    "replica-reads": _startup_flag(lambda s: s.settings.replica_reads, "replica-reads"),
+    "secondaries": _startup_flag(lambda s: s.settings.secondaries, "secondaries"),
+    "max-request-bytes": _startup_flag(lambda s: s.settings.request_bytes_max, "max-request-bytes"),
+    "heartbeat-interval": _startup_flag(
         lambda s: f"{s.settings.heartbeat_interval_s:g}", "heartbeat-interval"
     ),
-    "election-timeout": _by_flag(
+    "election-timeout": _startup_flag(
         lambda s: f"{s.settings.election_timeout_min_s:g}-{s.settings.election_timeout_max_s:g}",
         "election-timeout",
     ),
-    **{name: _ignored(name, *row) for name, row in SETTABLE.items()},
-    **{name: _fixed(*row) for name, row in FIXED.items()},
+    **{name: _ignored_parameter(name, *row) for name, row in SETTABLE.items()},
+    **{name: _fixed_parameter(*row) for name, row in FIXED.items()},
 }
 PARAMETERS: Final[Mapping[str, Parameter]] = dict(
-    sorted((_OWN | {older: _OWN[newer] for older, newer in NEWER_NAMES.items()}).items())
+    sorted((_OWN | {older: _OWN[newer] for older, newer in ALIASES.items()}).items())
 )
 
 # CONFIG SET changes these on all nodes, overriding their startup values.
@@ -371,14 +381,14 @@ FOR_ALL_NODES: Final = frozenset(
 FOR_THIS_NODE: Final = frozenset(("maxclients", "loglevel", "save"))
 
 
-def value_of(service: Service, name: str) -> bytes:
+def current_value(service: Service, name: str) -> bytes:
     """Return a parameter's value as CONFIG GET shows it."""
     return str(PARAMETERS[name].get(service)).encode()
 
 
-def checked(service: Service, name: str, value: bytes) -> Put:
+def prepare_change(service: Service, name: str, value: bytes) -> ApplyChange:
     """Validate a new value, and return the function that applies it. Raises ValueError."""
     change = PARAMETERS[name].set
-    if change is None or value_of(service, name) == value:
-        return _nothing  # tools write back what they have read
+    if change is None or current_value(service, name) == value:
+        return _no_change  # tools write back what they have read
     return change(service, value)

@@ -13,9 +13,9 @@ from typing import Final
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.handlers import client_commands
 from kvstore.handlers import tracking_commands as tracking
-from kvstore.handlers.advertised_master import told_status
+from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.discovery_commands import is_serving_primary
-from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
+from kvstore.handlers.subcommands import Subcommand, SubcommandTable, check_max_args
 from kvstore.protocol.arguments import (
     parse_database,
     parse_timeout_ms,
@@ -57,13 +57,13 @@ def select(client: Client, argv: Argv) -> Reply:
         return OK  # clients send it before they ask for the master
     if service.store.databases.count <= number < service.settings.databases:
         # The periodic health checks would do this soon anyway.
-        service.proposals.add_databases(service.settings.databases)
+        service.proposer.add_databases(service.settings.databases)
     client.database = service.store.databases.check(number)
     return OK
 
 
 def quit_(client: Client, argv: Argv) -> Reply:
-    client.is_leaving = True
+    client.close_after_reply = True
     return OK
 
 
@@ -99,14 +99,14 @@ def hello(client: Client, argv: Argv) -> Reply:
         match option.upper():
             case b"SETNAME" if (value := next(options, None)) is not None:
                 name = _checked_name(value)
-            case b"AUTH" if len(words := list(itertools.islice(options, 2))) == 2:
-                login = words
+            case b"AUTH" if len(args := list(itertools.islice(options, 2))) == 2:
+                login = args
             case _:
                 raise BadRequestError(f"Syntax error in HELLO option '{printable(option)}'")
     if login is not None:
         client.service.log_in(client, *login)
-    if client.user is None and not client.service.access.answers_nobody:
-        raise client.service.access.why_nobody(
+    if client.user is None and not client.service.access.allows_anonymous_sentinel:
+        raise client.service.access.unauthenticated_error(
             "HELLO must be called with the client already authenticated, otherwise the HELLO <proto> "
             "AUTH <user> <pass> option can be used to authenticate the client and select the RESP "
             "protocol version at the same time"
@@ -128,7 +128,7 @@ def hello(client: Client, argv: Argv) -> Reply:
 def _hello_role(client: Client) -> bytes:
     if client.service.settings.witness:
         return b"sentinel"  # as in ROLE: it has no data to be a master or a replica of
-    return b"master" if is_serving_primary(told_status(client.service)) else b"replica"
+    return b"master" if is_serving_primary(advertised_status(client.service)) else b"replica"
 
 
 # ---- CLIENT --------------------------------------------------------------------------------------
@@ -150,24 +150,24 @@ def _set_name(client: Client, argv: Argv) -> Reply:
     return OK
 
 
-def _switch(client: Client, argv: Argv) -> Reply:
+def _accept_on_off(client: Client, argv: Argv) -> Reply:
     if argv[2].upper() not in {b"ON", b"OFF"}:
         raise syntax_error()
     return OK
 
 
-def _set_touching(client: Client, argv: Argv) -> Reply:
-    reply = _switch(client, argv)
-    client.touches = argv[2].upper() == b"OFF"
+def _client_no_touch(client: Client, argv: Argv) -> Reply:
+    reply = _accept_on_off(client, argv)
+    client.touches_keys = argv[2].upper() == b"OFF"
     return reply
 
 
-def _info(client: Client, argv: Argv) -> Reply:
+def _client_info(client: Client, argv: Argv) -> Reply:
     return Verbatim(client.describe(argv) + "\n")
 
 
 def _pause(client: Client, argv: Argv) -> Reply:
-    check_words(argv, 4)
+    check_max_args(argv, 4)
     kind = argv[3].upper() if len(argv) == 4 else b"ALL"
     if kind not in (b"WRITE", b"ALL"):
         raise BadRequestError("CLIENT PAUSE mode must be WRITE or ALL")
@@ -181,26 +181,31 @@ def _unpause(client: Client, argv: Argv) -> Reply:
 
 
 # How many replies each mode skips, including its own.
-_MUTED: Final = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}
+_REPLIES_TO_SKIP: Final = {b"ON": 0, b"SKIP": 2, b"OFF": math.inf}
 
 
-def _mute(client: Client, argv: Argv) -> Reply:
+def _client_reply(client: Client, argv: Argv) -> Reply:
     mode = argv[2].upper()
-    if mode not in _MUTED:
+    if mode not in _REPLIES_TO_SKIP:
         raise syntax_error()
     if client.is_in_exec and mode != b"ON":  # it would swallow the reply to EXEC
         raise BadRequestError(
             f"CLIENT REPLY {mode.decode()} is not allowed inside a transaction: send it before MULTI"
         )
     # After OFF, SKIP changes nothing.
-    client.muted = 0 if mode == b"ON" else max(client.muted, _MUTED[mode])
+    client.replies_to_skip = (
+        0 if mode == b"ON" else max(client.replies_to_skip, _REPLIES_TO_SKIP[mode])
+    )
     return OK
 
 
-client_: Final = Subcommands(
+client_: Final = SubcommandTable(
     "CLIENT",
     Subcommand(
-        "CACHING YES|NO", 3, "Says whether the client caches what it reads next.", tracking.choose
+        "CACHING YES|NO",
+        3,
+        "Says whether the client caches what it reads next.",
+        tracking.client_caching,
     ),
     Subcommand(
         "GETNAME", 2, "Returns the name of this connection.", lambda client, _: client.name or None
@@ -209,55 +214,60 @@ client_: Final = Subcommands(
         "GETREDIR",
         2,
         "Returns the connection that receives the invalidations for this one.",
-        tracking.redirection,
+        tracking.client_getredir,
     ),
     Subcommand("ID", 2, "Returns the id of this connection.", lambda client, _: client.id),
-    Subcommand("INFO", 2, "Returns this connection's line of LIST.", _info),
+    Subcommand("INFO", 2, "Returns this connection's line of LIST.", _client_info),
     Subcommand(
         "KILL <ip:port>|<filter> <value> [<filter> <value> ...]",
         -3,
         "Closes connections, to any node, that match: ID, ADDR, LADDR, USER, MAXAGE, TYPE normal|pubsub|replica; SKIPME"
         " no: this one too.",
-        client_commands.kill,
+        client_commands.client_kill,
     ),
     Subcommand(
         "LIST [TYPE <type>|ID <id> ...]",
         -2,
         "Lists the clients of all nodes. laddr is the address of the node.",
-        client_commands.list_,
+        client_commands.client_list,
     ),
     Subcommand(
         "NO-EVICT ON|OFF",
         3,
         "Does nothing: only clients that do not read are disconnected.",
-        _switch,
+        _accept_on_off,
     ),
     Subcommand(
         "NO-TOUCH ON|OFF",
         3,
         "ON: reads of this connection do not count as uses, for OBJECT IDLETIME and eviction.",
-        _set_touching,
+        _client_no_touch,
     ),
     Subcommand(
         "PAUSE <timeout-ms> [WRITE|ALL]", -3, "Makes the clients of all nodes wait.", _pause
     ),
-    Subcommand("REPLY ON|OFF|SKIP", 3, "Switches replies on or off, or skips the next one.", _mute),
+    Subcommand(
+        "REPLY ON|OFF|SKIP", 3, "Switches replies on or off, or skips the next one.", _client_reply
+    ),
     Subcommand("SETINFO <option> <value>", 4, "Does nothing.", lambda client, _: OK),
     Subcommand("SETNAME <name>", 3, "Names this connection for LIST.", _set_name),
     Subcommand(
         "TRACKING ON|OFF [REDIRECT <id>] [PREFIX <prefix> ...] [BCAST] [OPTIN] [OPTOUT] [NOLOOP]",
         -3,
         "Tells the client when something changes that it has read.",
-        tracking.switch,
+        tracking.client_tracking,
     ),
     Subcommand(
-        "TRACKINGINFO", 2, "Shows the options of TRACKING for this connection.", tracking.info
+        "TRACKINGINFO",
+        2,
+        "Shows the options of TRACKING for this connection.",
+        tracking.client_trackinginfo,
     ),
     Subcommand(
         "UNBLOCK <id> [TIMEOUT|ERROR]",
         -3,
         "Ends the blocking command of a client at any node.",
-        client_commands.unblock,
+        client_commands.client_unblock,
     ),
     Subcommand("UNPAUSE", 2, "Ends a PAUSE.", _unpause),
 )

@@ -14,15 +14,15 @@ from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.hyperloglog import self_test
 from kvstore.errors import BadRequestError
-from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
+from kvstore.handlers.subcommands import Subcommand, SubcommandTable, check_max_args
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply, Verbatim
 from kvstore.service.client import Client
-from kvstore.service.cluster_query import Question
+from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
-from kvstore.service.stats import Timer
-from kvstore.state.entry_payload import decode_words, encode_words
-from kvstore.state.slow_log import SlowCommand
+from kvstore.service.stats import LatencyTracker
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.state.slow_log import SlowLogEntry
 
 
 def monitor(client: Client, argv: Argv) -> Reply:
@@ -33,28 +33,28 @@ def monitor(client: Client, argv: Argv) -> Reply:
 
 # ---- SLOWLOG -------------------------------------------------------------------------------------
 
-SLOW_SHOWN: Final = 10
+SLOWLOG_DEFAULT_COUNT: Final = 10
 
 
-class _SlowCommands(NamedTuple):
+class _NodeSlowLog(NamedTuple):
     """One node's answer to a slow log query."""
 
-    leads: bool
+    is_leader: bool
     own_count: int  # entries that only this node has
     log_count: int  # entries for replicated commands, which every node may have
-    newest: Sequence[SlowCommand]
+    newest: Sequence[SlowLogEntry]
 
     @classmethod
-    def decode(cls, words: Argv) -> _SlowCommands:
+    def decode(cls, args: Argv) -> _NodeSlowLog:
         """Decode the answer of ``_local_slow_log``."""
-        _, [(leads, own_count, log_count), *entries] = decode_words(*words)
-        newest = [*map(SlowCommand.decode, entries)]
+        _, [(leads, own_count, log_count), *entries] = decode_argvs(*args)
+        newest = [*map(SlowLogEntry.decode, entries)]
         return cls(leads == b"1", int(own_count), int(log_count), newest)
 
 
-def _slow_here(service: Service, words: Argv) -> Sequence[bytes]:
+def _local_slow_log(service: Service, args: Argv) -> Sequence[bytes]:
     """Return this node's newest local and replicated entries, up to the given count (-1: all)."""
-    count = int(words[0])
+    count = int(args[0])
     entries = service.machine.slow_log.entries.copy()
     own = [entry for entry in entries if not entry.index]
     of_log = [entry for entry in entries if entry.index]
@@ -62,30 +62,30 @@ def _slow_here(service: Service, words: Argv) -> Sequence[bytes]:
         *(each[max(0, len(each) - count) if count >= 0 else 0 :] for each in (own, of_log))
     )
     numbers = [b"%d" % each for each in (service.node.is_leader, len(own), len(of_log))]
-    return [encode_words(0, [numbers, *(entry.encode() for entry in newest)])]
+    return [encode_argvs(0, [numbers, *(entry.encode() for entry in newest)])]
 
 
-def _forget_slow_here(service: Service, words: Argv) -> Sequence[bytes]:
+def _reset_local_slow_log(service: Service, args: Argv) -> Sequence[bytes]:
     service.machine.slow_log.entries.clear()
     return []
 
 
-_SLOW: Final = Question("SLOW", _slow_here, reads=True)
-_FORGET_SLOW: Final = Question("FORGET SLOW", _forget_slow_here)
+_SLOWLOG_QUERY: Final = ClusterQuery("SLOW", _local_slow_log, reads=True)
+_RESET_SLOWLOG_QUERY: Final = ClusterQuery("FORGET SLOW", _reset_local_slow_log)
 
 
-def _ask_slow(client: Client, count: int) -> tuple[Sequence[_SlowCommands], _SlowCommands]:
+def _query_slow_logs(client: Client, count: int) -> tuple[Sequence[_NodeSlowLog], _NodeSlowLog]:
     """Return all nodes' slow logs, and the one to use for replicated commands: the primary's if it
     answers.
     """
-    found = client.service.all_nodes.ask(_SLOW, b"%d" % count).found
-    answers = [_SlowCommands.decode(words) for words in found]
-    return answers, next((each for each in answers if each.leads), answers[0])
+    found = client.service.cluster_queries.query_all(_SLOWLOG_QUERY, b"%d" % count).found
+    answers = [_NodeSlowLog.decode(args) for args in found]
+    return answers, next((each for each in answers if each.is_leader), answers[0])
 
 
-def _slow_commands(client: Client, argv: Argv) -> Reply:
-    check_words(argv, 3)
-    count = SLOW_SHOWN
+def _slowlog_get(client: Client, argv: Argv) -> Reply:
+    check_max_args(argv, 3)
+    count = SLOWLOG_DEFAULT_COUNT
     if len(argv) > 2:
         try:
             count = parse_int(argv[2])
@@ -93,13 +93,13 @@ def _slow_commands(client: Client, argv: Argv) -> Reply:
             count = -2
         if count < -1:
             raise BadRequestError("count should be greater than or equal to -1")
-    answers, primary = _ask_slow(client, count)
+    answers, primary = _query_slow_logs(client, count)
     entries = [
         entry for each in answers for entry in each.newest if not entry.index or each is primary
     ]
     # Only the node that received a write knows its client.
     clients = {
-        (entry.index, *entry.words): (entry.address.encode(), entry.client_name)
+        (entry.index, *entry.args): (entry.address.encode(), entry.client_name)
         for each in answers
         for entry in each.newest
         if entry.index and entry.address
@@ -110,83 +110,83 @@ def _slow_commands(client: Client, argv: Argv) -> Reply:
             entry.id,
             entry.unix_s,
             entry.duration_us,
-            [*entry.words],
-            *clients.get((entry.index, *entry.words), (entry.address.encode(), entry.client_name)),
+            [*entry.args],
+            *clients.get((entry.index, *entry.args), (entry.address.encode(), entry.client_name)),
         ]
         for entry in entries[: None if count < 0 else count]
     ]
 
 
-def _slow_count(client: Client, argv: Argv) -> Reply:
-    answers, primary = _ask_slow(client, 0)
+def _slowlog_len(client: Client, argv: Argv) -> Reply:
+    answers, primary = _query_slow_logs(client, 0)
     return sum(each.own_count for each in answers) + primary.log_count
 
 
-def _forget_slow_commands(client: Client, argv: Argv) -> Reply:
-    client.service.all_nodes.ask(_FORGET_SLOW)
+def _slowlog_reset(client: Client, argv: Argv) -> Reply:
+    client.service.cluster_queries.query_all(_RESET_SLOWLOG_QUERY)
     return OK
 
 
-slowlog: Final = Subcommands(
+slowlog: Final = SubcommandTable(
     "SLOWLOG",
     Subcommand(
         "GET [<count>]",
         -2,
         "Shows the latest commands that kept a node busy for long; -1: all. Each has its number, Unix"
         " time, microseconds, arguments, and the client's address and name.",
-        _slow_commands,
+        _slowlog_get,
     ),
-    Subcommand("LEN", 2, "Returns how many there are.", _slow_count),
-    Subcommand("RESET", 2, "Deletes them.", _forget_slow_commands),
+    Subcommand("LEN", 2, "Returns how many there are.", _slowlog_len),
+    Subcommand("RESET", 2, "Deletes them.", _slowlog_reset),
 )
 
 
 # ---- LATENCY -------------------------------------------------------------------------------------
 
 
-def _timers(client: Client) -> dict[bytes, Timer]:
+def _latency_trackers(client: Client) -> dict[bytes, LatencyTracker]:
     """Return the latency trackers by event name."""
     return {b"read": client.service.statistics.reads, b"write": client.service.statistics.writes}
 
 
-def _latest(client: Client, argv: Argv) -> Reply:
+def _latency_latest(client: Client, argv: Argv) -> Reply:
     return [
         [name, *timer.spikes[-1], timer.longest_spike_ms]
-        for name, timer in _timers(client).items()
+        for name, timer in _latency_trackers(client).items()
         if timer.spikes
     ]
 
 
-def _history(client: Client, argv: Argv) -> Reply:
-    timer = _timers(client).get(argv[2].lower())
+def _latency_history(client: Client, argv: Argv) -> Reply:
+    timer = _latency_trackers(client).get(argv[2].lower())
     return [list(spike) for spike in timer.spikes.copy()] if timer else []
 
 
-def _forget_spikes(client: Client, argv: Argv) -> Reply:
-    names = {word.lower() for word in argv[2:]}
+def _latency_reset(client: Client, argv: Argv) -> Reply:
+    names = {arg.lower() for arg in argv[2:]}
     return sum(
-        timer.forget_spikes()
-        for name, timer in _timers(client).items()
+        timer.reset_spikes()
+        for name, timer in _latency_trackers(client).items()
         if not names or name in names
     )
 
 
-def _histogram(client: Client, argv: Argv) -> Reply:
-    names = {word.lower() for word in argv[2:]}
+def _latency_histogram(client: Client, argv: Argv) -> Reply:
+    names = {arg.lower() for arg in argv[2:]}
     return {
         name: {b"calls": sum(timer.counts), b"histogram_usec": _cumulative(timer)}
-        for name, timer in _timers(client).items()
+        for name, timer in _latency_trackers(client).items()
         if any(timer.counts) and (not names or name in names)
     }
 
 
-def _cumulative(timer: Timer) -> dict[bytes, Reply]:
+def _cumulative(timer: LatencyTracker) -> dict[bytes, Reply]:
     """Return the cumulative counts for 1, 2, 4 ... microseconds, omitting empty buckets."""
     sums = itertools.accumulate(timer.counts)
     return {b"%d" % 2**power: total for power, total in enumerate(sums) if timer.counts[power]}
 
 
-def _advise(client: Client, argv: Argv) -> Reply:
+def _latency_doctor(client: Client, argv: Argv) -> Reply:
     node_id = client.service.node.identity.node_id
     if client.service.statistics.reads.spike_s == math.inf:
         return Verbatim(
@@ -195,38 +195,38 @@ def _advise(client: Client, argv: Argv) -> Reply:
         )
     rows = [
         f"{node_id}, {name.decode()}: {len(timer.spikes)} spikes, the longest took {timer.longest_spike_ms} ms\n"
-        for name, timer in _timers(client).items()
+        for name, timer in _latency_trackers(client).items()
     ]
     advice = "LATENCY HISTORY read|write has each one of this node, SLOWLOG GET the slow commands of all.\n"
     return Verbatim("".join([*rows, advice]))
 
 
-latency: Final = Subcommands(
+latency: Final = SubcommandTable(
     "LATENCY",
-    Subcommand("DOCTOR", 2, "Returns a human-readable report about this node.", _advise),
+    Subcommand("DOCTOR", 2, "Returns a human-readable report about this node.", _latency_doctor),
     Subcommand(
         "HISTOGRAM [read|write ...]",
         -2,
         "Counts the requests that took up to 1, 2, 4 ... microseconds at this node.",
-        _histogram,
+        _latency_histogram,
     ),
     Subcommand(
         "HISTORY read|write",
         3,
         "Shows the longest latency of each second that had a spike at this node.",
-        _history,
+        _latency_history,
     ),
     Subcommand(
         "LATEST",
         2,
         "Shows the latest spike of reads and of writes at this node, and the longest.",
-        _latest,
+        _latency_latest,
     ),
     Subcommand(
         "RESET [read|write ...]",
         -2,
         "Deletes the history of this node. Returns how many kinds had one.",
-        _forget_spikes,
+        _latency_reset,
     ),
 )
 

@@ -24,8 +24,8 @@ from typing import Final
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
-from kvstore.handlers.advertised_master import settled_status, told_status
-from kvstore.handlers.subcommands import Subcommand, Subcommands
+from kvstore.handlers.advertised_master import advertised_status, settled_status
+from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.arguments import parse_int, printable
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
 from kvstore.protocol.request_checks import SWITCH_CHANNEL
@@ -56,7 +56,7 @@ class NoQuorumError(KVError):
     resp_code = "NOQUORUM"
 
 
-def is_about_primary(argv: Argv) -> bool:
+def depends_on_primary(argv: Argv) -> bool:
     """Whether this subcommand should wait while no primary is known."""
     return len(argv) > 1 and argv[1].upper() in _ABOUT_THE_PRIMARY
 
@@ -81,17 +81,17 @@ def _is_up(member: MemberStatus) -> bool:
     return member.link in ("", "up")  # "": this node itself
 
 
-def _full(status: NodeStatus) -> list[MemberStatus]:
+def _data_members(status: NodeStatus) -> list[MemberStatus]:
     """All members but the witness."""
     return [each for each in status.members if not each.member.witness]
 
 
 def reached_secondaries(status: NodeStatus) -> list[MemberStatus]:
     """Return the other data members that this node is connected to."""
-    return [member for member in _full(status) if member.link == "up"]
+    return [member for member in _data_members(status) if member.link == "up"]
 
 
-def sure_copies(members: Membership) -> int:
+def guaranteed_copies(members: Membership) -> int:
     """Return how many voters besides the primary must have a committed write, excluding the witness."""
     return max(0, members.quorum - 1 - (len(members.voters) - len(members.full.voters)))
 
@@ -104,7 +104,7 @@ def offset_of(replica: MemberStatus, status: NodeStatus) -> int:
 # ---- SENTINEL ------------------------------------------------------------------------------------
 
 
-def masters(
+def sentinel_masters(
     status: NodeStatus, service_name: str, *, has_replicas: bool
 ) -> list[dict[bytes, Reply]]:
     """Return the SENTINEL MASTERS entry, if the master is known."""
@@ -114,25 +114,29 @@ def masters(
     more: dict[bytes, Reply] = {
         b"role-reported": b"master",
         b"config-epoch": b"%d" % status.term,
-        b"num-slaves": b"%d" % (len(secondaries(status)) if has_replicas else 0),
+        b"num-slaves": b"%d" % (len(sentinel_replicas(status)) if has_replicas else 0),
         b"num-other-sentinels": b"%d" % (len(status.members) - 1),
         b"quorum": b"%d" % _majority(status),
     }
-    return [_instance(service_name, primary, "master") | more]
+    return [_instance_fields(service_name, primary, "master") | more]
 
 
-def secondaries(status: NodeStatus) -> list[Reply]:
+def sentinel_replicas(status: NodeStatus) -> list[Reply]:
     """Return the other members, described as replicas of the master."""
     master = known_primary(status)
-    return [] if master is None else [_secondary(other, master) for other in _others(status)]
+    return (
+        []
+        if master is None
+        else [_replica_entry(other, master) for other in _replica_members(status)]
+    )
 
 
-def _others(status: NodeStatus) -> list[MemberStatus]:
+def _replica_members(status: NodeStatus) -> list[MemberStatus]:
     """Return all data members except the master."""
-    return [each for each in _full(status) if not each.is_leader]
+    return [each for each in _data_members(status) if not each.is_leader]
 
 
-def _secondary(status: MemberStatus, master: Member) -> Reply:
+def _replica_entry(status: MemberStatus, master: Member) -> Reply:
     member, is_up = status.member, _is_up(status)
     more: dict[bytes, Reply] = {
         b"role-reported": b"slave",
@@ -143,21 +147,21 @@ def _secondary(status: MemberStatus, master: Member) -> Reply:
         b"replica-announced": b"1",
     }
     name = str(Address(member.host, member.port))
-    return _instance(name, member, "slave" if is_up else "slave,s_down,disconnected") | more
+    return _instance_fields(name, member, "slave" if is_up else "slave,s_down,disconnected") | more
 
 
 def sentinels(status: NodeStatus) -> Reply:
     """Return all other nodes, described as Sentinels."""
     me = status.identity.member_id
-    return [_sentinel(m) for m in status.members if m.member.member_id != me]
+    return [_sentinel_entry(m) for m in status.members if m.member.member_id != me]
 
 
-def _sentinel(member: MemberStatus) -> Reply:
+def _sentinel_entry(member: MemberStatus) -> Reply:
     flags = "sentinel" if _is_up(member) else "sentinel,s_down,disconnected"
-    return _instance(redis_id(member.member.member_id), member.member, flags)
+    return _instance_fields(redis_id(member.member.member_id), member.member, flags)
 
 
-def _instance(name: str, member: Member, flags: str) -> dict[bytes, Reply]:
+def _instance_fields(name: str, member: Member, flags: str) -> dict[bytes, Reply]:
     """Return the fields that Sentinel reports for any server. Clients expect numbers as strings."""
     return {
         b"name": name.encode(),
@@ -192,7 +196,7 @@ def check_quorum(status: NodeStatus) -> Reply:
     )
 
 
-class SwitchNews:
+class SwitchMasterNotifier:
     """Publishes +switch-master to local subscribers when the master changes, as a Sentinel does.
 
     Some clients continue only after that. As with Sentinel, each node publishes what it has seen
@@ -204,50 +208,50 @@ class SwitchNews:
         self._seen = 0, ""  # the leader change count and the advertised master
         self._address: Address | None = None  # of the last known master
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """Publish the events if the master has changed. Called periodically by one thread."""
         service, (changes, _) = self._service, self._seen
-        seen = service.node.driver.leader_changes, service.signposts.master
+        seen = service.node.driver.leader_changes, service.routing.master
         if seen == self._seen:
             return
-        status = told_status(service)
+        status = advertised_status(service)
         if (master := known_primary(status)) is None:
             return
         self._seen = seen
         # Another node may have led since the last call, and clients may have been sent there. That
         # is harmless if it still serves them.
-        is_back = seen[0] > changes + 1 and not service.full_nodes_serve_all
+        is_back = seen[0] > changes + 1 and not service.full_nodes_serve_as_secondaries
         new = Address(master.host, master.port)
         # Clients that asked before any master was known wait for an event about the first one too.
         old = self._address or new
         if new != self._address or is_back:
             log.info("announced to Redis clients master=%s", master.node_id)
             name = service.settings.service_name
-            self._tell(SWITCH_CHANNEL, name, *old, *new)
+            self._publish(SWITCH_CHANNEL, name, *old, *new)
             for other in (
-                _others(status) if service.full_nodes_serve_all else ()
+                _replica_members(status) if service.full_nodes_serve_as_secondaries else ()
             ):  # node-redis needs these
-                place = Address(other.member.host, other.member.port)
-                self._tell(REPLICA_CHANNEL, "slave", place, *place, "@", name, *new)
+                address = Address(other.member.host, other.member.port)
+                self._publish(REPLICA_CHANNEL, "slave", address, *address, "@", name, *new)
         self._address = new
 
-    def _tell(self, channel: bytes, *words: object) -> None:
-        self._service.feeds.pubsub.publish(channel, " ".join(map(str, words)).encode())
+    def _publish(self, channel: bytes, *fields: object) -> None:
+        self._service.feeds.pubsub.publish(channel, " ".join(map(str, fields)).encode())
 
 
 # ---- CLUSTER -------------------------------------------------------------------------------------
 
 
-def slots(status: NodeStatus) -> Reply:
+def cluster_slots(status: NodeStatus) -> Reply:
     """Return the single slot range, with the master before the replicas. Raises NoPrimaryError."""
-    return [[0, SLOTS - 1, *map(_address, _shard(status))]]
+    return [[0, SLOTS - 1, *map(_address, _shard_members(status))]]
 
 
-def _shard(status: NodeStatus) -> list[MemberStatus]:
+def _shard_members(status: NodeStatus) -> list[MemberStatus]:
     """The master, then the other members that this node reaches. Raises NoPrimaryError."""
     if known_primary(status) is None:
         raise NoPrimaryError
-    reached = [m for m in _full(status) if m.is_leader or _is_up(m)]
+    reached = [m for m in _data_members(status) if m.is_leader or _is_up(m)]
     return sorted(reached, key=lambda m: not m.is_leader)
 
 
@@ -256,7 +260,7 @@ def _address(status: MemberStatus) -> Reply:
     return [member.host.encode(), member.port, redis_id(member.member_id).encode(), {}]
 
 
-def shards(status: NodeStatus) -> Reply:
+def cluster_shards(status: NodeStatus) -> Reply:
     """Return the reply to CLUSTER SHARDS. Raises NoPrimaryError."""
     nodes: Reply = [
         {
@@ -268,14 +272,14 @@ def shards(status: NodeStatus) -> Reply:
             b"replication-offset": status.commit_index,
             b"health": b"online",
         }
-        for each in _shard(status)
+        for each in _shard_members(status)
     ]
     return [{b"slots": [0, SLOTS - 1], b"nodes": nodes}]
 
 
-def nodes(status: NodeStatus) -> Reply:
+def cluster_nodes(status: NodeStatus) -> Reply:
     """Return the reply to CLUSTER NODES: a line per data member."""
-    return Verbatim("".join(f"{_node_line(status, each)}\n" for each in _full(status)))
+    return Verbatim("".join(f"{_node_line(status, each)}\n" for each in _data_members(status)))
 
 
 def _node_line(status: NodeStatus, each: MemberStatus) -> str:
@@ -300,23 +304,27 @@ def _node_line(status: NodeStatus, each: MemberStatus) -> str:
     )
 
 
-def replicas(status: NodeStatus, wanted: str) -> Reply:
+def cluster_replicas(status: NodeStatus, wanted: str) -> Reply:
     """The lines of all members but the master, if ``wanted`` is its id. Raises BadRequestError."""
     primary = known_primary(status)
     if primary is not None and wanted == redis_id(primary.member_id):
-        return [_node_line(status, m).encode() for m in _full(status) if m.member != primary]
-    if wanted in (redis_id(m.member.member_id) for m in _full(status)):
+        return [
+            _node_line(status, m).encode() for m in _data_members(status) if m.member != primary
+        ]
+    if wanted in (redis_id(m.member.member_id) for m in _data_members(status)):
         raise BadRequestError("The specified node is not a master")
     raise BadRequestError(f"Unknown node {wanted}")
 
 
-def info(status: NodeStatus) -> Reply:
+def cluster_info(status: NodeStatus) -> Reply:
     """Return the reply to CLUSTER INFO."""
     is_ok = known_primary(status) is not None
-    return _info(is_ok=is_ok, nodes_count=len(_full(status)), size=1, epoch=status.term)
+    return _format_cluster_info(
+        is_ok=is_ok, nodes_count=len(_data_members(status)), size=1, epoch=status.term
+    )
 
 
-def _info(*, is_ok: bool, nodes_count: int, size: int, epoch: int) -> Reply:
+def _format_cluster_info(*, is_ok: bool, nodes_count: int, size: int, epoch: int) -> Reply:
     fields = {
         "cluster_state": "ok" if is_ok else "fail",
         "cluster_slots_assigned": SLOTS,
@@ -331,7 +339,7 @@ def _info(*, is_ok: bool, nodes_count: int, size: int, epoch: int) -> Reply:
     return Verbatim("".join(f"{name}:{value}\r\n" for name, value in fields.items()))
 
 
-def links(status: NodeStatus) -> Reply:
+def cluster_links(status: NodeStatus) -> Reply:
     """Return this node's connections to its peers."""
     return [
         {
@@ -350,7 +358,7 @@ def links(status: NodeStatus) -> Reply:
 # ---- CLUSTER after a migration to another store ----
 
 
-def other_slots(shards: Sequence[Shard]) -> Reply:
+def migrated_slots(shards: Sequence[Shard]) -> Reply:
     """Return the target store's slots, so that clients continue there."""
     return [
         [s.first, s.last, *([n.host.encode(), n.port, n.id.encode(), {}] for n in s.nodes)]
@@ -366,7 +374,7 @@ def _by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shard]]:
     return found
 
 
-def other_shards(shards: Sequence[Shard]) -> Reply:
+def migrated_shards(shards: Sequence[Shard]) -> Reply:
     """Return the target store's shards. Each master appears once, with all its ranges."""
     return [
         {
@@ -388,16 +396,16 @@ def other_shards(shards: Sequence[Shard]) -> Reply:
     ]
 
 
-def other_nodes(shards: Sequence[Shard], myself: str) -> Reply:
+def migrated_nodes(shards: Sequence[Shard], myself: str) -> Reply:
     """Return a line per node of the target store, after ``myself`` for this node."""
     lines = [
         myself,
-        *(line for master in _by_master(shards) for line in _other_lines(shards, master)),
+        *(line for master in _by_master(shards) for line in _migrated_node_lines(shards, master)),
     ]
     return Verbatim("".join(f"{line}\n" for line in lines))
 
 
-def _other_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
+def _migrated_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
     """The line of a master, and then those of its replicas."""
     ranges = _by_master(shards)[master]
     slots = " ".join(
@@ -407,25 +415,27 @@ def _other_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
     lines = []
     for node in dict.fromkeys(node for each in ranges for node in each.nodes):
         role, more = ("master -", f" {slots}") if node == master else (f"slave {master.id}", "")
-        place = f"{node}@{node.port + PEER_PORT_OFFSET}"
-        lines.append(f"{node.id} {place} {role} 0 0 0 connected{more}")
+        address = f"{node}@{node.port + PEER_PORT_OFFSET}"
+        lines.append(f"{node.id} {address} {role} 0 0 0 connected{more}")
     return lines
 
 
-def other_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
+def migrated_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
     """The lines of a master's replicas. Raises BadRequestError."""
     for master in _by_master(shards):
         if master.id == wanted:
-            return [line.encode() for line in _other_lines(shards, master)[1:]]
+            return [line.encode() for line in _migrated_node_lines(shards, master)[1:]]
     if wanted in (node.id for shard in shards for node in shard.nodes):
         raise BadRequestError("The specified node is not a master")
     raise BadRequestError(f"Unknown node {wanted}")
 
 
-def other_info(shards: Sequence[Shard]) -> Reply:
+def migrated_info(shards: Sequence[Shard]) -> Reply:
     """Return CLUSTER INFO for the target store, counting this node as one of its nodes."""
     nodes = {node for shard in shards for node in shard.nodes}
-    return _info(is_ok=True, nodes_count=len(nodes) + 1, size=len(_by_master(shards)), epoch=0)
+    return _format_cluster_info(
+        is_ok=True, nodes_count=len(nodes) + 1, size=len(_by_master(shards)), epoch=0
+    )
 
 
 # ---- The commands --------------------------------------------------------------------------------
@@ -433,25 +443,25 @@ def other_info(shards: Sequence[Shard]) -> Reply:
 _Function = Callable[[Client, Argv], Reply]
 
 
-def _told(reply: Callable[[NodeStatus], Reply]) -> _Function:
+def _status_handler(reply: Callable[[NodeStatus], Reply]) -> _Function:
     """Return a handler that builds its reply from the advertised status."""
     return lambda client, argv: reply(settled_status(client.service))
 
 
-def _where_keys_are(
+def _local_or_migrated(
     here: Callable[[NodeStatus], Reply], elsewhere: Callable[[Sequence[Shard]], Reply]
 ) -> _Function:
     """Return a handler that uses ``here``, or ``elsewhere`` after a migration."""
 
     def answer(client: Client, argv: Argv) -> Reply:
-        if shards := client.service.signposts.other_shards:
+        if shards := client.service.routing.other_shards:
             return elsewhere(shards)
         return here(settled_status(client.service))
 
     return answer
 
 
-def _if_ours(function: _Function) -> _Function:
+def _require_service_name(function: _Function) -> _Function:
     """Wrap a handler to reject any other service name."""
 
     def answer(client: Client, argv: Argv) -> Reply:
@@ -464,13 +474,17 @@ def _if_ours(function: _Function) -> _Function:
 
 def _secondaries(client: Client, argv: Argv) -> Reply:
     service = client.service
-    return secondaries(settled_status(service)) if service.full_nodes_serve_all else []
+    return (
+        sentinel_replicas(settled_status(service))
+        if service.full_nodes_serve_as_secondaries
+        else []
+    )
 
 
 def _masters(client: Client, argv: Argv) -> list[dict[bytes, Reply]]:
     service = client.service
     name, status = service.settings.service_name, settled_status(service)
-    return masters(status, name, has_replicas=service.full_nodes_serve_all)
+    return sentinel_masters(status, name, has_replicas=service.full_nodes_serve_as_secondaries)
 
 
 def _master(client: Client, argv: Argv) -> Reply:
@@ -490,10 +504,10 @@ def _my_id(client: Client, argv: Argv) -> Reply:
     return redis_id(client.service.node.identity.member_id).encode()
 
 
-_SENTINEL: Final = Subcommands(
+_SENTINEL: Final = SubcommandTable(
     "SENTINEL",
     Subcommand("MASTERS", 2, "Describes the master, in a list of one.", _masters),
-    Subcommand("MASTER <service>", 3, "Describes the master.", _if_ours(_master)),
+    Subcommand("MASTER <service>", 3, "Describes the master.", _require_service_name(_master)),
     Subcommand(
         "GET-MASTER-ADDR-BY-NAME <service>",
         3,
@@ -504,20 +518,20 @@ _SENTINEL: Final = Subcommands(
         "SENTINELS <service>",
         3,
         "Describes the other nodes, as Sentinels.",
-        _if_ours(_told(sentinels)),
+        _require_service_name(_status_handler(sentinels)),
     ),
     Subcommand(
         "REPLICAS <service>",
         3,
         "Describes the other nodes, as replicas that serve all clients.",
-        _if_ours(_secondaries),
+        _require_service_name(_secondaries),
     ),
-    Subcommand("SLAVES <service>", 3, "The same as REPLICAS.", _if_ours(_secondaries)),
+    Subcommand("SLAVES <service>", 3, "The same as REPLICAS.", _require_service_name(_secondaries)),
     Subcommand(
         "CKQUORUM <service>",
         3,
         "Checks whether this node reaches a majority of the voters.",
-        _if_ours(_told(check_quorum)),
+        _require_service_name(_status_handler(check_quorum)),
     ),
     Subcommand("MYID", 2, "Returns the id of this node.", _my_id),
 )
@@ -527,18 +541,18 @@ def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
     # Some clients look for themselves in the map. A master without slots gets no request about keys.
     name = redis_id(service.node.identity.member_id)
-    place = Address(settings.advertise_host, settings.advertise_port)
-    myself = f"{name} {place}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"
-    if shards := service.signposts.other_shards:
-        return other_nodes(shards, myself)
-    lines = nodes(settled_status(service))
+    address = Address(settings.advertise_host, settings.advertise_port)
+    myself = f"{name} {address}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"
+    if shards := service.routing.other_shards:
+        return migrated_nodes(shards, myself)
+    lines = cluster_nodes(settled_status(service))
     return Verbatim(f"{myself}\n{lines}") if settings.witness else lines
 
 
 def _replicas(client: Client, argv: Argv) -> Reply:
-    if shards := client.service.signposts.other_shards:
-        return other_replicas(shards, printable(argv[2]))
-    return replicas(settled_status(client.service), printable(argv[2]))
+    if shards := client.service.routing.other_shards:
+        return migrated_replicas(shards, printable(argv[2]))
+    return cluster_replicas(settled_status(client.service), printable(argv[2]))
 
 
 def _key_slot(client: Client, argv: Argv) -> Reply:
@@ -568,19 +582,32 @@ def _keys_in(client: Client, slot: int) -> list[bytes]:
         return [key for key in client.service.store.databases[0] if crc16_slot(key) == slot]
 
 
-_CLUSTER: Final = Subcommands(
+_CLUSTER: Final = SubcommandTable(
     "CLUSTER",
     Subcommand(
-        "SLOTS", 2, "Lists the nodes. Each has all slots.", _where_keys_are(slots, other_slots)
+        "SLOTS",
+        2,
+        "Lists the nodes. Each has all slots.",
+        _local_or_migrated(cluster_slots, migrated_slots),
     ),
     Subcommand(
-        "SHARDS", 2, "Like SLOTS, with more about each node.", _where_keys_are(shards, other_shards)
+        "SHARDS",
+        2,
+        "Like SLOTS, with more about each node.",
+        _local_or_migrated(cluster_shards, migrated_shards),
     ),
     Subcommand("NODES", 2, "Returns a line for each node.", _nodes),
     Subcommand("REPLICAS <id>", 3, "Returns the lines of this master's replicas.", _replicas),
     Subcommand("SLAVES <id>", 3, "The same as REPLICAS.", _replicas),
-    Subcommand("INFO", 2, "Returns the state of the cluster.", _where_keys_are(info, other_info)),
-    Subcommand("LINKS", 2, "Lists this node's connections to the others.", _told(links)),
+    Subcommand(
+        "INFO",
+        2,
+        "Returns the state of the cluster.",
+        _local_or_migrated(cluster_info, migrated_info),
+    ),
+    Subcommand(
+        "LINKS", 2, "Lists this node's connections to the others.", _status_handler(cluster_links)
+    ),
     Subcommand("MYID", 2, "Returns the id of this node.", _my_id),
     Subcommand("KEYSLOT <key>", 3, "Returns the slot of a key.", _key_slot),
     Subcommand(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from kvstore.commands.change_messages import Form
+from kvstore.commands.change_messages import MessageFormat
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.protocol.arguments import canonical_int
@@ -22,13 +22,13 @@ def follow(client: Client, argv: Argv) -> Reply:
     """FOLLOW. The reply is a push, like the changes."""
     if client.watcher is not None:
         raise BadRequestError("this connection follows keys already: open another, or say RESET")
-    form = Form.LINES if client.language == "lines" else Form(client.protocol)
-    tell_changes(client, *begin_to_follow(client, *_parse(argv), form))
+    form = MessageFormat.LINES if client.language == "lines" else MessageFormat(client.protocol)
+    start_watching(client, *create_watcher(client, *_parse_follow(argv), form))
     return None
 
 
-def begin_to_follow(
-    client: Client, patterns: Sequence[bytes], since: int | None, form: Form
+def create_watcher(
+    client: Client, patterns: Sequence[bytes], since: int | None, form: MessageFormat
 ) -> tuple[Watcher, int]:
     """Return a watcher and the revision that it starts after. 0 means: send the current keys first.
 
@@ -38,49 +38,51 @@ def begin_to_follow(
     if len(patterns) > PATTERNS_MAX:
         raise TooLargeError(f"a client may follow {PATTERNS_MAX} patterns at most")
     service = client.service
-    if not service.store.system_text(CHANGES_KEPT):
-        service.proposals.change_text(
+    if not service.store.system_value(CHANGES_KEPT):
+        service.proposer.update_system_key(
             CHANGES_KEPT, USERS_LEVEL, lambda text: None if text else b"yes"
         )
     # Start after everything that any client can have seen.
-    service.node.read_barrier(may_follow=True)
-    if moved_away := service.store.moved_away:
+    service.node.read_barrier(forward_to_leader=True)
+    if moved_away := service.store.migrated_error:
         raise moved_away
-    assert client.outbox is not None
+    assert client.output_buffer is not None
     watcher = Watcher(
-        *(client.outbox, form, client.database, patterns),
+        *(client.output_buffer, form, client.database, patterns),
         may_read=client.may_read,
-        cut_off=client.link.cut_off,
+        disconnect=client.socket.disconnect,
     )
-    return watcher, service.feeds.changes.begin(since)
+    return watcher, service.feeds.changes.start_revision(since)
 
 
-def tell_changes(client: Client, watcher: Watcher, since: int) -> None:
+def start_watching(client: Client, watcher: Watcher, since: int) -> None:
     """Start the watcher's stream. May block while sending the current keys. Raises KVError or OSError."""
     changes = client.service.feeds.changes
     if since == 0:
-        since = changes.begin(None)
-        for message in changes.present(watcher, since, client.service.node.cluster_clock.now_ms()):
-            watcher.outbox.send(message)
-    changes.join(watcher, since)
+        since = changes.start_revision(None)
+        for message in changes.initial_snapshot(
+            watcher, since, client.service.node.cluster_clock.now_ms()
+        ):
+            watcher.output_buffer.send(message)
+    changes.add_watcher(watcher, since)
     client.watcher = watcher
 
 
-def _parse(argv: Argv) -> tuple[Sequence[bytes], int | None]:
+def _parse_follow(argv: Argv) -> tuple[Sequence[bytes], int | None]:
     """Return the patterns and the SINCE revision, if any. Raises BadRequestError."""
-    places = [at for at, word in enumerate(argv) if at > 1 and word.upper() == _SINCE]
-    if not places:
+    positions = [at for at, arg in enumerate(argv) if at > 1 and arg.upper() == _SINCE]
+    if not positions:
         return argv[1:], None
-    if places != [len(argv) - 2]:
+    if positions != [len(argv) - 2]:
         raise BadRequestError(
             "SINCE needs a revision after it, and may appear only once, at the end"
         )
     return argv[1:-2], parse_since(argv[-1])
 
 
-def parse_since(word: bytes) -> int:
+def parse_since(arg: bytes) -> int:
     """Parse a revision or 0. Raises BadRequestError."""
-    since = canonical_int(word)
+    since = canonical_int(arg)
     if since is None or since < 0:
         raise BadRequestError("SINCE needs the revision up to which you know everything, or 0")
     return since

@@ -31,9 +31,9 @@ from functools import lru_cache
 from typing import Final
 
 from kvstore.commands.registry import COMMANDS
-from kvstore.feeds.pubsub import Kind
+from kvstore.feeds.pubsub import SubscriptionKind
 from kvstore.handlers.admin_commands import NodeRole
-from kvstore.handlers.advertised_master import told_status
+from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.discovery_commands import (
     is_serving_primary,
     known_primary,
@@ -51,7 +51,7 @@ from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM
 from raft.core.membership import Member
 from raft.status import MemberStatus, NodeStatus
-from raft.util.histogram import Durations
+from raft.util.histogram import LatencyHistogram
 from raft.util.libc import IS_LINUX
 
 # As Redis' latency-tracking-info-percentiles, in thousandths.
@@ -64,34 +64,34 @@ def command_stats(service: Service) -> Mapping[str, object]:
     errors: Counter[str] = Counter()
     for (name, _), count in list(statistics.error_counts.items()):
         errors[name] += count
-    timers: dict[str, Durations] = {
+    timers: dict[str, LatencyHistogram] = {
         "read": statistics.reads,
         "write": statistics.writes,
         "script": statistics.scripts,
     }
-    rows: dict[str, object] = {}
+    fields: dict[str, object] = {}
     done = statistics.command_counts.copy()
     for name in sorted(done.keys() | errors.keys()):
-        command = COMMANDS.get(name.partition("|")[0])
-        if command is None:
+        spec = COMMANDS.get(name.partition("|")[0])
+        if spec is None:
             continue
         rejected = statistics.rejected_counts[name]
         failed = errors[name] - rejected
         calls = done[name] + failed
         usec = 1e6 * statistics.busy_s.get(name, 0.0)
         for flag, timer in timers.items():
-            if flag in command.flags:
+            if flag in spec.flags:
                 usec = 1e6 * calls * timer.total_s / max(sum(timer.counts), 1)
-        rows[f"cmdstat_{name.lower()}"] = (
-            f"{_timed(calls, usec)},rejected_calls={rejected},failed_calls={failed}"
+        fields[f"cmdstat_{name.lower()}"] = (
+            f"{_format_timing(calls, usec)},rejected_calls={rejected},failed_calls={failed}"
         )
     for name in ("read", "write"):
         timer = timers[name]
-        rows[f"cmdstat_{name}"] = _timed(sum(timer.counts), 1e6 * timer.total_s)
-    return rows
+        fields[f"cmdstat_{name}"] = _format_timing(sum(timer.counts), 1e6 * timer.total_s)
+    return fields
 
 
-def _timed(calls: int, usec: float) -> str:
+def _format_timing(calls: int, usec: float) -> str:
     return f"calls={calls},usec={int(usec)},usec_per_call={usec / max(calls, 1):.2f}"
 
 
@@ -109,36 +109,36 @@ def latency_stats(service: Service) -> Mapping[str, object]:
 
 def error_stats(service: Service) -> Mapping[str, object]:
     """Return the Errorstats section: counts by error code."""
-    errors = sorted(service.statistics.errors().items())
-    return {f"errorstat_{word}": f"count={count}" for word, count in errors}
+    errors = sorted(service.statistics.errors_by_code().items())
+    return {f"errorstat_{code}": f"count={count}" for code, count in errors}
 
 
 _NO_ID: Final = "0" * 40
 
 
-def replication(service: Service) -> Mapping[str, object]:
+def replication_section(service: Service) -> Mapping[str, object]:
     """Return the Replication section. It follows the advertised master, which ioredis compares with
     SENTINEL.
     """
-    status = told_status(service)
+    status = advertised_status(service)
     if is_serving_primary(status):
         others = reached_secondaries(status)
-        rows: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
-        rows |= {f"slave{n}": _secondary(other, status) for n, other in enumerate(others)}
+        fields: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
+        fields |= {f"slave{n}": _format_secondary(other, status) for n, other in enumerate(others)}
     elif status.is_witness:  # load balancers send reads to whatever says "slave"
-        rows = {"role": "witness", "connected_slaves": 0}
-        rows |= _link(service, status, known_primary(status))
+        fields = {"role": "witness", "connected_slaves": 0}
+        fields |= _master_link_fields(service, status, known_primary(status))
     else:
-        rows = {"role": "slave"} | _link(service, status, known_primary(status))
-        rows |= {
+        fields = {"role": "slave"} | _master_link_fields(service, status, known_primary(status))
+        fields |= {
             "slave_read_repl_offset": status.last_index,
             "slave_repl_offset": status.applied_index,
             "slave_priority": 100 if status.is_voter else 0,  # 0: it never becomes the master
-            "slave_read_only": int(not service.serves_all),
+            "slave_read_only": int(not service.serves_as_secondary),
             "replica_announced": 1,
             "connected_slaves": 0,
         }
-    return rows | {
+    return fields | {
         # The cluster's data has one history, and so one id.
         "master_replid": redis_id(status.identity.cluster_id),
         "master_replid2": _NO_ID,
@@ -148,7 +148,7 @@ def replication(service: Service) -> Mapping[str, object]:
     }
 
 
-def _secondary(other: MemberStatus, status: NodeStatus) -> str:
+def _format_secondary(other: MemberStatus, status: NodeStatus) -> str:
     state = "online" if other.snapshot is None else "send_bulk"
     lag = "" if other.silent_s is None else f",lag={int(other.silent_s)}"
     return (
@@ -157,44 +157,46 @@ def _secondary(other: MemberStatus, status: NodeStatus) -> str:
     )
 
 
-def _link(service: Service, status: NodeStatus, primary: Member | None) -> dict[str, object]:
+def _master_link_fields(
+    service: Service, status: NodeStatus, primary: Member | None
+) -> dict[str, object]:
     """Return a secondary's ``master_*`` fields."""
-    rows: dict[str, object] = {}
+    fields: dict[str, object] = {}
     if primary is not None:
-        rows = {"master_host": primary.host, "master_port": primary.port}
+        fields = {"master_host": primary.host, "master_port": primary.port}
     # The advertised master may not be the leader, which is the node that this one hears from.
     silent_s = {m.member: m.silent_s for m in status.members if m.silent_s is not None}
     heard_s = silent_s.get(primary, min(silent_s.values(), default=-1)) if primary else -1
-    rows |= {
+    fields |= {
         "master_link_status": "up" if primary else "down",
         "master_last_io_seconds_ago": int(heard_s),
-        "master_sync_in_progress": int(service.node.driver.keeper.is_receiving),
+        "master_sync_in_progress": int(service.node.driver.snapshotter.is_receiving),
     }
     if primary is None:
-        rows["master_link_down_since_seconds"] = int(service.node.driver.callers.leaderless_s)
-    return rows
+        fields["master_link_down_since_seconds"] = int(service.node.driver.tracker.leaderless_s)
+    return fields
 
 
 def _attached_replicas(service: Service) -> dict[str, object]:
     """Return the fields about this node's Redis replicas, as opposed to cluster members."""
-    replicas, now_s = service.replicas, time.monotonic()
+    replicas, now_s = service.redis_replicas, time.monotonic()
     attached, stream = replicas.attached, replicas.stream
-    kept_bytes = 0 if stream is None else stream.kept_bytes
-    rows: dict[str, object] = {
+    kept_bytes = 0 if stream is None else stream.backlog_bytes
+    fields: dict[str, object] = {
         "repl_backlog_active": int(stream is not None),
-        "repl_backlog_size": 0 if stream is None else stream.kept_bytes_max,
+        "repl_backlog_size": 0 if stream is None else stream.backlog_bytes_max,
         "repl_backlog_first_byte_offset": 0 if stream is None else stream.offset - kept_bytes + 1,
         "repl_backlog_histlen": kept_bytes,
         "attached_replicas": len(attached),
     }
     for number, each in enumerate(attached):
-        rows[f"attached_replica{number}"] = (
+        fields[f"attached_replica{number}"] = (
             f"ip={each.host},port={each.port},state={each.state},offset={each.offset},"
-            f"lag={int(now_s - each.heard_s)}"
+            f"lag={int(now_s - each.last_input_s)}"
         )
     if stream is not None:
-        rows |= {"replica_stream_id": stream.id.decode(), "replica_stream_offset": stream.offset}
-    return rows
+        fields |= {"replica_stream_id": stream.id.decode(), "replica_stream_offset": stream.offset}
+    return fields
 
 
 _UNITS: Final = ("B", "K", "M", "G", "T")
@@ -202,27 +204,27 @@ _PAGE_BYTES: Final = resource.getpagesize()
 _TOTAL_BYTES: Final = physical_bytes()
 
 
-def memory(service: Service) -> Mapping[str, object]:
+def memory_section(service: Service) -> Mapping[str, object]:
     used_bytes, data_bytes = service.memory.used_bytes, service.store.memory_bytes
     peak_bytes = max(service.statistics.memory_peak_bytes, used_bytes)
     resident = resident_bytes()
     # The overhead that the limit counts besides the data is constant.
     beside_bytes = used_bytes - data_bytes
-    stream = service.replicas.stream
-    backlog_bytes = 0 if stream is None else stream.kept_bytes
+    stream = service.redis_replicas.stream
+    backlog_bytes = 0 if stream is None else stream.backlog_bytes
     return {
-        **_shown("used_memory", used_bytes),
-        **_shown("used_memory_rss", resident),
-        **_shown("used_memory_peak", peak_bytes),
+        **_size_fields("used_memory", used_bytes),
+        **_size_fields("used_memory_rss", resident),
+        **_size_fields("used_memory_peak", peak_bytes),
         "used_memory_peak_perc": f"{100 * used_bytes / max(peak_bytes, 1):.2f}%",
         "used_memory_overhead": beside_bytes,
         "used_memory_startup": beside_bytes,
         "used_memory_dataset": data_bytes,
         "used_memory_dataset_perc": f"{100 if data_bytes else 0:.2f}%",
-        **_shown("total_system_memory", _TOTAL_BYTES),
-        **_shown("maxmemory", service.settings.memory_bytes_max),
+        **_size_fields("total_system_memory", _TOTAL_BYTES),
+        **_size_fields("maxmemory", service.settings.memory_bytes_max),
         "maxmemory_policy": service.settings.memory_policy,
-        **_scripts(service),
+        **_script_memory_fields(service),
         "mem_fragmentation_ratio": f"{resident / max(used_bytes, 1):.2f}",
         "mem_fragmentation_bytes": resident - used_bytes,
         "mem_not_counted_for_evict": 0,
@@ -236,22 +238,22 @@ def memory(service: Service) -> Mapping[str, object]:
     }
 
 
-def _scripts(service: Service) -> Mapping[str, object]:
-    libraries = service.store.system_text(LIBRARIES) or b""
+def _script_memory_fields(service: Service) -> Mapping[str, object]:
+    libraries = service.store.system_value(LIBRARIES) or b""
     scripts_count, scripts_bytes = service.scripts.cache.usage()
-    libraries_count, functions_count = _counts(libraries)
+    libraries_count, functions_count = _count_libraries(libraries)
     return {
         "used_memory_scripts_eval": scripts_bytes,
         "number_of_cached_scripts": scripts_count,
         "number_of_functions": functions_count,
         "number_of_libraries": libraries_count,
         "used_memory_functions": len(libraries),
-        **_shown("used_memory_scripts", scripts_bytes + len(libraries)),
+        **_size_fields("used_memory_scripts", scripts_bytes + len(libraries)),
     }
 
 
 @lru_cache(maxsize=1)
-def _counts(text: bytes) -> tuple[int, int]:
+def _count_libraries(text: bytes) -> tuple[int, int]:
     """Return the numbers of libraries and functions."""
     libraries = decode_libraries(text)
     return len(libraries), sum(len(library.functions) for library in libraries)
@@ -260,14 +262,14 @@ def _counts(text: bytes) -> tuple[int, int]:
 def resident_bytes() -> int:
     """Return the process's resident set size."""
     try:
-        _, pages, *_ = read_at_once("/proc/self/statm").split()
+        _, pages, *_ = read_proc_file("/proc/self/statm").split()
     except OSError:  # out of file descriptors, or macOS: use the peak instead
         size = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return size << 10 if IS_LINUX else size
     return int(pages) * _PAGE_BYTES
 
 
-def read_at_once(path: str) -> bytes:
+def read_proc_file(path: str) -> bytes:
     """Read a short system file, four times as fast as ``open``. Raises OSError."""
     fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
     try:
@@ -276,7 +278,7 @@ def read_at_once(path: str) -> bytes:
         os.close(fd)
 
 
-def _shown(name: str, size_bytes: int) -> Mapping[str, object]:
+def _size_fields(name: str, size_bytes: int) -> Mapping[str, object]:
     """Return a size field and its ``_human`` variant."""
     size, power = float(size_bytes), 0
     while size >= 1024 and power < len(_UNITS) - 1:
@@ -307,25 +309,27 @@ Section = Mapping[str, object]
 _RUN_ID: Final = secrets.token_hex(20)  # of this process
 _SYSTEM: Final = f"{platform.system()} {platform.release()} {platform.machine()}"
 _PROGRAM_PATH: Final = os.path.abspath(sys.argv[0])
-_LOOKS_PER_S: Final = 10  # see ``TCPServer.service_actions``
+_CRON_HZ: Final = 10  # see ``kvstore/server/cron.py``
 _CLOCK_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 
 
 def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
     if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon
-        client.service.live_settings.wait_for_earlier(client.id)
+        client.service.runtime_config.wait_for_config_sets(client.id)
     wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
     parts = []
     for title, make in _SECTIONS.items():
         is_default = "default" in wanted and title not in _ON_REQUEST
         if is_default or wanted & {title.lower(), "all", "everything"}:
-            rows = "".join([f"{name}:{value}\r\n" for name, value in make(client.service).items()])
-            parts.append(f"# {title}\r\n{rows}")
+            fields = "".join(
+                [f"{name}:{value}\r\n" for name, value in make(client.service).items()]
+            )
+            parts.append(f"# {title}\r\n{fields}")
     return Verbatim("\r\n".join(parts))
 
 
-def _server(service: Service) -> Section:
+def _server_section(service: Service) -> Section:
     uptime_s = int(time.monotonic() - service.statistics.started_s)
     return {
         "redis_version": REDIS_VERSION,
@@ -340,15 +344,15 @@ def _server(service: Service) -> Section:
         "server_time_usec": time.time_ns() // 1000,
         "uptime_in_seconds": uptime_s,
         "uptime_in_days": uptime_s // 86400,
-        "hz": _LOOKS_PER_S,
-        "configured_hz": _LOOKS_PER_S,
+        "hz": _CRON_HZ,
+        "configured_hz": _CRON_HZ,
         "executable": _PROGRAM_PATH,
         "config_file": service.settings.config or "",
         "io_threads_active": 0,
     }
 
 
-def _clients(service: Service) -> Section:
+def _clients_section(service: Service) -> Section:
     blocked = [client.blocked for client in list(service.blocked.values())]
     return {
         "connected_clients": len(service.clients),
@@ -356,7 +360,7 @@ def _clients(service: Service) -> Section:
         "maxclients": service.settings.max_clients,
         "blocked_clients": len(blocked),
         "tracking_clients": len(service.feeds.tracking),
-        "pubsub_clients": service.feeds.pubsub.listeners_count,
+        "pubsub_clients": service.feeds.pubsub.subscribers_count,
         "clients_in_timeout_table": sum(
             b is not None and b.deadline_s is not None for b in blocked
         ),
@@ -364,20 +368,20 @@ def _clients(service: Service) -> Section:
     }
 
 
-def _persistence(service: Service) -> Section:
+def _persistence_section(service: Service) -> Section:
     """The ``rdb_*`` fields describe ``dump.rdb``, and the ``aof_*`` fields the Raft log."""
-    saves = service.saves
-    rows = {
+    saves = service.rdb_saver
+    fields = {
         "loading": 0,
         "async_loading": 0,
         "current_cow_peak": 0,
         "current_cow_size": 0,
         "current_cow_size_age": 0,
         "current_fork_perc": "0.00",
-        "rdb_changes_since_last_save": saves.changes,
+        "rdb_changes_since_last_save": saves.unsaved_changes,
         "rdb_bgsave_in_progress": int(saves.running_s >= 0),
-        "rdb_last_save_time": saves.last_s,
-        "rdb_last_bgsave_status": "err" if saves.trouble else "ok",
+        "rdb_last_save_time": saves.last_save_s,
+        "rdb_last_bgsave_status": "err" if saves.last_error else "ok",
         "rdb_last_bgsave_time_sec": saves.took_s,
         "rdb_current_bgsave_time_sec": saves.running_s,
         "rdb_saves": saves.count,
@@ -392,22 +396,22 @@ def _persistence(service: Service) -> Section:
         "aof_last_bgrewrite_status": "ok",
         "aof_rewrites": 0,
         "aof_rewrites_consecutive_failures": 0,
-        "aof_last_write_status": "err" if service.node.driver.callers.room_trouble else "ok",
+        "aof_last_write_status": "err" if service.node.driver.tracker.disk_space_alarm else "ok",
         "aof_last_cow_size": 0,
         "module_fork_in_progress": 0,
         "module_fork_last_cow_size": 0,
     }
-    if rows["aof_enabled"]:
-        rows |= {"aof_current_size": service.node.disk.size_bytes, "aof_pending_rewrite": 0}
-    return rows
+    if fields["aof_enabled"]:
+        fields |= {"aof_current_size": service.node.disk.size_bytes, "aof_pending_rewrite": 0}
+    return fields
 
 
-def _stats(service: Service) -> Section:
-    statistics, moment, replicas = service.statistics, service.store.moment, service.replicas
+def _stats_section(service: Service) -> Section:
+    statistics, context, replicas = service.statistics, service.store.moment, service.redis_replicas
     pubsub, tracking = service.feeds.pubsub, service.feeds.tracking.table
     excess = statistics.memory_excess
-    received_bytes, receives_count = statistics.traffic.received.look()
-    sent_bytes, sends_count = statistics.traffic.sent.look()
+    received_bytes, receives_count = statistics.traffic.received.totals()
+    sent_bytes, sends_count = statistics.traffic.sent.totals()
     return {
         "total_connections_received": statistics.connections_count,
         "total_commands_processed": statistics.commands_count,
@@ -420,28 +424,28 @@ def _stats(service: Service) -> Section:
         "sync_full": replicas.full_count,
         "sync_partial_ok": replicas.partial_count,
         "sync_partial_err": replicas.partial_error_count,
-        "expired_keys": moment.lost_counts["expired"],
-        "evicted_keys": moment.lost_counts["evicted"],
+        "expired_keys": context.removed_counts["expired"],
+        "evicted_keys": context.removed_counts["evicted"],
         "evicted_clients": 0,
         "total_eviction_exceeded_time": int(excess.total_s * 1000),
-        "current_eviction_exceeded_time": int(excess.now_s * 1000),
-        "keyspace_hits": moment.hits,
-        "keyspace_misses": moment.misses,
-        "pubsub_channels": pubsub.names_count(Kind.CHANNEL),
-        "pubsub_patterns": pubsub.names_count(Kind.PATTERN),
-        "pubsubshard_channels": pubsub.names_count(Kind.SHARD),
-        **dict.fromkeys(_NEVER_HAPPENS, 0),
-        "tracking_total_keys": len(tracking.noted),
+        "current_eviction_exceeded_time": int(excess.current_s * 1000),
+        "keyspace_hits": context.hits,
+        "keyspace_misses": context.misses,
+        "pubsub_channels": pubsub.names_count(SubscriptionKind.CHANNEL),
+        "pubsub_patterns": pubsub.names_count(SubscriptionKind.PATTERN),
+        "pubsubshard_channels": pubsub.names_count(SubscriptionKind.SHARD),
+        **dict.fromkeys(_ALWAYS_ZERO, 0),
+        "tracking_total_keys": len(tracking.tracked),
         "tracking_total_items": tracking.items_count,
         "tracking_total_prefixes": len(tracking.prefixes),
-        "total_error_replies": sum(statistics.errors().values()),
+        "total_error_replies": sum(statistics.errors_by_code().values()),
         "total_reads_processed": receives_count,
         "total_writes_processed": sends_count,
     }
 
 
 # This server does not fork to save, defragment memory, use I/O threads, and so on.
-_NEVER_HAPPENS: Final = (
+_ALWAYS_ZERO: Final = (
     *("latest_fork_usec", "total_forks", "migrate_cached_sockets", "slave_expires_tracked_keys"),
     *("active_defrag_hits", "active_defrag_misses"),
     *("active_defrag_key_hits", "active_defrag_key_misses"),
@@ -451,7 +455,7 @@ _NEVER_HAPPENS: Final = (
 )
 
 
-def _cpu(service: Service) -> Section:
+def _cpu_section(service: Service) -> Section:
     own = resource.getrusage(resource.RUSAGE_SELF)
     ended = resource.getrusage(resource.RUSAGE_CHILDREN)
     return {
@@ -459,14 +463,14 @@ def _cpu(service: Service) -> Section:
         "used_cpu_user": f"{own.ru_utime:.6f}",
         "used_cpu_sys_children": f"{ended.ru_stime:.6f}",
         "used_cpu_user_children": f"{ended.ru_utime:.6f}",
-        **_main_thread(service.node.loop.thread_id),
+        **_main_thread_cpu(service.node.loop.thread_id),
     }
 
 
-def _main_thread(thread_id: int | None) -> Section:
+def _main_thread_cpu(thread_id: int | None) -> Section:
     """Return the event loop thread's CPU time. Linux only."""
     try:
-        text = read_at_once(f"/proc/self/task/{thread_id}/stat")
+        text = read_proc_file(f"/proc/self/task/{thread_id}/stat")
     except OSError:
         return {}
     # See proc(5): these are the 14th and 15th field. The name in parentheses may hold spaces.
@@ -477,7 +481,7 @@ def _main_thread(thread_id: int | None) -> Section:
     }
 
 
-def _raft(service: Service) -> Section:
+def _raft_section(service: Service) -> Section:
     status = service.node.status()
     with service.machine.lock:
         store = service.store
@@ -491,7 +495,7 @@ def _raft(service: Service) -> Section:
     }
 
 
-def _keyspace(service: Service) -> Section:
+def _keyspace_section(service: Service) -> Section:
     now_ms = service.node.cluster_clock.now_ms()
     return {
         f"db{keys.number}": (
@@ -503,20 +507,20 @@ def _keyspace(service: Service) -> Section:
 
 
 _SECTIONS: Final[Mapping[str, Callable[[Service], Section]]] = {
-    "Server": _server,
-    "Clients": _clients,
-    "Memory": memory,
-    "Persistence": _persistence,
-    "Stats": _stats,
-    "Replication": replication,
-    "CPU": _cpu,
+    "Server": _server_section,
+    "Clients": _clients_section,
+    "Memory": memory_section,
+    "Persistence": _persistence_section,
+    "Stats": _stats_section,
+    "Replication": replication_section,
+    "CPU": _cpu_section,
     "Modules": lambda service: {},
     "Commandstats": command_stats,
     "Errorstats": error_stats,
     "Latencystats": latency_stats,
-    "Raft": _raft,
+    "Raft": _raft_section,
     "Cluster": lambda service: {"cluster_enabled": 0},
-    "Keyspace": _keyspace,
+    "Keyspace": _keyspace_section,
 }
 # These are shown only by name, or with "all".
 _ON_REQUEST: Final = frozenset({"Commandstats", "Latencystats"})

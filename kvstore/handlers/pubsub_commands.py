@@ -13,22 +13,22 @@ from itertools import chain
 from typing import Final
 
 from kvstore.errors import BadRequestError
-from kvstore.feeds.pubsub import Kind
-from kvstore.handlers.subcommands import Subcommand, Subcommands, check_words
+from kvstore.feeds.pubsub import SubscriptionKind
+from kvstore.handlers.subcommands import Subcommand, SubcommandTable, check_max_args
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
-from kvstore.service.cluster_query import Question
+from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 
 
-def _subscribe(kind: Kind, client: Client, argv: Argv) -> Reply:
+def _subscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
     client.service.feeds.pubsub.subscribe(client, kind, argv[1:])
     return None
 
 
-def _unsubscribe(kind: Kind, client: Client, argv: Argv) -> Reply:
+def _unsubscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
     client.service.feeds.pubsub.unsubscribe(client, kind, argv[1:])
     return None
 
@@ -37,95 +37,99 @@ def _publish(client: Client, argv: Argv) -> Reply:
     return client.service.feeds.publish(argv)
 
 
-def _names_here(service: Service, words: Argv) -> Sequence[bytes]:
-    kind, *pattern = words
-    return service.feeds.pubsub.names(Kind(kind), *pattern)
+def _local_channels(service: Service, args: Argv) -> Sequence[bytes]:
+    kind, *pattern = args
+    return service.feeds.pubsub.names(SubscriptionKind(kind), *pattern)
 
 
-def _counts_here(service: Service, words: Argv) -> Sequence[bytes]:
-    kind, *names = words
-    return [b"%d" % service.feeds.pubsub.listener_count(Kind(kind), name) for name in names]
+def _local_subscriber_counts(service: Service, args: Argv) -> Sequence[bytes]:
+    kind, *names = args
+    return [
+        b"%d" % service.feeds.pubsub.listener_count(SubscriptionKind(kind), name) for name in names
+    ]
 
 
-_NAMES: Final = Question("SUBSCRIBED", _names_here, reads=True)
-_COUNTS: Final = Question("SUBSCRIBERS", _counts_here, reads=True)
+_CHANNELS_QUERY: Final = ClusterQuery("SUBSCRIBED", _local_channels, reads=True)
+_COUNTS_QUERY: Final = ClusterQuery("SUBSCRIBERS", _local_subscriber_counts, reads=True)
 
 
-def _names(kind: Kind, client: Client, argv: Argv) -> Reply:
-    check_words(argv, 3)
-    found = client.service.all_nodes.ask(_NAMES, kind.value, *argv[2:]).found
+def _list_channels(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
+    check_max_args(argv, 3)
+    found = client.service.cluster_queries.query_all(_CHANNELS_QUERY, kind.value, *argv[2:]).found
     return [*dict.fromkeys(chain.from_iterable(found))]
 
 
-def _counts(kind: Kind, client: Client, argv: Argv) -> Reply:
+def _count_subscribers(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
     if len(argv) == 2:
         return []
-    found = client.service.all_nodes.ask(_COUNTS, kind.value, *argv[2:]).found
+    found = client.service.cluster_queries.query_all(_COUNTS_QUERY, kind.value, *argv[2:]).found
     counts: list[Reply] = []
     for name, column in zip(argv[2:], zip(*found, strict=True), strict=True):
         counts += (name, sum(map(int, column)))
     return counts
 
 
-def _pattern_count(client: Client, argv: Argv) -> Reply:
-    found = client.service.all_nodes.ask(_NAMES, Kind.PATTERN.value).found
+def _count_patterns(client: Client, argv: Argv) -> Reply:
+    found = client.service.cluster_queries.query_all(
+        _CHANNELS_QUERY, SubscriptionKind.PATTERN.value
+    ).found
     return len({*chain.from_iterable(found)})
 
 
-pubsub: Final = Subcommands(
+pubsub: Final = SubcommandTable(
     "PUBSUB",
     Subcommand(
         "CHANNELS [<pattern>]",
         -2,
         "Lists the channels that have subscribers.",
-        partial(_names, Kind.CHANNEL),
+        partial(_list_channels, SubscriptionKind.CHANNEL),
     ),
-    Subcommand("NUMPAT", 2, "Returns how many patterns have subscribers.", _pattern_count),
+    Subcommand("NUMPAT", 2, "Returns how many patterns have subscribers.", _count_patterns),
     Subcommand(
         "NUMSUB [<channel> ...]",
         -2,
         "Returns how many subscribers each channel has, not counting patterns.",
-        partial(_counts, Kind.CHANNEL),
+        partial(_count_subscribers, SubscriptionKind.CHANNEL),
     ),
     Subcommand(
         "SHARDCHANNELS [<pattern>]",
         -2,
         "Lists the shard channels that have subscribers.",
-        partial(_names, Kind.SHARD),
+        partial(_list_channels, SubscriptionKind.SHARD),
     ),
     Subcommand(
         "SHARDNUMSUB [<channel> ...]",
         -2,
         "Returns how many subscribers each shard channel has.",
-        partial(_counts, Kind.SHARD),
+        partial(_count_subscribers, SubscriptionKind.SHARD),
     ),
 )
 
 
 SUBSCRIPTIONS: Final = {
-    "SUBSCRIBE": partial(_subscribe, Kind.CHANNEL),
-    "PSUBSCRIBE": partial(_subscribe, Kind.PATTERN),
-    "SSUBSCRIBE": partial(_subscribe, Kind.SHARD),
-    "UNSUBSCRIBE": partial(_unsubscribe, Kind.CHANNEL),
-    "PUNSUBSCRIBE": partial(_unsubscribe, Kind.PATTERN),
-    "SUNSUBSCRIBE": partial(_unsubscribe, Kind.SHARD),
+    "SUBSCRIBE": partial(_subscribe, SubscriptionKind.CHANNEL),
+    "PSUBSCRIBE": partial(_subscribe, SubscriptionKind.PATTERN),
+    "SSUBSCRIBE": partial(_subscribe, SubscriptionKind.SHARD),
+    "UNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.CHANNEL),
+    "PUNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.PATTERN),
+    "SUNSUBSCRIBE": partial(_unsubscribe, SubscriptionKind.SHARD),
 }
 
 
-def refusal(client: Client, command: Command, argv: Argv) -> BadRequestError | None:
+def subscriber_rejection(client: Client, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
     """Return the error for a command that a subscribed or monitoring client may not send.
 
     In RESP2, its reply could be mistaken for a message.
     """
     is_monitor = client in client.service.feeds.monitors
-    if is_monitor and command.flags & {"read", "write", "script", "primary"}:
+    if is_monitor and spec.flags & {"read", "write", "script", "primary"}:
         return BadRequestError("Replica can't interact with the keyspace")
     if client.protocol == 3 or not client.is_subscribed:
         return None
-    if command.name in _ALLOWED:
+    if spec.name in _ALLOWED_WHILE_SUBSCRIBED:
         return None
-    name = command.name.lower()
-    if command.name in _CONTAINERS and len(argv) > 1:
+    name = spec.name.lower()
+    if spec.name in _CONTAINERS and len(argv) > 1:
         name += f"|{printable(argv[1]).lower()}"
     return BadRequestError(
         f"Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are "
@@ -133,7 +137,7 @@ def refusal(client: Client, command: Command, argv: Argv) -> BadRequestError | N
     )
 
 
-_ALLOWED: Final = frozenset(("PING", "QUIT", "RESET", *SUBSCRIPTIONS))
+_ALLOWED_WHILE_SUBSCRIBED: Final = frozenset(("PING", "QUIT", "RESET", *SUBSCRIPTIONS))
 # The commands whose subcommands Redis counts as commands.
 _CONTAINERS: Final = frozenset(("CLIENT", "CLUSTER", "COMMAND", "CONFIG", "PUBSUB"))
 

@@ -19,7 +19,7 @@ from kvstore.access.users import key_flags
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.psync.replica_server import RdbFilter
-from kvstore.handlers.advertised_master import told_status
+from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.config_commands import config
 from kvstore.handlers.discovery_commands import (
     is_serving_primary,
@@ -28,9 +28,9 @@ from kvstore.handlers.discovery_commands import (
     reached_secondaries,
 )
 from kvstore.handlers.info import info, memory_stats
-from kvstore.handlers.subcommands import Subcommand, Subcommands
+from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.arguments import canonical_int, parse_int, printable, syntax_error
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
 from kvstore.service.client import Client
@@ -42,183 +42,193 @@ from raft.core.errors import AskAgainError, NoLeaderError, RaftError
 
 
 def time_(client: Client, argv: Argv) -> Reply:
-    return [b"%d" % part for part in divmod(client.service.time.next_us(), 1_000_000)]
+    return [b"%d" % part for part in divmod(client.service.unique_clock.next_us(), 1_000_000)]
 
 
 # ---- COMMAND and HELP ----------------------------------------------------------------------------
 
 
-def _public(client: Client) -> list[Command]:
+def _visible_commands(client: Client) -> list[CommandSpec]:
     """Return the specs of the commands available in this client's protocol."""
-    return [registry.COMMANDS[name] for name in registry.help_rows(client.language or "resp")]
+    return [registry.COMMANDS[name] for name in registry.help_entries(client.language or "resp")]
 
 
-def _named(client: Client, argv: Argv) -> list[str]:
+def _requested_names(client: Client, argv: Argv) -> list[str]:
     """Return the command names given to COMMAND INFO or DOCS. Raises TooLargeError."""
-    names_max = len(_public(client))
+    names_max = len(_visible_commands(client))
     if len(argv) - 2 > names_max:  # each name can produce a hundred bytes of reply
         raise TooLargeError(f"COMMAND INFO and DOCS may name {names_max} commands at most")
-    return [word.upper().decode(errors="replace") for word in argv[2:]]
+    return [arg.upper().decode(errors="replace") for arg in argv[2:]]
 
 
-def _rows(client: Client, argv: Argv) -> Reply:
-    known = {command.name: command for command in _public(client)}
-    names = _named(client, argv)
-    return [_row(known[name]) if name in known else None for name in names or known]
+def _command_info(client: Client, argv: Argv) -> Reply:
+    known = {spec.name: spec for spec in _visible_commands(client)}
+    names = _requested_names(client, argv)
+    return [_info_entry(known[name]) if name in known else None for name in names or known]
 
 
-def _row(command: Command) -> Reply:
+def _info_entry(spec: CommandSpec) -> Reply:
     """Return a COMMAND INFO entry. Tips, key specifications and subcommands are left empty."""
-    belongs_to = categories_of(command)
+    belongs_to = categories_of(spec)
     return [
-        _name(command),
-        command.arity,
-        SetReply(map(SimpleString, _flags(command))),
-        *(command.first_key, command.last_key, command.key_step),
+        _full_name(spec),
+        spec.arity,
+        SetReply(map(SimpleString, _redis_flags(spec))),
+        *(spec.first_key, spec.last_key, spec.key_step),
         SetReply(SimpleString(f"@{name}") for name in CATEGORIES if name in belongs_to),
         *(SetReply(), SetReply(), SetReply()),
     ]
 
 
-def _name(command: Command, subcommand: str = "") -> bytes:
-    return "|".join(filter(None, (command.name, subcommand))).lower().encode()
+def _full_name(spec: CommandSpec, subcommand: str = "") -> bytes:
+    return "|".join(filter(None, (spec.name, subcommand))).lower().encode()
 
 
-def _flags(command: Command) -> list[str]:
+def _redis_flags(spec: CommandSpec) -> list[str]:
     """Return a command's flags, in Redis' names and order."""
-    own = command.flags
-    is_script, is_transaction = "script" in own, command.group == "transactions"
+    own = spec.flags
+    is_script, is_transaction = "script" in own, spec.group == "transactions"
     is_free = "no_auth" in own
-    words = {
+    flags = {
         "write": "write" in own,
-        "readonly": "read" in own or command.name.endswith("_RO"),
+        "readonly": "read" in own or spec.name.endswith("_RO"),
         "denyoom": "write" in own and "frees" not in own,
         "admin": "admin" in own,
-        "pubsub": command.group == "pubsub",
+        "pubsub": spec.group == "pubsub",
         "noscript": is_script
         or is_transaction
         or is_free
         or own & {"subscribes", "noscript"}
-        or ("admin" in own and not command.is_for_store),
-        "loading": not command.is_for_store,
-        "stale": not command.is_for_store,
+        or ("admin" in own and not spec.is_for_store),
+        "loading": not spec.is_for_store,
+        "stale": not spec.is_for_store,
         "fast": "fast" in own,
         "no_auth": is_free,
         "no_mandatory_keys": is_script,
         "allow_busy": is_free or (is_transaction and "fast" in own),
-        "blocking": "blocking" in own | command.also,
-        "movablekeys": is_script or command.more_keys,
+        "blocking": "blocking" in own | spec.extra_categories,
+        "movablekeys": is_script or spec.more_keys,
     }
-    return [word for word, is_true in words.items() if is_true]
+    return [flag for flag, is_true in flags.items() if is_true]
 
 
-def _docs(client: Client, argv: Argv) -> Reply:
-    names = _named(client, argv)
-    shown = [command for command in _public(client) if not names or command.name in names]
-    return {_name(command): _doc(command) for command in shown}
+def _command_docs(client: Client, argv: Argv) -> Reply:
+    names = _requested_names(client, argv)
+    shown = [spec for spec in _visible_commands(client) if not names or spec.name in names]
+    return {_full_name(spec): _docs_entry(spec) for spec in shown}
 
 
-def _doc(command: Command) -> Reply:
+def _docs_entry(spec: CommandSpec) -> Reply:
     # All arguments as one, which redis-cli prints verbatim in its help.
-    _, _, text = command.usage.partition(" ")
+    _, _, text = spec.usage.partition(" ")
     return {
-        b"summary": command.summary.encode(),
-        b"since": command.since.encode(),
-        b"group": command.group.encode(),
+        b"summary": spec.summary.encode(),
+        b"since": spec.since.encode(),
+        b"group": spec.group.encode(),
         b"arguments": [{b"name": text.encode(), b"type": b"string"}] if text else [],
     }
 
 
-def _names(client: Client, argv: Argv) -> Reply:
-    is_wanted = _filter(argv[2:])
+def _command_list(client: Client, argv: Argv) -> Reply:
+    is_wanted = _parse_list_filter(argv[2:])
     return [
-        _name(command, word)
-        for command in _public(client)
-        for word in ("", *command.subcommands)
-        if is_wanted(command, word)
+        _full_name(spec, subcommand)
+        for spec in _visible_commands(client)
+        for subcommand in ("", *spec.subcommands)
+        if is_wanted(spec, subcommand)
     ]
 
 
-def _filter(words: Argv) -> Callable[[Command, str], bool]:
+def _parse_list_filter(args: Argv) -> Callable[[CommandSpec, str], bool]:
     """Return the predicate for COMMAND LIST's FILTERBY clause."""
-    if not words:
-        return lambda command, word: True
-    if len(words) != 3 or words[0].upper() != b"FILTERBY":
+    if not args:
+        return lambda spec, subcommand: True
+    if len(args) != 3 or args[0].upper() != b"FILTERBY":
         raise syntax_error()
-    wanted = words[2].lower()
-    match words[1].upper():
+    wanted = args[2].lower()
+    match args[1].upper():
         case b"PATTERN":
-            return lambda command, word: glob_match(wanted, _name(command, word))
+            return lambda spec, subcommand: glob_match(wanted, _full_name(spec, subcommand))
         case b"ACLCAT":
-            return lambda command, word: wanted in map(str.encode, categories_of(command, word))
+            return lambda spec, subcommand: (
+                wanted in map(str.encode, categories_of(spec, subcommand))
+            )
         case b"MODULE":
-            return lambda command, word: False  # there are none
+            return lambda spec, subcommand: False  # there are none
     raise syntax_error()
 
 
-def _keys_of(argv: Argv) -> tuple[Command, list[bytes]]:
+def _lookup_keys(argv: Argv) -> tuple[CommandSpec, list[bytes]]:
     """Return the spec and the keys of the command given to COMMAND GETKEYS."""
     try:
-        row = registry.lookup(argv[2:])
+        spec = registry.lookup(argv[2:])
     except BadRequestError:
-        if argv[2].upper() in registry.REQUESTS:
+        if argv[2].upper() in registry.SPECS_BY_NAME:
             raise BadRequestError("Invalid number of arguments specified for command") from None
         raise BadRequestError("Invalid command specified") from None
-    keys = registry.keys_of(row, argv[2:])
-    if not keys and "script" not in row.flags:
+    keys = registry.keys_of(spec, argv[2:])
+    if not keys and "script" not in spec.flags:
         raise BadRequestError("The command has no key arguments")
-    return row, keys
+    return spec, keys
 
 
-def _keys(client: Client, argv: Argv) -> Reply:
-    return _keys_of(argv)[1]
+def _command_getkeys(client: Client, argv: Argv) -> Reply:
+    return _lookup_keys(argv)[1]
 
 
-def _keys_and_flags(client: Client, argv: Argv) -> Reply:
-    row, keys = _keys_of(argv)
-    first, others = key_flags(row, argv[2:])
+def _command_getkeysandflags(client: Client, argv: Argv) -> Reply:
+    spec, keys = _lookup_keys(argv)
+    first, others = key_flags(spec, argv[2:])
     return [
         [key, SetReply(map(SimpleString, (others if number else first).split()))]
         for number, key in enumerate(keys)
     ]
 
 
-_command: Final = Subcommands(
+_command: Final = SubcommandTable(
     "COMMAND",
     Subcommand(
-        "COUNT", 2, "Returns the number of commands.", lambda client, _: len(_public(client))
+        "COUNT",
+        2,
+        "Returns the number of commands.",
+        lambda client, _: len(_visible_commands(client)),
     ),
-    Subcommand("DOCS [<command> ...]", -2, "Explains commands.", _docs),
-    Subcommand("GETKEYS <command> [<arg> ...]", -3, "Returns the keys in a request.", _keys),
+    Subcommand("DOCS [<command> ...]", -2, "Explains commands.", _command_docs),
+    Subcommand(
+        "GETKEYS <command> [<arg> ...]", -3, "Returns the keys in a request.", _command_getkeys
+    ),
     Subcommand(
         "GETKEYSANDFLAGS <command> [<arg> ...]",
         -4,
         "Like GETKEYS, with what is done with each key.",
-        _keys_and_flags,
+        _command_getkeysandflags,
     ),
     Subcommand(
-        "INFO [<command> ...]", -2, "Returns facts about commands for client libraries.", _rows
+        "INFO [<command> ...]",
+        -2,
+        "Returns facts about commands for client libraries.",
+        _command_info,
     ),
     Subcommand(
         "LIST [FILTERBY PATTERN <pattern>|ACLCAT <category>|MODULE <name>]",
         -2,
         "Lists the names of commands.",
-        _names,
+        _command_list,
     ),
 )
 
 
 def command(client: Client, argv: Argv) -> Reply:
-    return _command(client, argv) if len(argv) > 1 else _rows(client, argv)
+    return _command(client, argv) if len(argv) > 1 else _command_info(client, argv)
 
 
 def help_(client: Client, argv: Argv) -> Reply:
     wanted = {arg.upper().decode(errors="replace") for arg in argv[1:]}
-    rows = registry.help_rows(client.language or "resp")
+    rows = registry.help_entries(client.language or "resp")
     return {
         usage.encode(): summary.encode()
         for name, (usage, summary) in rows.items()
-        if not wanted or registry.is_asked_for(name, wanted)
+        if not wanted or registry.matches_help_topic(name, wanted)
     }
 
 
@@ -227,34 +237,34 @@ def help_(client: Client, argv: Argv) -> Reply:
 
 def save(client: Client, argv: Argv) -> Reply:
     _catch_up(client)
-    client.service.saves.save()
+    client.service.rdb_saver.save()
     return OK
 
 
 def bgsave(client: Client, argv: Argv) -> Reply:
     _catch_up(client)
-    client.service.saves.start()
+    client.service.rdb_saver.start_background_save()
     return SimpleString("Background saving started")
 
 
 def bgrewriteaof(client: Client, argv: Argv) -> Reply:
     """BGREWRITEAOF: nothing to rewrite, as the log is complete and compacts itself."""
-    _ensure_saved(client)
+    _sync_to_disk(client)
     return SimpleString("Background append only file rewriting started")
 
 
 def lastsave(client: Client, argv: Argv) -> Reply:
-    _check_disk(client)
-    return client.service.saves.last_s
+    _require_disk(client)
+    return client.service.rdb_saver.last_save_s
 
 
 def _catch_up(client: Client) -> None:
     """Apply every write acknowledged on any node, so that the next save includes it."""
-    _ensure_saved(client)
+    _sync_to_disk(client)
     try:
-        client.service.node.read_barrier(may_follow=True)
+        client.service.node.read_barrier(forward_to_leader=True)
     except RaftError as error:  # the handler may be retried: see the module docstring
-        client.service.saves.trouble = str(error)  # backup scripts may check only INFO
+        client.service.rdb_saver.last_error = str(error)  # backup scripts may check only INFO
         if isinstance(error, AskAgainError) or not isinstance(error, NoLeaderError):
             raise
         raise NoLeaderError(
@@ -264,13 +274,13 @@ def _catch_up(client: Client) -> None:
         ) from None
 
 
-def _ensure_saved(client: Client) -> None:
-    _check_disk(client)
+def _sync_to_disk(client: Client) -> None:
+    _require_disk(client)
     if client.service.settings.fsync == "no":
         os.sync()  # the data is only in the page cache so far
 
 
-def _check_disk(client: Client) -> None:
+def _require_disk(client: Client) -> None:
     """Raise BadRequestError if this node runs without a disk."""
     if client.service.settings.in_memory:
         raise BadRequestError(
@@ -279,12 +289,12 @@ def _check_disk(client: Client) -> None:
 
 
 def _diagnose_memory(client: Client, argv: Argv) -> Reply:
-    trouble = client.service.shortage()
-    return Verbatim(f"{trouble or 'There is enough memory. INFO memory has the figures.'}\n")
+    rejection = client.service.write_rejection()
+    return Verbatim(f"{rejection or 'There is enough memory. INFO memory has the figures.'}\n")
 
 
 # The MEMORY subcommands that take no key. They run locally.
-memory: Final = Subcommands(
+memory: Final = SubcommandTable(
     "MEMORY",
     Subcommand("DOCTOR", 2, "Says whether there is enough memory.", _diagnose_memory),
     Subcommand(
@@ -303,14 +313,14 @@ memory: Final = Subcommands(
 )
 
 
-module: Final = Subcommands(
+module: Final = SubcommandTable(
     "MODULE",
     Subcommand("LIST", 2, "Returns an empty list: there are no modules.", lambda client, _: []),
 )
 
 
 def role(client: Client, argv: Argv) -> Reply:
-    status = told_status(client.service)
+    status = advertised_status(client.service)
     if status.is_witness:
         return [b"sentinel", [client.service.settings.service_name.encode()]]
     if is_serving_primary(status):
@@ -330,7 +340,7 @@ def replconf(client: Client, argv: Argv) -> Reply:
         if option.lower() == b"listening-port":
             client.replication.port = parse_int(value)
         elif option.lower() == b"rdb-only":  # from redis-cli --rdb
-            client.replication.wants_only_file = parse_int(value) != 0
+            client.replication.rdb_only = parse_int(value) != 0
         elif option.lower() == b"rdb-filter-only":  # from redis-cli --functions-rdb
             client.replication.rdb_filter = _parse_rdb_filter(value)
         elif (option.lower(), value.lower()) == (b"capa", b"rdb-channel-repl"):  # from Redis 8 on

@@ -10,14 +10,14 @@ from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import fits, printable, wrong_arity, wrong_subcommand
+from kvstore.protocol.arguments import matches_arity, printable, wrong_arity, wrong_subcommand
 from kvstore.protocol.replies import Argv, Reply, SimpleString
 from kvstore.service.client import Client
 
 
-def check_words(argv: Argv, words_max: int) -> None:
+def check_max_args(argv: Argv, args_max: int) -> None:
     """Raise Redis' error for too many arguments. A negative arity gives only the minimum."""
-    if len(argv) > words_max:
+    if len(argv) > args_max:
         raise wrong_subcommand(argv)
 
 
@@ -30,35 +30,37 @@ class Subcommand(NamedTuple):
     function: Callable[[Client, Argv], Reply]
 
 
-class Subcommands:
+class SubcommandTable:
     """A command handler that dispatches on the subcommand."""
 
-    def __init__(self, name: str, *rows: Subcommand) -> None:
+    def __init__(self, name: str, *subcommands: Subcommand) -> None:
         self._name = name
-        self._rows: Final = {row.usage.split()[0].encode(): row for row in rows}
+        self._subcommands: Final = {
+            subcommand.usage.split()[0].encode(): subcommand for subcommand in subcommands
+        }
 
     @property
-    def words(self) -> list[str]:
-        return [word.decode() for word in self._rows]
+    def names(self) -> list[str]:
+        return [name.decode() for name in self._subcommands]
 
     def __call__(self, client: Client, argv: Argv) -> Reply:
         """Run the subcommand in ``argv[1]``. Raises KVError."""
-        word = argv[1].upper()
-        row = self._rows.get(word)
-        if row is None and word == b"HELP":
+        name = argv[1].upper()
+        subcommand = self._subcommands.get(name)
+        if subcommand is None and name == b"HELP":
             if len(argv) > 2:
-                raise wrong_arity(f"{self._name}|{word.decode()}")
+                raise wrong_arity(f"{self._name}|{name.decode()}")
             return self._help()
-        if row is None:
+        if subcommand is None:
             raise BadRequestError(
                 f"unknown subcommand '{printable(argv[1])}'. Try {self._name} HELP."
             )
-        if not fits(row.arity, argv):
-            raise wrong_arity(f"{self._name}|{word.decode()}")
-        return row.function(client, argv)
+        if not matches_arity(subcommand.arity, argv):
+            raise wrong_arity(f"{self._name}|{name.decode()}")
+        return subcommand.function(client, argv)
 
     def _help(self) -> Reply:
         texts = [f"{self._name} <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"]
-        for row in self._rows.values():
-            texts += (row.usage, f"    {row.summary}")
+        for subcommand in self._subcommands.values():
+            texts += (subcommand.usage, f"    {subcommand.summary}")
         return [SimpleString(text) for text in (*texts, "HELP", "    Prints this help.")]

@@ -10,22 +10,22 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.errors import BadRequestError
-from kvstore.feeds.tracking.tracking_table import Mode
+from kvstore.feeds.tracking.tracking_table import TrackingMode
 from kvstore.protocol.arguments import parse_int, printable, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply
-from kvstore.service.client import Client
-from kvstore.service.cluster_query import Question, unknown_at
+from kvstore.service.client import Client, local_clients
+from kvstore.service.cluster_query import ClusterQuery, unanswered_error
 from kvstore.service.service import Service
 from raft.core.membership import MemberId
 
 
-def switch(client: Client, argv: Argv) -> Reply:
+def client_tracking(client: Client, argv: Argv) -> Reply:
     """CLIENT TRACKING ON|OFF."""
     mode = _parse_mode(argv)
     match argv[2].upper():
         case b"ON":
-            _check(client, mode)
-            _check_target(client.service, mode.redirect)
+            _check_mode(client, mode)
+            _check_redirect_target(client.service, mode.redirect)
         case b"OFF":
             client.service.feeds.tracking.stop(client)
             return OK
@@ -34,18 +34,18 @@ def switch(client: Client, argv: Argv) -> Reply:
     if mode.broadcasts:
         old = client.cache.mode.prefixes if client.cache else ()
         mode = mode._replace(prefixes=tuple(sorted({*old, *(mode.prefixes or (b"",))})))
-    client.open_outbox()
+    client.open_output_buffer()
     client.service.feeds.tracking.start(client, mode)
-    if (target := client.service.clients.get(mode.redirect)) is not None:
-        target.await_pushes()
+    if (target := local_clients(client.service).get(mode.redirect)) is not None:
+        target.wake_for_pushes()
     return OK
 
 
-def _parse_mode(argv: Argv) -> Mode:
-    mode = Mode()
-    words = iter(argv[3:])
-    for word in words:
-        match word.upper():
+def _parse_mode(argv: Argv) -> TrackingMode:
+    mode = TrackingMode()
+    args = iter(argv[3:])
+    for arg in args:
+        match arg.upper():
             case b"BCAST":
                 mode = mode._replace(broadcasts=True)
             case b"OPTIN":
@@ -54,49 +54,49 @@ def _parse_mode(argv: Argv) -> Mode:
                 mode = mode._replace(opts_out=True)
             case b"NOLOOP":
                 mode = mode._replace(no_loop=True)
-            case b"PREFIX" if (prefix := next(words, None)) is not None:
+            case b"PREFIX" if (prefix := next(args, None)) is not None:
                 mode = mode._replace(prefixes=(*mode.prefixes, prefix))
-            case b"REDIRECT" if (text := next(words, None)) is not None:
+            case b"REDIRECT" if (text := next(args, None)) is not None:
                 if mode.redirect:
                     raise BadRequestError("A client can only redirect to a single other client")
                 mode = mode._replace(redirect=parse_int(text))
                 if mode.redirect <= 0:
-                    raise _no_target()
+                    raise _no_target_error()
             case _:
                 raise syntax_error()
     return mode
 
 
-def _check_target(service: Service, client_id: int) -> None:
+def _check_redirect_target(service: Service, client_id: int) -> None:
     """Raise an error if no node has the REDIRECT target."""
     if not client_id or client_id in service.clients:
         return
 
     def ask(name: bytes) -> MemberId | None:
         me = service.node.identity.member_id.encode()
-        found, missing = service.all_nodes.ask(_TARGET, name, me, own=())
+        found, missing = service.cluster_queries.query_all(_TARGET_QUERY, name, me, own=())
         if not any(found) and missing:
-            raise unknown_at(missing)
-        return next((words[0].decode() for words in found if words), None)
+            raise unanswered_error(missing)
+        return next((args[0].decode() for args in found if args), None)
 
-    if not service.feeds.tracking.redirects.begin(client_id, ask):
-        raise _no_target()
+    if not service.feeds.tracking.redirects.connect(client_id, ask):
+        raise _no_target_error()
 
 
-def _no_target() -> BadRequestError:
+def _no_target_error() -> BadRequestError:
     return BadRequestError("The client ID you want redirect to does not exist")
 
 
-def _target_here(service: Service, words: Argv) -> Sequence[bytes]:
-    name, member_id = words
+def _accept_local_target(service: Service, args: Argv) -> Sequence[bytes]:
+    name, member_id = args
     has_it = service.feeds.tracking.redirects.accept(name, member_id.decode())
     return [service.node.identity.member_id.encode()] if has_it else []
 
 
-_TARGET: Final = Question("TARGET", _target_here)
+_TARGET_QUERY: Final = ClusterQuery("TARGET", _accept_local_target)
 
 
-def _check(client: Client, mode: Mode) -> None:
+def _check_mode(client: Client, mode: TrackingMode) -> None:
     """Raise an error if the options conflict with each other or with the client's current mode."""
     if client.language == "lines":
         raise BadRequestError("CLIENT TRACKING needs Redis' protocol: use redis-cli")
@@ -135,7 +135,7 @@ def _check_prefixes(new: Sequence[bytes], old: Sequence[bytes]) -> None:
                     )
 
 
-def choose(client: Client, argv: Argv) -> Reply:
+def client_caching(client: Client, argv: Argv) -> Reply:
     """CLIENT CACHING YES|NO."""
     cache = client.cache
     if cache is None:
@@ -156,31 +156,31 @@ def choose(client: Client, argv: Argv) -> Reply:
                 )
         case _:
             raise syntax_error()
-    cache.is_choosing = True
+    cache.has_caching_override = True
     return OK
 
 
-def redirection(client: Client, argv: Argv) -> Reply:
+def client_getredir(client: Client, argv: Argv) -> Reply:
     return client.cache.mode.redirect if client.cache else -1
 
 
-def info(client: Client, argv: Argv) -> Reply:
+def client_trackinginfo(client: Client, argv: Argv) -> Reply:
     cache = client.cache
     flags = [b"on" if cache else b"off"]
-    mode = cache.mode if cache else Mode()
+    mode = cache.mode if cache else TrackingMode()
     if cache:
         choice = {
             b"bcast": mode.broadcasts,
             b"optin": mode.opts_in,
-            b"caching-yes": mode.opts_in and cache.is_choosing,
+            b"caching-yes": mode.opts_in and cache.has_caching_override,
             b"optout": mode.opts_out,
-            b"caching-no": mode.opts_out and cache.is_choosing,
+            b"caching-no": mode.opts_out and cache.has_caching_override,
             b"noloop": mode.no_loop,
             b"broken_redirect": cache.has_lost_target,
         }
         flags += [name for name, is_set in choice.items() if is_set]
     return {
         b"flags": SetReply(flags),
-        b"redirect": redirection(client, argv),
+        b"redirect": client_getredir(client, argv),
         b"prefixes": [*mode.prefixes],
     }

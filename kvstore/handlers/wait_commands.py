@@ -16,12 +16,12 @@ from typing import Any, Final, cast
 
 from kvstore.commands.blocking import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError
-from kvstore.handlers.discovery_commands import sure_copies
+from kvstore.handlers.discovery_commands import guaranteed_copies
 from kvstore.protocol.arguments import parse_int, parse_timeout_ms
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.request_checks import parse_waitaof
 from kvstore.service.client import Client
-from kvstore.service.cluster_query import Question
+from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from raft.core.membership import MemberId
@@ -34,7 +34,7 @@ WAIT_S_MAX: Final = 3600.0
 def wait(client: Client, argv: Argv) -> Reply:
     """How many other voters have this connection's last write; waits for ``numreplicas``."""
     wanted = parse_int(argv[1])
-    [count] = _block(
+    [count] = _wait_for_counts(
         client, [wanted], parse_timeout_ms(argv[2]), lambda: [_count_replicas(client, wanted)]
     )
     return count
@@ -47,10 +47,10 @@ def waitaof(client: Client, argv: Argv) -> Reply:
         raise BadRequestError(
             "WAITAOF cannot be used when numlocal is set but appendonly is disabled."
         )
-    return [*_block(client, [local, replicas], timeout_ms, lambda: _count_synced(client))]
+    return [*_wait_for_counts(client, [local, replicas], timeout_ms, lambda: _count_synced(client))]
 
 
-def _block(
+def _wait_for_counts(
     client: Client, wanted: Sequence[int], timeout_ms: int, count: Callable[[], Sequence[int]]
 ) -> Sequence[int]:
     """Poll ``count`` until each number reaches ``wanted``, or the wait ends."""
@@ -60,7 +60,7 @@ def _block(
     # disconnects, so that abandoned threads don't pile up.
     deadline_s = time.monotonic() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
     client.unblocked_with, client.blocked_by = "", "WAIT"
-    client.note_blocked()
+    client.update_blocked_index()
     try:
         pause_s = 0.001
         while True:
@@ -69,42 +69,42 @@ def _block(
                 raise UnblockedError(UNBLOCKED)
             is_enough = all(got >= needed for got, needed in zip(counts, wanted, strict=True))
             is_over = client.unblocked_with == "TIMEOUT" or time.monotonic() >= deadline_s
-            if is_enough or is_over or client.link.is_gone():
+            if is_enough or is_over or client.socket.is_read_closed():
                 return counts
             time.sleep(pause_s)
             pause_s = min(1.2 * pause_s, 0.05)
     finally:
         client.blocked_by = ""
-        client.note_blocked()
+        client.update_blocked_index()
 
 
 def _count_replicas(client: Client, wanted: int) -> int:
     """How many other voters have the last write. The count may stop at ``wanted``."""
-    status = _status(client)
+    status = _checked_status(client)
     replicas, sure = _connected_replicas(status), 0
     is_committed = client.last_write_index <= status.commit_index and not _may_be_lost(client)
     if status.role is not Role.LEADER and is_committed:
         # A majority has the write. Only the primary knows about the rest.
         membership = client.service.node.membership
-        sure = max(sure_copies(membership), membership.witness_id is not None)
+        sure = max(guaranteed_copies(membership), membership.witness_id is not None)
         sure = min(sure, len(replicas))
         if wanted <= sure:
             return sure
-    return max(sure, len(replicas & _holders(client, status)))
+    return max(sure, len(replicas & _members_with_write(client, status)))
 
 
 def _count_synced(client: Client) -> Sequence[int]:
     """Return WAITAOF's local and replica counts."""
-    status, service = _status(client), client.service
-    holders = _holders(client, status)
+    status, service = _checked_status(client), client.service
+    holders = _members_with_write(client, status)
     is_local = status.identity.member_id in holders and _syncs(service)
     return int(is_local), _count_syncing(service, holders & _connected_replicas(status))
 
 
-def _status(client: Client) -> NodeStatus:
+def _checked_status(client: Client) -> NodeStatus:
     """Return the node's status. Raises a RaftError if the client needs the primary and this is not it."""
     status = client.service.node.status()
-    if status.role is not Role.LEADER and not client.is_served:
+    if status.role is not Role.LEADER and not client.is_served_by_any_node:
         client.service.node.read_barrier()
     return status
 
@@ -132,13 +132,15 @@ def _may_be_lost(client: Client) -> bool:
         return not is_known or core.log.term_at(index) != term
 
 
-def _holders(client: Client, status: NodeStatus) -> set[MemberId]:
+def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
     """The members that have written the last write to their logs, as far as the primary knows."""
     if status.role is Role.LEADER:
         progress = {each.member.member_id: each.match_index for each in status.members}
     elif status.leader is not None:
-        told = client.service.ask_node(Address(status.leader.host, status.leader.port), "CLUSTER")
-        members = cast("Sequence[Mapping[str, Any]]", (told or {}).get("members") or ())
+        cluster_info = client.service.query_node(
+            Address(status.leader.host, status.leader.port), "CLUSTER"
+        )
+        members = cast("Sequence[Mapping[str, Any]]", (cluster_info or {}).get("members") or ())
         progress = {
             each["member_id"]: each["match_index"] for each in members if each["link"] in ("", "up")
         }
@@ -158,13 +160,13 @@ def _syncs(service: Service) -> bool:
     return service.settings.fsync == "always" and not service.settings.in_memory
 
 
-def _describe_process(service: Service, words: Argv) -> Iterator[bytes]:
+def _describe_process(service: Service, args: Argv) -> Iterator[bytes]:
     yield service.node.identity.member_id.encode()
     yield service.node.boot_id.encode()
     yield b"%d" % _syncs(service)
 
 
-_SYNCS: Final = Question("SYNCS", _describe_process, reads=True)
+_FSYNC_QUERY: Final = ClusterQuery("SYNCS", _describe_process, reads=True)
 
 
 def _count_syncing(service: Service, members: Set[MemberId]) -> int:
@@ -173,10 +175,10 @@ def _count_syncing(service: Service, members: Set[MemberId]) -> int:
 
     def syncs(member: MemberId) -> bool | None:
         boot_id, answer = known.get(member, ("", False))
-        return answer if service.node.peers.runs(member, boot_id) else None
+        return answer if service.node.peers.is_process_running(member, boot_id) else None
 
     if any(syncs(member) is None for member in members):
-        for member_id, boot_id, answer in service.all_nodes.ask(_SYNCS).found:
+        for member_id, boot_id, answer in service.cluster_queries.query_all(_FSYNC_QUERY).found:
             known[member_id.decode()] = boot_id.decode(), answer == b"1"
     return sum(bool(syncs(member)) for member in members)
 

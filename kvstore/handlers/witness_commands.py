@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.access.access_control import ASKED_IN_VAIN, ASKER
+from kvstore.access.access_control import REDIS_PY_PROBE_COMMAND, SENTINEL_CLIENT_USER
 from kvstore.access.users import with_rules
 from kvstore.errors import (
     NO_DATA_AT_WITNESS,
@@ -18,14 +18,14 @@ from kvstore.errors import (
     NoPrimaryError,
     WitnessError,
 )
-from kvstore.handlers.admin_commands import raft_trouble
-from kvstore.handlers.advertised_master import told_status
-from kvstore.protocol.command_spec import Command
+from kvstore.handlers.admin_commands import raft_alarm
+from kvstore.handlers.advertised_master import advertised_status
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.service.client import Client
 
-_ANSWERED: Final = with_rules(
-    ASKER,
+_WITNESS_PERMISSIONS: Final = with_rules(
+    SENTINEL_CLIENT_USER,
     b"""
     +status +info +role +help +command +echo +select +readonly +readwrite
     +cluster -cluster|countkeysinslot -cluster|getkeysinslot +client|id +client|getname +client|info
@@ -34,26 +34,26 @@ _ANSWERED: Final = with_rules(
 )
 # Some Sentinel clients subscribe to "*". Other channels are refused, as no message would arrive
 # here.
-_LISTENS_TO_ALL: Final = [b"*"]
+_MATCH_ALL: Final = [b"*"]
 
 
-def refusal(client: Client, command: Command, argv: Argv) -> KVError | None:
+def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
     """Return the redirect or error for a command that a witness can't answer, or None."""
-    denial = _ANSWERED.denial(command, argv)
-    if denial is None or denial.object == ASKED_IN_VAIN:
+    denial = _WITNESS_PERMISSIONS.denial(spec, argv)
+    if denial is None or denial.object == REDIS_PY_PROBE_COMMAND:
         return None
-    if command.name == "PSUBSCRIBE" and [*argv[1:]] == _LISTENS_TO_ALL:
+    if spec.name == "PSUBSCRIBE" and [*argv[1:]] == _MATCH_ALL:
         return None
     service = client.service
     # Plain-text clients need the real primary.
-    status = service.node.status() if client.language == "lines" else told_status(service)
+    status = service.node.status() if client.language == "lines" else advertised_status(service)
     if (primary := status.leader) is None:
-        why = f"{NO_DATA_AT_WITNESS}, and {raft_trouble(status) or 'no primary is known'}"
-        return NoPrimaryError(why) if _follows_hints(client) else BadRequestError(why)
+        reason = f"{NO_DATA_AT_WITNESS}, and {raft_alarm(status) or 'no primary is known'}"
+        return NoPrimaryError(reason) if _follows_redirects(client) else BadRequestError(reason)
     error = WitnessError(primary.node_id, primary.host, primary.port)
-    return error if _follows_hints(client) else BadRequestError(str(error))
+    return error if _follows_redirects(client) else BadRequestError(str(error))
 
 
-def _follows_hints(client: Client) -> bool:
+def _follows_redirects(client: Client) -> bool:
     """Whether the client handles MOVED and CLUSTERDOWN. Others get a human-readable error."""
-    return client.language == "lines" or client.knows_map
+    return client.language == "lines" or client.is_cluster_aware

@@ -12,17 +12,17 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.manager.node_client import ANSWER_BYTES_MAX, connect, parse_answer
-from kvstore.reporting import ManagerError, Report, counted
+from kvstore.manager.node_client import ANSWER_BYTES_MAX, connect_node, parse_answer
+from kvstore.reporting import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.log_replay import apply_log
-from kvstore.state.snapshots import verify_stream
+from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_schema import StateDbError
 from raft.core.errors import NewerProgramNeededError
-from raft.storage.disk import create, sync, sync_directory
+from raft.storage.disk import create_private, sync, sync_directory
 
 # A node copies its state before it sends the first byte, which takes a second for a million keys.
-SILENCE_S: Final = 60.0
+IDLE_TIMEOUT_S: Final = 60.0
 COPY_BYTES: Final = 1024**2
 
 
@@ -31,7 +31,7 @@ def verify(path: Path) -> str:
     try:
         if not path.is_file():
             raise ManagerError(f"{path} is not a file")
-        header = verify_stream(path)
+        header = verify_backup(path)
     except StateDbError as error:
         with path.open("rb") as file:
             if file.read(1) == b"{":
@@ -42,10 +42,10 @@ def verify(path: Path) -> str:
         raise ManagerError(str(error)) from error
     except OSError as error:
         raise ManagerError(str(error)) from error
-    return f"{counted(header.keys, 'key')}, the state after entry {header.applied_index}"
+    return f"{pluralize(header.keys, 'key')}, the state after entry {header.applied_index}"
 
 
-def receive(source: Address, path: Path, progress: Report, *, whole: bool) -> str:
+def receive_backup(source: Address, path: Path, progress: Report, *, whole: bool) -> str:
     """Write a node's backup to ``path``; returns a description of it.
 
     ``whole`` adds the entries that the node has not applied. Raises ManagerError, and then ``path``
@@ -58,7 +58,7 @@ def receive(source: Address, path: Path, progress: Report, *, whole: bool) -> st
         if whole:
             progress("applying the rest of its log")
             with log.open("rb") as file:
-                apply_log(partial, _pieces(file))
+                apply_log(partial, _read_chunks(file))
         progress("checking what has arrived")
         found = verify(partial)
         partial.replace(path)
@@ -80,40 +80,40 @@ def receive(source: Address, path: Path, progress: Report, *, whole: bool) -> st
 def _download(source: Address, state: Path, log: Path | None, progress: Report) -> None:
     """Write the node's state, synced to disk, and the rest of its log if there is a file for it."""
     with (
-        create(state) as file,
-        connect(source, SILENCE_S) as connection,
+        create_private(state) as file,
+        connect_node(source, IDLE_TIMEOUT_S) as connection,
         connection.makefile("rb") as stream,
     ):
         connection.sendall(b"BACKUP WHOLE\n" if log else b"BACKUP\n")
         size = parse_answer(stream.readline(ANSWER_BYTES_MAX)).get("bytes")
-        while length := _length(stream):
+        while length := _read_length(stream):
             while length:
-                length -= file.write(_exactly(stream, min(length, COPY_BYTES)))
-            progress(f"received {_mib(file.tell())} of {_mib(size)}")
+                length -= file.write(_read_exactly(stream, min(length, COPY_BYTES)))
+            progress(f"received {_format_mib(file.tell())} of {_format_mib(size)}")
         file.flush()
         sync(file.fileno())
         if log:
-            with create(log) as log_file:
-                for piece in _pieces(stream):
-                    log_file.write(len(piece).to_bytes(4, "big") + piece)
+            with create_private(log) as log_file:
+                for chunk in _read_chunks(stream):
+                    log_file.write(len(chunk).to_bytes(4, "big") + chunk)
                 log_file.write(bytes(4))
 
 
-def _pieces(stream: BinaryIO) -> Iterator[bytes]:
-    while length := _length(stream):
-        yield _exactly(stream, length)
+def _read_chunks(stream: BinaryIO) -> Iterator[bytes]:
+    while length := _read_length(stream):
+        yield _read_exactly(stream, length)
 
 
-def _length(stream: BinaryIO) -> int:
-    return int.from_bytes(_exactly(stream, 4), "big")
+def _read_length(stream: BinaryIO) -> int:
+    return int.from_bytes(_read_exactly(stream, 4), "big")
 
 
-def _exactly(stream: BinaryIO, count: int) -> bytes:
+def _read_exactly(stream: BinaryIO, count: int) -> bytes:
     data = stream.read(count)
     if len(data) < count:
         raise ConnectionResetError("the connection was lost")
     return data
 
 
-def _mib(count: object) -> str:
+def _format_mib(count: object) -> str:
     return f"{count / 1024**2:.1f} MiB" if isinstance(count, int) else "an unknown size"

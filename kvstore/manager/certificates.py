@@ -28,23 +28,23 @@ from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.reporting import ManagerError, Report
-from raft.storage.disk import write_new
+from raft.storage.disk import write_new_file
 
 AUTHORITY_DAYS: Final = 3650
 CERTIFICATE_DAYS: Final = 397  # some clients refuse longer ones
 CLIENT: Final = "client"
 
 
-def make(directory: Path, hosts: Sequence[str], report: Report = print) -> None:
+def write_certificates(directory: Path, hosts: Sequence[str], report: Report = print) -> None:
     """Write or renew the certificates of these hosts.
 
     Without any, renew all that are there, or make those for this machine alone.
     """
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-    certificate, key = _authority(directory, report)
+    certificate, key = _load_or_create_ca(directory, report)
     secret = directory / "cluster-secret"
     if not secret.exists():
-        _write(secret, f"{secrets.token_hex(32)}\n".encode())
+        _write_atomically(secret, f"{secrets.token_hex(32)}\n".encode())
     here = ("localhost", "127.0.0.1", "::1")
     there = sorted(path.parent.name for path in directory.glob("*/node.pem"))
     for name in (*(hosts or there or ["localhost"]), CLIENT):
@@ -53,18 +53,18 @@ def make(directory: Path, hosts: Sequence[str], report: Report = print) -> None:
         own = [] if name == CLIENT else [name, *here]
         if name == "localhost":
             own.append(socket.gethostname())
-        signed, signed_key = _signed(name, own, certificate, key)
+        signed, signed_key = _issue_certificate(name, own, certificate, key)
         stem = "client" if name == CLIENT else "node"
-        _write(folder / f"{stem}-key.pem", _pem_of(signed_key))
-        _write(folder / f"{stem}.pem", signed.public_bytes(serialization.Encoding.PEM))
-        _write(folder / "ca.pem", (directory / "ca.pem").read_bytes())
+        _write_atomically(folder / f"{stem}-key.pem", _pem_of(signed_key))
+        _write_atomically(folder / f"{stem}.pem", signed.public_bytes(serialization.Encoding.PEM))
+        _write_atomically(folder / "ca.pem", (directory / "ca.pem").read_bytes())
         if name != CLIENT:
-            _write(folder / "cluster-secret", secret.read_bytes())
+            _write_atomically(folder / "cluster-secret", secret.read_bytes())
         until = signed.not_valid_after_utc.date()
         report(f"{folder} holds the certificate of {name}, valid until {until}.")
 
 
-def _authority(
+def _load_or_create_ca(
     directory: Path, report: Report
 ) -> tuple[x509.Certificate, ec.EllipticCurvePrivateKey]:
     """Load the CA, create it, or renew it if a certificate signed now would outlive it.
@@ -111,24 +111,26 @@ def _authority(
         )
     else:
         key = ec.generate_private_key(ec.SECP256R1())
-        certificate = _self_signed(_name("KV store authority"), key)
-        _write(key_path, _pem_of(key))
+        certificate = _self_signed(_common_name("KV store authority"), key)
+        _write_atomically(key_path, _pem_of(key))
         report(f"{certificate_path} is the certificate of a new CA.")
-    _write(certificate_path, certificate.public_bytes(serialization.Encoding.PEM) + former)
+    _write_atomically(
+        certificate_path, certificate.public_bytes(serialization.Encoding.PEM) + former
+    )
     return certificate, key
 
 
 def _self_signed(name: x509.Name, key: ec.EllipticCurvePrivateKey) -> x509.Certificate:
     return (
-        _builder(name, name, key, AUTHORITY_DAYS)
+        _certificate_builder(name, name, key, AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(key, hashes.SHA256())
     )
 
 
-def _signed(
+def _issue_certificate(
     name: str,
     own: Iterable[str],
     authority: x509.Certificate,
@@ -139,9 +141,11 @@ def _signed(
     left = authority.not_valid_after_utc - datetime.now(UTC)
     identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(authority_key.public_key())
     builder = (
-        _builder(_name(name), authority.subject, key, min(CERTIFICATE_DAYS, left.days))
+        _certificate_builder(
+            _common_name(name), authority.subject, key, min(CERTIFICATE_DAYS, left.days)
+        )
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        .add_extension(_usage(signs_certificates=False), critical=True)
+        .add_extension(_key_usage(signs_certificates=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(identifier, critical=False)
     )
@@ -150,7 +154,7 @@ def _signed(
     return builder.sign(authority_key, hashes.SHA256()), key
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float
 ) -> x509.CertificateBuilder:
     now = datetime.now(UTC)
@@ -165,7 +169,7 @@ def _builder(
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=not signs_certificates,
         key_cert_sign=signs_certificates,
@@ -179,7 +183,7 @@ def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
     )
 
 
-def _name(text: str) -> x509.Name:
+def _common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])
 
 
@@ -198,8 +202,8 @@ def _pem_of(key: PrivateKeyTypes) -> bytes:
     )
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write_atomically(path: Path, data: bytes) -> None:
     """Write atomically, as a node may read the file at any time. Only its owner may read it."""
     draft = path.with_name(f"{path.name}.new")
-    write_new(draft, [data])
+    write_new_file(draft, [data])
     draft.replace(path)

@@ -22,32 +22,32 @@ from io import TextIOWrapper
 from pathlib import Path
 
 from kvstore.client import KVStoreClient, rdb_file
-from kvstore.client.append_only import find_log
+from kvstore.client.append_only import find_aof
 from kvstore.client.json_values import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
-from kvstore.data.value_export import read_content
+from kvstore.data.value_export import export_value
 from kvstore.errors import KVError
 from kvstore.manager import backups
 from kvstore.manager.migration import redis_import
 from kvstore.protocol.json_values import read_json
-from kvstore.reporting import ManagerError, Report, counted
+from kvstore.reporting import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.snapshots import load_copy
-from raft.storage.disk import create, sync, sync_directory
+from raft.storage.disk import create_private, sync, sync_directory
 
 # ---- Export --------------------------------------------------------------------------------------
 
 
-def export(source: Address, path: Path, progress: Report) -> str:
+def export_jsonl(source: Address, path: Path, progress: Report) -> str:
     """Write a node's data to ``path`` as JSON lines; returns a summary. Raises ManagerError."""
     state = path.with_name(f"{path.name}.state")
     partial = path.with_name(f"{path.name}.partial")
     try:
-        backups.receive(source, state, progress, whole=False)
+        backups.receive_backup(source, state, progress, whole=False)
         count = 0
-        with TextIOWrapper(create(partial), encoding="utf-8") as file:
-            for line in _lines(state):
+        with TextIOWrapper(create_private(partial), encoding="utf-8") as file:
+            for line in _export_lines(state):
                 file.write(json.dumps(line, ensure_ascii=False) if isinstance(line, dict) else line)
                 file.write("\n")
                 count += 1
@@ -62,31 +62,31 @@ def export(source: Address, path: Path, progress: Report) -> str:
     finally:
         state.unlink(missing_ok=True)
         partial.unlink(missing_ok=True)
-    return counted(count, "key")
+    return pluralize(count, "key")
 
 
-def _lines(state: Path) -> Iterator[dict[str, object] | str]:
+def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:
     _, store = load_copy(state)
     offset_ms = store.agreement.clock_offset_ms
     for keys in store.databases:
         for key in keys:
             row = keys.row(key)
             assert row is not None
-            deadline_ms, content = keys.deadline_ms(key), read_content(keys, row[3])
-            fields: dict[str, object] = _named("key", key)
+            expires_at_ms, content = keys.expiry_ms(key), export_value(keys, row[3])
+            fields: dict[str, object] = _text_or_base64_field("key", key)
             if keys.number:
                 fields["database"] = keys.number
-            if deadline_ms is not None:
-                fields["expires_ms"] = deadline_ms + offset_ms
+            if expires_at_ms is not None:
+                fields["expires_ms"] = expires_at_ms + offset_ms
             if not isinstance(content, bytes):
                 yield fields | to_json(content)
-            elif (document := _document(content)) is None:
-                yield fields | _named("text", content)
+            elif (document := _one_line_document(content)) is None:
+                yield fields | _text_or_base64_field("text", content)
             else:  # as it is spelled: 1.10 stays 1.10
                 yield f'{json.dumps(fields, ensure_ascii=False)[:-1]}, "value": {document}}}'
 
 
-def _named(name: str, data: bytes) -> dict[str, object]:
+def _text_or_base64_field(name: str, data: bytes) -> dict[str, object]:
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
@@ -94,7 +94,7 @@ def _named(name: str, data: bytes) -> dict[str, object]:
         return {other: base64.b64encode(data).decode()}
 
 
-def _document(value: bytes) -> str | None:
+def _one_line_document(value: bytes) -> str | None:
     """A JSON object or array that stands on one line; None for anything else."""
     # Blanks at its end would be lost in the line.
     if value[:1] + value[-1:] not in (b"{}", b"[]") or b"\n" in value or b"\r" in value:
@@ -109,7 +109,7 @@ def _document(value: bytes) -> str | None:
 # ---- Import --------------------------------------------------------------------------------------
 
 
-def take_over(
+def import_data(
     source: str, nodes: Sequence[Address], login: Login, report: Report, *, force: bool = False
 ) -> None:
     """Import from a running Redis that a URL names, from a ``dump.rdb``, or from JSON lines.
@@ -121,15 +121,15 @@ def take_over(
     if "://" not in source and path.is_dir():
         raise ManagerError(
             f"{path} is a directory: name a file in it, such as dump.rdb. For an append-only file, "
-            f"{rdb_file.HOW_TO_READ_A_LOG}"
+            f"{rdb_file.AOF_IMPORT_ADVICE}"
         )
     if "://" in source or not path.is_file():
-        redis_import.copy(source, nodes, login, report, force=force)
+        redis_import.import_keys(source, nodes, login, report, force=force)
         return
     addresses = [str(node) for node in nodes]
     try:
         if not force:
-            _check_not_old(path)
+            _check_dump_is_current(path)
         with KVStoreClient(addresses, timeout_s=LARGE_VALUE_TIMEOUT_S, login=login) as client:
             if not load(client, path, None, report):
                 raise ManagerError("the bad lines were left out")
@@ -141,12 +141,12 @@ def take_over(
         raise ManagerError(str(error)) from error
 
 
-def _check_not_old(path: Path) -> None:
+def _check_dump_is_current(path: Path) -> None:
     """Raises ManagerError for a dump of Redis that lacks what was written later. Raises OSError."""
     with path.open("rb") as file:
-        is_dump = rdb_file.begins_dump(file.read(len(rdb_file.MAGIC)))
-    if is_dump and (log := find_log(path)) and log.seems_newer:
+        is_dump = rdb_file.has_rdb_magic(file.read(len(rdb_file.MAGIC)))
+    if is_dump and (log := find_aof(path)) and log.seems_newer:
         raise ManagerError(
             f"{path} seems outdated: the append-only file {log.path} is newer, and Redis would read that. "
-            f"So {rdb_file.HOW_TO_READ_A_LOG}. To import the dump all the same, add --force"
+            f"So {rdb_file.AOF_IMPORT_ADVICE}. To import the dump all the same, add --force"
         )

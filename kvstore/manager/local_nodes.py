@@ -21,9 +21,9 @@ from typing import Final, NamedTuple, TextIO
 
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.node_client import use_login
-from kvstore.manager.ports import free_ports, is_free
+from kvstore.manager.ports import free_ports, is_port_free
 from kvstore.node.host import RECORD_NAME
-from kvstore.reporting import ClusterBusyError, ManagerError, counted
+from kvstore.reporting import ClusterBusyError, ManagerError, pluralize
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import merged_flags, parse_settings
@@ -37,7 +37,7 @@ RECORD_FORMAT: Final = 2  # format 1 held a number of nodes instead of the nodes
 LOCK_TIMEOUT_S: Final = 5.0
 LOCK_POLL_S: Final = 0.05
 # The manager gives these flags to the nodes itself, so a user must not.
-OWN_FLAGS: Final = (
+MANAGED_FLAGS: Final = (
     *("--node-id", "--port", "--peer-port", "--data-dir", "--join"),
     *("--primary", "--bootstrap-expect", "--learner", "--witness", "--restore-from"),
     *("--advertise-port", "--advertise-peer-port"),  # they would be the same for all nodes
@@ -45,7 +45,7 @@ OWN_FLAGS: Final = (
 
 
 @dataclass(frozen=True, slots=True)
-class Node:
+class LocalNode:
     """A node on this host: its name, its addresses and its files."""
 
     node_id: str
@@ -72,7 +72,7 @@ class Node:
         return self.address[1]
 
     @property
-    def reached_at(self) -> Address:
+    def local_address(self) -> Address:
         """Where this host reaches the node, whatever address others use."""
         loopback = {"0.0.0.0": "127.0.0.1", "::": "::1"}
         return Address(loopback.get(self.listen_host, self.listen_host), self.port)
@@ -109,7 +109,7 @@ class Node:
         """Whether the node belongs to a cluster already, and so must not bootstrap or join another."""
         return self.cluster_id() != ""
 
-    def hides_data(self) -> bool:
+    def would_ignore_disk_data(self) -> bool:
         """Whether it is to run in memory although it has data on disk, which it would not read."""
         return self.in_memory and (self.home / self.node_id / "identity.json").exists()
 
@@ -125,21 +125,23 @@ class Node:
         """Raises ManagerError if a process has its data on disk open, whoever has started that."""
         lock = self.home / self.node_id / "lock"
         if lock.exists():
-            if (file := _locked(lock)) is None:
+            if (file := _try_lock(lock)) is None:
                 raise ManagerError(
                     f"{lock.parent} is in use by a node that this manager has not started: stop it first (pid "
                     f"{lock.read_text().strip()})"
                 )
             file.close()
 
-    def set_aside(self, why: str) -> Path | None:
+    def move_aside(self, why: str) -> Path | None:
         """Rename the node's directory, so that the node starts empty. The new path, if any."""
         if not self.directory.is_dir():
             return None
-        return self.directory.rename(_unused(self.directory.with_name(f"{self.node_id}.{why}")))
+        return self.directory.rename(
+            _timestamped_path(self.directory.with_name(f"{self.node_id}.{why}"))
+        )
 
 
-def _locked(path: Path) -> TextIO | None:
+def _try_lock(path: Path) -> TextIO | None:
     """Open and lock a file until it is closed; None if another process holds the lock."""
     path.parent.mkdir(parents=True, exist_ok=True)
     file = path.open("a")
@@ -151,14 +153,14 @@ def _locked(path: Path) -> TextIO | None:
     return None
 
 
-def _remove_empty(aside: Path) -> None:
+def _remove_empty_directories(aside: Path) -> None:
     """Remove the directory if nothing was set aside, and those in it that are empty."""
     for directory in (*aside.glob("*"), aside):
         with suppress(OSError):
             directory.rmdir()
 
 
-def _unused(path: Path) -> Path:
+def _timestamped_path(path: Path) -> Path:
     """``path`` with the present time appended, and a number if that name is taken."""
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     names = (f"{path.name}-{stamp}" + (f"-{n}" if n > 1 else "") for n in itertools.count(1))
@@ -176,12 +178,12 @@ class NodeRecord(NamedTuple):
     witness: bool = False
 
     @classmethod
-    def of(cls, node: Node) -> NodeRecord:
+    def of(cls, node: LocalNode) -> NodeRecord:
         return cls(node.port, node.learner, node.witness)
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class ClusterRecord:
     """The content of ``cluster.json``: the cluster, and its nodes on this host."""
 
     cluster_id: str
@@ -193,7 +195,7 @@ class Record:
     aside: str = ""
 
     @staticmethod
-    def load(path: Path) -> Record | None:
+    def load(path: Path) -> ClusterRecord | None:
         """The record in a file; None if there is none. Raises ManagerError if it is damaged."""
         try:
             record = json.loads(path.read_bytes())
@@ -208,7 +210,7 @@ class Record:
                 )
                 for node_id, node in record["nodes"].items()
             }
-            return Record(
+            return ClusterRecord(
                 str(record["cluster_id"]),
                 int(record["base_port"]),
                 records,
@@ -246,7 +248,7 @@ def write_durably(path: Path, fields: Mapping[str, object]) -> None:
 # ---- The nodes of a data directory ---------------------------------------------------------------
 
 
-def environment() -> dict[str, str]:
+def node_environment() -> dict[str, str]:
     """The environment variables for node processes."""
     # The login variables are for clients. A server would take some of them for its own settings.
     return {name: text for name, text in os.environ.items() if name not in LOGIN_VARIABLES}
@@ -280,31 +282,31 @@ class LocalNodes:
                 f"--witness needs --nodes {NODES_WITH_WITNESS_MIN} or more: two have the data, and the "
                 "last one is the witness"
             )
-        for word in server_args or ():
-            if (flag := word.partition("=")[0]) in OWN_FLAGS:
+        for arg in server_args or ():
+            if (flag := arg.partition("=")[0]) in MANAGED_FLAGS:
                 raise ConfigError(f"leave out {flag}: the manager sets it for each node")
         if data_dir.exists() and not data_dir.is_dir():
             raise ConfigError(f"--data-dir: {data_dir} is not a directory")
         self.data_dir = data_dir
         self.record_path = data_dir / RECORD_NAME
-        self.record: Record | None = None
-        self.nodes: tuple[Node, ...] = ()
+        self.record: ClusterRecord | None = None
+        self.nodes: tuple[LocalNode, ...] = ()
         self._clock = clock
         self._count = count
         self._wants_witness = witness
         self._base_port = base_port
         self._given_args = None if server_args is None else tuple(server_args)
-        self._held_args: tuple[str, ...] = ()  # that the nodes were last started with
+        self._recorded_args: tuple[str, ...] = ()  # that the nodes were last started with
         self._server_args: tuple[str, ...] = ()  # with which they start from now on
         self.load()
 
     def load(self) -> None:
         """Read the record again, because another manager may have changed it."""
-        self.record = Record.load(self.record_path)
-        self._held_args = merged_flags(self.record.server_args if self.record else (), ())
-        self._server_args = self._held_args
+        self.record = ClusterRecord.load(self.record_path)
+        self._recorded_args = merged_flags(self.record.server_args if self.record else (), ())
+        self._server_args = self._recorded_args
         if self._given_args is not None:  # an empty list removes all flags
-            held = self._held_args if self._given_args else ()
+            held = self._recorded_args if self._given_args else ()
             self._server_args = merged_flags(held, self._given_args)
         if self.record is None:
             count = self._count or NODES_DEFAULT
@@ -325,7 +327,7 @@ class LocalNodes:
         self.nodes = tuple(self._node_of(node_id, record) for node_id, record in records.items())
 
     @contextmanager
-    def exclusively(self, wait_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
+    def locked(self, wait_s: float = LOCK_TIMEOUT_S) -> Iterator[None]:
         """Lock out other managers, and reload the record.
 
         Raises ClusterBusyError if another manager is still at work after ``wait_s``.
@@ -333,7 +335,7 @@ class LocalNodes:
         deadline = self._clock() + wait_s
         is_new = not self.data_dir.exists()
         lock = self.data_dir / "cluster.lock"
-        while (file := _locked(lock)) is None:
+        while (file := _try_lock(lock)) is None:
             if self._clock() >= deadline:
                 raise ClusterBusyError(
                     f"another cluster_manager is starting or stopping nodes in {self.data_dir}: wait until it "
@@ -349,7 +351,7 @@ class LocalNodes:
                     lock.unlink()  # nothing was created
                     self.data_dir.rmdir()
 
-    def node(self, node_id: str) -> Node:
+    def node(self, node_id: str) -> LocalNode:
         """Raises ManagerError if there is no node of that name."""
         for node in self.nodes:
             if node.node_id == node_id:
@@ -357,14 +359,14 @@ class LocalNodes:
         names = ", ".join(node.node_id for node in self.nodes)
         raise ManagerError(f"there is no {node_id} here, only {names}")
 
-    def command_of(
-        self, node: Node, *, founds: bool = False, restore_from: Path | None = None
+    def server_arguments(
+        self, node: LocalNode, *, bootstraps: bool = False, restore_from: Path | None = None
     ) -> list[str]:
         """The server's arguments for this node. A bootstrapping node may start from a backup."""
         # A bootstrapping node waits for the answers of all nodes in --join, and here the others
         # start after it. Without --join a node asks the default ports. So it gets its own address,
         # and so does a single node.
-        others = [other for other in self.nodes if other != node and not founds] or [node]
+        others = [other for other in self.nodes if other != node and not bootstraps] or [node]
         join = ",".join(str(other.address) for other in others)
         return [
             *(*node.flags, f"--join={join}", *self._server_args),
@@ -373,20 +375,20 @@ class LocalNodes:
             *([f"--unix-socket={node.unix_socket}"] if node.unix_socket else []),
             *(["--learner"] if node.learner else []),
             *(["--witness"] if node.witness else []),
-            *(["--primary"] if founds else []),
+            *(["--primary"] if bootstraps else []),
             *([f"--restore-from={restore_from.resolve()}"] if restore_from else []),
         ]
 
     @property
-    def restore_places(self) -> tuple[Path, Path]:
+    def restore_directories(self) -> tuple[Path, Path]:
         """The directories that a point-in-time restore needs: the nodes' data, and their backups."""
         flags = [f"--data-dir={self.data_dir / 'node1'}", *self._server_args]
-        return self.data_dir, parse_settings(flags, environment()).backup_to
+        return self.data_dir, parse_settings(flags, node_environment()).backup_to
 
     # ---- Flags for all nodes ----
 
     @property
-    def flags_told(self) -> str:
+    def flags_summary(self) -> str:
         """The flags with which all nodes start, for a person; "" if the caller has given none."""
         if self._given_args is None:
             return ""
@@ -394,20 +396,20 @@ class LocalNodes:
 
     def check_flags(self, *, may_change: bool) -> None:
         """Raises ConfigError for invalid flags, ManagerError if the running nodes have others."""
-        if not may_change and self._server_args != self._held_args:
+        if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
-                f"the running nodes have other flags ({shlex.join(self._held_args) or 'none'}). To give "
+                f"the running nodes have other flags ({shlex.join(self._recorded_args) or 'none'}). To give "
                 f"the new ones to all nodes: --action restart -- {shlex.join(self._given_args or ())}"
             )
         check_files(parse_settings(self._server_args, {}))
 
     # ---- Adding nodes ----
 
-    def grow(self) -> None:
+    def add_missing_nodes(self) -> None:
         """Record new nodes until there are as many as the caller asked for."""
         count = self._count or 0
         # A restored cluster has the nodes of the old one at least.
-        self._check_record(0 < count < len(self.nodes) and not self.aside)
+        self._check_record(0 < count < len(self.nodes) and not self.old_data_directory)
         lacks_witness = self._wants_witness and not any(node.witness for node in self.nodes)
         if lacks_witness and len(self.nodes) >= count:
             raise ManagerError(
@@ -419,20 +421,20 @@ class LocalNodes:
             free = (f"node{number}" for number in itertools.count(1))
             node_id = next(name for name in free if name not in taken)
             is_last = len(self.nodes) + 1 == count
-            self.remember(self.new_node(node_id, witness=lacks_witness and is_last))
+            self.record_node(self.new_node(node_id, witness=lacks_witness and is_last))
 
-    def new_node(self, node_id: str, *, learner: bool = False, witness: bool = False) -> Node:
+    def new_node(self, node_id: str, *, learner: bool = False, witness: bool = False) -> LocalNode:
         """A node on the next free port after the base port. It is not recorded yet."""
         assert self._base_port is not None
         taken = {node.port for node in self.nodes}
         for port in itertools.count(self._base_port):
             if port not in taken:
                 node = self._node_of(node_id, NodeRecord(port, learner, witness))
-                if all(is_free(node.listen_host, each) for each in (port, node.peer_port)):
+                if all(is_port_free(node.listen_host, each) for each in (port, node.peer_port)):
                     return node
         raise AssertionError("_node_of() refuses ports that are too high")
 
-    def _node_of(self, node_id: str, record: NodeRecord) -> Node:
+    def _node_of(self, node_id: str, record: NodeRecord) -> LocalNode:
         """The node that this describes. Raises ConfigError if a server would refuse its settings."""
         assert self._base_port is not None
         port, peer_port = record.port, record.port + PEER_PORT_OFFSET
@@ -467,7 +469,7 @@ class LocalNodes:
         if unix_socket is not None and port != self._base_port:
             unix_socket = unix_socket.with_stem(f"{unix_socket.stem}-{node_id}")
             check_socket_path(unix_socket)
-        node = Node(
+        node = LocalNode(
             node_id=node_id,
             listen_host=settings.host,
             address=Address(settings.advertise_host, port),
@@ -483,32 +485,32 @@ class LocalNodes:
         )
         if http_port is None:
             return node
-        return replace(node, page=f"{scheme}://{Address(node.reached_at[0], http_port)}")
+        return replace(node, page=f"{scheme}://{Address(node.local_address[0], http_port)}")
 
     # ---- Changes of the record ----
 
-    def remember(self, node: Node) -> None:
+    def record_node(self, node: LocalNode) -> None:
         """Record the node, in place of an older one of that name."""
         self._save({**self._node_records(), node.node_id: NodeRecord.of(node)})
 
-    def forget(self, node: Node, why: str) -> Path | None:
+    def unrecord_node(self, node: LocalNode, why: str) -> Path | None:
         """Take the node off the record; the new path of its directory, which is kept."""
         node.clean_up()
         # First: a recorded node without data would join again.
         self._save({name: at for name, at in self._node_records().items() if name != node.node_id})
-        return node.set_aside(why)
+        return node.move_aside(why)
 
-    def founded(self, cluster_id: str) -> None:
+    def record_cluster(self, cluster_id: str) -> None:
         """Record that these nodes form the cluster with this id."""
         assert self._base_port is not None
-        record = Record(cluster_id, self._base_port, self._node_records(), self._server_args)
+        record = ClusterRecord(cluster_id, self._base_port, self._node_records(), self._server_args)
         if record != self.record:
             record.save(self.record_path)
-            aside, self.record = self.aside, record
+            aside, self.record = self.old_data_directory, record
             if aside:
-                _remove_empty(aside)
+                _remove_empty_directories(aside)
 
-    def remember_flags(self) -> None:
+    def record_flags(self) -> None:
         """Record the flags for all nodes, which later starts repeat."""
         if self.record is not None and self.record.server_args != self._server_args:
             self.record = replace(self.record, server_args=self._server_args)
@@ -517,22 +519,22 @@ class LocalNodes:
     # ---- A restore ----
 
     @property
-    def aside(self) -> Path | None:
+    def old_data_directory(self) -> Path | None:
         """Where the old data is, or goes, while a restore has not bootstrapped its cluster."""
         return self.data_dir / self.record.aside if self.record and self.record.aside else None
 
-    def set_all_aside(self) -> None:
+    def move_all_aside(self) -> None:
         """Move the old data aside for a restore. Raises ManagerError if a directory is in use.
 
         The record is written first: from then on ``roll_back_restore`` undoes this, wherever it was
         interrupted.
         """
         assert self._base_port is not None
-        aside = _unused(self.data_dir / "before-restore")
+        aside = _timestamped_path(self.data_dir / "before-restore")
         aside.mkdir()
         if self.record is not None:
             self.record.save(aside / RECORD_NAME)
-        self.record = Record(
+        self.record = ClusterRecord(
             "", self._base_port, self._node_records(), self._server_args, aside.name
         )
         self.record.save(self.record_path)
@@ -546,10 +548,10 @@ class LocalNodes:
         sync_directory(aside)
         sync_directory(self.data_dir)
 
-    def put_all_back(self) -> None:
+    def roll_back_restore(self) -> None:
         """Undo ``move_all_aside``, as no new cluster was bootstrapped. The record goes last."""
-        assert self.aside is not None
-        aside = self.aside
+        assert self.old_data_directory is not None
+        aside = self.old_data_directory
         aside.mkdir(exist_ok=True)
         for node in self.nodes:
             node.clean_up()
@@ -567,17 +569,17 @@ class LocalNodes:
         else:
             self.record_path.unlink()
         sync_directory(self.data_dir)
-        _remove_empty(aside)
+        _remove_empty_directories(aside)
         self.load()
 
     def has_old_data(self) -> bool:
         """Whether ``roll_back_restore`` would bring back a cluster with data."""
-        assert self.aside is not None
-        places = (self.aside, self.data_dir)
+        assert self.old_data_directory is not None
+        directories = (self.old_data_directory, self.data_dir)
         return any(
-            replace(node, directory=place / node.node_id, in_memory=False).holds_data()
+            replace(node, directory=directory / node.node_id, in_memory=False).holds_data()
             for node in self.nodes
-            for place in places
+            for directory in directories
         )
 
     def _node_records(self) -> dict[str, NodeRecord]:
@@ -596,7 +598,7 @@ class LocalNodes:
         if differs and self.record is not None:
             count, base_port = len(self.record.nodes), self.record.base_port
             raise ManagerError(
-                f"{self.record_path} says that this cluster has {counted(count, 'node')} from port "
+                f"{self.record_path} says that this cluster has {pluralize(count, 'node')} from port "
                 f"{base_port} on: give --nodes {count} (or more) and --base-port {base_port}, or "
                 "leave them out. To make it smaller use --action remove; for another cluster use "
                 "another --data-dir"

@@ -29,23 +29,31 @@ from typing import Final
 import psutil
 
 from kvstore.manager import backups
-from kvstore.manager.local_nodes import LocalNodes, Node
-from kvstore.manager.node_client import ask
-from kvstore.manager.point_in_time import PastState
-from kvstore.manager.ports import is_free
-from kvstore.manager.processes import Processes, Restarts, Spawn, ending
-from kvstore.manager.remote_cluster import POLL_S, START_TIMEOUT_S, WATCH_S, ClusterOperator, risk
-from kvstore.manager.status import ClusterStatus, MemberRow, survey
-from kvstore.node.host import RECORD_NAME, data_dir_at, logout_warning, port_user, root_warning
+from kvstore.manager.aliases import MANAGER_MEMBERS
+from kvstore.manager.local_nodes import LocalNode, LocalNodes
+from kvstore.manager.node_client import query_node
+from kvstore.manager.point_in_time import PointInTimeRestore
+from kvstore.manager.ports import is_port_free
+from kvstore.manager.processes import NodeProcesses, RestartBackoff, Spawn, describe_exit
+from kvstore.manager.remote_cluster import (
+    MONITOR_INTERVAL_S,
+    POLL_S,
+    START_TIMEOUT_S,
+    ClusterOperator,
+    quorum_risk,
+)
+from kvstore.manager.status import ClusterStatus, MemberReport, collect_status
+from kvstore.node.host import RECORD_NAME, data_dir_at, logout_warning, port_owner, root_warning
 from kvstore.node.unused_data import unused_data_in
-from kvstore.reporting import ClusterBusyError, ManagerError, Report, counted, silent
+from kvstore.reporting import ClusterBusyError, ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET
+from raft.util.aliases import alias_members
 
 BASE_PORT_DEFAULT: Final = 6379
 SERVER_SCRIPT: Final = Path(__file__).resolve().parents[2] / "kv_store_server.py"
 STOP_TIMEOUT_S: Final = 10.0  # as long as Docker waits before it kills
-TAKE_BACK_TIMEOUT_S: Final = 10.0
+ROLLBACK_TIMEOUT_S: Final = 10.0
 RESTORED_NAME: Final = "restored.backup"  # of a point-in-time restore, until its cluster exists
 NOT_RUNNING: Final = "The cluster is not running."
 OUTGOING_PORTS_FROM: Final = 32768  # the default on Linux
@@ -54,15 +62,15 @@ OUTGOING_PORTS_FROM: Final = 32768  # the default on Linux
 class NodeError(ManagerError):
     """A failure of one node."""
 
-    def __init__(self, node: Node, message: str) -> None:
+    def __init__(self, node: LocalNode, message: str) -> None:
         super().__init__(f"{node.node_id} {message}")
         self.node = node
 
 
-class RemovedError(NodeError):
+class NodeRemovedError(NodeError):
     """The node was removed from the cluster."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: LocalNode) -> None:
         super().__init__(node, "was removed from the cluster")
 
 
@@ -95,11 +103,11 @@ class ClusterManager(ClusterOperator):
         self.server_script = server_script
         self._python = python
         self._local = LocalNodes(nodes, base_port, data_dir, server_args, clock, witness=witness)
-        self._processes = Processes(spawn, clock, stop_timeout_s)
-        self._restarts: defaultdict[str, Restarts] = defaultdict(Restarts)  # by node id
+        self._processes = NodeProcesses(spawn, clock, stop_timeout_s)
+        self._restarts: defaultdict[str, RestartBackoff] = defaultdict(RestartBackoff)  # by node id
 
     @property
-    def nodes(self) -> tuple[Node, ...]:
+    def nodes(self) -> tuple[LocalNode, ...]:
         """The cluster's nodes on this host."""
         return self._local.nodes
 
@@ -121,16 +129,16 @@ class ClusterManager(ClusterOperator):
                 "you have started with kv_store_server.py, add --endpoints HOST:PORT"
             )
 
-    def node(self, node_id: str) -> Node:
+    def node(self, node_id: str) -> LocalNode:
         return self._local.node(node_id)
 
     def status(self) -> ClusterStatus:
         """The cluster as it is now, with its members on other hosts."""
         self._local.load()
         status = self._status_locked()
-        return replace(status, stranger=self._stranger(status))
+        return replace(status, stranger=self._describe_foreign_cluster(status))
 
-    def _stranger(self, status: ClusterStatus) -> str:
+    def _describe_foreign_cluster(self, status: ClusterStatus) -> str:
         """Which other cluster has a port of this one, and where it is; "" if none has."""
         record = self._local.record
         for node in status.nodes:
@@ -140,15 +148,15 @@ class ClusterManager(ClusterOperator):
                 where = data_dir_at(node.port)
                 if where and (where.parent / RECORD_NAME).exists():
                     where = where.parent
-                its = f"with its data in {where}" if where else f"served by {port_user(node.port)}"
+                its = f"with its data in {where}" if where else f"served by {port_owner(node.port)}"
                 return f"{here}Port {node.port} belongs to cluster {node.cluster_id}, {its}"
         return ""
 
     def _status_locked(self) -> ClusterStatus:
         """The status, without reloading the record."""
         with ThreadPoolExecutor(len(self.nodes), thread_name_prefix="ask") as pool:
-            seen = list(pool.map(self._processes.look, self.nodes))
-        return survey(seen, self._local.record.cluster_id if self._local.record else None)
+            seen = list(pool.map(self._processes.inspect, self.nodes))
+        return collect_status(seen, self._local.record.cluster_id if self._local.record else None)
 
     # ---- Start ----
 
@@ -158,15 +166,15 @@ class ClusterManager(ClusterOperator):
         Raises ManagerError with the reason. Then a new cluster is stopped again; of a cluster that
         has data only the node that failed is stopped.
         """
-        with self._exclusively(report):
+        with self._locked(report):
             self._check_no_other_data()
             self._start_locked(report, progress)
 
     @contextmanager
-    def _exclusively(self, report: Report) -> Iterator[None]:
+    def _locked(self, report: Report) -> Iterator[None]:
         """Lock out other managers, and first resolve an interrupted restore."""
-        with self._local.exclusively():
-            self._end_restore(report)
+        with self._local.locked():
+            self._resolve_interrupted_restore(report)
             yield
 
     def _start_locked(
@@ -175,22 +183,22 @@ class ClusterManager(ClusterOperator):
         deadline = self._clock() + self._timeout_s
         some_run = any(self._processes.find(node) for node in self.nodes)
         self._local.check_flags(may_change=not some_run)
-        self._local.grow()
+        self._local.add_missing_nodes()
         missing = [node for node in self.nodes if not self._processes.find(node)]
         count = len(self.nodes)
-        founding = self._check_may_start(missing)
+        is_bootstrap = self._check_may_start(missing)
         if not missing:
             self._await_ready(self.nodes, deadline, progress)
-            runs = f"{counted(count, 'node')}, primary {self.status().primary}"
+            runs = f"{pluralize(count, 'node')}, primary {self.status().primary}"
             report(f"The cluster is already running ({runs}).")
             return
         if len(missing) == count:
             witnesses = sum(node.witness for node in self.nodes)
             kinds = f"1 primary + {count - 1 - witnesses} secondary" + " + 1 witness" * witnesses
-            report(f"Starting KV Store Cluster ({counted(count, 'node')}: {kinds})...")
+            report(f"Starting KV Store Cluster ({pluralize(count, 'node')}: {kinds})...")
         else:
-            report(f"{count - len(missing)} of {counted(count, 'node')} run already.")
-        started: list[Node] = []
+            report(f"{count - len(missing)} of {pluralize(count, 'node')} run already.")
+        started: list[LocalNode] = []
         try:
             for node in missing:
                 # After a restart nobody knows yet who will be elected. Name node1, as at bootstrap.
@@ -198,36 +206,36 @@ class ClusterManager(ClusterOperator):
                 role = "PRIMARY" if first else node.role
                 report(f"Starting {node.node_id} on port {node.port} ({role})...")
                 started.append(node)
-                if founding and first:
-                    self._spawn(node, founds=True, restore_from=restore_from)
-                    self._await_founded(node, deadline, progress)
+                if is_bootstrap and first:
+                    self._spawn(node, bootstraps=True, restore_from=restore_from)
+                    self._await_bootstrap(node, deadline, progress)
                 else:
                     self._spawn(node)
             self._await_all(report, deadline, progress)
         except ManagerError as error:
             if isinstance(error, NodeError):
-                self._processes.end([error.node], silent)
-            if founding:
-                self._processes.end(started, silent)
+                self._processes.terminate([error.node], silent)
+            if is_bootstrap:
+                self._processes.terminate(started, silent)
                 raise
             left = "The other nodes keep running. To see them: --action status. To stop them: --action stop."
             if self._has_majority(deadline, progress):
                 left = "A majority of the nodes keeps running."
             raise ManagerError(f"{error}\n{left}") from error
         except BaseException:
-            if founding:
-                self._processes.end(started, silent)
+            if is_bootstrap:
+                self._processes.terminate(started, silent)
             raise
         primary = self._status_locked().primary
         if primary not in (None, self.nodes[0].node_id):
             report(f"{primary} is the primary.")
         report("Cluster started successfully!")
-        self._tell_flags(report)
+        self._report_flags(report)
 
-    def _tell_flags(self, report: Report) -> None:
+    def _report_flags(self, report: Report) -> None:
         """Report the flags, if any were given, with warnings and the URL of the status page."""
-        if self._local.flags_told:
-            report(self._local.flags_told)
+        if self._local.flags_summary:
+            report(self._local.flags_summary)
         if self.nodes[0].in_memory and (warning := logout_warning(os.getuid())):
             report(warning)
         if warning := root_warning(self.data_dir):
@@ -235,10 +243,14 @@ class ClusterManager(ClusterOperator):
         if pages := [node.page for node in self.nodes if node.page]:
             report(f"See the cluster at {pages[0]}")
 
-    def _spawn(self, node: Node, *, founds: bool = False, restore_from: Path | None = None) -> int:
+    def _spawn(
+        self, node: LocalNode, *, bootstraps: bool = False, restore_from: Path | None = None
+    ) -> int:
         """Start the node's process; returns its pid."""
-        arguments = self._local.command_of(node, founds=founds, restore_from=restore_from)
-        self._local.remember_flags()
+        arguments = self._local.server_arguments(
+            node, bootstraps=bootstraps, restore_from=restore_from
+        )
+        self._local.record_flags()
         return self._processes.start(node, [self._python, str(self.server_script), *arguments])
 
     def _has_majority(self, deadline: float, progress: Report) -> bool:
@@ -253,7 +265,7 @@ class ClusterManager(ClusterOperator):
 
     def _check_data(self) -> None:
         """Raises ManagerError if the nodes would not serve the data that is here."""
-        if any(node.hides_data() for node in self.nodes):
+        if any(node.would_ignore_disk_data() for node in self.nodes):
             raise ManagerError(
                 f"the cluster in {self.data_dir} has its data on disk, and --in-memory would start it "
                 "without that data. Leave out --in-memory, or use another --data-dir for a cluster in "
@@ -281,16 +293,18 @@ class ClusterManager(ClusterOperator):
                 "kv_store_server.py, or use another --data-dir for a new cluster"
             )
 
-    def _check_may_start(self, missing: Sequence[Node]) -> bool:
+    def _check_may_start(self, missing: Sequence[LocalNode]) -> bool:
         """Whether node1 bootstraps the cluster. Raises ManagerError if a start is bound to fail."""
         self._check_data()
         for node in missing:
             for port, users in ((node.port, "clients"), (node.peer_port, "peers")):
-                if not is_free(node.listen_host, port):
-                    is_new = not self.is_founded or self._local.aside
-                    if is_new and (stranger := self._stranger(self._status_locked())):
+                if not is_port_free(node.listen_host, port):
+                    is_new = not self.is_founded or self._local.old_data_directory
+                    if is_new and (
+                        foreign_cluster := self._describe_foreign_cluster(self._status_locked())
+                    ):
                         raise ManagerError(
-                            f"{stranger}. Nothing was started. Use that --data-dir, or another --base-port for a new "
+                            f"{foreign_cluster}. Nothing was started. Use that --data-dir, or another --base-port for a new "
                             "cluster"
                         )
                     hint = "use another --base-port, or stop that process"
@@ -301,65 +315,71 @@ class ClusterManager(ClusterOperator):
                         )
                     raise ManagerError(
                         f"port {port} ({node.node_id}, for {users}) is in use by "
-                        f"{port_user(port)}: {hint}"
+                        f"{port_owner(port)}: {hint}"
                     )
-        nobody = len(missing) == len(self.nodes) and not any(n.holds_data() for n in self.nodes)
+        is_all_empty = len(missing) == len(self.nodes) and not any(
+            n.holds_data() for n in self.nodes
+        )
         record = self._local.record
         # What was in memory is gone after a stop, and nobody expects otherwise.
         was_on_disk = record is not None and "--in-memory" not in record.server_args
-        if was_on_disk and nobody and not (self.nodes[0].in_memory or self._local.aside):
+        if (
+            was_on_disk
+            and is_all_empty
+            and not (self.nodes[0].in_memory or self._local.old_data_directory)
+        ):
             raise ManagerError(
                 f"no node directory in {self.data_dir} holds data any more, but a cluster was created "
                 "there. Restore the directories. Or, if you do not need the data, delete "
                 f"{self._local.record_path} to create a new cluster"
             )
-        return nobody
+        return is_all_empty
 
     # ---- Waiting for nodes ----
 
-    def _await_founded(self, node: Node, deadline: float, progress: Report) -> None:
+    def _await_bootstrap(self, node: LocalNode, deadline: float, progress: Report) -> None:
         """Wait until the first node has bootstrapped the cluster, and record the cluster."""
-        while not (cluster_id := self._processes.look(node).cluster_id):
+        while not (cluster_id := self._processes.inspect(node).cluster_id):
             self._check_alive((node,))
             progress(f"{node.node_id} creates the cluster")
-            self._pause(deadline, f"{node.node_id} has not created the cluster")
-        self._local.founded(cluster_id)
+            self._sleep_or_time_out(deadline, f"{node.node_id} has not created the cluster")
+        self._local.record_cluster(cluster_id)
 
     def _await_all(self, report: Report, deadline: float, progress: Report) -> None:
         """Wait until all nodes are ready. Forget those that turn out to have been removed."""
         while True:
             try:
                 status = self._await_ready(self.nodes, deadline, progress)
-            except RemovedError as error:
-                report(f"{error}. {self._forget(error.node)}")
+            except NodeRemovedError as error:
+                report(f"{error}. {self._retire_node(error.node)}")
             else:
                 assert status.cluster_id is not None
-                self._local.founded(status.cluster_id)
+                self._local.record_cluster(status.cluster_id)
                 return
 
     def _await_ready(
-        self, nodes: Sequence[Node], deadline: float, progress: Report
+        self, nodes: Sequence[LocalNode], deadline: float, progress: Report
     ) -> ClusterStatus:
         """``await_ready`` for these nodes, which also fails when one of them exits."""
 
         def check(status: ClusterStatus) -> None:
             self._check_alive(nodes)
-            self._check_belongs(nodes, status)
+            self._check_membership(nodes, status)
 
         names = [node.node_id for node in nodes]
         within_s = deadline - self._clock()
         return self.await_ready(names, progress, within_s=within_s, check=check)
 
-    def _check_alive(self, nodes: Iterable[Node]) -> None:
+    def _check_alive(self, nodes: Iterable[LocalNode]) -> None:
         for node in nodes:
             if not self._processes.find(node):
                 status = self._processes.exit_status(node)
                 if status == EXIT_REMOVED:
-                    raise RemovedError(node)
-                log_end = self._processes.log_end(node)
-                raise NodeError(node, f"{ending(status)} while it was starting. {log_end}")
+                    raise NodeRemovedError(node)
+                log_end = self._processes.log_tail(node)
+                raise NodeError(node, f"{describe_exit(status)} while it was starting. {log_end}")
 
-    def _check_belongs(self, nodes: Iterable[Node], status: ClusterStatus) -> None:
+    def _check_membership(self, nodes: Iterable[LocalNode], status: ClusterStatus) -> None:
         """Raises NodeError if a node belongs to another cluster, or was removed from this one."""
         record = self._local.record
         ids = {node.node_id: node.cluster_id for node in status.nodes if node.cluster_id}
@@ -375,13 +395,13 @@ class ClusterManager(ClusterOperator):
                     f"{node.node_id} joins this one as a new member",
                 )
             # Believe only a majority: a deposed primary may not know the newest members.
-            if status.healthy and status.row(node.node_id).removed:
-                raise RemovedError(node)
+            if status.healthy and status.node(node.node_id).removed:
+                raise NodeRemovedError(node)
 
-    def _hint(self, waiting: str) -> str:
+    def _timeout_hint(self, waiting: str) -> str:
         stuck = [node for node in self.nodes if waiting.startswith(f"{node.node_id} ")]
         if stuck and stuck[0].log.exists():
-            return self._processes.log_end(stuck[0])
+            return self._processes.log_tail(stuck[0])
         return f"See {self.data_dir / 'node*.log'}."
 
     # ---- Stop and restart ----
@@ -394,15 +414,15 @@ class ClusterManager(ClusterOperator):
         if not self.data_dir.is_dir():
             report(NOT_RUNNING)  # without making the directory for a lock
             return False
-        with self._local.exclusively():
+        with self._local.locked():
             ran = any(self._processes.find(node) for node in self.nodes)
             if not ran:
                 report(NOT_RUNNING)
             else:
                 # With the primary last, no election is held among nodes that are about to stop.
                 primary = self._status_locked().primary
-                self._processes.end([n for n in self.nodes if n.node_id != primary], report)
-                self._processes.end([n for n in self.nodes if n.node_id == primary], report)
+                self._processes.terminate([n for n in self.nodes if n.node_id != primary], report)
+                self._processes.terminate([n for n in self.nodes if n.node_id == primary], report)
                 report("Cluster stopped.")
             for node in self.nodes:
                 node.clean_up()  # also after nodes that died long ago
@@ -410,10 +430,10 @@ class ClusterManager(ClusterOperator):
 
     def running_elsewhere(self) -> list[str]:
         """Processes that may be taken for this cluster while none of its nodes runs, described."""
-        taken = [node.port for node in self.nodes if not is_free(node.listen_host, node.port)]
+        taken = [node.port for node in self.nodes if not is_port_free(node.listen_host, node.port)]
         if taken or self.is_founded:
-            return [f"port {port} is in use by {port_user(port)}" for port in taken]
-        return self._processes.of_program(self.server_script)
+            return [f"port {port} is in use by {port_owner(port)}" for port in taken]
+        return self._processes.running_script(self.server_script)
 
     def restart(self, report: Report = print, progress: Report = silent) -> None:
         """Restart one node after the other, the primary last, while the rest goes on serving.
@@ -422,7 +442,7 @@ class ClusterManager(ClusterOperator):
         the next one. Then the others are left as they are.
         """
         self.check_founded()
-        with self._exclusively(report):
+        with self._locked(report):
             if not any(self._processes.find(node) for node in self.nodes):
                 report(NOT_RUNNING)
                 self._start_locked(report, progress)
@@ -435,26 +455,26 @@ class ClusterManager(ClusterOperator):
                 number = f"{count - len(left) + 1} of {count}"
                 try:
                     self._restart_one(node, number, report, progress)
-                except RemovedError as error:
-                    report(f"{error}. {self._forget(error.node)}")
+                except NodeRemovedError as error:
+                    report(f"{error}. {self._retire_node(error.node)}")
                 except ManagerError as error:
                     names = ", ".join(each.node_id for each in left)
                     raise ManagerError(f"{error}\nStill to be restarted: {names}.") from error
                 left.remove(node)
-            report(f"All nodes were restarted; {self._status_locked().tolerance}.")
-            self._tell_flags(report)
+            report(f"All nodes were restarted; {self._status_locked().tolerance_text}.")
+            self._report_flags(report)
 
-    def _next_to_restart(self, left: Sequence[Node]) -> Node:
+    def _next_to_restart(self, left: Sequence[LocalNode]) -> LocalNode:
         """First the nodes that are down, then those that run, and the present primary last."""
         primary = self._status_locked().primary
         return min(
             left, key=lambda node: (node.node_id == primary, bool(self._processes.find(node)))
         )
 
-    def _restart_one(self, node: Node, number: str, report: Report, progress: Report) -> None:
+    def _restart_one(self, node: LocalNode, number: str, report: Report, progress: Report) -> None:
         if self._processes.find(node):
-            status = self._settled(self._status_locked)
-            reason = risk(status, node.node_id, voters=status.voters)
+            status = self._await_election(self._status_locked)
+            reason = quorum_risk(status, node.node_id, voters=status.voters)
             if reason and not node.learner:
                 raise ManagerError(
                     f"{node.node_id} is not restarted now: {reason} (--action stop and --action "
@@ -464,7 +484,7 @@ class ClusterManager(ClusterOperator):
                 self._transfer_leadership(node.node_id, None, report, progress)
         report(f"Restarting {node.node_id} ({number})...")
         try:
-            self._processes.end([node], silent)
+            self._processes.terminate([node], silent)
         finally:
             self._spawn(node)  # also after a Ctrl-C: nobody asked for the node to stay down
         self._await_ready([node], self._clock() + self._timeout_s, progress)
@@ -475,7 +495,7 @@ class ClusterManager(ClusterOperator):
         self, to: str | None = None, report: Report = print, progress: Report = silent
     ) -> None:
         """Make ``to`` the primary, or without a name the voter that is most up to date."""
-        with self._local.exclusively():
+        with self._local.locked():
             super().failover(to, report, progress)
 
     def add(
@@ -493,89 +513,89 @@ class ClusterManager(ClusterOperator):
         data. On failure, removes the node again and raises ManagerError.
         """
         self.check_founded()
-        with self._exclusively(report):
+        with self._locked(report):
             self._local.check_flags(may_change=False)
-            status = self._need_primary()
+            status = self._require_primary()
             if member := status.member(node_id):
                 raise ManagerError(
                     f"{node_id} already exists, at {member.host}:{member.port}. If its data or its machine is "
                     "lost: --action replace"
                 )
             if witness:
-                _check_room_for_witness(status)
+                _check_can_add_witness(status)
             for node in self.nodes:
                 if node.node_id == node_id:  # it was removed, but is still in our record
-                    report(self._forget(node))
+                    report(self._retire_node(node))
             node = self._local.new_node(node_id, learner=learner, witness=witness)
             try:
-                self._bring_in(node, report, progress)
+                self._start_new_member(node, report, progress)
             except ManagerError as error:
-                self._take_back(node_id, report)
+                self._roll_back_add(node_id, report)
                 raise ManagerError(f"{node_id} was not added: {error}") from error
             except BaseException:
-                self._take_back(node_id, report)
+                self._roll_back_add(node_id, report)
                 raise
 
     def remove(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
         """Remove a member from the cluster, stop its process, and move its directory aside."""
-        with self._exclusively(report):
-            if not self.is_founded and (stranger := self.status().stranger):
+        with self._locked(report):
+            if not self.is_founded and (foreign_cluster := self.status().stranger):
                 raise ManagerError(
-                    f"{stranger}. Nothing was removed. Use that --data-dir, or --endpoints"
+                    f"{foreign_cluster}. Nothing was removed. Use that --data-dir, or --endpoints"
                 )
             super().remove(node_id, report, progress)
 
     def replace(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
         """Remove a member whose directory or machine was lost, and start a new one of that name."""
         self.check_founded()
-        with self._exclusively(report):
+        with self._locked(report):
             self._local.check_flags(may_change=False)
-            status = self._need_primary()
+            status = self._require_primary()
             node = next((node for node in self.nodes if node.node_id == node_id), None)
             member = status.member(node_id)
             if node is None and member is None:
                 raise ManagerError(f"there is no {node_id} to replace. To add it: --action add")
-            if (node and self._processes.find(node)) or (member and _answers(member)):
+            if (node and self._processes.find(node)) or (member and _member_responds(member)):
                 raise ManagerError(
                     f"{node_id} is running, and only a lost node can be replaced. To rebuild a running node, "
                     "use --action remove, then --action add"
                 )
-            self._check_may_lose(node_id, status)
+            self._check_quorum_without(node_id, status)
             new = node or self._local.new_node(node_id, witness=bool(member and member.witness))
-            self._take_out(node_id, report, progress)
-            self._bring_in(new, report, progress)
+            self._remove_member(node_id, report, progress)
+            self._start_new_member(new, report, progress)
 
-    def _bring_in(self, node: Node, report: Report, progress: Report) -> None:
+    def _start_new_member(self, node: LocalNode, report: Report, progress: Report) -> None:
         """Start a new member, and wait until it is ready."""
-        self._local.remember(node)  # first: an unrecorded process would be forgotten
+        self._local.record_node(node)  # first: an unrecorded process would be forgotten
         report(f"Starting {node.node_id} on port {node.port} ({node.role})...")
         self._spawn(node)
         status = self._await_ready([node], self._clock() + self._timeout_s, progress)
         what = "has caught up, and stays a learner" if node.learner else "is a voter"
         what = "is the witness" if node.witness else what
-        report(f"{node.node_id} {what}; {status.tolerance}.")
+        report(f"{node.node_id} {what}; {status.tolerance_text}.")
 
-    def _take_back(self, node_id: str, report: Report) -> None:
+    def _roll_back_add(self, node_id: str, report: Report) -> None:
         """Undo a failed ``add``."""
         try:
-            self._take_out(node_id, report, silent, within_s=TAKE_BACK_TIMEOUT_S)
+            self._remove_member(node_id, report, silent, within_s=ROLLBACK_TIMEOUT_S)
         except ManagerError as error:
             # Leave its process alone: it may have its vote already, and be needed for a majority.
             report(f"{node_id} can't be removed again now ({error}). Use --action remove later.")
 
-    def _take_out(
+    def _remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
         """Remove the member, and the node if it is ours, unless that was done before."""
-        super()._take_out(node_id, report, progress, within_s)
+        super()._remove_member(node_id, report, progress, within_s)
         for node in self.nodes:
             if node.node_id == node_id:
-                report(self._forget(node))
+                report(self._retire_node(node))
 
-    def _forget(self, node: Node) -> str:
+    def _retire_node(self, node: LocalNode) -> str:
         """Stop a removed node and take it off the record. Returns where its data is now, as text."""
-        self._processes.end([node], silent)
-        aside = self._local.forget(node, "removed")
+        self._processes.terminate([node], silent)
+        aside = self._local.unrecord_node(node, "removed")
         kept = f"its data is kept in {aside}" if aside else "it had no data on disk"
         return f"{node.node_id} has exited; {kept}."
 
@@ -594,34 +614,36 @@ class ClusterManager(ClusterOperator):
         """
         progress("checking the backup")
         found = backups.verify(path)  # before anybody stops a cluster for it
-        with self._local.exclusively():
-            self._end_restore(report, is_repeated=True)
+        with self._local.locked():
+            self._resolve_interrupted_restore(report, is_repeated=True)
             self._check_may_restore(force)
             try:
-                self._local.set_all_aside()
+                self._local.move_all_aside()
                 if self._local.has_old_data():
-                    report(f"The old data is kept in {self._local.aside}.")
+                    report(f"The old data is kept in {self._local.old_data_directory}.")
                 self._start_locked(report, progress, restore_from=path)
             except BaseException:
-                self._end_restore(report, is_repeated=True)
+                self._resolve_interrupted_restore(report, is_repeated=True)
                 raise
             assert self._local.record is not None
             report(f"Cluster {self._local.record.cluster_id} has {found}.")
 
-    def _end_restore(self, report: Report, *, is_repeated: bool = False) -> None:
+    def _resolve_interrupted_restore(self, report: Report, *, is_repeated: bool = False) -> None:
         """After an interrupted restore, keep its cluster if it was bootstrapped, else the old one.
 
         Raises ManagerError if there is neither, unless the restore is repeated anyway.
         """
-        if self._local.aside is None:
+        if self._local.old_data_directory is None:
             return
-        founder = self.nodes[0]
-        if not self._restored_cluster():
-            self._processes.end([founder], silent)  # it may be about to bootstrap the cluster
+        first_node = self.nodes[0]
+        if not self._restored_cluster_id():
+            self._processes.terminate(
+                [first_node], silent
+            )  # it may be about to bootstrap the cluster
         if not is_repeated:
             (self.data_dir / RESTORED_NAME).unlink(missing_ok=True)
-        if cluster_id := self._restored_cluster():
-            self._local.founded(cluster_id)
+        if cluster_id := self._restored_cluster_id():
+            self._local.record_cluster(cluster_id)
             report(
                 "A restore was interrupted after it had created its cluster: the restored data is here."
             )
@@ -631,24 +653,24 @@ class ClusterManager(ClusterOperator):
             raise ManagerError(
                 "a restore was interrupted here, and there was no data before. Repeat it with --action "
                 f"restore. Or, for a new cluster without data, delete {self._local.record_path} and "
-                f"{self.data_dir / founder.node_id}"
+                f"{self.data_dir / first_node.node_id}"
             )
-        self._local.put_all_back()
+        self._local.roll_back_restore()
         if has_old_data:
             report(
                 "The interrupted restore had not created its cluster: the old data is back in its place."
             )
 
-    def _restored_cluster(self) -> str | None:
+    def _restored_cluster_id(self) -> str | None:
         """The id of the cluster that a restore has bootstrapped but not recorded, if any."""
-        founder, aside = self.nodes[0], self._local.aside
-        if aside is None or (aside.exists() and not (aside / founder.node_id).exists()):
+        first_node, aside = self.nodes[0], self._local.old_data_directory
+        if aside is None or (aside.exists() and not (aside / first_node.node_id).exists()):
             return None  # what is in its place is the old data
         # Read the disk rather than ask: a node that hangs would seem to have bootstrapped nothing.
-        is_there = not founder.in_memory or self._processes.find(founder)
-        return replace(founder, in_memory=False).cluster_id() if is_there else None
+        is_there = not first_node.in_memory or self._processes.find(first_node)
+        return replace(first_node, in_memory=False).cluster_id() if is_there else None
 
-    def restore_past(
+    def restore_to_time(
         self,
         at: str,
         places: Sequence[Path] = (),
@@ -661,12 +683,12 @@ class ClusterManager(ClusterOperator):
         ``places`` are the directories with the nodes' data and backups; by default, this cluster's
         own.
         """
-        past = PastState(places or self._local.restore_places, at, report, progress)
+        past = PointInTimeRestore(places or self._local.restore_directories, at, report, progress)
         self._check_may_restore(force)  # before it is made, which may take long
         self.data_dir.mkdir(parents=True, exist_ok=True)
         path = self.data_dir / RESTORED_NAME
         try:
-            past.write(path, report)
+            past.write_backup(path, report)
             self.restore(path, force, report, progress)
         finally:
             path.unlink(missing_ok=True)
@@ -686,7 +708,7 @@ class ClusterManager(ClusterOperator):
             raise ManagerError(
                 "a witness can't join a single node with data. Restore into a new --data-dir, with --nodes"
             )
-        if any(n.holds_data() or n.hides_data() for n in self.nodes) and not force:
+        if any(n.holds_data() or n.would_ignore_disk_data() for n in self.nodes) and not force:
             raise ManagerError(
                 f"{self.data_dir} has the data of a cluster. To replace it with the restored one, add "
                 "--force: the old data is renamed, not deleted"
@@ -694,13 +716,13 @@ class ClusterManager(ClusterOperator):
 
     @property
     def restore_places(self) -> Sequence[Path]:
-        return self._local.restore_places
+        return self._local.restore_directories
 
     # ---- Single nodes, for tests and demonstrations ----
 
     def start_node(self, node_id: str) -> int:
         """Start a node that does not run, without waiting for it; returns its pid."""
-        with self._local.exclusively():
+        with self._local.locked():
             node = self.node(node_id)
             if process := self._processes.find(node):
                 raise ManagerError(f"{node_id} is already running, with pid {process.pid}")
@@ -708,16 +730,16 @@ class ClusterManager(ClusterOperator):
 
     def kill_node(self, node_id: str) -> None:
         """SIGKILL: the node dies at once, as in a crash. Its pid file stays."""
-        self._processes.kill(self.node(node_id), self._running(node_id))
+        self._processes.kill(self.node(node_id), self._require_process(node_id))
 
     def suspend(self, node_id: str) -> None:
         """SIGSTOP: the node hangs, with its connections open, until ``resume``."""
-        self._running(node_id).suspend()
+        self._require_process(node_id).suspend()
 
     def resume(self, node_id: str) -> None:
-        self._running(node_id).resume()
+        self._require_process(node_id).resume()
 
-    def _running(self, node_id: str) -> psutil.Process:
+    def _require_process(self, node_id: str) -> psutil.Process:
         process = self._processes.find(self.node(node_id))
         if process is None:
             raise ManagerError(f"{node_id} is not running")
@@ -736,21 +758,21 @@ class ClusterManager(ClusterOperator):
         self._local.check_flags(may_change=False)
         stop = stop or threading.Event()
         committed = 0
-        while not stop.wait(WATCH_S):
+        while not stop.wait(MONITOR_INTERVAL_S):
             for event in self.watch():
                 report(event)
             if show:
-                status = self.status().judged(committed)
+                status = self.status().with_flaws(committed)
                 committed = status.committed
                 show(status)
 
     def watch(self) -> list[str]:
         """Check every process once, restart those that are due, and return the events."""
-        with suppress(ClusterBusyError), self._local.exclusively(wait_s=0):
+        with suppress(ClusterBusyError), self._local.locked(wait_s=0):
             return [event for node in self.nodes for event in self._watch_locked(node)]
         return []  # another manager starts or stops nodes now: one that is missing has not failed
 
-    def _watch_locked(self, node: Node) -> Iterator[str]:
+    def _watch_locked(self, node: LocalNode) -> Iterator[str]:
         restarts, now = self._restarts[node.node_id], self._clock()
         if self._processes.find(node) or not node.pid_file.exists():
             # It runs, or it was stopped: an orderly stop removes the pid file.
@@ -764,19 +786,19 @@ class ClusterManager(ClusterOperator):
                     why = "it was removed from the cluster"
                 yield (
                     f"{node.node_id} exited with status {status}: {why}, so it is not restarted. "
-                    f"{self._processes.log_end(node)}"
+                    f"{self._processes.log_tail(node)}"
                 )
                 return
-            pause_s = restarts.died(now)
+            pause_s = restarts.record_exit(now)
             when = f"in {pause_s:g} s" if pause_s else "now"
-            yield f"{node.node_id} {ending(status)}; it is restarted {when}."
+            yield f"{node.node_id} {describe_exit(status)}; it is restarted {when}."
         if restarts.due is not None and restarts.due <= now:
             pid = self._spawn(node)
             restarts.due, restarts.started = None, now
             yield f"{node.node_id} was restarted with pid {pid}."
 
 
-def _check_room_for_witness(status: ClusterStatus) -> None:
+def _check_can_add_witness(status: ClusterStatus) -> None:
     """Raises ManagerError unless a witness can be added."""
     if other := next((member for member in status.members if member.witness), None):
         raise ManagerError(f"{other.node_id} is the witness already, and a cluster has only one")
@@ -786,8 +808,11 @@ def _check_room_for_witness(status: ClusterStatus) -> None:
         )
 
 
-def _answers(member: MemberRow) -> bool:
+def _member_responds(member: MemberReport) -> bool:
     """Whether the member itself answers at its address."""
     with suppress(OSError, ValueError):
-        return ask(member.address, "STATUS").get("member_id") == member.member_id
+        return query_node(member.address, "STATUS").get("member_id") == member.member_id
     return False
+
+
+alias_members(ClusterManager, MANAGER_MEMBERS)

@@ -18,7 +18,10 @@ from raft.util.json_input import parse_json
 
 ANSWER_TIMEOUT_S: Final = 1.0
 ANSWER_BYTES_MAX: Final = 1024**2
-_MISNAMED: Final = (62, 64)  # OpenSSL's numbers: the certificate is for another name, or address
+_HOSTNAME_MISMATCH_CODES: Final = (
+    62,
+    64,
+)  # OpenSSL's numbers: the certificate is for another name, or address
 
 
 class RefusedError(ManagerError, ValueError):
@@ -36,10 +39,10 @@ class LoginError(RefusedError):
     def __init__(self, message: str, hint: str | None = None) -> None:
         """Without a ``hint``, one is derived from the node's message."""
         super().__init__(AccessError.code, message)
-        self.args = (f"{message.rstrip('.')}{_hint(message) if hint is None else hint}",)
+        self.args = (f"{message.rstrip('.')}{_login_hint(message) if hint is None else hint}",)
 
 
-def _hint(message: str) -> str:
+def _login_hint(message: str) -> str:
     if "--password-file" in message:
         return ""  # it is the node that has to change
     if "TLS" in message:
@@ -50,7 +53,7 @@ def _hint(message: str) -> str:
     )
 
 
-def ask(
+def query_node(
     address: Address, command: str, timeout_s: float = ANSWER_TIMEOUT_S
 ) -> Mapping[str, object]:
     """Send one command and return the JSON object that the node answers.
@@ -59,10 +62,10 @@ def ask(
     ValueError if whatever answers is not a node.
     """
     try:
-        return parse_answer(_answer_to(command, address, time.monotonic() + timeout_s))
+        return parse_answer(_request_line(command, address, time.monotonic() + timeout_s))
     except ssl.SSLCertVerificationError as error:
         hint = None
-        if error.verify_code in _MISNAMED:
+        if error.verify_code in _HOSTNAME_MISMATCH_CODES:
             hint = f". Make one with this name: --action certs --to certs --hosts {address.host}"
         raise LoginError(f"its TLS certificate is refused: {error.verify_message}", hint) from None
     except ssl.SSLError as error:
@@ -72,9 +75,9 @@ def ask(
         raise LoginError(f"no TLS with it: {error.reason}") from None
 
 
-def _answer_to(command: str, address: Address, deadline: float) -> bytes:
+def _request_line(command: str, address: Address, deadline: float) -> bytes:
     line = b""
-    with connect(address, ANSWER_TIMEOUT_S) as connection:
+    with connect_node(address, ANSWER_TIMEOUT_S) as connection:
         connection.sendall(command.encode() + b"\n")
         while not line.endswith(b"\n"):
             connection.settimeout(max(0.001, deadline - time.monotonic()))
@@ -109,7 +112,7 @@ def current_login() -> Login:
     return _login
 
 
-def connect(address: Address, timeout_s: float) -> socket.socket:
+def connect_node(address: Address, timeout_s: float) -> socket.socket:
     """Connect to a node, and log in.
 
     Raises OSError, or ManagerError if the node does not let us in.
@@ -132,8 +135,8 @@ def connect(address: Address, timeout_s: float) -> socket.socket:
 
 def _first_line(connection: socket.socket) -> bytes:
     line = b""
-    while not line.endswith(b"\n") and (piece := connection.recv(4096)):
-        line += piece
+    while not line.endswith(b"\n") and (chunk := connection.recv(4096)):
+        line += chunk
     return line
 
 

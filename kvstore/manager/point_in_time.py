@@ -18,31 +18,31 @@ from kvstore import manual
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.client.login import Login
-from kvstore.client.pool import expect
+from kvstore.client.pool import expect_type
 from kvstore.client.set_requests import Request, requests_to_set
 from kvstore.data.dump import decode_dump
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.rdb.serialization import Content, in_order
-from kvstore.data.value_export import read_content
+from kvstore.data.rdb.serialization import RdbValue, canonical_form
+from kvstore.data.value_export import export_value
 from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.manager.migration.redis_import import batches
-from kvstore.manager.recovery_queries import confirm, nodes_covering
-from kvstore.manager.status_table import duration
-from kvstore.manager.timestamps import moment_of, parse_moment, shown, unix_ms
+from kvstore.manager.migration.redis_import import batch_by_size
+from kvstore.manager.recovery_queries import confirm_history, nodes_covering
+from kvstore.manager.status_table import format_duration
+from kvstore.manager.timestamps import format_time, local_datetime, parse_time, to_unix_ms
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Reply
-from kvstore.reporting import ManagerError, Report, counted, silent
+from kvstore.reporting import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
-from kvstore.state.log_replay import write_changed
+from kvstore.state.log_replay import transform_backup
 from kvstore.state.point_in_time import (
-    Base,
+    BaseBackup,
+    ClusterHistory,
     GapError,
-    Past,
     Replay,
     UnconfirmedError,
-    find_pasts,
-    hand_made,
+    find_histories,
+    find_manual_backups,
     last_backups,
 )
 from kvstore.state.state_schema import StateDbError
@@ -52,15 +52,15 @@ from raft.storage.disk import sync_directory
 from raft.storage.wal_format import CorruptLogError, DataDirError
 
 SCAN_KEYS: Final = 1000
-CLOCK_STEPS_MS: Final = 1000  # expiries that differ by less count as equal
+EXPIRY_TOLERANCE_MS: Final = 1000  # expiries that differ by less count as equal
 
 
-class PastState:
+class PointInTimeRestore:
     """A planned restore: the backup and the log for a point in time, found but not replayed yet."""
 
     def __init__(
         self,
-        places: Sequence[Path],
+        directories: Sequence[Path],
         at: str,
         report: Report,
         progress: Report,
@@ -74,75 +74,81 @@ class PastState:
         """
         now = datetime.now(UTC).astimezone()
         try:
-            self.unix_ms = unix_ms(parse_moment(at, now))
+            self.unix_ms = to_unix_ms(parse_time(at, now))
         except ValueError as error:
             raise ConfigError(f"--at: {error}, not {at!r}") from None
-        now_ms = unix_ms(now)
-        ago = f", {duration((now_ms - self.unix_ms) // 1000)} ago" if now_ms >= self.unix_ms else ""
-        report(f"The moment is {shown(self.unix_ms)}{ago}.")
+        now_ms = to_unix_ms(now)
+        ago = (
+            f", {format_duration((now_ms - self.unix_ms) // 1000)} ago"
+            if now_ms >= self.unix_ms
+            else ""
+        )
+        report(f"The moment is {format_time(self.unix_ms)}{ago}.")
         if not ago:
             raise ManagerError("that moment is in the future. For another day, give the date too")
         progress("looking for backups and logs")
         self._progress = progress
-        self._past, self._base = _find(places, endpoints, self.unix_ms, now_ms, report)
+        self._past, self._base = _find_history(directories, endpoints, self.unix_ms, now_ms, report)
         # Why the cluster has not confirmed the log. That matters only if the replay gets into doubt.
         self._unconfirmed = "Try again in a minute"
 
-        def reread() -> Past:
-            self._past, self._base = _find(places, endpoints, self.unix_ms, now_ms, silent)
+        def reread() -> ClusterHistory:
+            self._past, self._base = _find_history(
+                directories, endpoints, self.unix_ms, now_ms, silent
+            )
             return self._past
 
         try:
             if self._past.needs_confirmation(self.unix_ms):
                 progress("asking the cluster which writes are committed")
-                self._past = confirm(self._past, endpoints, reread)
+                self._past = confirm_history(self._past, endpoints, reread)
         except ManagerError as error:
             self._unconfirmed = f"The cluster can't confirm the log here: {error}"
         except _ERRORS as error:
-            raise self._failed(error) from error
+            raise self._to_manager_error(error) from error
 
-    def write(self, path: Path, report: Report) -> None:
+    def write_backup(self, path: Path, report: Report) -> None:
         """Replay the log, and write the state as a backup. Raises ManagerError."""
         replay = self._replay()
         partial = path.with_name(f"{path.name}.partial")
         try:
-            write_changed(self._base.path, partial, replay)
+            transform_backup(self._base.path, partial, replay)
             partial.replace(path)
             sync_directory(path.parent)
         except _ERRORS as error:
-            raise self._failed(error, replay.certain_ms) from error
+            raise self._to_manager_error(error, replay.certain_ms) from error
         finally:
             partial.unlink(missing_ok=True)
-        if self._base.path and replay.largest is None:
+        if self._base.path and replay.last_large_deletion is None:
             report(
                 "There was no large deletion between the last backup and that moment. To look before "
-                f"that backup: --at '{shown(self._base.unix_ms - 1)}'"
+                f"that backup: --at '{format_time(self._base.unix_ms - 1)}'"
             )
-        _tell(replay, report)
+        _report_nearby_writes(replay, report)
 
-    def load(self, report: Report) -> KeyValueStore:
+    def load_store(self, report: Report) -> KeyValueStore:
         """Replay the log into a store in memory. Raises ManagerError."""
         replay = self._replay()
         try:
             header, store = self._base.load()
             replay(header, store)
         except _ERRORS as error:
-            raise self._failed(error, replay.certain_ms) from error
-        _tell(replay, report)
+            raise self._to_manager_error(error, replay.certain_ms) from error
+        _report_nearby_writes(replay, report)
         return store
 
     def _replay(self) -> Replay:
-        def tell(reached_ms: int) -> None:
-            self._progress(f"the log is read up to {moment_of(reached_ms):%Y-%m-%d %H:%M:%S}")
+        def on_progress(reached_ms: int) -> None:
+            self._progress(f"the log is read up to {local_datetime(reached_ms):%Y-%m-%d %H:%M:%S}")
 
-        return Replay(self._past, self._base, self.unix_ms, tell)
+        return Replay(self._past, self._base, self.unix_ms, on_progress)
 
-    def _failed(self, error: Exception, certain_ms: int = 0) -> ManagerError:
+    def _to_manager_error(self, error: Exception, certain_ms: int = 0) -> ManagerError:
         if isinstance(error, UnconfirmedError):
             latest = "These files alone confirm no write since the last backup before that moment"
             with suppress(OSError):
-                if self._past.base_of(certain_ms):
-                    latest = f"The latest moment that these files alone can restore: --at '{shown(certain_ms)}'"
+                if self._past.base_for(certain_ms):
+                    latest = f"The latest moment that these files alone can restore: --at '{format_time(certain_ms)}'"
             return ManagerError(
                 f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
                 f"--from DIR,DIR\n{latest}.\nIf the other nodes are permanently gone, save all that this "
@@ -161,11 +167,15 @@ _ERRORS: Final = (
 )
 
 
-def _find(
-    places: Sequence[Path], endpoints: Sequence[Address], unix_ms: int, now_ms: int, report: Report
-) -> tuple[Past, Base]:
-    pasts = find_pasts(places, now_ms, report)
-    found = [(past, base) for past in pasts if (base := past.base_of(unix_ms))]
+def _find_history(
+    directories: Sequence[Path],
+    endpoints: Sequence[Address],
+    unix_ms: int,
+    now_ms: int,
+    report: Report,
+) -> tuple[ClusterHistory, BaseBackup]:
+    pasts = find_histories(directories, now_ms, report)
+    found = [(past, base) for past in pasts if (base := past.base_for(unix_ms))]
     if len(found) == 1:
         return found[0]
     if found:
@@ -173,13 +183,13 @@ def _find(
         raise ManagerError(
             f"the clusters {names} both existed at that moment: name the directory of one with --from"
         )
-    hint = _older_backup(places, pasts, unix_ms)
-    if damaged := hand_made(places).damaged:
+    hint = _older_backup_hint(directories, pasts, unix_ms)
+    if damaged := find_manual_backups(directories).damaged:
         hint += (
             f"\nLeft out, as they can't be read or are not whole: {', '.join(map(str, damaged))}"
         )
     if not pasts:
-        where = f"in {' or '.join(map(str, places))}" if places else "here"
+        where = f"in {' or '.join(map(str, directories))}" if directories else "here"
         raise ManagerError(
             f"there is no node's data {where}, or this user may not read it. Name the data directory "
             f"of a node, and the directory of its backups: --from DIR,DIR{hint}"
@@ -191,24 +201,26 @@ def _find(
                 "Run the command on that machine, or copy its backups here and name their directory "
                 "too: --from DIR,DIR"
             )
-    raise ManagerError(f"that moment is not covered. {_covered(pasts, unix_ms)}{hint}")
+    raise ManagerError(f"that moment is not covered. {_describe_coverage(pasts, unix_ms)}{hint}")
 
 
-def _older_backup(places: Sequence[Path], pasts: Iterable[Past], unix_ms: int) -> str:
+def _older_backup_hint(
+    directories: Sequence[Path], pasts: Iterable[ClusterHistory], unix_ms: int
+) -> str:
     """Advice on backups from before that time; "" if there is none."""
     ours = [base for past in pasts for base in past.bases if base.path and base.unix_ms <= unix_ms]
     if ours:
         path = max(ours, key=lambda base: base.unix_ms).path
         return f"\nThe last backup before it is {path}: --action restore --from FILE"
     # Several clusters may share the folder.
-    others = "".join(f"\n  {path}" for path in last_backups(places, unix_ms))
+    others = "".join(f"\n  {path}" for path in last_backups(directories, unix_ms))
     return others and (
         "\nOther clusters, or one that was here before, have left backups from before it. If one of "
         f"these is yours: --action restore --from FILE{others}"
     )
 
 
-def _covered(pasts: Iterable[Past], unix_ms: int) -> str:
+def _describe_coverage(pasts: Iterable[ClusterHistory], unix_ms: int) -> str:
     spans = [span for past in pasts for span in past.spans()]
     if not spans:
         return (
@@ -217,29 +229,29 @@ def _covered(pasts: Iterable[Past], unix_ms: int) -> str:
             "backups"
         )
     text = "Covered is:" + "".join(
-        f"\n  {shown(begin)} to {shown(end)}" for begin, end in sorted(spans)
+        f"\n  {format_time(begin)} to {format_time(end)}" for begin, end in sorted(spans)
     )
     if unix_ms > max(end for _, end in spans):  # as after a restore
         text += "\nMoments after the next backup will be covered. Nodes with --backup-every make backups"
     return text
 
 
-def _tell(replay: Replay, report: Report) -> None:
+def _report_nearby_writes(replay: Replay, report: Report) -> None:
     """Report the writes around the restore point, so that the operator can check it."""
-    if (write := replay.largest) is not None:
+    if (write := replay.last_large_deletion) is not None:
         report(
             f"Before it, {write.commands} deleted {write.keys:,} of {write.keys_before:,} keys. To go back to "
-            f"before that: --at '{shown(write.unix_ms - 1)}'"
+            f"before that: --at '{format_time(write.unix_ms - 1)}'"
         )
-    if (write := replay.next) is not None:
-        report(f"The first write after it was at {shown(write.unix_ms)}: {write.commands}.")
+    if (write := replay.first_excluded_write) is not None:
+        report(f"The first write after it was at {format_time(write.unix_ms)}: {write.commands}.")
 
 
 # ---- Single keys -----------------------------------------------------------------------------------
 
 
-def put_back(
-    past: PastState,
+def restore_matching_keys(
+    past: PointInTimeRestore,
     pattern: str,
     nodes: Sequence[Address],
     login: Login,
@@ -250,27 +262,27 @@ def put_back(
 
     Raises ManagerError, also if a key could not be set.
     """
-    store = past.load(report)
+    store = past.load_store(report)
     done: Counter[str] = Counter()
     refused: list[str] = []
     addresses = [str(node) for node in nodes]
     matches = compile_glob(pattern.encode())
-    moment_ms = past.unix_ms - store.agreement.clock_offset_ms
+    cluster_ms = past.unix_ms - store.agreement.clock_offset_ms
     try:
         with (
             KVStoreClient(addresses, timeout_s=LARGE_VALUE_TIMEOUT_S, login=login) as client,
-            store.looking(moment_ms),
+            store.viewed_at(cluster_ms),
         ):
             for keys in store.databases:
                 with client.in_database(keys.number) as its_client:
                     names = (key for key in keys if matches(key) and keys.is_alive(key))
-                    for page in batches((key, keys.memory_usage(key)) for key in names):
-                        _put_page_back(keys, page, its_client, done, refused)
+                    for page in batch_by_size((key, keys.memory_usage(key)) for key in names):
+                        _restore_page(keys, page, its_client, done, refused)
                         progress(f"{done['same'] + done['set']:,} keys are as they were")
                     done["newer"] += _count_newer(keys, pattern, its_client)
     except (KVError, OSError) as error:
         raise ManagerError(
-            f"stopped after {counted(done['set'], 'key')}: {str(error).rstrip('.')}. To continue, run "
+            f"stopped after {pluralize(done['set'], 'key')}: {str(error).rstrip('.')}. To continue, run "
             "the same command"
         ) from error
     if not (done.total() or refused):
@@ -283,7 +295,7 @@ def put_back(
         raise ManagerError("not put back: " + "; ".join(refused))
 
 
-def _put_page_back(
+def _restore_page(
     keys: Keyspace,
     page: Sequence[bytes],
     client: KVStoreClient,
@@ -291,18 +303,18 @@ def _put_page_back(
     refused: list[str],
 ) -> None:
     """Restore the keys of a page that differ now. Raises KVError."""
-    asked = [(word, key) for key in page for word in ("DUMP", "PEXPIRETIME")]
+    asked = [(command, key) for key in page for command in ("DUMP", "PEXPIRETIME")]
     replies = iter(client.execute_many(asked))
-    now_ms = unix_ms(datetime.now(UTC))
+    now_ms = to_unix_ms(datetime.now(UTC))
     requests: list[Sequence[Request]] = []
     for key, dump, expires_now_ms in zip(page, replies, replies, strict=True):
-        deadline_ms = keys.deadline_ms(key)
-        expires_ms = 0 if deadline_ms is None else deadline_ms + keys.moment.clock_offset_ms
+        expires_at_ms = keys.expiry_ms(key)
+        expires_ms = 0 if expires_at_ms is None else expires_at_ms + keys.context.clock_offset_ms
         if 0 < expires_ms <= now_ms:
             done["expired"] += 1
             continue
-        content = read_content(keys, keys.held(key))
-        if _is_same(content, dump) and _is_same_time(expires_ms, expires_now_ms):
+        content = export_value(keys, keys.peek(key))
+        if _is_same_value(content, dump) and _is_same_expiry(expires_ms, expires_now_ms):
             done["same"] += 1
             continue
         try:
@@ -322,18 +334,18 @@ def _put_page_back(
             done["set"] += 1
 
 
-def _is_same(content: Content, dump: Reply) -> bool:
+def _is_same_value(content: RdbValue, dump: Reply) -> bool:
     """Whether the reply of DUMP has this value. Raises KVError."""
     if isinstance(dump, KVError) and not isinstance(dump, TooLargeError):
         raise dump
-    return isinstance(dump, bytes) and in_order(decode_dump(dump)) == in_order(content)
+    return isinstance(dump, bytes) and canonical_form(decode_dump(dump)) == canonical_form(content)
 
 
-def _is_same_time(expires_ms: int, now: Reply) -> bool:
+def _is_same_expiry(expires_ms: int, now: Reply) -> bool:
     """Whether the reply of PEXPIRETIME is this expiry, allowing for clock corrections."""
     if not isinstance(now, int) or (now > 0) != (expires_ms > 0):
         return False
-    return now < 0 or abs(now - expires_ms) < CLOCK_STEPS_MS
+    return now < 0 or abs(now - expires_ms) < EXPIRY_TOLERANCE_MS
 
 
 def _count_newer(keys: Keyspace, pattern: str, client: KVStoreClient) -> int:
@@ -341,8 +353,10 @@ def _count_newer(keys: Keyspace, pattern: str, client: KVStoreClient) -> int:
     newer: set[bytes] = set()  # SCAN may name a key twice
     cursor: Reply = b"0"
     while True:
-        found = client.execute("SCAN", expect(bytes, cursor), "MATCH", pattern, "COUNT", SCAN_KEYS)
-        cursor, names = expect(list, found)
-        newer.update(key for key in expect(list, names) if not keys.is_alive(key))
+        found = client.execute(
+            "SCAN", expect_type(bytes, cursor), "MATCH", pattern, "COUNT", SCAN_KEYS
+        )
+        cursor, names = expect_type(list, found)
+        newer.update(key for key in expect_type(list, names) if not keys.is_alive(key))
         if cursor == b"0":
             return len(newer)

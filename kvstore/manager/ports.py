@@ -9,7 +9,7 @@ from kvstore.settings.config import PEER_PORT_OFFSET
 from raft.transport.sockets import AddressError, PortTakenError, listen
 
 
-def is_free(host: str, port: int) -> bool:
+def is_port_free(host: str, port: int) -> bool:
     """Whether a process can listen there. Raises ManagerError if the address itself is wrong."""
     try:
         listen(host, port).close()
@@ -28,6 +28,6 @@ def free_ports(count: int) -> list[int]:
         first = 10_000 + secrets.randbelow(10_000)
         ports = list(range(first, first + count))
         peer_ports = [port + PEER_PORT_OFFSET for port in ports]
-        if all(is_free("127.0.0.1", port) for port in (*ports, *peer_ports)):
+        if all(is_port_free("127.0.0.1", port) for port in (*ports, *peer_ports)):
             return ports
     raise ManagerError(f"no {count} free ports in a row were found")

@@ -21,18 +21,18 @@ from typing import Final
 import psutil
 
 from kvstore.client.login import Login
-from kvstore.manager.local_nodes import Node, environment, write_durably
-from kvstore.manager.node_client import LoginError, ask, use_login
-from kvstore.manager.ports import is_free
-from kvstore.manager.status import NodeRow
-from kvstore.node.host import described
+from kvstore.manager.local_nodes import LocalNode, node_environment, write_durably
+from kvstore.manager.node_client import LoginError, query_node, use_login
+from kvstore.manager.ports import is_port_free
+from kvstore.manager.status import NodeReport
+from kvstore.node.host import describe_process
 from kvstore.reporting import ManagerError, Report
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 
 Spawn = Callable[..., psutil.Popen]
 
-END_POLL_S: Final = 0.05
+EXIT_POLL_S: Final = 0.05
 RELEASE_S: Final = 1.0
 RELEASE_POLL_S: Final = 0.01
 CPU_SAMPLE_S: Final = 0.1
@@ -44,7 +44,7 @@ BACKOFF_S_MAX: Final = 30.0
 STABLE_S: Final = 60.0
 
 
-class Processes:
+class NodeProcesses:
     """The processes of the nodes on this host. For one thread, except ``inspect``."""
 
     def __init__(self, spawn: Spawn, clock: Callable[[], float], stop_timeout_s: float) -> None:
@@ -58,7 +58,7 @@ class Processes:
             str, psutil.Process
         ] = {}  # kept: CPU is measured between two calls of ``inspect``
 
-    def start(self, node: Node, command: Sequence[str]) -> int:
+    def start(self, node: LocalNode, command: Sequence[str]) -> int:
         """Start the node's process; returns its pid."""
         node.log.parent.mkdir(parents=True, exist_ok=True)
         with node.log.open("ab") as log:
@@ -68,14 +68,16 @@ class Processes:
                 stdin=DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=environment(),
+                env=node_environment(),
                 start_new_session=True,  # Ctrl-C and hang-ups of this terminal do not reach it
             )
         self._children[node.node_id] = child
-        write_durably(node.pid_file, {"pid": child.pid, **start_of(child), "port": node.port})
+        write_durably(
+            node.pid_file, {"pid": child.pid, **process_start_time(child), "port": node.port}
+        )
         return child.pid
 
-    def find(self, node: Node) -> psutil.Process | None:
+    def find(self, node: LocalNode) -> psutil.Process | None:
         """The node's process, if it runs."""
         child = self._children.get(node.node_id)
         if child is not None and child.poll() is None:
@@ -84,7 +86,10 @@ class Processes:
             fields = json.loads(node.pid_file.read_bytes())
             process = psutil.Process(fields["pid"])
             # A process that has exited and is not reaped yet has no command line.
-            is_node = matches(process, fields) and f"--node-id={node.node_id}" in process.cmdline()
+            is_node = (
+                matches_pid_file(process, fields)
+                and f"--node-id={node.node_id}" in process.cmdline()
+            )
         except (OSError, ValueError, KeyError, TypeError, psutil.Error):
             return None
         if not is_node:
@@ -94,7 +99,7 @@ class Processes:
         )  # ours has exited, and another manager started this one
         return process
 
-    def exit_status(self, node: Node) -> int | None:
+    def exit_status(self, node: LocalNode) -> int | None:
         """The exit status of the node's process; None if it is not known.
 
         A process that another manager started is no child of ours. It leaves its exit status in a
@@ -104,12 +109,12 @@ class Processes:
             status: int | None = child.poll()
             return status
         with suppress(OSError, ValueError, KeyError, TypeError):
-            pid, word = (node.directory / "exit-status").read_text().split()
+            pid, status_text = (node.directory / "exit-status").read_text().split()
             if int(pid) == json.loads(node.pid_file.read_bytes())["pid"]:
-                return int(word)
+                return int(status_text)
         return None
 
-    def log_end(self, node: Node) -> str:
+    def log_tail(self, node: LocalNode) -> str:
         """The last lines of output since the node was started, for the end of a message."""
         offset = self._log_offsets.get(node.node_id, 0)
         with node.log.open("rb") as file:
@@ -117,17 +122,17 @@ class Processes:
             lines = file.read().decode(errors="replace").splitlines()[-LOG_LINES_SHOWN:]
         return "\n    ".join([f"The end of {node.log}:", *(lines or ["(no output)"])])
 
-    def of_program(self, script: Path) -> list[str]:
+    def running_script(self, script: Path) -> list[str]:
         """All processes of this host that run ``script``, described for a person."""
         return [
-            described(process.pid, process.info["cmdline"], process.info["cwd"])
+            describe_process(process.pid, process.info["cmdline"], process.info["cwd"])
             for process in psutil.process_iter(["cmdline", "cwd"])
             if str(script) in (process.info["cmdline"] or ())
         ]
 
     # ---- Stopping ----
 
-    def end(self, nodes: Sequence[Node], report: Report) -> None:
+    def terminate(self, nodes: Sequence[LocalNode], report: Report) -> None:
         """Stop the processes with SIGTERM, and with SIGKILL after the timeout or a Ctrl-C."""
         try:
             for node in nodes:
@@ -136,7 +141,7 @@ class Processes:
                     with suppress(psutil.NoSuchProcess):
                         process.terminate()
                         process.resume()  # a suspended process would not notice
-            self._await_end(nodes)
+            self._await_exit(nodes)
         finally:
             for node in nodes:
                 if process := self.find(node):
@@ -145,29 +150,29 @@ class Processes:
                     self.kill(node, process)
                 node.clean_up()
 
-    def kill(self, node: Node, process: psutil.Process) -> None:
+    def kill(self, node: LocalNode, process: psutil.Process) -> None:
         """SIGKILL: the node dies at once, as in a crash. Its pid file stays."""
         with suppress(psutil.NoSuchProcess):
             process.kill()
-        self._await_end((node,))
+        self._await_exit((node,))
 
-    def _await_end(self, nodes: Sequence[Node]) -> None:
+    def _await_exit(self, nodes: Sequence[LocalNode]) -> None:
         # psutil's wait() would also wait until a zombie is reaped, which its parent may do late.
         deadline = self._clock() + self._stop_timeout_s
         while any(self.find(node) for node in nodes) and self._clock() < deadline:
-            time.sleep(END_POLL_S)
+            time.sleep(EXIT_POLL_S)
         # The kernel closes the sockets of a dying process a little after it stops listing its
         # command line, by which ``find`` sees it.
         released = self._clock() + RELEASE_S
-        while not all(map(_has_released, nodes)) and self._clock() < released:
+        while not all(map(_ports_released, nodes)) and self._clock() < released:
             time.sleep(RELEASE_POLL_S)
 
     # ---- Any thread, for different nodes ----
 
-    def look(self, node: Node) -> NodeRow:
+    def inspect(self, node: LocalNode) -> NodeReport:
         """The node's status: its process's resource usage, and its reply to STATUS."""
-        host, port = node.reached_at
-        seen = NodeRow(
+        host, port = node.local_address
+        seen = NodeReport(
             node.node_id,
             port,
             learner=node.learner,
@@ -190,9 +195,9 @@ class Processes:
                     problem="does not answer",
                 )
                 # As its own flags say: the cluster may be about to get others.
-                use_login(Login.of(_settings_of(*process.cmdline()[2:])), node.reached_at)
+                use_login(Login.of(_settings_of(*process.cmdline()[2:])), node.local_address)
         try:
-            return seen.with_answer(ask(node.reached_at, "STATUS"))
+            return seen.with_status_reply(query_node(node.local_address, "STATUS"))
         except (OSError, LoginError) as error:
             with suppress(OSError, ValueError, KeyError, TypeError):
                 identity = node.identity()
@@ -216,14 +221,14 @@ def _settings_of(*flags: str) -> Settings:
     return parse_settings(flags, {})
 
 
-def _has_released(node: Node) -> bool:
+def _ports_released(node: LocalNode) -> bool:
     """Whether the node's ports are free, or cannot be tried."""
     with suppress(ManagerError):
-        return all(is_free(node.listen_host, port) for port in (node.port, node.peer_port))
+        return all(is_port_free(node.listen_host, port) for port in (node.port, node.peer_port))
     return True
 
 
-def ending(status: int | None) -> str:
+def describe_exit(status: int | None) -> str:
     """Describe an exit status; None stands for one that is not known."""
     if status is None:
         return "ended"
@@ -233,7 +238,7 @@ def ending(status: int | None) -> str:
 # ---- Which process a pid file means --------------------------------------------------------------
 
 
-def start_of(process: psutil.Process) -> dict[str, object]:
+def process_start_time(process: psutil.Process) -> dict[str, object]:
     """When the process was started, as a pid file has it. Raises psutil.NoSuchProcess.
 
     It is counted in clock ticks since a certain boot. The creation time would not do: it is
@@ -249,19 +254,19 @@ def start_of(process: psutil.Process) -> dict[str, object]:
         return {"create_time": process.create_time()}  # there is no /proc, as on macOS
 
 
-def matches(process: psutil.Process, fields: Mapping[str, object]) -> bool:
+def matches_pid_file(process: psutil.Process, fields: Mapping[str, object]) -> bool:
     """Whether a pid file with these fields means this process. Raises psutil.NoSuchProcess."""
     if isinstance(created := fields.get("create_time"), float):
         # Creation times move a little with each correction of the clock.
         return abs(process.create_time() - created) < CREATE_TIME_TOLERANCE_S
-    return start_of(process).items() <= fields.items()
+    return process_start_time(process).items() <= fields.items()
 
 
 # ---- When to restart -----------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
-class Restarts:
+class RestartBackoff:
     """The backoff for restarting a node that died: at once, then after 1, 2, 4 ... 30 s.
 
     The delay grows while the node keeps dying soon after its start, so that a node that cannot run
@@ -273,7 +278,7 @@ class Restarts:
     started: float = 0.0
     given_up: bool = False
 
-    def died(self, now: float) -> float:
+    def record_exit(self, now: float) -> float:
         """Record that the node died; returns the delay before its restart."""
         if now - self.started >= STABLE_S:
             self.pause_s = 0.0

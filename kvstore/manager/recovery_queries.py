@@ -11,18 +11,20 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.manager.node_client import ask
-from kvstore.manager.status import ClusterStatus, look_at_all, survey
+from kvstore.manager.node_client import query_node
+from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
 from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
-from kvstore.state.point_in_time import Past
+from kvstore.state.point_in_time import ClusterHistory
 
 TIMEOUT_S: Final = 10.0  # an election takes 8 s at most with the default timers
 CATCH_UP_S: Final = 3.0  # for the local node to receive an entry that is committed
 POLL_S: Final = 0.1
 
 
-def confirm(past: Past, endpoints: Sequence[Address], reread: Callable[[], Past]) -> Past:
+def confirm_history(
+    past: ClusterHistory, endpoints: Sequence[Address], reread: Callable[[], ClusterHistory]
+) -> ClusterHistory:
     """Reread the local history, with all writes up to now confirmed by the running cluster.
 
     The nodes are asked at ``endpoints``, or else at the addresses that the log has. Raises
@@ -41,7 +43,7 @@ def confirm(past: Past, endpoints: Sequence[Address], reread: Callable[[], Past]
     return past._replace(committed_index=max(index, past.committed_index), is_confirmed=True)
 
 
-def nodes_covering(past: Past, endpoints: Sequence[Address], unix_ms: int) -> list[str]:
+def nodes_covering(past: ClusterHistory, endpoints: Sequence[Address], unix_ms: int) -> list[str]:
     """The nodes whose machines have a backup and the log for this time, with their addresses."""
     try:
         if past.last_membership().has_quorum(past.members):
@@ -56,7 +58,7 @@ def nodes_covering(past: Past, endpoints: Sequence[Address], unix_ms: int) -> li
     ]
 
 
-def _addresses(past: Past, endpoints: Sequence[Address]) -> Sequence[Address]:
+def _addresses(past: ClusterHistory, endpoints: Sequence[Address]) -> Sequence[Address]:
     """The addresses at which to ask. Raises ManagerError if none is known."""
     addresses = endpoints or [Address(m.host, m.port) for m in past.last_membership().members]
     if not addresses:
@@ -70,7 +72,7 @@ def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tupl
     while True:
         status = _status(cluster_id, addresses)
         if status.healthy and status.primary:
-            row = status.row(status.primary)
+            row = status.node(status.primary)
             if (index := _await_commit(row.address, row.term or 0, deadline)) is not None:
                 return row.node_id, row.term or 0, index
         has_majority = 2 * sum(node.role is not None for node in status.nodes) > len(status.nodes)
@@ -84,9 +86,9 @@ def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tupl
 
 def _status(cluster_id: str, addresses: Sequence[Address]) -> ClusterStatus:
     """The status of this cluster. Raises ManagerError if none of its nodes answers."""
-    rows = look_at_all([(address, "") for address in addresses])
+    rows = query_nodes([(address, "") for address in addresses])
     if ours := {row.node_id: row for row in rows if row.cluster_id == cluster_id}:
-        return survey(list(ours.values()), cluster_id)
+        return collect_status(list(ours.values()), cluster_id)
     if locked := next((row for row in rows if row.locked), None):
         raise ManagerError(f"{locked.address} {locked.problem}")
     raise ManagerError(
@@ -100,7 +102,7 @@ def _await_commit(primary: Address, term: int, deadline: float) -> int | None:
     index = None
     while time.monotonic() <= deadline:
         try:
-            status = ask(primary, "STATUS")
+            status = query_node(primary, "STATUS")
             index = index or int(str(status.get("last_index")))
             commit_index = int(str(status.get("commit_index")))
         except (OSError, ValueError):

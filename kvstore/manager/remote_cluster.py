@@ -15,37 +15,39 @@ from typing import Final
 
 from kvstore import manual
 from kvstore.manager import backups, export, point_in_time
-from kvstore.manager.local_nodes import Node
+from kvstore.manager.aliases import OPERATOR_MEMBERS
+from kvstore.manager.local_nodes import LocalNode
 from kvstore.manager.migration import migrate
-from kvstore.manager.migration.source_cluster import Source
-from kvstore.manager.node_client import RefusedError, ask, current_login
-from kvstore.manager.point_in_time import PastState
-from kvstore.manager.status import ClusterStatus, look_at_all, survey
-from kvstore.manager.status_table import verdict
-from kvstore.reporting import ManagerError, Report, counted, silent
+from kvstore.manager.migration.source_cluster import SourceCluster
+from kvstore.manager.node_client import RefusedError, current_login, query_node
+from kvstore.manager.point_in_time import PointInTimeRestore
+from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
+from kvstore.manager.status_table import health_summary
+from kvstore.reporting import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
+from raft.util.aliases import alias_members
 
 START_TIMEOUT_S: Final = 60.0
 COMMAND_TIMEOUT_S: Final = 10.0  # a transfer of leadership ends within an election timeout
 ELECTION_S: Final = 10.0  # an election takes 8 s at most with the default timers
 TRANSFER_TIMEOUT_S: Final = 15.0  # for as long a busy primary is asked again
-REFUSED_FOR_NOW: Final = ("BUSY", "NO_PRIMARY", "NOT_PRIMARY")
+RETRYABLE_CODES: Final = ("BUSY", "NO_PRIMARY", "NOT_PRIMARY")
 POLL_S: Final = 0.1
-WATCH_S: Final = 0.5
+MONITOR_INTERVAL_S: Final = 0.5
 # Under load no secondary is ever fully caught up. A node lags if it needs longer than this to apply
 # what was committed at the first check.
 LAG_S: Final = 1.0
 
 
-def risk(status: ClusterStatus, without: str, *, voters: int) -> str:
+def quorum_risk(status: ClusterStatus, without: str, *, voters: int) -> str:
     """Why a cluster of ``voters`` cannot do without that node; "" if it can."""
     left, needed = len(status.following - {without}), voters // 2 + 1
     if status.healthy and left >= needed:
         return ""
     if not status.healthy:
         return "no majority of the voters follows a primary"
-    return f"it takes {needed} of {counted(voters, 'voter')}, and {left} would be left"
+    return f"it takes {needed} of {pluralize(voters, 'voter')}, and {left} would be left"
 
 
 class ClusterOperator:
@@ -63,7 +65,7 @@ class ClusterOperator:
         self._timeout_s = timeout_s
 
     @property
-    def nodes(self) -> tuple[Node, ...]:
+    def nodes(self) -> tuple[LocalNode, ...]:
         """The nodes whose processes and files are local: none for a remote cluster."""
         return ()
 
@@ -74,32 +76,34 @@ class ClusterOperator:
 
     def status(self) -> ClusterStatus:
         """The cluster as it is now. Takes no longer than two slow answers."""
-        seen = look_at_all([(address, "") for address in self._endpoints])
+        seen = query_nodes([(address, "") for address in self._endpoints])
         # Two addresses may lead to the same node.
-        status = survey(list({node.node_id: node for node in seen if node.node_id}.values()))
+        status = collect_status(
+            list({node.node_id: node for node in seen if node.node_id}.values())
+        )
         # An endpoint that does not answer may be a node that has not joined yet.
         known = {node.address for node in status.nodes}
         unknown = [n for n in seen if not n.node_id and n.address not in known]
         nodes = [*status.nodes, *(replace(n, node_id=str(n.address)) for n in unknown)]
         return replace(status, nodes=tuple(sorted(nodes, key=lambda node: node.node_id)))
 
-    def _settled(self, look: Callable[[], ClusterStatus]) -> ClusterStatus:
+    def _await_election(self, get_status: Callable[[], ClusterStatus]) -> ClusterStatus:
         """The status. If most nodes answer but the cluster does not serve, wait for an election."""
         deadline = self._clock() + ELECTION_S
-        while not (status := look()).healthy and self._clock() < deadline:
+        while not (status := get_status()).healthy and self._clock() < deadline:
             if 2 * sum(node.role is not None for node in status.nodes) <= len(status.nodes):
                 break
             time.sleep(POLL_S)
         return status
 
-    def judged_status(self) -> ClusterStatus:
+    def health(self) -> ClusterStatus:
         """The status with its flaws. Takes up to LAG_S longer, to tell lag from a brief burst."""
         status = self.status()
         committed, deadline = status.committed, self._clock() + LAG_S
-        while status.lags(committed) and self._clock() < deadline:
+        while status.has_lagging_node(committed) and self._clock() < deadline:
             time.sleep(POLL_S)
             status = self.status()
-        return status.judged(committed)
+        return status.with_flaws(committed)
 
     def await_ready(
         self,
@@ -119,24 +123,24 @@ class ClusterOperator:
         while True:
             status = self.status()
             check(status)
-            missing = status.missing(committed, node_ids)
+            missing = status.unready_reasons(committed, node_ids)
             if not missing and not committed:
                 # Fix the goal: under load no secondary is ever fully caught up.
                 committed = status.committed
-                missing = status.missing(committed, node_ids)
+                missing = status.unready_reasons(committed, node_ids)
             if not missing:
-                return status.judged(committed)
+                return status.with_flaws(committed)
             progress(missing[0])
-            self._pause(deadline, status.stranded or missing[0])
+            self._sleep_or_time_out(deadline, status.stranded_reason or missing[0])
 
-    def _pause(self, deadline: float, waiting: str) -> None:
+    def _sleep_or_time_out(self, deadline: float, waiting: str) -> None:
         if self._clock() > deadline:
             raise ManagerError(
-                f"the cluster was not ready in time: {waiting}. {self._hint(waiting)}"
+                f"the cluster was not ready in time: {waiting}. {self._timeout_hint(waiting)}"
             )
         time.sleep(POLL_S)
 
-    def _hint(self, waiting: str) -> str:
+    def _timeout_hint(self, waiting: str) -> str:
         """Where to look for the reason."""
         return "That node's log may say why."
 
@@ -150,15 +154,15 @@ class ClusterOperator:
         stop = stop or threading.Event()
         said, committed = "", 0
         while True:
-            status = self.status().judged(committed)
+            status = self.status().with_flaws(committed)
             committed = status.committed
-            text = " ".join([*(f"{flaw}." for flaw in status.flaws), str(verdict(status))])
+            text = " ".join([*(f"{flaw}." for flaw in status.flaws), str(health_summary(status))])
             if text != said:
                 report(text)
             said = text
             if show:
                 show(status)
-            if stop.wait(WATCH_S):
+            if stop.wait(MONITOR_INTERVAL_S):
                 return
 
     # ---- Members and leadership ----
@@ -167,11 +171,11 @@ class ClusterOperator:
         self, to: str | None = None, report: Report = print, progress: Report = silent
     ) -> None:
         """Make ``to`` the primary, or without a name the voter that is most up to date."""
-        status = self._need_primary()
+        status = self._require_primary()
         assert status.primary is not None
         if to == status.primary:
             report(f"{to} is the primary already.")
-        elif len(status.full_voters) == 1:
+        elif len(status.data_voters) == 1:
             with_data = " with data" * (status.voters > 1)
             raise ManagerError(
                 f"{status.primary} is the only voter{with_data}: no other node can be the primary"
@@ -186,23 +190,23 @@ class ClusterOperator:
             return status.primary not in (None, old) and to in (None, status.primary)
 
         command = f"FAILOVER TO {to}" if to else "FAILOVER"
-        status = self._tell_primary(command, done, progress, TRANSFER_TIMEOUT_S)
+        status = self._command_primary(command, done, progress, TRANSFER_TIMEOUT_S)
         report(f"{status.primary} is the primary now, in place of {old}.")
 
     def remove(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
         """Remove a member from the cluster; its process then exits by itself."""
-        status = self._need_primary()
+        status = self._require_primary()
         is_here = any(node.node_id == node_id for node in self.nodes)
         if status.member(node_id) is None and not is_here:
             names = ", ".join(member.node_id for member in status.members)
             raise ManagerError(f"there is no {node_id} in this cluster of {names}")
-        self._check_may_lose(node_id, status)
+        self._check_quorum_without(node_id, status)
         if status.primary == node_id:
             self._transfer_leadership(node_id, None, report, progress)
-        self._take_out(node_id, report, progress)
-        report(f"{self.status().tolerance}.")
+        self._remove_member(node_id, report, progress)
+        report(f"{self.status().tolerance_text}.")
 
-    def _take_out(
+    def _remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
     ) -> None:
         """Remove the member, unless that was done before."""
@@ -211,38 +215,38 @@ class ClusterOperator:
             return bool(status.members) and status.member(node_id) is None
 
         if not gone(self.status()):
-            self._tell_primary(f"MEMBER REMOVE {node_id}", gone, progress, within_s)
+            self._command_primary(f"MEMBER REMOVE {node_id}", gone, progress, within_s)
             report(f"{node_id} is no longer a member.")
 
-    def _check_may_lose(self, node_id: str, status: ClusterStatus) -> None:
+    def _check_quorum_without(self, node_id: str, status: ClusterStatus) -> None:
         """Raises ManagerError if the cluster would have no majority without this member."""
         member = status.member(node_id)
         if member is None or not member.voter:
             return
         if status.voters == 1:
             raise ManagerError(f"{node_id} is the last voter: --action stop ends the cluster")
-        if status.full_voters == [node_id]:
+        if status.data_voters == [node_id]:
             raise ManagerError(f"{node_id} is the last voter with data: add another node first")
-        if reason := risk(status, node_id, voters=status.voters - 1):
+        if reason := quorum_risk(status, node_id, voters=status.voters - 1):
             raise ManagerError(f"{node_id} is not removed now: without it, {reason}")
 
-    def _need_primary(self, otherwise: str = "") -> ClusterStatus:
+    def _require_primary(self, otherwise: str = "") -> ClusterStatus:
         """The status of a cluster with a primary. Raises ManagerError if there is none.
 
         ``otherwise`` ends the message: what can be done without a primary.
         """
-        status = self._settled(self.status)
+        status = self._await_election(self.status)
         if not status.is_known:
             locked = next(node for node in status.nodes if node.locked)
             raise ManagerError(f"{locked.node_id} {locked.problem}")
-        if status.is_silent:
+        if status.is_unreachable:
             raise ManagerError(
                 "no node answers at the addresses in --endpoints. Name another node of the cluster"
                 f"{otherwise}. If none answers, see {manual.LOST_QUORUM}"
             )
-        if status.stranded:
+        if status.stranded_reason:
             raise ManagerError(
-                f"the cluster does not serve: {status.stranded}{otherwise}. See {manual.STRANDED}"
+                f"the cluster does not serve: {status.stranded_reason}{otherwise}. See {manual.STRANDED}"
             )
         if not status.healthy or not status.members:
             self.check_founded()  # only now: nodes that were started by hand have no record
@@ -252,7 +256,7 @@ class ClusterOperator:
             )
         return status
 
-    def _tell_primary(
+    def _command_primary(
         self,
         command: str,
         done: Callable[[ClusterStatus], bool],
@@ -266,10 +270,10 @@ class ClusterOperator:
             waiting = f"{command} is not done yet"
             if status.primary and not accepted:
                 try:
-                    ask(status.row(status.primary).address, command, COMMAND_TIMEOUT_S)
+                    query_node(status.node(status.primary).address, command, COMMAND_TIMEOUT_S)
                     accepted = True
                 except RefusedError as error:
-                    if error.code not in REFUSED_FOR_NOW:
+                    if error.code not in RETRYABLE_CODES:
                         raise ManagerError(
                             f"{status.primary} refuses {command}: {error.message}"
                         ) from error
@@ -277,7 +281,7 @@ class ClusterOperator:
                 except (OSError, ValueError) as error:
                     waiting = f"{command}: {error}"
             progress(waiting)
-            self._pause(deadline, waiting)
+            self._sleep_or_time_out(deadline, waiting)
         return status
 
     # ---- Backups ----
@@ -285,17 +289,17 @@ class ClusterOperator:
     def backup(self, path: Path, report: Report = print, progress: Report = silent) -> None:
         """Write the primary's state to a file."""
         survivor = ". If most nodes are permanently lost, save the data of a surviving node with --from-node"
-        status = self._need_primary(survivor)
+        status = self._require_primary(survivor)
         assert status.primary is not None
-        source = status.row(status.primary).address
-        found = backups.receive(source, path, progress, whole=False)
+        source = status.node(status.primary).address
+        found = backups.receive_backup(source, path, progress, whole=False)
         report(f"{path} holds {found}.")
 
     def export(self, path: Path, report: Report = print, progress: Report = silent) -> None:
         """Write all data as lines of JSON."""
-        status = self._need_primary()
+        status = self._require_primary()
         assert status.primary is not None
-        found = export.export(status.row(status.primary).address, path, progress)
+        found = export.export_jsonl(status.node(status.primary).address, path, progress)
         report(f"{path} holds {found}.")
 
     @property
@@ -303,7 +307,7 @@ class ClusterOperator:
         """The local directories that may have nodes' data and backups."""
         return ()
 
-    def put_back(
+    def restore_keys(
         self,
         pattern: str,
         at: str,
@@ -312,30 +316,34 @@ class ClusterOperator:
         progress: Report = silent,
     ) -> None:
         """Restore the matching keys to their values at time ``at``."""
-        nodes = [row.address for row in self._need_primary().with_data]
-        past = PastState(places or self.restore_places, at, report, progress, self._endpoints)
-        point_in_time.put_back(past, pattern, nodes, current_login(), report, progress)
+        nodes = [row.address for row in self._require_primary().live_data_nodes]
+        past = PointInTimeRestore(
+            places or self.restore_places, at, report, progress, self._endpoints
+        )
+        point_in_time.restore_matching_keys(past, pattern, nodes, current_login(), report, progress)
 
-    def take_over(self, source: str, report: Report = print, *, force: bool = False) -> None:
+    def import_from_redis(
+        self, source: str, report: Report = print, *, force: bool = False
+    ) -> None:
         """Import from a running Redis, which the URL ``source`` names, or from a file."""
-        nodes = [row.address for row in self._need_primary().with_data]
-        export.take_over(source, nodes, current_login(), report, force=force)
+        nodes = [row.address for row in self._require_primary().live_data_nodes]
+        export.import_data(source, nodes, current_login(), report, force=force)
 
     def move(self, target: str, report: Report = print, *, only_look: bool = False) -> None:
         """Migrate all keys to the store that the URL names, and redirect applications to it."""
-        migrate.move(target, self._source(), report, only_look=only_look)
+        migrate.migrate_keys(target, self._source_cluster(), report, only_look=only_look)
 
     def move_back(self, target: str, report: Report = print) -> None:
         """Undo a migration, if nothing was written to the target."""
-        migrate.move_back(target, self._source(), report)
+        migrate.roll_back_migration(target, self._source_cluster(), report)
 
-    def _source(self) -> Source:
+    def _source_cluster(self) -> SourceCluster:
         """All nodes with data that answer. Raises ManagerError if there is no primary."""
-        rows = self._need_primary().with_data
+        rows = self._require_primary().live_data_nodes
         rows.sort(key=lambda row: row.role == "PRIMARY")  # it has enough to do
-        return Source([row.address for row in rows], current_login())
+        return SourceCluster([row.address for row in rows], current_login())
 
-    def rescue(
+    def backup_from_survivor(
         self, node: str, path: Path, report: Report = print, progress: Report = silent
     ) -> None:
         """Write all that one node has to a file, its whole log included. Needs no majority.
@@ -343,7 +351,7 @@ class ClusterOperator:
         ``node`` is a name or HOST:PORT. Raises ConfigError for an address without a port, say, and
         ManagerError for a name that no node has.
         """
-        found = backups.receive(self._address_of(node), path, progress, whole=True)
+        found = backups.receive_backup(self._address_of(node), path, progress, whole=True)
         report(
             f"{path} holds {found}.\nThat is everything that {node} has. Writes that only the other "
             "nodes had received are missing."
@@ -361,3 +369,6 @@ class ClusterOperator:
                 return row.address
         names = ", ".join(row.node_id for row in rows)
         raise ManagerError(f"there is no {node}, only {names} (HOST:PORT names a node as well)")
+
+
+alias_members(ClusterOperator, OPERATOR_MEMBERS)

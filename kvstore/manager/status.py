@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from kvstore import manual
-from kvstore.manager.node_client import LoginError, ask
-from kvstore.reporting import counted
+from kvstore.manager.node_client import LoginError, query_node
+from kvstore.reporting import pluralize
 from kvstore.settings.address import Address
 
 _NO_PRIMARY: Final = "no primary is elected"
@@ -24,7 +24,7 @@ NOT_JOINED: Final = "no node that answers has joined a cluster yet"
 
 
 @dataclass(frozen=True, slots=True)
-class NodeRow:
+class NodeReport:
     """One node's row of the status, and one object of ``--json``. None: not known."""
 
     node_id: str
@@ -66,11 +66,11 @@ class NodeRow:
         return Address(self.host, self.port)
 
     @property
-    def is_away(self) -> bool:
+    def is_unreachable_learner(self) -> bool:
         """Whether this is a remote learner that can't be asked. Only local applications need it."""
         return self.learner and not self.managed and (self.locked or not self.alive)
 
-    def with_answer(self, status: Mapping[str, object]) -> NodeRow:
+    def with_status_reply(self, status: Mapping[str, object]) -> NodeReport:
         """This row with a node's answer to STATUS. ValueError if another node answered."""
 
         def number(name: str) -> float:
@@ -114,7 +114,7 @@ class NodeRow:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRow:
+class MemberReport:
     """One member in the primary's answer to CLUSTER, on whatever host it runs."""
 
     node_id: str
@@ -140,8 +140,8 @@ class ClusterStatus:
     primary: str | None  # its node id
     failures_tolerated: int  # this many more voters may fail now
     cluster_id: str | None
-    nodes: tuple[NodeRow, ...]
-    members: tuple[MemberRow, ...]  # empty if there is no primary to name them
+    nodes: tuple[NodeReport, ...]
+    members: tuple[MemberReport, ...]  # empty if there is no primary to name them
     flaws: tuple[str, ...] = ()  # what is wrong, a sentence each; empty before ``with_flaws``
     stranger: str = ""  # where this cluster is, if it is not the one that was asked for
 
@@ -158,24 +158,22 @@ class ClusterStatus:
         return tells or not any(node.locked and not node.witness for node in self.nodes)
 
     @property
-    def is_silent(self) -> bool:
+    def is_unreachable(self) -> bool:
         """Whether no node answers, and others may run of which nothing is known here."""
         return not any(node.alive or node.managed for node in self.nodes)
 
     @property
-    def is_waiting(self) -> bool:
+    def awaits_bootstrap(self) -> bool:
         """Whether nodes answer, but none of them has joined a cluster."""
         answering = [node for node in self.nodes if node.role]
         return bool(answering) and not any(node.cluster_id for node in answering)
 
     @property
-    def stranded(self) -> str:
+    def stranded_reason(self) -> str:
         """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
-        troubles = (
-            node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary
-        )
-        told = next((text for text in troubles if manual.STRANDED in text), "")
-        why = told.partition(f". See {manual.STRANDED}")[0]
+        alarms = (node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary)
+        alarm = next((text for text in alarms if manual.STRANDED in text), "")
+        why = alarm.partition(f". See {manual.STRANDED}")[0]
         wanted = why.rpartition(": start ")[2].split()
         is_empty = any(n.node_id in wanted and n.role and not n.cluster_id for n in self.nodes)
         return f"{why} with its old data directory. It runs with an empty one" if is_empty else why
@@ -190,12 +188,12 @@ class ClusterStatus:
         return sum(member.voter for member in self.members)
 
     @property
-    def full_voters(self) -> list[str]:
+    def data_voters(self) -> list[str]:
         """The names of the voters that have the data."""
         return [member.node_id for member in self.members if member.voter and not member.witness]
 
     @property
-    def with_data(self) -> list[NodeRow]:
+    def live_data_nodes(self) -> list[NodeReport]:
         """The nodes that are alive, but for the witness."""
         return [node for node in self.nodes if node.alive and not node.witness]
 
@@ -205,22 +203,22 @@ class ClusterStatus:
         return frozenset(node.node_id for node in self.nodes if node.follows)
 
     @property
-    def tolerance(self) -> str:
+    def tolerance_text(self) -> str:
         """How many failures the cluster tolerates now, in words."""
         well = len(self.following)
-        nodes = counted(self.voters, "node")
+        nodes = pluralize(self.voters, "node")
         if well < self.voters:
             nodes = f"{well} of {nodes}"
         verb = "tolerates" if well == 1 else "tolerate"
-        return f"{nodes} {verb} {counted(self.failures_tolerated, 'failure')}"
+        return f"{nodes} {verb} {pluralize(self.failures_tolerated, 'failure')}"
 
-    def row(self, node_id: str) -> NodeRow:
+    def node(self, node_id: str) -> NodeReport:
         return next(node for node in self.nodes if node.node_id == node_id)
 
-    def member(self, node_id: str) -> MemberRow | None:
+    def member(self, node_id: str) -> MemberReport | None:
         return next((member for member in self.members if member.node_id == node_id), None)
 
-    def missing(self, committed: int, node_ids: Sequence[str] | None = None) -> list[str]:
+    def unready_reasons(self, committed: int, node_ids: Sequence[str] | None = None) -> list[str]:
         """Why these nodes are not ready yet, a sentence each; empty if they are.
 
         A node is ready when it follows the primary as a voter, or is a learner that is meant to
@@ -228,12 +226,12 @@ class ClusterStatus:
         learners that are away, and that the primary reaches every voter.
         """
         if node_ids is None:
-            rows = [node for node in self.nodes if not node.is_away]
+            rows = [node for node in self.nodes if not node.is_unreachable_learner]
         else:
             rows = [node for node in self.nodes if node.node_id in node_ids]
         found = [f"{node.node_id} {node.problem}" for node in rows if node.problem]
         if self.primary is None:
-            return [*found, NOT_JOINED if self.is_waiting else _NO_PRIMARY]
+            return [*found, NOT_JOINED if self.awaits_bootstrap else _NO_PRIMARY]
         for node in rows:
             if node.problem:
                 continue
@@ -252,16 +250,20 @@ class ClusterStatus:
             found.append(f"{self.primary} is primary, but can't serve now")
         return found
 
-    def lags(self, committed: int) -> bool:
+    def has_lagging_node(self, committed: int) -> bool:
         """Whether a node that answers has not applied the entry ``committed``."""
         return any(
             node.lag is not None and (node.applied_index or 0) < committed for node in self.nodes
         )
 
-    def judged(self, committed: int) -> ClusterStatus:
+    def with_flaws(self, committed: int) -> ClusterStatus:
         """The status with its flaws. A node that has not applied ``committed`` lags."""
-        flaws = [text for text in self.missing(committed) if text not in (_NO_PRIMARY, NOT_JOINED)]
-        if not self.stranded:  # which the verdict says, once
+        flaws = [
+            text
+            for text in self.unready_reasons(committed)
+            if text not in (_NO_PRIMARY, NOT_JOINED)
+        ]
+        if not self.stranded_reason:  # which the verdict says, once
             flaws += [f"{n.node_id} reports: {n.trouble}" for n in self.nodes if n.trouble]
         return replace(self, flaws=tuple(flaws))
 
@@ -269,7 +271,7 @@ class ClusterStatus:
 # ---- Asking the nodes ----------------------------------------------------------------------------
 
 
-def survey(seen: Sequence[NodeRow], cluster_id: str | None = None) -> ClusterStatus:
+def collect_status(seen: Sequence[NodeReport], cluster_id: str | None = None) -> ClusterStatus:
     """The status of the cluster to which these nodes belong, with its members on other hosts."""
     rows = list(seen)
     while True:
@@ -284,20 +286,20 @@ def survey(seen: Sequence[NodeRow], cluster_id: str | None = None) -> ClusterSta
         others = [(m.address, m.node_id) for m in members if m.node_id not in named]
         if not others:
             return summarize(rows, primary, members if primary else ())
-        rows += look_at_all(others)
+        rows += query_nodes(others)
 
 
-def look_at_all(places: Collection[tuple[Address, str]]) -> list[NodeRow]:
+def query_nodes(targets: Collection[tuple[Address, str]]) -> list[NodeReport]:
     """The rows of the nodes at these addresses, asked all at once. An empty name fits any node."""
-    with ThreadPoolExecutor(len(places), thread_name_prefix="ask") as pool:
-        return list(pool.map(lambda place: _look_at(*place), places))
+    with ThreadPoolExecutor(len(targets), thread_name_prefix="ask") as pool:
+        return list(pool.map(lambda target: _query_node(*target), targets))
 
 
-def _look_at(address: Address, node_id: str) -> NodeRow:
-    seen = NodeRow(node_id, address[1], host=address[0])
+def _query_node(address: Address, node_id: str) -> NodeReport:
+    seen = NodeReport(node_id, address[1], host=address[0])
     where = f" at {address}" if node_id else ""
     try:
-        return seen.with_answer(ask(address, "STATUS"))
+        return seen.with_status_reply(query_node(address, "STATUS"))
     except OSError as error:
         return replace(seen, problem=f"does not answer{where}: {error.strerror or error}")
     except LoginError as error:
@@ -307,13 +309,13 @@ def _look_at(address: Address, node_id: str) -> NodeRow:
         return replace(seen, problem=f"does not report its status{where}: {error}")
 
 
-def _members_known_to(address: Address) -> tuple[MemberRow, ...]:
+def _members_known_to(address: Address) -> tuple[MemberReport, ...]:
     """The members that the node at this address names; none if it does not answer."""
     with suppress(OSError, ValueError):
-        members = ask(address, "CLUSTER").get("members")
+        members = query_node(address, "CLUSTER").get("members")
         if isinstance(members, list):
             return tuple(
-                MemberRow(
+                MemberReport(
                     *(m["node_id"], m["member_id"], m["host"], m["port"], m["voter"]),
                     snapshot=m.get("snapshot"),
                     stays_learner=bool(m.get("stays_learner")),
@@ -328,7 +330,7 @@ def _members_known_to(address: Address) -> tuple[MemberRow, ...]:
 # ---- Putting the answers together ----------------------------------------------------------------
 
 
-def find_primary(nodes: Iterable[NodeRow], cluster_id: str | None) -> NodeRow | None:
+def find_primary(nodes: Iterable[NodeReport], cluster_id: str | None) -> NodeReport | None:
     """The primary of the highest term: an older one may not know yet that it was deposed."""
     claims = [node for node in nodes if node.role == "PRIMARY"]
     if cluster_id:
@@ -337,7 +339,7 @@ def find_primary(nodes: Iterable[NodeRow], cluster_id: str | None) -> NodeRow | 
 
 
 def summarize(
-    nodes: Sequence[NodeRow], primary: NodeRow | None, members: Sequence[MemberRow]
+    nodes: Sequence[NodeReport], primary: NodeReport | None, members: Sequence[MemberReport]
 ) -> ClusterStatus:
     """The rows, completed by what ``primary`` knows of them."""
     rows, following = [], 0
@@ -354,7 +356,7 @@ def summarize(
         if primary and node.cluster_id in (None, primary.cluster_id):
             node = replace(node, voter=_is_voter(node, members))
         if primary and node.cluster_id:
-            node = _checked(node, primary, members)
+            node = _with_membership_problem(node, primary, members)
         if primary and node.applied_index is not None and not node.problem:
             behind = (primary.commit_index or 0) - node.applied_index
             # One that has just started is still in the term, but has not heard the primary yet.
@@ -380,14 +382,16 @@ def summarize(
     )
 
 
-def _is_voter(node: NodeRow, members: Sequence[MemberRow]) -> bool:
+def _is_voter(node: NodeReport, members: Sequence[MemberReport]) -> bool:
     """Whether the node has a vote, which it keeps while it is down."""
     if node.member_id:
         return any(member.voter for member in members if member.member_id == node.member_id)
     return any(member.voter for member in members if member.node_id == node.node_id)
 
 
-def _checked(node: NodeRow, primary: NodeRow, members: Sequence[MemberRow]) -> NodeRow:
+def _with_membership_problem(
+    node: NodeReport, primary: NodeReport, members: Sequence[MemberReport]
+) -> NodeReport:
     """The row, with the problem if the node does not belong to the primary's cluster."""
     if node.cluster_id != primary.cluster_id:
         return replace(node, problem=f"belongs to another cluster, {node.cluster_id}")

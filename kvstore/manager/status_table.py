@@ -11,27 +11,27 @@ from rich.text import Text
 
 from kvstore import manual
 from kvstore.client.screen import escaped, escaped_line
-from kvstore.manager.status import NOT_JOINED, ClusterStatus, NodeRow
-from kvstore.manager.timestamps import moment_of
+from kvstore.manager.status import NOT_JOINED, ClusterStatus, NodeReport
+from kvstore.manager.timestamps import local_datetime
 
 _GOOD: Final = "green"
 _DOUBTFUL: Final = "yellow"
 _BAD: Final = "red"
 
 
-def picture(status: ClusterStatus, width: int) -> Group:
+def render_status(status: ClusterStatus, width: int) -> Group:
     """The table, a sentence for each flaw, the verdict, and what to do about it.
 
     The table fits into ``width`` columns, if these are at least 80: when space is short the
     addresses go first, then the middle of long names.
     """
-    place = "address" if len({node.host for node in status.nodes}) > 1 else "port"
-    rows = [_cells(node, place) for node in status.nodes]
+    address_column = "address" if len({node.host for node in status.nodes}) > 1 else "port"
+    rows = [_cells(node, address_column) for node in status.nodes]
     columns = {name: [escaped_line(row[name]) for row in rows] for name in rows[0]}
     columns = {name: cells for name, cells in columns.items() if any(cells)}
-    if _excess(columns, width) > 0:
-        columns.pop(place)
-    name_width = max(map(len, columns["node"])) - max(0, _excess(columns, width))
+    if _excess_width(columns, width) > 0:
+        columns.pop(address_column)
+    name_width = max(map(len, columns["node"])) - max(0, _excess_width(columns, width))
     columns["node"] = [_shortened(name, max(4, name_width)) for name in columns["node"]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in columns:
@@ -40,7 +40,7 @@ def picture(status: ClusterStatus, width: int) -> Group:
     for node, row in zip(status.nodes, zip(*columns.values(), strict=True), strict=True):
         table.add_row(*map(Text, row), style=_style(node, status))
     return Group(
-        table, *map(_text, _remarks(status)), verdict(status), *map(_text, _advice(status))
+        table, *map(_text, _remarks(status)), health_summary(status), *map(_text, _advice(status))
     )
 
 
@@ -49,38 +49,40 @@ def _text(text: str, style: str = "") -> Text:
     return Text(escaped(text), style=style)
 
 
-def verdict(status: ClusterStatus) -> Text:
+def health_summary(status: ClusterStatus) -> Text:
     """The cluster's health in one sentence."""
-    if status.is_silent:
+    if status.is_unreachable:
         return _text("Not known: no node answers at the addresses in --endpoints.", style=_BAD)
     if not status.is_known:
         return _text("Not known: the nodes answer, but refuse access.", style=_BAD)
     if not status.healthy:
-        why = NOT_JOINED if status.is_waiting else "no majority of the voters follows a primary"
-        if stranded := status.stranded:
+        why = (
+            NOT_JOINED if status.awaits_bootstrap else "no majority of the voters follows a primary"
+        )
+        if stranded := status.stranded_reason:
             why = stranded
-        if status.primary and not status.row(status.primary).serving:
+        if status.primary and not status.node(status.primary).serving:
             why = f"{status.primary} is primary, but can't serve now"
         return _text(f"Not healthy: {why}.", style=_BAD)
     how, style = ("Degraded", _DOUBTFUL) if status.degraded else ("Healthy", _GOOD)
     if status.stranger:
         how, style = f"{how}, but another cluster", _DOUBTFUL
-    return _text(f"{how}: {status.primary} is primary; {status.tolerance}.", style=style)
+    return _text(f"{how}: {status.primary} is primary; {status.tolerance_text}.", style=style)
 
 
 def _advice(status: ClusterStatus) -> list[str]:
     """Where to read what to do, if anything is wrong."""
-    if status.is_silent:
+    if status.is_unreachable:
         return [
             "Ask another node of the cluster: --endpoints HOST:PORT",
             f"If none answers: {manual.LOST_QUORUM}",
         ]
     if not status.is_known:
         return [f"What to do: {manual.SECURITY}"]
-    if status.stranded:
+    if status.stranded_reason:
         return [f"What to do: {manual.STRANDED}"]
     if not status.healthy:
-        return [f"What to do: {manual.MESSAGES if status.is_waiting else manual.LOST_QUORUM}"]
+        return [f"What to do: {manual.MESSAGES if status.awaits_bootstrap else manual.LOST_QUORUM}"]
     if status.degraded:
         if any(manual.SPLIT_BRAIN in flaw for flaw in status.flaws):
             return [f"What to do: {manual.SPLIT_BRAIN}"]
@@ -92,13 +94,13 @@ def _advice(status: ClusterStatus) -> list[str]:
 def _remarks(status: ClusterStatus) -> list[str]:
     """Hints for a person besides the numbers, a sentence each."""
     remarks = [f"{flaw}." for flaw in status.flaws]
-    strangers = [n.node_id for n in status.nodes if n.managed and n.role and n.pid is None]
+    unmanaged = [n.node_id for n in status.nodes if n.managed and n.role and n.pid is None]
     if status.stranger:
         remarks.append(f"{status.stranger}.")
-    elif strangers:
-        names = ", ".join(strangers)
+    elif unmanaged:
+        names = ", ".join(unmanaged)
         remarks.append(f"{names}: not started by the manager from this --data-dir.")
-    away = [node for node in status.nodes if node.is_away]
+    away = [node for node in status.nodes if node.is_unreachable_learner]
     remarks += [f"{node.node_id} is a learner, and {node.problem}." for node in away if node.locked]
     if silent := [node.node_id for node in away if not node.locked]:
         remarks.append(
@@ -107,9 +109,9 @@ def _remarks(status: ClusterStatus) -> list[str]:
         )
     since_ms = [n.restorable_since_ms for n in status.nodes if n.restorable_since_ms is not None]
     if since_ms:
-        since = f"{moment_of(min(since_ms)):%Y-%m-%d %H:%M:%S}"
+        since = f"{local_datetime(min(since_ms)):%Y-%m-%d %H:%M:%S}"
         remarks.append(f"Any moment since {since} can be restored (--action restore --at).")
-    primary = status.row(status.primary) if status.primary else None
+    primary = status.node(status.primary) if status.primary else None
     if primary and primary.config_set:
         values = ", ".join(f"{name}={value}" for name, value in primary.config_set.items())
         remarks.append(f"CONFIG SET applies to all nodes, and overrides flags: {values}.")
@@ -126,7 +128,7 @@ def _remarks(status: ClusterStatus) -> list[str]:
 # ---- The cells -----------------------------------------------------------------------------------
 
 
-def _cells(node: NodeRow, place: str) -> dict[str, str]:
+def _cells(node: NodeReport, address_column: str) -> dict[str, str]:
     """The node's row, by column. A cell is empty if its value is not known."""
     numbers = {
         "term": node.term,
@@ -138,17 +140,20 @@ def _cells(node: NodeRow, place: str) -> dict[str, str]:
     mib = None if node.memory_bytes is None else node.memory_bytes // 1024**2
     return {
         "node": node.node_id,
-        "role": _state(node),
-        **{name: "" if number is None else _brief(number) for name, number in numbers.items()},
-        place: str(node.port if place == "port" else node.address),
+        "role": _role_cell(node),
+        **{
+            name: "" if number is None else _compact_number(number)
+            for name, number in numbers.items()
+        },
+        address_column: str(node.port if address_column == "port" else node.address),
         "pid": "" if node.pid is None else str(node.pid),
         "memory": "" if mib is None else f"{mib}M",
         "CPU": "" if node.cpu_percent is None else f"{node.cpu_percent:.0f}%",
-        "uptime": "" if node.uptime_seconds is None else duration(int(node.uptime_seconds)),
+        "uptime": "" if node.uptime_seconds is None else format_duration(int(node.uptime_seconds)),
     }
 
 
-def _state(node: NodeRow) -> str:
+def _role_cell(node: NodeReport) -> str:
     """The node's role, or what is wrong with it, in a word or two."""
     if node.removed:
         return "removed"
@@ -159,17 +164,17 @@ def _state(node: NodeRow) -> str:
     return node.role or ("down" if node.managed and not node.alive else "no answer")
 
 
-def _style(node: NodeRow, status: ClusterStatus) -> str:
+def _style(node: NodeReport, status: ClusterStatus) -> str:
     """The colour of the row, which repeats what the words say."""
     if node.problem:
-        return _DOUBTFUL if node.is_away else _BAD
+        return _DOUBTFUL if node.is_unreachable_learner else _BAD
     if node.node_id == status.primary:
         return f"bold {_GOOD}"
     is_named = any(flaw.startswith(f"{node.node_id} ") for flaw in status.flaws)
     return _DOUBTFUL if is_named else ""
 
 
-def _brief(number: int) -> str:
+def _compact_number(number: int) -> str:
     """The number in at most six characters: 999999, 1.235M, 12.35G."""
     for unit, size in (("", 1), ("M", 10**6), ("G", 10**9)):
         if number < 1000 * size or (not unit and number < 10**6):
@@ -177,7 +182,7 @@ def _brief(number: int) -> str:
     return f"{number / 10**12:.4g}T"
 
 
-def duration(seconds: int) -> str:
+def format_duration(seconds: int) -> str:
     """The two largest units: 12d5h, 3h20m, 5m1s."""
     minutes, hours, days = seconds // 60, seconds // 3600, seconds // 86400
     if days:
@@ -190,7 +195,7 @@ def duration(seconds: int) -> str:
 # ---- Making the table fit ------------------------------------------------------------------------
 
 
-def _excess(columns: Mapping[str, Sequence[str]], width: int) -> int:
+def _excess_width(columns: Mapping[str, Sequence[str]], width: int) -> int:
     """How many characters the columns, with a blank between them, are wider than ``width``."""
     widths = [max(map(len, (name, *cells))) for name, cells in columns.items()]
     return sum(widths) + len(widths) - 1 - width

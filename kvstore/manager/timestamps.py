@@ -8,13 +8,13 @@ from typing import Final
 
 from kvstore.settings.parsing import parse_duration
 
-EXPECTED: Final = (
+TIME_FORMAT_HINT: Final = (
     "expected a time of today as 10:32 or 10:32:07, a date with time as '2026-12-23 10:32', with a zone "
     "as 2026-12-23T10:32:07+01:00, or how long ago as '5m ago'"
 )
 
 
-def parse_moment(text: str, now: datetime) -> datetime:
+def parse_time(text: str, now: datetime) -> datetime:
     """Parse a time or "5m ago". Without a zone it is local time. Raises ValueError."""
     text = text.strip()
     try:
@@ -26,19 +26,19 @@ def parse_moment(text: str, now: datetime) -> datetime:
             return datetime.fromisoformat(text).astimezone()
     except (ValueError, OverflowError):
         pass
-    raise ValueError(EXPECTED)
+    raise ValueError(TIME_FORMAT_HINT)
 
 
-def moment_of(unix_ms: int) -> datetime:
+def local_datetime(unix_ms: int) -> datetime:
     """A Unix time as a datetime in this machine's zone."""
     return (datetime(1970, 1, 1, tzinfo=UTC) + timedelta(milliseconds=unix_ms)).astimezone()
 
 
-def unix_ms(moment: datetime) -> int:
+def to_unix_ms(when: datetime) -> int:
     """Milliseconds of Unix time, rounded down."""
-    return (moment - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(milliseconds=1)
+    return (when - datetime(1970, 1, 1, tzinfo=UTC)) // timedelta(milliseconds=1)
 
 
-def shown(unix_ms: int) -> str:
+def format_time(unix_ms: int) -> str:
     """A time in full: 2026-12-23 10:32:07.250 +01:00. ``--at`` reads it back."""
-    return moment_of(unix_ms).isoformat(" ", "milliseconds")
+    return local_datetime(unix_ms).isoformat(" ", "milliseconds")

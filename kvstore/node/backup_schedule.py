@@ -24,23 +24,23 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from kvstore.node.log_retention import remove_old
+from kvstore.node.log_retention import remove_expired_segments
 from kvstore.service.service import Service
-from kvstore.state.point_in_time import Base
-from kvstore.state.snapshots import read_header, verify_stream
+from kvstore.state.point_in_time import BaseBackup
+from kvstore.state.snapshots import read_header, verify_backup
 from kvstore.state.state_schema import StateDbError
 from raft.status import NodeStatus
-from raft.storage.disk import sync_directory, write_new
-from raft.storage.log_archive import first_without_gap
+from raft.storage.disk import sync_directory, write_new_file
+from raft.storage.log_archive import first_contiguous_index
 
 log = logging.getLogger(__name__)
 
-LOOK_S: Final = 5.0
+POLL_INTERVAL_S: Final = 5.0
 RETRY_S: Final = 60.0
 SUFFIX: Final = ".backup"
 
 
-def is_chosen(status: NodeStatus) -> bool:
+def is_backup_node(status: NodeStatus) -> bool:
     """Whether this node makes the backups now: of the members that it reaches, the first follower.
 
     Never a permanent learner: those that serve local applications may have no ``--backup-every``.
@@ -64,7 +64,7 @@ class BackupSchedule:
         self._stopping = threading.Event()
         self._failed_s = -RETRY_S
         self._made_s = float("-inf")  # when this node made the last one (monotonic)
-        self._bases: dict[Path, Base] = {}  # cached backup headers
+        self._bases: dict[Path, BaseBackup] = {}  # cached backup headers
 
     def start(self) -> None:
         """Start the thread, if there is a schedule."""
@@ -77,39 +77,39 @@ class BackupSchedule:
     # ---- Thread backups ----
 
     def _run(self) -> None:
-        while not self._stopping.wait(LOOK_S):
+        while not self._stopping.wait(POLL_INTERVAL_S):
             if time.monotonic() - self._failed_s >= RETRY_S:
-                self.look()
+                self.back_up_if_due()
                 with suppress(
                     OSError
                 ):  # if the backups can't be reached, ``back_up_if_due`` has reported it
-                    self.look_at_log()
+                    self.trim_log_archive()
 
-    def look(self) -> None:
+    def back_up_if_due(self) -> None:
         """Make a backup if this node should make one now. If that fails, STATUS says so."""
         try:
             # Even to look for the others may fail: the folder may be on another machine.
-            if self.is_due() and is_chosen(self._service.node.status()):
-                path = self.make()
+            if self.is_due() and is_backup_node(self._service.node.status()):
+                path = self.make_backup()
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
         except (OSError, StateDbError) as error:
             self._failed_s = time.monotonic()
             text = f"no backup could be made: {error}"
-            self._service.troubles.note("backups", text, logging.ERROR)
+            self._service.alarms.set_alarm("backups", text, logging.ERROR)
         else:
-            self._service.troubles.note("backups", "")  # another node may have made it
+            self._service.alarms.set_alarm("backups", "")  # another node may have made it
 
-    def look_at_log(self) -> None:
+    def trim_log_archive(self) -> None:
         """Drop the archived log that no restore needs, and update STATUS. Raises OSError."""
         if self._settings.backup_log_s == 0:
             return
-        bases: dict[Path, Base] = {}
-        for path in self._kept():
+        bases: dict[Path, BaseBackup] = {}
+        for path in self._list_backups():
             with suppress(StateDbError):  # it was removed just now, or is damaged
-                bases[path] = self._bases.get(path) or Base.of(path, read_header(path))
+                bases[path] = self._bases.get(path) or BaseBackup.of(path, read_header(path))
         self._bases = bases
-        remove_old(self._service, list(bases.values()))
-        first_index = first_without_gap(self._settings.data_dir)
+        remove_expired_segments(self._service, list(bases.values()))
+        first_index = first_contiguous_index(self._settings.data_dir)
         usable = (b.unix_ms for b in bases.values() if b.applied_index + 1 >= first_index)
         self._service.restorable_since_ms = min(usable, default=None)
 
@@ -119,9 +119,9 @@ class BackupSchedule:
         # The clock of a folder on another machine may be ahead, even by more than that.
         if time.monotonic() - self._made_s < every_s:
             return False
-        return all(abs(now_s - path.stat().st_mtime) >= every_s for path in self._kept())
+        return all(abs(now_s - path.stat().st_mtime) >= every_s for path in self._list_backups())
 
-    def _kept(self) -> list[Path]:
+    def _list_backups(self) -> list[Path]:
         """The backups of this cluster that are there, the oldest first."""
         return sorted(filter(self._is_ours, self._settings.backup_to.glob(f"kv-*{SUFFIX}")))
 
@@ -137,7 +137,7 @@ class BackupSchedule:
         members = self._service.node.status().members
         return any(each.member.member_id.encode() in membership for each in members)
 
-    def make(self) -> Path:
+    def make_backup(self) -> Path:
         """Write a backup now, and remove those that are too many. Raises OSError or StateDbError."""
         directory = self._settings.backup_to
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -148,15 +148,15 @@ class BackupSchedule:
         self._service.node.save_state()
         reader = self._service.machine.open_snapshot()
         try:
-            write_new(draft, reader.chunks())
-            verify_stream(draft)
+            write_new_file(draft, reader.chunks())
+            verify_backup(draft)
             draft.replace(path)
             sync_directory(directory)
         finally:
             reader.close()
             draft.unlink(missing_ok=True)
         self._made_s = time.monotonic()
-        others = sorted((each for each in self._kept() if each != path), key=_last_index)
+        others = sorted((each for each in self._list_backups() if each != path), key=_last_index)
         for old in others[: max(0, len(others) + 1 - self._settings.backup_keep)]:
             old.unlink(missing_ok=True)
         return path

@@ -21,8 +21,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from raft.storage.disk import write_new
-from raft.util.text_file import without_mark
+from raft.storage.disk import write_new_file
+from raft.util.text_file import strip_bom
 
 log = logging.getLogger(__name__)
 
@@ -30,8 +30,8 @@ SECRET_BYTES: Final = 32
 SECRET_CHARS_MIN: Final = 16  # of a secret that somebody has made up
 
 # In the data directory of a node that has found its secret by itself.
-PLACE: Final = "cluster-secret-path"  # where the file is
-COPY: Final = "cluster-secret"  # in case that file is lost
+PATH_FILE: Final = "cluster-secret-path"  # where the file is
+COPY_FILE: Final = "cluster-secret"  # in case that file is lost
 
 
 class SecretFileError(Exception):
@@ -43,10 +43,10 @@ def default_paths() -> list[Path]:
 
     Services and containers often have no home directory, or one that can't be written to.
     """
-    places = [Path(f"/var/tmp/kv-store-{os.getuid()}")]
+    directories = [Path(f"/var/tmp/kv-store-{os.getuid()}")]
     with suppress(RuntimeError):
-        places.insert(0, Path.home() / ".kv-store")
-    return [place / "cluster-secret" for place in places]
+        directories.insert(0, Path.home() / ".kv-store")
+    return [directory / "cluster-secret" for directory in directories]
 
 
 class SecretFile:
@@ -54,59 +54,64 @@ class SecretFile:
 
     def __init__(self, given: Path | None, data_dir: Path) -> None:
         """``given`` has to exist. Raises SecretFileError."""
-        self.path = given or _noted(data_dir) or _noted_beside(data_dir) or _made(data_dir)
+        self.path = (
+            given
+            or _recorded_path(data_dir)
+            or _sibling_recorded_path(data_dir)
+            or _default_secret_file(data_dir)
+        )
         self._data_dir = data_dir
         self._is_given = given is not None
         self._content: bytes | None = None
-        self._noted: bytes | None = None
+        self._recorded: bytes | None = None
         self._known: tuple[bytes, ...] = ()
-        self._trouble = ""
-        if not self.known():
-            raise SecretFileError(self._trouble)
+        self._error_text = ""
+        if not self.secrets():
+            raise SecretFileError(self._error_text)
 
-    def known(self) -> tuple[bytes, ...]:
+    def secrets(self) -> tuple[bytes, ...]:
         """All secrets, our own first. If the file can't be read now, those that it had."""
-        trouble = ""
+        error_text = ""
         try:
             content = self.path.read_bytes()
             if content != self._content:
-                known = _secrets_in(content)
+                known = _parse_secrets(content)
                 if self._known:
                     log.info("the cluster secret has changed")
                 self._known, self._content = known, content
         except (OSError, ValueError) as error:
-            trouble = (
+            error_text = (
                 f"the cluster secret file can't be used: {error}. Copy it from another node, or for a new "
                 f"cluster: openssl rand -hex 32 > {self.path}"
             )
-        if trouble and trouble != self._trouble:
-            log.error("%s", trouble)
-        self._trouble = trouble
+        if error_text and error_text != self._error_text:
+            log.error("%s", error_text)
+        self._error_text = error_text
         return self._known
 
-    def note(self) -> None:
+    def record_in_data_dir(self) -> None:
         """Record the secret and its path with the data. Call once the cluster has accepted it."""
-        self.known()
+        self.secrets()
         content, path = self._content, self.path.absolute()
-        if content is None or content == self._noted or self._is_given:
+        if content is None or content == self._recorded or self._is_given:
             return
-        self._noted = content
+        self._recorded = content
         # If only the copy is left, it becomes the recorded path: what others put at the old one
         # belongs to another cluster.
-        notes = {COPY: content, PLACE: os.fsencode(path)}
+        records = {COPY_FILE: content, PATH_FILE: os.fsencode(path)}
         try:
-            for name, text in notes.items():
-                note = self._data_dir.absolute() / name
-                if note != path:
-                    with _draft(note, text) as draft:
-                        draft.replace(note)
+            for name, text in records.items():
+                record = self._data_dir.absolute() / name
+                if record != path:
+                    with _temp_file(record, text) as draft:
+                        draft.replace(record)
         except OSError as error:
             log.warning("can't record where the cluster secret is: %s", error)
 
 
-def _secrets_in(content: bytes) -> tuple[bytes, ...]:
+def _parse_secrets(content: bytes) -> tuple[bytes, ...]:
     """The secrets in a file, our own first. Raises ValueError."""
-    found = tuple(filter(None, map(bytes.strip, without_mark(content).splitlines())))
+    found = tuple(filter(None, map(bytes.strip, strip_bom(content).splitlines())))
     if not found or min(map(len, found)) < SECRET_CHARS_MIN:
         raise ValueError(f"a secret needs at least {SECRET_CHARS_MIN} characters")
     # Older nodes take a byte order mark for a part of the secret. They go on to work with newer ones,
@@ -115,7 +120,7 @@ def _secrets_in(content: bytes) -> tuple[bytes, ...]:
     return (marked, *found) if content.startswith(codecs.BOM_UTF8) else (*found, marked)
 
 
-class ProofRule:
+class PeerAuthPolicy:
     """Whether peers must authenticate with the cluster secret.
 
     They need not only while a cluster from before 0.4.0 is upgraded. The log says when that is
@@ -125,54 +130,56 @@ class ProofRule:
 
     def __init__(self, data_dir: Path) -> None:
         self._mark = data_dir / "proofs-needed"
-        self._are_needed = False
+        self._is_required = False
 
-    def demand(self) -> None:
+    def require(self) -> None:
         """Require authentication from now on, also after restarts. Raises OSError."""
-        if not self.are_needed():
+        if not self.is_required():
             self._mark.touch()
 
-    def are_needed(self) -> bool:
+    def is_required(self) -> bool:
         """Whether peers must authenticate. Any thread may call this."""
-        self._are_needed = self._are_needed or self._mark.exists()
-        return self._are_needed
+        self._is_required = self._is_required or self._mark.exists()
+        return self._is_required
 
 
-def _noted(data_dir: Path) -> Path | None:
+def _recorded_path(data_dir: Path) -> Path | None:
     """The file that the node with this data has used before."""
-    copy = data_dir / COPY
+    copy = data_dir / COPY_FILE
     try:
-        path = Path(os.fsdecode((data_dir / PLACE).read_bytes()))
+        path = Path(os.fsdecode((data_dir / PATH_FILE).read_bytes()))
     except OSError:
         path = copy
     return next((each for each in (path, copy) if os.access(each, os.R_OK)), None)
 
 
-def _noted_beside(data_dir: Path) -> Path | None:
+def _sibling_recorded_path(data_dir: Path) -> Path | None:
     """The secret file of a node in a sibling directory. Only for new nodes: those may hang."""
     parent = data_dir.parent
     if not parent.is_dir() or parent.stat().st_mode & 0o002:
         return None  # anybody could have put it there
-    others = [_noted(place.parent) for place in sorted(parent.glob(f"*/{PLACE}"))]
+    others = [
+        _recorded_path(directory.parent) for directory in sorted(parent.glob(f"*/{PATH_FILE}"))
+    ]
     return next(filter(None, others), None)
 
 
-def _made(data_dir: Path) -> Path:
+def _default_secret_file(data_dir: Path) -> Path:
     """Find or create the default secret file. Raises SecretFileError."""
     for path in default_paths():
         try:
             path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             _check_owner(path.parent)
-            _make(path)
+            _create_secret_file(path)
             _check_owner(path)
         except OSError as error:
             log.info("no cluster secret at %s: %s", path, error)
         else:
             return path
-    path = data_dir / COPY  # whoever can change this directory has the node anyway
+    path = data_dir / COPY_FILE  # whoever can change this directory has the node anyway
     try:
         data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        _make(path)
+        _create_secret_file(path)
     except OSError as error:
         raise SecretFileError(
             f"the cluster secret can't be stored anywhere: {error}. Name a file with "
@@ -190,21 +197,21 @@ def _check_owner(path: Path) -> None:
         raise PermissionError(f"every user can write to {path}")
 
 
-def _make(path: Path) -> None:
+def _create_secret_file(path: Path) -> None:
     """Create the file atomically, unless it exists. Raises OSError."""
     if path.exists():
         return
     secret = f"{secrets.token_hex(SECRET_BYTES)}\n".encode()
-    with _draft(path, secret) as draft, suppress(FileExistsError):  # another node was faster
+    with _temp_file(path, secret) as draft, suppress(FileExistsError):  # another node was faster
         os.link(draft, path)
 
 
 @contextmanager
-def _draft(path: Path, content: bytes) -> Iterator[Path]:
+def _temp_file(path: Path, content: bytes) -> Iterator[Path]:
     """Yields a file beside ``path`` that is on disk. Raises OSError."""
     draft = path.with_name(f"{path.name}.{secrets.token_hex(8)}")
     try:
-        write_new(draft, [content])
+        write_new_file(draft, [content])
         yield draft
     finally:
         draft.unlink(missing_ok=True)

@@ -28,16 +28,16 @@ from kvstore import manual
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.admin_commands import NodeRole
-from kvstore.node.cluster_secret import ProofRule, SecretFile
-from kvstore.node.joining import Caller, as_newcomer
-from kvstore.node.log_retention import KeptLog
+from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile
+from kvstore.node.joining import AdminClient, joining_member
+from kvstore.node.log_retention import LogRetention
 from kvstore.service.alarms import ANOTHER_CLUSTER
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.state.state_file import StateDb
-from kvstore.state.store import PROOFS_NEEDED
+from kvstore.state.store import PEER_AUTH_REQUIRED
 from kvstore.version import DATABASES_LEVEL
 from raft.core.errors import RaftError
 from raft.core.membership import Member
@@ -48,8 +48,8 @@ log = logging.getLogger(__name__)
 INTERVAL_S: Final = 0.5
 OTHER_CLUSTERS_INTERVAL_S: Final = 5.0
 CERTIFICATE_INTERVAL_S: Final = 10.0
-STRANDED_LOOKS: Final = 3  # it briefly seems so whenever two logs are compared
-FIRST_WORD_S: Final = 5.0  # by then a newly added node has heard from the primary
+STRANDED_CHECKS: Final = 3  # it briefly seems so whenever two logs are compared
+FIRST_CONTACT_S: Final = 5.0  # by then a newly added node has heard from the primary
 
 
 class HealthChecks:
@@ -59,26 +59,26 @@ class HealthChecks:
         self,
         service: Service,
         files: StateDb,
-        caller: Caller,
-        proofs: ProofRule,
+        admin_client: AdminClient,
+        auth_policy: PeerAuthPolicy,
         secret: SecretFile,
-        end: Callable[[int], None],
+        request_exit: Callable[[int], None],
     ) -> None:
         """``request_exit`` makes the process exit with the given status."""
         self._service = service
         self._settings = service.settings
         self._node = service.node
         self._files = files
-        self._caller = caller
-        self._proofs = proofs
+        self._admin_client = admin_client
+        self._auth_policy = auth_policy
         self._secret = secret
-        self._end = end
+        self._request_exit = request_exit
         self._stopping = threading.Event()
-        self._kept_log = KeptLog(service)
-        self._memory_trouble = ""
-        self._databases_told = ""
-        self._stranded_looks = 0  # in a row
-        self._asks_for_certificate_s = 0.0  # the next time (monotonic)
+        self._log_retention = LogRetention(service)
+        self._memory_alarm = ""
+        self._databases_message = ""
+        self._stranded_checks = 0  # in a row
+        self._next_certificate_check_s = 0.0  # the next time (monotonic)
         # When this was last so (monotonic):
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
         self._heard_s = time.monotonic()  # the node was a member, and heard of a leader
@@ -95,148 +95,152 @@ class HealthChecks:
         while not self._stopping.wait(INTERVAL_S):
             if path := self._files.missing_file():
                 raise FilesGoneError(path)
-            self._watch_memory()
-            self._watch_witness()
-            self._watch_databases()
-            self._watch_passwords()
-            self._watch_certificate()
-            self._kept_log.look()
-            self._service.saves.look()
-            if self._service.store.system_text(PROOFS_NEEDED):
-                self._proofs.demand()
+            self._check_memory()
+            self._check_witness()
+            self._check_databases()
+            self._reload_passwords()
+            self._check_certificate()
+            self._log_retention.cron()
+            self._service.rdb_saver.cron()
+            if self._service.store.system_value(PEER_AUTH_REQUIRED):
+                self._auth_policy.require()
             # A node that hears a leader has the right secret. In-memory data does not outlive the
             # process.
-            if self._node.has_leader and self._proofs.are_needed() and not self._settings.in_memory:
-                self._secret.note()
+            if (
+                self._node.has_leader
+                and self._auth_policy.is_required()
+                and not self._settings.in_memory
+            ):
+                self._secret.record_in_data_dir()
             me = self._node.membership.get(self._node.identity.member_id)
-            self._watch_address(me)
-            self._watch_clusters()
-            self._watch_membership(me)
+            self._check_address(me)
+            self._check_for_other_clusters()
+            self._check_membership(me)
 
-    def _watch_memory(self) -> None:
-        trouble = admin_commands.memory_trouble(self._service.store, self._service.settings)
-        if bool(trouble) != bool(self._memory_trouble):
-            log.warning("%s", trouble or "the data takes less than 80 % of --max-memory again")
-        self._memory_trouble = trouble
+    def _check_memory(self) -> None:
+        alarm = admin_commands.memory_alarm(self._service.store, self._service.settings)
+        if bool(alarm) != bool(self._memory_alarm):
+            log.warning("%s", alarm or "the data takes less than 80 % of --max-memory again")
+        self._memory_alarm = alarm
 
-    def _watch_witness(self) -> None:
+    def _check_witness(self) -> None:
         status = None if self._node.has_leader else self._node.status()
         if status is None or not status.is_stranded:
-            self._stranded_looks = 0
+            self._stranded_checks = 0
             return
-        self._stranded_looks += 1
-        if self._stranded_looks == STRANDED_LOOKS:
-            log.error("nothing is served: %s", admin_commands.raft_trouble(status))
+        self._stranded_checks += 1
+        if self._stranded_checks == STRANDED_CHECKS:
+            log.error("nothing is served: %s", admin_commands.raft_alarm(status))
 
-    def _watch_databases(self) -> None:
+    def _check_databases(self) -> None:
         """Raise the number of databases to --databases, once the cluster level allows it."""
         if not self._node.has_leader or self._service.is_starting or self._settings.witness:
             return
         wanted, count = self._settings.databases, self._service.store.databases.count
-        told = ""
+        message = ""
         if wanted < count:
-            told = f"the cluster keeps its {count} databases: --databases {wanted} can't lower their number"
+            message = f"the cluster keeps its {count} databases: --databases {wanted} can't lower their number"
         elif wanted > count and self._service.store.agreement.level < DATABASES_LEVEL:
-            told = (
+            message = (
                 f"--databases {wanted} takes effect once every node runs version 0.6.0 or later. Until "
                 f"then there are {count} databases"
             )
         elif wanted > count:
             with suppress(KVError, RaftError):  # the next check tries again
-                self._service.proposals.add_databases(wanted)
-        if told and told != self._databases_told:
-            log.info("%s", told)
-        self._databases_told = told
+                self._service.proposer.add_databases(wanted)
+        if message and message != self._databases_message:
+            log.info("%s", message)
+        self._databases_message = message
 
-    def _watch_passwords(self) -> None:
+    def _reload_passwords(self) -> None:
         """Reload the password file. If it can't be read, the old passwords stay in force."""
-        trouble = ""
+        alarm = ""
         try:
-            if self._service.access.read_file():
+            if self._service.access.reload_password_file():
                 log.info("the password file has changed: its passwords now apply")
-                self._service.users_changed()
+                self._service.on_acl_change()
         except PasswordFileError as error:
-            trouble = str(error)
-        self._service.troubles.note("passwords", trouble, logging.ERROR)
+            alarm = str(error)
+        self._service.alarms.set_alarm("passwords", alarm, logging.ERROR)
 
-    def _watch_certificate(self) -> None:
+    def _check_certificate(self) -> None:
         certificates = self._service.certificates
-        if certificates is None or time.monotonic() < self._asks_for_certificate_s:
+        if certificates is None or time.monotonic() < self._next_certificate_check_s:
             return
-        self._asks_for_certificate_s = time.monotonic() + CERTIFICATE_INTERVAL_S
-        trouble = certificates.trouble(time.time())
-        self._service.troubles.note("certificate", trouble, logging.ERROR)
+        self._next_certificate_check_s = time.monotonic() + CERTIFICATE_INTERVAL_S
+        alarm = certificates.alarm(time.time())
+        self._service.alarms.set_alarm("certificate", alarm, logging.ERROR)
 
     # ---- Addresses ----
 
-    def _watch_address(self, me: Member | None) -> None:
+    def _check_address(self, me: Member | None) -> None:
         """Report this node's address until the cluster has it. ``me`` is the cluster's record."""
-        here = as_newcomer(self._node.identity, self._settings)
-        trouble = ""
+        here = joining_member(self._node.identity, self._settings)
+        alarm = ""
         if me is not None:
             here = here._replace(voter=me.voter, stays_learner=me.stays_learner)
             if here != me:
-                trouble = self._tell_address(here)
+                alarm = self._report_address(here)
         elif not (self._node.has_leader or self._node.membership.members):
             # It was added, but has not heard from any member since. At first that is no cause for
             # alarm.
-            trouble = self._tell_address(here)
-            if not trouble and time.monotonic() - self._heard_s > FIRST_WORD_S:
-                trouble = (
+            alarm = self._report_address(here)
+            if not alarm and time.monotonic() - self._heard_s > FIRST_CONTACT_S:
+                alarm = (
                     "it has joined the cluster, but has not received anything from the primary yet"
                 )
-        self._service.troubles.note("address", trouble)
+        self._service.alarms.set_alarm("address", alarm)
 
-    def _tell_address(self, here: Member) -> str:
+    def _report_address(self, here: Member) -> str:
         """Report the new address to the cluster. Returns why that failed; "" on success."""
         if self._node.is_leader:  # the others would only send it back to its old address
             with suppress(KVError, RaftError):
-                admin_commands.move(self._node, here)
+                admin_commands.update_member_address(self._node, here)
             return ""
         others = [m for m in self._node.membership.members if m.member_id != here.member_id]
         addresses = dict.fromkeys(
             (*(Address(m.host, m.port) for m in others), *self._settings.join)
         )
         unknown = "the cluster does not know the address of this node"
-        trouble = f"{unknown}: no node of its cluster answers"
+        alarm = f"{unknown}: no node of its cluster answers"
         for address in addresses:
             if self._cluster_at(address) != self._node.identity.cluster_id:
                 continue
-            answer = self._caller.ask_to_join(address, here) or {}
+            answer = self._admin_client.request_join(address, here) or {}
             if answer.get("status") == "OK":
                 log.info("the cluster knows the address of this node")
                 return ""
             if answer.get("code") in (NotPrimaryError.code, NoPrimaryError.code):
-                trouble = (
-                    "this node is reporting its address: this clears once it reaches a primary"
-                )
+                alarm = "this node is reporting its address: this clears once it reaches a primary"
             elif answer:
-                trouble = f"{unknown}: {answer.get('message')}"
+                alarm = f"{unknown}: {answer.get('message')}"
             if answer.get("code") == "BAD_REQUEST":
                 log.error("this node exits: %s", answer.get("message"))
-                self._end(EXIT_CONFIG)
+                self._request_exit(EXIT_CONFIG)
                 break
-        return trouble
+        return alarm
 
     def _cluster_at(self, address: Address) -> object:
-        return (self._caller.ask(address, "STATUS") or {}).get("cluster_id")
+        return (self._admin_client.request(address, "STATUS") or {}).get("cluster_id")
 
-    def _look_for_moved_members(self) -> None:
+    def _discover_moved_members(self) -> None:
         """If all nodes have moved, no address in the log is right any more. --join may have them."""
         identity = self._node.identity
         for address in self._settings.join:
-            answer = self._caller.ask(address, "STATUS") or {}
+            answer = self._admin_client.request(address, "STATUS") or {}
             known = self._node.membership.get(str(answer.get("member_id")))
             if known is None or known.member_id == identity.member_id:
                 continue
             if answer.get("cluster_id") == identity.cluster_id:
                 port, peer_port = int(str(answer["port"])), int(str(answer["peer_port"]))
                 host = str(answer["host"])
-                self._node.peers.meet(known._replace(host=host, port=port, peer_port=peer_port))
+                self._node.peers.connect_to(
+                    known._replace(host=host, port=port, peer_port=peer_port)
+                )
 
     # ---- Other clusters ----
 
-    def _watch_clusters(self) -> None:
+    def _check_for_other_clusters(self) -> None:
         """Detect a second cluster that was bootstrapped by mistake: they must not both take writes."""
         if time.monotonic() - self._asked_for_clusters_s < OTHER_CLUSTERS_INTERVAL_S:
             return
@@ -250,11 +254,11 @@ class HealthChecks:
         named = self._settings.join if self._settings.join_is_given else ()
         found = ""
         for address in named:
-            answer = None if address in members else self._caller.ask(address, "STATUS")
+            answer = None if address in members else self._admin_client.request(address, "STATUS")
             if answer is not None and answer.get("cluster_id") is None:
                 # That node waits for a cluster, and may know of none. Asking it tells it of this
                 # one.
-                self._caller.ask_to_join(address, as_newcomer(identity, self._settings))
+                self._admin_client.request_join(address, joining_member(identity, self._settings))
             elif answer is None or answer["cluster_id"] == identity.cluster_id:
                 continue
             elif answer.get("role") == "WITNESS":
@@ -268,11 +272,11 @@ class HealthChecks:
                     "one cluster, move their data directories away, and start them again: they join the "
                     f"other cluster. While this one is empty, it takes no writes. See {manual.SPLIT_BRAIN}"
                 )
-        self._service.troubles.note(ANOTHER_CLUSTER, found, logging.ERROR)
+        self._service.alarms.set_alarm(ANOTHER_CLUSTER, found, logging.ERROR)
 
     # ---- Removal ----
 
-    def _watch_membership(self, me: Member | None) -> None:
+    def _check_membership(self, me: Member | None) -> None:
         """Exit if the node was removed from the cluster."""
         # A removed node that starts from a later state hears a leader now and then, but is no
         # member.
@@ -283,9 +287,9 @@ class HealthChecks:
         # An election may have to be repeated. Other requests wait for two of these times as well.
         is_cut_off = silent_s > 2 * timeout_s
         if silent_s > timeout_s:
-            self._look_for_moved_members()
-            self._service.send_away(is_sure=is_cut_off)
-        if not is_cut_off or not self._is_said_to_be_removed():
+            self._discover_moved_members()
+            self._service.disconnect_listeners(is_sure=is_cut_off)
+        if not is_cut_off or not self._primary_reports_removal():
             self._unremoved_s = time.monotonic()
         # Wait for a while: the leader that says so may be about to lose the leadership, and with it
         # the entry that removes this node.
@@ -294,16 +298,18 @@ class HealthChecks:
                 "this node was removed from the cluster, so it stops. To let it join again, move its "
                 "data directory away first"
             )
-            self._end(EXIT_REMOVED)
+            self._request_exit(EXIT_REMOVED)
 
-    def _is_said_to_be_removed(self) -> bool:
+    def _primary_reports_removal(self) -> bool:
         """Whether a primary says that this node was removed. Raft can't tell a node that was down."""
         identity = self._node.identity
         for member in self._node.membership.members:
-            answer = self._caller.ask(Address(member.host, member.port), "CLUSTER")
+            answer = self._admin_client.request(Address(member.host, member.port), "CLUSTER")
             if answer is not None and isinstance(primary := answer.get("primary"), dict):
                 # The primary may have joined later, so that this node does not know it.
-                answer = self._caller.ask(Address(primary["host"], primary["port"]), "CLUSTER")
+                answer = self._admin_client.request(
+                    Address(primary["host"], primary["port"]), "CLUSTER"
+                )
             if (
                 answer is not None
                 and answer.get("cluster_id") == identity.cluster_id

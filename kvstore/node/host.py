@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
-from kvstore.node.task_limit import TaskLimit, reserve
+from kvstore.node.task_limit import TaskLimit, reserved_tasks
 from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
 from kvstore.settings.open_files import clients_allowed, files_max
 from kvstore.state.memory_budget import memory_of_host, memory_warnings
@@ -37,10 +37,10 @@ WITNESS_LOG_SHARE_MAX: Final = 1 / 4  # it keeps nothing else
 REQUEST_SHARE_MAX: Final = 1 / 16
 
 
-def port_user(port: int) -> str:
+def port_owner(port: int) -> str:
     """Describe the process that listens on ``port``, as far as this user may see."""
     if found := _process_at(port):
-        return described(*found)
+        return describe_process(*found)
     hidden = "a process that this user may not see" if find_spec("psutil") else "another process"
     return f"{hidden}, or an outgoing connection"  # systems take the ports from 32768 on for these
 
@@ -48,8 +48,8 @@ def port_user(port: int) -> str:
 def data_dir_at(port: int) -> Path | None:
     """Where the node that listens on ``port`` has its data, if its flags say so."""
     _, command, directory = _process_at(port) or (0, (), "")
-    for word, after in pairwise((*command, "")):
-        name, has_value, value = word.partition("=")
+    for arg, after in pairwise((*command, "")):
+        name, has_value, value = arg.partition("=")
         if name == "--data-dir":
             return Path(directory, value if has_value else after)
     return None
@@ -57,19 +57,19 @@ def data_dir_at(port: int) -> Path | None:
 
 def is_being_restored(data_dir: Path) -> bool:
     """Whether the manager restores the cluster of this directory, or was killed while it did."""
-    return bool(_record_beside(data_dir).get("aside"))
+    return bool(_manager_record(data_dir).get("aside"))
 
 
 def recorded_ports(data_dir: Path) -> list[int]:
     """Where the manager has nodes on this host whose data is beside this directory."""
-    nodes = _record_beside(data_dir).get("nodes")
+    nodes = _manager_record(data_dir).get("nodes")
     rows = nodes.values() if isinstance(nodes, dict) else ()
     return [
         row["port"] for row in rows if isinstance(row, dict) and isinstance(row.get("port"), int)
     ]
 
 
-def _record_beside(data_dir: Path) -> Mapping[str, object]:
+def _manager_record(data_dir: Path) -> Mapping[str, object]:
     with suppress(OSError, ValueError):
         record = parse_json((data_dir.absolute().parent / RECORD_NAME).read_bytes())
         if isinstance(record, dict):
@@ -92,7 +92,7 @@ def root_warning(directory: Path) -> str:
     )
 
 
-def others_files(directory: Path) -> str:
+def foreign_files_hint(directory: Path) -> str:
     """Advice on regaining a directory that has another user's files; empty if it has none."""
     for path in (directory, *directory.glob("*")):
         is_others = os.path.exists(path) and path.stat().st_uid != os.geteuid()
@@ -132,7 +132,7 @@ def _process_at(port: int) -> tuple[int, Sequence[str], str] | None:
     return None
 
 
-def described(pid: int, command: Sequence[str], directory: str) -> str:
+def describe_process(pid: int, command: Sequence[str], directory: str) -> str:
     """Describe a process so that an operator can find it."""
     text = " ".join(" ".join(command).split())
     return f"pid {pid} ({text[:160]}), started in {directory}"
@@ -178,11 +178,11 @@ def fit_to_host(settings: Settings) -> Settings:
         log.warning("%s", warning)
     settings = _fit_backups(_fit_disk(_fit_open_files(settings)))
     limit = TaskLimit().lowest()
-    if limit is not None and limit - reserve(limit) < settings.max_clients:
+    if limit is not None and limit - reserved_tasks(limit) < settings.max_clients:
         log.warning(
             "fewer than %d clients can connect, though --max-clients is %d: each takes a thread, and "
             "the task limit is %d (--pids-limit of a container, TasksMax of systemd, ulimit -u)",
-            limit - reserve(limit),
+            limit - reserved_tasks(limit),
             settings.max_clients,
             limit,
         )
@@ -192,8 +192,12 @@ def fit_to_host(settings: Settings) -> Settings:
 def _fit_backups(settings: Settings) -> Settings:
     """Put backups into the data directory if this process may write only there, as under systemd."""
     beside = settings.data_dir.parent / "backups"
-    place = beside if beside.exists() else beside.parent
-    if settings.backup_to != beside or not place.exists() or os.access(place, os.W_OK):
+    directory_to_check = beside if beside.exists() else beside.parent
+    if (
+        settings.backup_to != beside
+        or not directory_to_check.exists()
+        or os.access(directory_to_check, os.W_OK)
+    ):
         return settings
     return replace(settings, backup_to=settings.data_dir / "backups")
 

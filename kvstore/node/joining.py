@@ -37,20 +37,20 @@ from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.node import unused_data
 from kvstore.node.host import is_being_restored, recorded_ports
-from kvstore.protocol.parser import Item
+from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.resp import encode_reply
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
-from kvstore.state.internal_entries import first_payloads
+from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import restore_backup
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, new_id
-from raft.driver.bootstrap import begin_log_after, found_cluster
+from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
 from raft.storage.wal import ReplicationLog
-from raft.transport.admin_requests import FirstProgramError, ask
+from raft.transport.admin_requests import LegacyPeerError, send_admin_request
 from raft.transport.frames import FrameError
-from raft.transport.peer_auth import StrangerError, Trust
+from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.transport.sockets import LISTEN_BACKLOG
 from raft.util.json_input import parse_json
 
@@ -59,11 +59,11 @@ log = logging.getLogger(__name__)
 JOIN_TIMEOUT_S: Final = 5.0
 ANSWER_BYTES_MAX: Final = 64 * 1024
 # Limits for connections to a waiting node. A further connection evicts the oldest.
-CALLERS_MAX: Final = 64
+CONNECTIONS_MAX: Final = 64
 REQUEST_BYTES_MAX: Final = 4096
 RECEIVE_BYTES: Final = 4096
-LOOK_S: Final = 0.05
-LIVES_APART_US: Final = 10**12  # eleven days
+POLL_INTERVAL_S: Final = 0.05
+REVISION_JITTER_US: Final = 10**12  # eleven days
 
 
 class JoinError(Exception):
@@ -74,7 +74,7 @@ class JoinError(Exception):
 
 
 @dataclass(frozen=True)
-class Caller:
+class AdminClient:
     """Sends admin requests to other nodes' peer ports, authenticated by the cluster secret.
 
     Versions before 0.4.0 answer such requests only on their client ports.
@@ -82,11 +82,11 @@ class Caller:
 
     me: Identity
     boot_id: str
-    trust: Trust
+    auth: PeerAuth
 
-    def ask(self, address: Address, line: str) -> dict[str, object] | None:
+    def request(self, address: Address, line: str) -> dict[str, object] | None:
         """Send a plain-text command to the node with this client address. None if no node is there."""
-        found = _ask_as_client(address, "STATUS")
+        found = _request_as_client(address, "STATUS")
         if found is None:
             return None
         refusal: dict[str, object] | None = None
@@ -94,13 +94,13 @@ class Caller:
         if isinstance(port := found.get("peer_port"), int):
             try:
                 to = Address(address.host, port)
-                text = ask(
-                    self.me, self.boot_id, PROGRAM, to, line, self.trust, timeout_s=JOIN_TIMEOUT_S
+                text = send_admin_request(
+                    self.me, self.boot_id, PROGRAM, to, line, self.auth, timeout_s=JOIN_TIMEOUT_S
                 )
                 answer = parse_json(text)
-            except StrangerError as error:
+            except PeerAuthError as error:
                 message = str(error)
-                if isinstance(error, FirstProgramError):
+                if isinstance(error, LegacyPeerError):
                     message = (
                         f"{address} runs version 0.1.0, which can't prove that it belongs to the "
                         "cluster: upgrade it, or start this node with --access-optional"
@@ -112,7 +112,7 @@ class Caller:
                 refusal = {"status": "ERROR", "code": AccessError.code, "message": message}
             except (OSError, ValueError, FrameError) as error:
                 log.debug("no answer from peers=%s:%d error=%s", *to, error)
-                if "TLS" in str(found.get("message")) and not self.trust.speaks_tls:
+                if "TLS" in str(found.get("message")) and not self.auth.uses_tls:
                     message = (
                         f"{address} speaks TLS, and this node does not: give it --tls-cert, --tls-key and "
                         "--tls-ca"
@@ -120,21 +120,21 @@ class Caller:
                     refusal = {"status": "ERROR", "code": AccessError.code, "message": message}
             else:
                 return answer if isinstance(answer, dict) else None
-        if self.trust.is_required():
+        if self.auth.is_required():
             return refusal  # an unauthenticated reply counts for nothing
         # While an older cluster is upgraded, its nodes may have different secrets, or none.
-        answer = found if line == "STATUS" else _ask_as_client(address, line)
+        answer = found if line == "STATUS" else _request_as_client(address, line)
         if answer is None or answer.get("code") == AccessError.code:
             return refusal
         return answer
 
-    def ask_to_join(
+    def request_join(
         self, address: Address, me: Member, *, redirects: int = 3
     ) -> dict[str, object] | None:
         """The answer to MEMBER JOIN, from the primary if this node names one; None if no node is there."""
         role = " WITNESS" if me.witness else " LEARNER" if me.stays_learner else ""
         who = f"{me.node_id} {me.member_id} {me.host} {me.port} {me.peer_port} {self.boot_id}"
-        answer = self.ask(address, f"MEMBER JOIN {who}{role}")
+        answer = self.request(address, f"MEMBER JOIN {who}{role}")
         if answer is None:
             return None
         if me.witness and "MEMBER LIST" in str(
@@ -144,11 +144,11 @@ class Caller:
         primary = answer.get("primary")
         if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:
             next_address = Address(str(primary["host"]), int(primary["port"]))
-            return self.ask_to_join(next_address, me, redirects=redirects - 1) or answer
+            return self.request_join(next_address, me, redirects=redirects - 1) or answer
         return answer
 
 
-def _ask_as_client(address: Address, line: str) -> dict[str, object] | None:
+def _request_as_client(address: Address, line: str) -> dict[str, object] | None:
     try:
         with socket.create_connection(address, timeout=JOIN_TIMEOUT_S) as sock:
             sock.sendall(line.encode() + b"\n")
@@ -160,7 +160,7 @@ def _ask_as_client(address: Address, line: str) -> dict[str, object] | None:
     return answer if isinstance(answer, dict) else None
 
 
-def _refuses(address: Address) -> bool:
+def _refuses_connections(address: Address) -> bool:
     """Whether certainly nobody listens there. Silence alone does not prove it."""
     try:
         socket.create_connection(address, timeout=JOIN_TIMEOUT_S).close()
@@ -175,7 +175,7 @@ def _refuses(address: Address) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class LoneNode:
+class UnjoinedNode:
     """A node that belongs to no cluster, as it describes itself."""
 
     node_id: str
@@ -185,7 +185,7 @@ class LoneNode:
     heard: tuple[str, ...] = ()  # the boot ids of all that answered when it last asked
 
     @classmethod
-    def of(cls, answer: Mapping[str, object]) -> LoneNode | None:
+    def from_reply(cls, answer: Mapping[str, object]) -> UnjoinedNode | None:
         """The node that gave this answer to MEMBER JOIN; None if it does not wait."""
         match answer.get("waiter"):
             case {
@@ -195,13 +195,13 @@ class LoneNode:
                 "known": list(known),
                 "heard": list(heard),
             }:
-                places = tuple(Address(str(host), int(port)) for host, port in known)
-                return cls(node_id, boot_id, may_found, places, tuple(map(str, heard)))
+                addresses = tuple(Address(str(host), int(port)) for host, port in known)
+                return cls(node_id, boot_id, may_found, addresses, tuple(map(str, heard)))
         return None
 
 
-def objection_to_founding(
-    me: LoneNode, answers: Mapping[Address, LoneNode | None], founders_min: int
+def reason_not_to_bootstrap(
+    me: UnjoinedNode, answers: Mapping[Address, UnjoinedNode | None], candidates_min: int
 ) -> str:
     """Why this node must not bootstrap a cluster now; "" if it should.
 
@@ -216,28 +216,28 @@ def objection_to_founding(
     names = [me.node_id, *(other.node_id for other in others.values())]
     if twice := next((name for name in names if names.count(name) > 1), ""):
         return f"{names.count(twice)} nodes are called {twice}: give each its own --node-id"
-    founders = sorted(node.node_id for node in (me, *others.values()) if node.may_found)
-    if len(founders) < founders_min:
-        there = f"only {', '.join(founders)}" if len(founders) > 1 else "only this one"
-        return f"waiting for {founders_min} nodes with --bootstrap-expect: so far there is {there}"
-    if founders[0] != me.node_id:
-        return f"waiting for {founders[0]} to create the cluster"
-    if deaf := [other.node_id for other in others.values() if me.boot_id not in other.heard]:
+    candidates = sorted(node.node_id for node in (me, *others.values()) if node.may_found)
+    if len(candidates) < candidates_min:
+        there = f"only {', '.join(candidates)}" if len(candidates) > 1 else "only this one"
         return (
-            f"waiting until {', '.join(deaf)} can reach this node (see --host and --advertise-host)"
+            f"waiting for {candidates_min} nodes with --bootstrap-expect: so far there is {there}"
         )
+    if candidates[0] != me.node_id:
+        return f"waiting for {candidates[0]} to create the cluster"
+    if unaware := [other.node_id for other in others.values() if me.boot_id not in other.heard]:
+        return f"waiting until {', '.join(unaware)} can reach this node (see --host and --advertise-host)"
     return ""
 
 
 # ---- A node that waits ---------------------------------------------------------------------------
 
 
-class Lobby:
+class BootstrapListener:
     """Answers on the client port while the node belongs to no cluster."""
 
-    def __init__(self, me: Member, caller: Caller, settings: Settings) -> None:
+    def __init__(self, me: Member, admin_client: AdminClient, settings: Settings) -> None:
         self.me = me
-        self.caller = caller
+        self.admin_client = admin_client
         self._address = (me.host, me.port)
         self.settings = settings
         self._began_s = time.monotonic()
@@ -267,14 +267,14 @@ class Lobby:
         if self._thread is not None:
             self._thread.join()
 
-    def wait_for(self, what: str) -> None:
+    def set_waiting_reason(self, what: str) -> None:
         """Publish what this node waits for: in STATUS at once, in the log if it is repeated."""
         if what == self.waits_for != self._logged:
             self._logged = what
             log.info("%s", what)
         self.waits_for = what
 
-    def known(self) -> set[Address]:
+    def known_addresses(self) -> set[Address]:
         """The addresses of other waiting nodes, besides those that --join names."""
         with self._lock:
             return self._known - {self._address}
@@ -284,7 +284,7 @@ class Lobby:
         with self._lock:
             self._known.discard(address)
 
-    def weigh(self, answers: Mapping[Address, LoneNode | None]) -> str:
+    def evaluate_answers(self, answers: Mapping[Address, UnjoinedNode | None]) -> str:
         """Given everyone's answers, why this node must not bootstrap; "" if it should.
 
         Raises JoinError: see rule 4.
@@ -296,36 +296,38 @@ class Lobby:
             self._heard = () if unused else tuple(node.boot_id for node in nodes)
             for node in nodes:
                 self._known.update(node.known)
-            me = self._me_locked()
+            me = self._describe_self_locked()
         if unused and len(nodes) == len(answers) and any(each.may_found for each in (me, *nodes)):
-            raise JoinError(unused_data.explain(self.settings, unused))
+            raise JoinError(unused_data.explain_refusal(self.settings, unused))
         if not me.may_found:
-            places = ", ".join(map(str, self.settings.join))
+            addresses = ", ".join(map(str, self.settings.join))
             if self.settings.learner or self.settings.witness:
                 kind = "witness" if self.settings.witness else "learner"
                 return (
-                    f"waiting for a cluster at {places}: a {kind} does not count for "
+                    f"waiting for a cluster at {addresses}: a {kind} does not count for "
                     "--bootstrap-expect, and creates no cluster by it. Check that and --join"
                 )
-            return f"waiting for a cluster at {places}. To create a new one, start one node with --primary"
-        return objection_to_founding(me, answers, self.settings.bootstrap_expect)
+            return f"waiting for a cluster at {addresses}. To create a new one, start one node with --primary"
+        return reason_not_to_bootstrap(me, answers, self.settings.bootstrap_expect)
 
-    def _me_locked(self) -> LoneNode:
+    def _describe_self_locked(self) -> UnjoinedNode:
         settings = self.settings
         may_found = settings.primary or (settings.bootstrap_expect > 0 and not settings.learner)
         known = tuple(self._known)
-        return LoneNode(self.me.node_id, self.caller.boot_id, may_found, known, self._heard)
+        return UnjoinedNode(
+            self.me.node_id, self.admin_client.boot_id, may_found, known, self._heard
+        )
 
     # ---- Thread answer-waiting ----
 
     def _run(self, *listening: socket.socket) -> None:
-        callers: dict[socket.socket, RequestParser] = {}  # the oldest first
+        connections: dict[socket.socket, RequestParser] = {}  # the oldest first
         with selectors.DefaultSelector() as selector:
             for each in listening:
                 each.setblocking(False)
                 selector.register(each, selectors.EVENT_READ)
             while not self._closing:
-                for key, _ in selector.select(LOOK_S):
+                for key, _ in selector.select(POLL_INTERVAL_S):
                     sock = key.fileobj
                     assert isinstance(sock, socket.socket)
                     if sock in listening:
@@ -333,13 +335,13 @@ class Lobby:
                             caller, _ = sock.accept()
                             caller.setblocking(False)
                             selector.register(caller, selectors.EVENT_READ)
-                            callers[caller] = RequestParser(REQUEST_BYTES_MAX)
-                    elif sock in callers and not self._serve(sock, callers[sock]):
-                        _hang_up(sock, callers, selector)
-                    if len(callers) > CALLERS_MAX:
-                        _hang_up(next(iter(callers)), callers, selector)
-            for sock in list(callers):
-                _hang_up(sock, callers, selector)
+                            connections[caller] = RequestParser(REQUEST_BYTES_MAX)
+                    elif sock in connections and not self._serve(sock, connections[sock]):
+                        _close_connection(sock, connections, selector)
+                    if len(connections) > CONNECTIONS_MAX:
+                        _close_connection(next(iter(connections)), connections, selector)
+            for sock in list(connections):
+                _close_connection(sock, connections, selector)
         for each in listening:
             each.setblocking(True)
 
@@ -353,53 +355,53 @@ class Lobby:
         except OSError:
             return False
 
-    def answer_question(self, question: bytes) -> bytes:
+    def handle_admin_request(self, request: bytes) -> bytes:
         """Serve an admin request from an authenticated node."""
-        return self._answer(question.split(), "lines", is_node=True)
+        return self._answer(request.split(), "lines", is_node=True)
 
-    def _answer(self, item: Item, language: str | None, *, is_node: bool = False) -> bytes:
+    def _answer(self, item: ParsedRequest, protocol: str | None, *, is_node: bool = False) -> bytes:
         if isinstance(item, KVError):
-            return self._encoded_error(item, language, {})
-        words = [word.upper() for word in item]
-        if words in ([b"STATUS"], [b"CLUSTER"]):
+            return self._encoded_error(item, protocol, {})
+        args = [word.upper() for word in item]
+        if args in ([b"STATUS"], [b"CLUSTER"]):
             identity = Identity("", self.me.member_id, self.me.node_id)
-            fields = admin_commands.waiting_fields(
+            fields = admin_commands.unjoined_fields(
                 identity, self.waits_for, self.settings, self._began_s
             )
-            if language == "lines":
+            if protocol == "lines":
                 return encode_line(fields)
             return encode_reply(json.dumps(fields).encode())
         text = f"{self.me.node_id} has not joined a cluster yet: {self.waits_for}"
-        asks_to_join = is_node and words[:2] == [b"MEMBER", b"JOIN"] and len(item) > 7
-        more = self._meet(item) if asks_to_join else {}
-        return self._encoded_error(NoPrimaryError(text), language, more)
+        asks_to_join = is_node and args[:2] == [b"MEMBER", b"JOIN"] and len(item) > 7
+        more = self._on_join_request(item) if asks_to_join else {}
+        return self._encoded_error(NoPrimaryError(text), protocol, more)
 
     def _encoded_error(
-        self, error: KVError, language: str | None, more: Mapping[str, object]
+        self, error: KVError, protocol: str | None, more: Mapping[str, object]
     ) -> bytes:
-        if language != "lines":
+        if protocol != "lines":
             return encode_reply(error)
         return encode_line({"status": "ERROR", "code": error.code, "message": str(error), **more})
 
-    def _meet(self, item: Sequence[bytes]) -> Mapping[str, object]:
+    def _on_join_request(self, item: Sequence[bytes]) -> Mapping[str, object]:
         """Record that the sender is waiting too, and describe this node."""
         try:
             address = Address(parse_host(item[4].decode()), parse_port(item[5].decode()))
         except ValueError:
             return {}
         with self._lock:
-            if len(self._known) < CALLERS_MAX:
+            if len(self._known) < CONNECTIONS_MAX:
                 self._known.add(address)
-            return {"waiter": asdict(self._me_locked())}
+            return {"waiter": asdict(self._describe_self_locked())}
 
 
-def _hang_up(
+def _close_connection(
     sock: socket.socket,
-    callers: dict[socket.socket, RequestParser],
+    connections: dict[socket.socket, RequestParser],
     selector: selectors.BaseSelector,
 ) -> None:
     selector.unregister(sock)
-    del callers[sock]
+    del connections[sock]
     sock.close()
 
 
@@ -429,7 +431,7 @@ def open_identity(disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = 
     return identity
 
 
-def other_role(settings: Settings) -> JoinError:
+def wrong_role_error(settings: Settings) -> JoinError:
     """The error if --witness does not fit the data directory."""
     its, flag = ("a node with data", "without") if settings.witness else ("a witness", "with")
     return JoinError(
@@ -452,21 +454,21 @@ def check_not_restored(data_dir: Path) -> None:
 def check_address_unchanged(settings: Settings) -> None:
     """Raises JoinError if the node would start empty because its name follows a new address."""
     if found := unused_data.data_of_former_address(settings):
-        raise JoinError(unused_data.explain(settings, found))
+        raise JoinError(unused_data.explain_refusal(settings, found))
 
 
-def check_none_serves(settings: Settings) -> None:
+def check_no_running_cluster(settings: Settings) -> None:
     """Raises JoinError if a restore would bootstrap a cluster next to a running one.
 
     Half of the applications would then write to one, and half to the other. A silent node is no
     obstacle, as all are stopped for a restore.
     """
     here = Address(settings.advertise_host, settings.advertise_port)
-    places = list(settings.join)
+    addresses = list(settings.join)
     if not settings.join_is_given:
-        places += [Address(here.host, port) for port in recorded_ports(settings.data_dir)]
-    for address in dict.fromkeys(places):
-        answer = None if address == here else _ask_as_client(address, "STATUS")
+        addresses += [Address(here.host, port) for port in recorded_ports(settings.data_dir)]
+    for address in dict.fromkeys(addresses):
+        answer = None if address == here else _request_as_client(address, "STATUS")
         # A node that waits for a cluster has no id to tell, and asks nobody for a password.
         if answer and (answer.get("cluster_id") or answer.get("code") == AccessError.code):
             raise JoinError(
@@ -477,7 +479,7 @@ def check_none_serves(settings: Settings) -> None:
             )
 
 
-def as_newcomer(identity: Identity, settings: Settings) -> Member:
+def joining_member(identity: Identity, settings: Settings) -> Member:
     """This node as a ``Member``, for its request to join."""
     return Member(
         member_id=identity.member_id,
@@ -492,46 +494,46 @@ def as_newcomer(identity: Identity, settings: Settings) -> Member:
 
 
 def enter_cluster(
-    disk: ReplicationLog, state: StateDb, lobby: Lobby, pause: Callable[[], None]
+    disk: ReplicationLog, state: StateDb, listener: BootstrapListener, pause: Callable[[], None]
 ) -> Identity:
     """Restore, join or bootstrap a cluster. Returns the identity, now with the cluster's id.
 
     The id is saved last. So a log with entries but no cluster id means an interrupted bootstrap
     that no other node knows of yet, and it is finished here.
     """
-    me, restore_from, cluster_id = lobby.me, lobby.settings.restore_from, ""
+    me, restore_from, cluster_id = listener.me, listener.settings.restore_from, ""
     if restore_from is not None:
-        check_none_serves(lobby.settings)
+        check_no_running_cluster(listener.settings)
         header = restore_backup(restore_from, state)
-        begin_log_after(disk, header.applied_index, header.applied_term)
+        reset_log_after(disk, header.applied_index, header.applied_term)
         log.info("restored path=%s keys=%d", restore_from, header.keys)
-        first = first_payloads(
-            _after_all_lives_ns(header.revision),
+        first = bootstrap_payloads(
+            _restored_revision_base_ns(header.revision),
             is_restored=True,
-            databases=lobby.settings.databases,
+            databases=listener.settings.databases,
         )
-        found_cluster(disk, me._replace(voter=True), first)
+        bootstrap_cluster(disk, me._replace(voter=True), first)
     elif disk.first_index > 1 or state.saved_index() > 0:
         raise JoinError(
             "restoring a backup was interrupted here: start the node with --restore-from again"
         )
     elif disk.last_index == 0:
-        cluster_id = join_cluster(lobby, pause)
+        cluster_id = join_cluster(listener, pause)
         if not cluster_id:
-            first = first_payloads(
-                time.time_ns(), is_restored=False, databases=lobby.settings.databases
+            first = bootstrap_payloads(
+                time.time_ns(), is_restored=False, databases=listener.settings.databases
             )
-            found_cluster(disk, me._replace(voter=True), first)
+            bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
             log.info("founded cluster=%s", cluster_id)
-            if warning := unused_data.sibling_warning(lobby.settings):
+            if warning := unused_data.sibling_warning(listener.settings):
                 log.warning("%s", warning)
     identity = Identity(cluster_id or new_id(), me.member_id, me.node_id)
     disk.save_identity(identity)
     return identity
 
 
-def _after_all_lives_ns(revision: int) -> int:
+def _restored_revision_base_ns(revision: int) -> int:
     """The time at which a restored cluster's revisions start: now, unless the backup is later.
 
     In that case the old cluster may have continued from the backup's revision, and so may another
@@ -542,24 +544,24 @@ def _after_all_lives_ns(revision: int) -> int:
     if now_ns // 1000 > revision:
         return now_ns
     log.warning("this machine's clock is slow: the backup contains later writes")
-    return (revision + secrets.randbelow(LIVES_APART_US)) * 1000
+    return (revision + secrets.randbelow(REVISION_JITTER_US)) * 1000
 
 
-def join_cluster(lobby: Lobby, pause: Callable[[], None]) -> str:
+def join_cluster(listener: BootstrapListener, pause: Callable[[], None]) -> str:
     """Join a cluster and return its id; "" if there is none and this node should bootstrap one.
 
     Asks until one of the two holds, with a ``pause`` after each round. Raises JoinError if the
     cluster refuses this node permanently.
     """
-    settings = lobby.settings
+    settings = listener.settings
     while True:
         refusal = ""
-        answers: dict[Address, LoneNode | None] = {}
-        for address in dict.fromkeys((*settings.join, *lobby.known())):
-            answer = lobby.caller.ask_to_join(address, lobby.me)
+        answers: dict[Address, UnjoinedNode | None] = {}
+        for address in dict.fromkeys((*settings.join, *listener.known_addresses())):
+            answer = listener.admin_client.request_join(address, listener.me)
             if answer is None:
-                if address not in settings.join and _refuses(address):
-                    lobby.forget(address)
+                if address not in settings.join and _refuses_connections(address):
+                    listener.forget(address)
                 elif address not in settings.join or settings.join_is_given:
                     answers[address] = None
                 continue
@@ -568,11 +570,15 @@ def join_cluster(lobby: Lobby, pause: Callable[[], None]) -> str:
                 return str(answer["cluster_id"])
             if answer.get("code") == "BAD_REQUEST":
                 raise JoinError(f"{address} refuses this node: {answer['message']}")
-            answers[address] = LoneNode.of(answer)
+            answers[address] = UnjoinedNode.from_reply(answer)
             if answers[address] is None:  # a member of a cluster
                 refusal = f"waiting to join: {address} says: {answer.get('message')}"
-        refusal = refusal or lobby.weigh(answers)
+        refusal = refusal or listener.evaluate_answers(answers)
         if not refusal:
             return ""
-        lobby.wait_for("; ".join(filter(None, (lobby.caller.trust.trouble(time.time()), refusal))))
+        listener.set_waiting_reason(
+            "; ".join(
+                filter(None, (listener.admin_client.auth.certificate_alarm(time.time()), refusal))
+            )
+        )
         pause()

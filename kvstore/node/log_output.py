@@ -25,7 +25,7 @@ RECORDS_MAX: Final = 1000  # that wait for ``log-writer``
 FLUSH_S: Final = 1.0
 
 
-def set_up(settings: Settings) -> None:
+def configure_logging(settings: Settings) -> None:
     handler: logging.Handler = logging.NullHandler()
     # Without stderr its file number may become that of a data file: nothing may be written to it.
     if sys.stderr is not None:
@@ -53,7 +53,7 @@ class LogQueue(QueueHandler):
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
         """Format the message now, because the arguments may change."""
         with suppress(Exception):  # if they don't fit the message, ``_write`` reports it
-            record.msg, record.args = _message_of(record), None
+            record.msg, record.args = _sanitized_message(record), None
         return record
 
     def enqueue(self, record: logging.LogRecord) -> None:
@@ -98,7 +98,7 @@ class LogQueue(QueueHandler):
 _CONVERSION: Final = re.compile(r"=?%[^a-z]*[a-z]")
 
 
-def _message_of(record: logging.LogRecord) -> str:
+def _sanitized_message(record: logging.LogRecord) -> str:
     """The message on one line, with each value after ``key=`` free of spaces and ``=``.
 
     A value may be a name chosen by an attacker. Other programs read the log, and block addresses

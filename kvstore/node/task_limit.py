@@ -25,7 +25,7 @@ RESERVE_SHARE: Final = 1 / 4  # of a small limit
 REFRESH_S: Final = 1.0  # a limit can change while the node runs
 
 
-def reserve(limit: int) -> int:
+def reserved_tasks(limit: int) -> int:
     """How many tasks of this limit are kept from clients."""
     return min(RESERVE_MAX, int(limit * RESERVE_SHARE))
 
@@ -49,7 +49,7 @@ class TaskLimit:
         """Whether one more thread leaves this share of the reserve free."""
         for limit, counter in self._current_limits():
             used = threading.active_count() if counter is None else cgroups.read_number(counter)
-            if used is not None and limit - used <= reserve(limit) * reserve_share:
+            if used is not None and limit - used <= reserved_tasks(limit) * reserve_share:
                 return False
         return True
 
@@ -62,7 +62,7 @@ class TaskLimit:
     def _read_limits(self) -> list[tuple[int, Path | None]]:
         limits: list[tuple[int, Path | None]] = [
             (limit, directory / "pids.current")
-            for directory in cgroups.directories("pids", self._membership, self._mount_point)
+            for directory in cgroups.cgroup_directories("pids", self._membership, self._mount_point)
             if (limit := cgroups.read_number(directory / "pids.max")) is not None
         ]
         # It counts all threads of the user, which Linux does not report. Root is exempt.

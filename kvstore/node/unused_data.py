@@ -26,8 +26,8 @@ from kvstore import manual
 from kvstore.node.host import RECORD_NAME
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import name_of_address
-from kvstore.settings.validation import is_here
-from raft.storage.wal_format import DataDirError, decode_identity, is_of_witness
+from kvstore.settings.validation import is_local_address
+from raft.storage.wal_format import DataDirError, decode_identity, is_witness_identity
 
 
 class UnusedData(NamedTuple):
@@ -51,13 +51,17 @@ def unused_data_beside(settings: Settings) -> list[UnusedData]:
     """Unused data near this node's directory, if that belongs to no cluster yet."""
     if settings.restore_from is not None or settings.in_memory or _member_name(settings.data_dir):
         return []
-    return unused_data_in(settings.data_dir if _is_chosen(settings) else settings.data_dir.parent)
+    return unused_data_in(
+        settings.data_dir if _is_data_dir_explicit(settings) else settings.data_dir.parent
+    )
 
 
 def sibling_warning(settings: Settings) -> str:
     """A warning for a new cluster in a chosen directory that is named after its node; "" if none."""
     parent = settings.data_dir.parent
-    is_named_after_node = _is_chosen(settings) and settings.data_dir.name == settings.node_id
+    is_named_after_node = (
+        _is_data_dir_explicit(settings) and settings.data_dir.name == settings.node_id
+    )
     if not is_named_after_node or settings.in_memory or (parent / RECORD_NAME).exists():
         return ""
     found = unused_data_in(parent)
@@ -78,21 +82,23 @@ def data_of_former_address(settings: Settings) -> list[UnusedData]:
     found = unused_data_beside(settings)
     if not found:
         return []
-    peers = {name_of_address(address) for address in settings.join if is_here(address.host)}
+    peers = {
+        name_of_address(address) for address in settings.join if is_local_address(address.host)
+    }
     # Data under its own name was moved aside, so that the node is rebuilt from its cluster.
     return [each for each in found if each.node_id not in {settings.node_id, *peers}]
 
 
-def explain(settings: Settings, found: Sequence[UnusedData]) -> str:
+def explain_refusal(settings: Settings, found: Sequence[UnusedData]) -> str:
     """Why the node does not start empty, and the flags that use each directory."""
-    places = ", ".join(str(each.directory) for each in found)
+    directories = ", ".join(str(each.directory) for each in found)
     flags = " or ".join(_flags(settings, each) for each in found)
-    if _is_chosen(settings):
+    if _is_data_dir_explicit(settings):
         where, start_empty = "inside", "give a --data-dir that has no node's data inside"
     else:
         where, start_empty = "beside", f"add --data-dir {shlex.quote(str(settings.data_dir))}"
     return (
-        f"{settings.data_dir} has no data, but the data of a stopped node is {where} it: {places}. "
+        f"{settings.data_dir} has no data, but the data of a stopped node is {where} it: {directories}. "
         f"If this node has changed its name, address or --data-dir, start it with {flags}. If that is "
         f"another node of its cluster, start that node first. {_rebuild_advice(settings, found)}"
         f"To start empty on purpose, {start_empty}. See {manual.NEW_ADDRESSES}"
@@ -117,12 +123,12 @@ def _rebuild_advice(settings: Settings, found: Sequence[UnusedData]) -> str:
 
 def _flags(settings: Settings, data: UnusedData) -> str:
     flags = ["--node-id", data.node_id]
-    if _is_chosen(settings) or data.directory != settings.data_dir.parent / data.node_id:
+    if _is_data_dir_explicit(settings) or data.directory != settings.data_dir.parent / data.node_id:
         flags += ["--data-dir", str(data.directory)]
     return shlex.join(flags)
 
 
-def _is_chosen(settings: Settings) -> bool:
+def _is_data_dir_explicit(settings: Settings) -> bool:
     return "data-dir" in settings.origins
 
 
@@ -136,7 +142,7 @@ def _member_name(directory: Path) -> str:
         return ""
     except DataDirError:  # damaged, or of a newer version: it may be data all the same
         return directory.name
-    return identity.node_id if identity.cluster_id and not is_of_witness(content) else ""
+    return identity.node_id if identity.cluster_id and not is_witness_identity(content) else ""
 
 
 def _is_locked(directory: Path) -> bool:

@@ -82,7 +82,7 @@ def parse_limit(text: bytes, option: str) -> int:
     return limit
 
 
-def fits(arity: int, argv: Argv) -> bool:
+def matches_arity(arity: int, argv: Argv) -> bool:
     """Whether the argument count matches ``arity``: see ``CommandSpec``."""
     return len(argv) == arity if arity > 0 else len(argv) >= -arity
 
@@ -116,7 +116,7 @@ def infinite_result() -> BadRequestError:
     return BadRequestError("increment would produce NaN or Infinity")
 
 
-def parse_draw(argv: Argv, option: bytes) -> tuple[int | None, bool]:
+def parse_random_count(argv: Argv, option: bytes) -> tuple[int | None, bool]:
     """How many elements to draw (None: one, and no list), and whether ``option`` is there.
 
     For HRANDFIELD, SRANDMEMBER and ZRANDMEMBER. Raises BadRequestError.
@@ -143,7 +143,7 @@ _DOUBLE: Final = re.compile(
     rb"|(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:e[+-]?[0-9]+)?)",
     re.IGNORECASE,
 )
-_DIGITS_SURE: Final = 300  # a whole number with so many is within a double
+_SAFE_DIGITS_MAX: Final = 300  # a whole number with so many is within a double
 _ZERO_OR_INFINITY: Final = re.compile(
     rb"[+-]?(?:inf(?:inity)?|(?:0x)?[0.]+(?:[ep].*)?)", re.IGNORECASE
 )
@@ -169,7 +169,7 @@ def parse_double(text: bytes, error: str = "value is not a valid float") -> floa
 
     Raises BadRequestError.
     """
-    if len(text) <= _DIGITS_SURE and text.isdigit():  # as most scores are
+    if len(text) <= _SAFE_DIGITS_MAX and text.isdigit():  # as most scores are
         return float(text)
     number = read_double(text)
     if number and math.isfinite(number):
@@ -180,7 +180,7 @@ def parse_double(text: bytes, error: str = "value is not a valid float") -> floa
 
 
 def parse_doubles(texts: Sequence[bytes]) -> list[float]:
-    if b"".join(texts).isdigit() and all(texts) and max(map(len, texts)) <= _DIGITS_SURE:
+    if b"".join(texts).isdigit() and all(texts) and max(map(len, texts)) <= _SAFE_DIGITS_MAX:
         return [*map(float, texts)]
     return [*map(parse_double, texts)]
 
@@ -207,7 +207,7 @@ def parse_timeout_ms(text: bytes) -> int:
     return timeout_ms
 
 
-def parse_wait_ms(text: bytes) -> int:
+def parse_block_timeout_ms(text: bytes) -> int:
     """The timeout of a blocking command such as BLPOP; 0: forever. Raises BadRequestError."""
     seconds = parse_double(text, "timeout is not a float or out of range")
     if not 0 <= 1000 * seconds <= INT64_MAX:
@@ -217,7 +217,7 @@ def parse_wait_ms(text: bytes) -> int:
 
 def check_timeout(argv: Argv) -> None:
     """Validate the timeout in the last argument. Raises BadRequestError."""
-    parse_wait_ms(argv[-1])
+    parse_block_timeout_ms(argv[-1])
 
 
 class MultiPop(NamedTuple):
@@ -228,10 +228,10 @@ class MultiPop(NamedTuple):
     limit: int  # at most so many
 
 
-def parse_multi_pop(words: Argv, ends: Collection[bytes]) -> MultiPop:
+def parse_multi_pop(args: Argv, ends: Collection[bytes]) -> MultiPop:
     """Parse ``args``, which begin with numkeys. Raises BadRequestError."""
-    key_count = parse_numkeys(words[0])
-    end, *options = words[1 + key_count :] or [b""]
+    key_count = parse_numkeys(args[0])
+    end, *options = args[1 + key_count :] or [b""]
     if end.upper() not in ends or len(options) == 1:
         raise syntax_error()
     if options and options[0].upper() != b"COUNT":
@@ -241,7 +241,7 @@ def parse_multi_pop(words: Argv, ends: Collection[bytes]) -> MultiPop:
         raise BadRequestError("count should be greater than 0")
     if len(options) > 2:
         raise syntax_error()
-    return MultiPop(words[1 : 1 + key_count], end.upper(), limit)
+    return MultiPop(args[1 : 1 + key_count], end.upper(), limit)
 
 
 def parse_database(text: bytes) -> int:
@@ -259,17 +259,17 @@ def parse_database(text: bytes) -> int:
     return number
 
 
-def options_of(words: Argv, widths: Mapping[bytes, int]) -> Iterator[tuple[bytes, Argv]]:
+def iter_options(args: Argv, widths: Mapping[bytes, int]) -> Iterator[tuple[bytes, Argv]]:
     """Yield each option in upper case, with up to ``widths[option]`` arguments that follow it.
 
     A key, group or member may be named like an option. So callers that need one option walk all of
     them, as the parser does, and never search for it.
     """
     at = 0
-    while at < len(words):
-        option = words[at].upper()
+    while at < len(args):
+        option = args[at].upper()
         end = at + 1 + widths.get(option, 0)
-        yield option, words[at + 1 : end]
+        yield option, args[at + 1 : end]
         at = end
 
 
@@ -290,14 +290,14 @@ def parse_subcommand(argv: Argv, arities: Mapping[bytes, int]) -> bytes:
 
     Raises SubcommandError.
     """
-    name, word = printable(argv[0]), argv[1].upper()
-    if word not in arities:
+    name, subcommand = printable(argv[0]), argv[1].upper()
+    if subcommand not in arities:
         raise SubcommandError(
             f"unknown subcommand '{printable(argv[1])}'. Try {name.upper()} HELP."
         )
-    if not fits(arities[word], argv):
-        raise SubcommandError(str(wrong_arity(f"{name}|{word.decode()}")))
-    return word
+    if not matches_arity(arities[subcommand], argv):
+        raise SubcommandError(str(wrong_arity(f"{name}|{subcommand.decode()}")))
+    return subcommand
 
 
 def wrong_subcommand(argv: Argv) -> BadRequestError:
@@ -313,12 +313,12 @@ def printable(text: bytes) -> str:
     return text[:128].decode("utf-8", "backslashreplace")
 
 
-def whole_text(word: bytes) -> str:
+def decode_arg(arg: bytes) -> str:
     """Decode an argument, such as a user name, losslessly. ``encode_arg`` is the inverse."""
-    return word.decode("utf-8", "surrogateescape")
+    return arg.decode("utf-8", "surrogateescape")
 
 
-def word_of(text: str) -> bytes:
+def encode_arg(text: str) -> bytes:
     """The inverse of ``decode_arg``."""
     return text.encode("utf-8", "surrogateescape")
 

@@ -15,12 +15,12 @@ from kvstore.protocol.replies import Argv
 # Where the keys are in a request: first, last, step. A last one of -1 is the end, a first one of 0
 # means that there are none. All three are Redis' numbers.
 KeyPositions = tuple[int, int, int]
-NONE: Final[KeyPositions] = (0, 0, 0)
-ONE: Final[KeyPositions] = (1, 1, 1)
-ALL: Final[KeyPositions] = (1, -1, 1)
+NO_KEYS: Final[KeyPositions] = (0, 0, 0)
+ONE_KEY: Final[KeyPositions] = (1, 1, 1)
+ALL_KEYS: Final[KeyPositions] = (1, -1, 1)
 
 
-class Command:
+class CommandSpec:
     """A command's metadata: arity, flags, key positions and ACL categories.
 
     ``arity`` counts the arguments, including the name; a negative one is a minimum (Redis'
@@ -94,16 +94,16 @@ class Command:
         more_keys: Callable[[Argv], Argv] | None = None,
         only_reads: Callable[[Argv], bool] | None = None,
         wait_ms: Callable[[Argv], int | None] | None = None,
-        is_blind: Callable[[Argv], bool] | None = None,
-        names_unix_time: Callable[[Argv], bool] | None = None,
+        acks_before_apply: Callable[[Argv], bool] | None = None,
+        has_absolute_expiry: Callable[[Argv], bool] | None = None,
         level_of: Callable[[Argv], int] | None = None,
-        uses: str = "",
-        also: str = "",
+        key_flags: str = "",
+        extra_categories: str = "",
         subcommands: str = "",
         admin_subcommands: str = "",
         write_subcommands: str = "",
         node_subcommands: str = "",
-        shown_words: int = 0,
+        visible_args: int = 0,
         line_help: tuple[str, str] | None = None,
         line_rest: int = 0,
         level: int = 1,
@@ -120,25 +120,25 @@ class Command:
         self.more_keys = more_keys
         self.only_reads = only_reads
         self.wait_ms = wait_ms
-        self.is_blind = is_blind
-        self.names_unix_time = names_unix_time
+        self.acks_before_apply = acks_before_apply
+        self.has_absolute_expiry = has_absolute_expiry
         self.level_of = level_of
-        self.names_one_key = key_positions == ONE and not more_keys
-        self.uses = tuple(uses.split(", ")) if uses else ()
-        self.also = frozenset(also.split())
+        self.has_single_key = key_positions == ONE_KEY and not more_keys
+        self.key_flags = tuple(key_flags.split(", ")) if key_flags else ()
+        self.extra_categories = frozenset(extra_categories.split())
         self.subcommands = tuple(subcommands.split())
         self.admin_subcommands = frozenset(admin_subcommands.split())
         self.write_subcommands = frozenset(write_subcommands.split())
         self.node_subcommands = frozenset(node_subcommands.encode().split())
-        self.shown_words = shown_words
+        self.visible_args = visible_args
         self.line_help = line_help or (usage, summary)
         self.line_rest = line_rest
         self.level = level
         self.is_brief_read = "read" in self.flags and not self.flags.isdisjoint({"fast", "brief"})
         self.is_for_store = bool(self.flags & {"read", "write", "script"})
-        self.of_reading = self.of_node = self
+        self.read_only_spec = self.node_spec = self
         if only_reads:
-            self.of_reading = copy(self)
-            self.of_reading.flags = self.flags - {"write"} | {"read"}
+            self.read_only_spec = copy(self)
+            self.read_only_spec.flags = self.flags - {"write"} | {"read"}
         if node_subcommands:
-            self.of_node = Command(group, usage, arity, "", NONE, since, summary)
+            self.node_spec = CommandSpec(group, usage, arity, "", NO_KEYS, since, summary)

@@ -11,23 +11,23 @@ from collections.abc import Iterator, Sequence
 from typing import ClassVar, Final, overload
 
 CRLF: Final = b"\r\n"
-SET_WORDS: Final = 3
+SET_ARGC: Final = 3
 # Between the CRLFs: *3, $3, SET, $ and length, key, $ and length, value; or *2, $3, GET...
 SET_PARTS: Final = 7
 GET_PARTS: Final = 5
 SET_NAMES: Final = (b"SET", b"set")
 _GET: Final = (b"GET", b"get")
 # A request with a longer argument does not take the fast path.
-WORD_BYTES_MAX: Final = 2047
-BULK_HEADER: Final = {length: b"$%d" % length for length in range(WORD_BYTES_MAX + 1)}
+ARG_BYTES_MAX: Final = 2047
+BULK_HEADER: Final = {length: b"$%d" % length for length in range(ARG_BYTES_MAX + 1)}
 
 
-class PlainRun(Sequence[list[bytes]]):
+class FastPathCommands(Sequence[list[bytes]]):
     """Consecutive requests of one command. Their argv lists are built only on demand."""
 
     __slots__ = ("_names", "keys")
     name: ClassVar[str]
-    way: ClassVar[str]  # as returned by ``kvstore.commands.dispatch.simple_request_kind``
+    kind: ClassVar[str]  # as returned by ``kvstore.commands.dispatch.simple_request_kind``
 
     def __init__(self, names: list[bytes], keys: list[bytes]) -> None:
         self._names = names
@@ -51,12 +51,12 @@ class PlainRun(Sequence[list[bytes]]):
         return [*self][at] if isinstance(at, slice) else [column[at] for column in self._columns]
 
 
-class PlainSets(PlainRun):
+class FastPathSets(FastPathCommands):
     """``SET key value`` requests, both in wire format and in columns."""
 
     __slots__ = ("data", "values")
     name = "SET"
-    way = "write"
+    kind = "write"
 
     def __init__(
         self, data: bytes, names: list[bytes], keys: list[bytes], values: list[bytes]
@@ -71,41 +71,41 @@ class PlainSets(PlainRun):
         return self._names, self.keys, self.values
 
     @classmethod
-    def joined(cls, runs: Sequence[PlainSets]) -> PlainSets:
+    def concat(cls, batches: Sequence[FastPathSets]) -> FastPathSets:
         """Concatenate one or more batches."""
-        if len(runs) == 1:
-            return runs[0]
-        together = cls(b"".join([run.data for run in runs]), [], [], [])
-        for run in runs:
-            together._names += run._names
-            together.keys += run.keys
-            together.values += run.values
-        return together
+        if len(batches) == 1:
+            return batches[0]
+        merged = cls(b"".join([batch.data for batch in batches]), [], [], [])
+        for batch in batches:
+            merged._names += batch._names
+            merged.keys += batch.keys
+            merged.values += batch.values
+        return merged
 
 
-class PlainGets(PlainRun):
+class FastPathGets(FastPathCommands):
     """``GET key`` requests, in columns."""
 
     __slots__ = ()
     name = "GET"
-    way = "read"
+    kind = "read"
 
 
 # ``type(x) in FAST_PATH_TYPES`` is ten times as fast as ``isinstance`` on a ``Sequence`` subclass.
-PLAIN: Final[frozenset[type]] = frozenset((PlainSets, PlainGets))
+FAST_PATH_TYPES: Final[frozenset[type]] = frozenset((FastPathSets, FastPathGets))
 
 
-def plain_run(data: bytes, parts: list[bytes]) -> PlainRun | None:
+def parse_fast_path(data: bytes, parts: list[bytes]) -> FastPathCommands | None:
     """Parse ``data`` as all SETs or all GETs, else None. ``parts`` is ``data`` split at CRLF.
 
     Each argument's length must match its header, because an argument may itself contain a CRLF.
     """
     if parts[0] == b"*3":
-        return plain_sets(data, parts)
-    return _plain_gets(parts) if parts[0] == b"*2" else None
+        return parse_fast_path_sets(data, parts)
+    return _parse_fast_path_gets(parts) if parts[0] == b"*2" else None
 
 
-def plain_sets(data: bytes, parts: list[bytes]) -> PlainSets | None:
+def parse_fast_path_sets(data: bytes, parts: list[bytes]) -> FastPathSets | None:
     """Like ``parse_fast_path``, for SETs only."""
     header_of = BULK_HEADER.get
     if len(parts) == SET_PARTS + 1:  # a single request, as most clients send them
@@ -116,20 +116,20 @@ def plain_sets(data: bytes, parts: list[bytes]) -> PlainSets | None:
             and key_header == header_of(len(key))
             and value_header == header_of(len(value))
         ):
-            return PlainSets(data, [name], [key], [value])
+            return FastPathSets(data, [name], [key], [value])
         return None
     names, keys, values = parts[2::SET_PARTS], parts[4::SET_PARTS], parts[6::SET_PARTS]
     if (
-        _are_requests(parts, SET_PARTS, b"*3")
-        and _are_among(names, SET_NAMES)
+        _are_complete_requests(parts, SET_PARTS, b"*3")
+        and _all_match(names, SET_NAMES)
         and parts[3::SET_PARTS] == [*map(header_of, map(len, keys))]
         and parts[5::SET_PARTS] == [*map(header_of, map(len, values))]
     ):
-        return PlainSets(data, names, keys, values)
+        return FastPathSets(data, names, keys, values)
     return None
 
 
-def _plain_gets(parts: list[bytes]) -> PlainGets | None:
+def _parse_fast_path_gets(parts: list[bytes]) -> FastPathGets | None:
     if len(parts) == GET_PARTS + 1:
         _, name_header, name, key_header, key, rest = parts
         if (
@@ -138,24 +138,24 @@ def _plain_gets(parts: list[bytes]) -> PlainGets | None:
             and not rest
             and key_header == BULK_HEADER.get(len(key))
         ):
-            return PlainGets([name], [key])
+            return FastPathGets([name], [key])
         return None
     names, keys = parts[2::GET_PARTS], parts[4::GET_PARTS]
     if (
-        _are_requests(parts, GET_PARTS, b"*2")
-        and _are_among(names, _GET)
+        _are_complete_requests(parts, GET_PARTS, b"*2")
+        and _all_match(names, _GET)
         and parts[3::GET_PARTS] == [*map(BULK_HEADER.get, map(len, keys))]
     ):
-        return PlainGets(names, keys)
+        return FastPathGets(names, keys)
     return None
 
 
-def _are_among(names: list[bytes], spellings: tuple[bytes, bytes]) -> bool:
+def _all_match(names: list[bytes], spellings: tuple[bytes, bytes]) -> bool:
     count = names.count(spellings[0])
     return count == len(names) or count + names.count(spellings[1]) == len(names)
 
 
-def _are_requests(parts: list[bytes], step: int, argc: bytes) -> bool:
+def _are_complete_requests(parts: list[bytes], step: int, argc: bytes) -> bool:
     """Whether ``parts`` are complete requests of ``step`` parts, each with a 3-byte name."""
     count, rest = divmod(len(parts), step)
     return (

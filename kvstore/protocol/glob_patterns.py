@@ -17,12 +17,12 @@ from kvstore.errors import TooLargeError
 PATTERN_BYTES_MAX: Final = 4096
 # Limit for a segment between two stars that has ``?`` or ``[...]``: each of its characters is
 # compared with every position of a name. The longest in use may be a UUID: 36 characters.
-PART_CHARS_MAX: Final = 64
+SEGMENT_CHARS_MAX: Final = 64
 SHORT_BYTES_MAX: Final = 256  # names up to this length are compared in one step
 _WINDOW_BYTES: Final = 4096
 
 Matcher = Callable[[bytes], object]  # true if a pattern matches all of a text
-Part = list[bytes]  # regular expressions, for one character each
+Segment = list[bytes]  # regular expressions, for one character each
 
 
 def glob_match(pattern: bytes, text: bytes) -> bool:
@@ -39,24 +39,26 @@ def compile_glob(pattern: bytes) -> Matcher:
 
     Raises TooLargeError. Source: redis ``util.c``, stringmatchlen.
     """
-    first, *others = parts_of(pattern)
+    first, *others = split_at_stars(pattern)
     if not others:
         return _compile(first).fullmatch
     *middle, last = others
-    middle = [part for part in middle if part]
+    middle = [segment for segment in middle if segment]
     # The last part must stand at the end, and the star before it takes all the rest.
     end = [b"(?>.{%d,})(?<=%b)" % (len(last), b"".join(last))]
-    match = _compile([*first, *(b"(?>.*?%b)" % b"".join(part) for part in middle), *end]).fullmatch
+    match = _compile(
+        [*first, *(b"(?>.*?%b)" % b"".join(segment) for segment in middle), *end]
+    ).fullmatch
     if not middle:
         return match
-    match_long = _matcher_in_steps(first, middle, end)
+    match_long = _long_text_matcher(first, middle, end)
     return lambda text: match(text) if len(text) <= SHORT_BYTES_MAX else match_long(text)
 
 
-def _matcher_in_steps(first: Part, middle: Sequence[Part], end: Part) -> Matcher:
+def _long_text_matcher(first: Segment, middle: Sequence[Segment], end: Segment) -> Matcher:
     """A matcher for long texts, where a regex star would try a segment at every position."""
     match_first, match_end = _compile(first).match, _compile(end).fullmatch
-    finders = [_finder(part) for part in middle]
+    finders = [_segment_finder(segment) for segment in middle]
 
     def matches(text: bytes) -> object:
         if match_first(text) is None:
@@ -71,77 +73,77 @@ def _matcher_in_steps(first: Part, middle: Sequence[Part], end: Part) -> Matcher
     return matches
 
 
-def _finder(part: Part) -> Callable[[bytes, int], int]:
+def _segment_finder(segment: Segment) -> Callable[[bytes, int], int]:
     """A function that finds ``segment`` from a position on, and returns its end or -1."""
-    if not _has_choice(part):
-        search = _compile(part).search  # takes linear time for a plain text
+    if not _has_wildcard(segment):
+        search = _compile(segment).search  # takes linear time for a plain text
 
-        def find_plain(text: bytes, at: int) -> int:
+        def find_literal(text: bytes, at: int) -> int:
             found = search(text, at)
             return found.end() if found else -1
 
-        return find_plain
+        return find_literal
 
     # For each character class, its offsets in bits from the start of the segment.
-    places: dict[bytes, list[int]] = {}
-    for number, char in enumerate(part):
+    offsets: dict[bytes, list[int]] = {}
+    for number, char in enumerate(segment):
         if char != b".":
             fits = re.compile(char, re.DOTALL).match
             table = bytes(fits(bytes([byte])) is not None for byte in range(256))
-            places.setdefault(table, []).append(8 * number)
+            offsets.setdefault(table, []).append(8 * number)
 
     def find(text: bytes, at: int) -> int:
         """Test all positions of a window at once: each is one byte of a big integer."""
-        for begin in range(at, len(text) - len(part) + 1, _WINDOW_BYTES):
-            window = text[begin : begin + _WINDOW_BYTES + len(part) - 1]
-            found = (1 << 8 * (len(window) - len(part) + 1)) - 1
-            for table, shifts in places.items():
+        for begin in range(at, len(text) - len(segment) + 1, _WINDOW_BYTES):
+            window = text[begin : begin + _WINDOW_BYTES + len(segment) - 1]
+            found = (1 << 8 * (len(window) - len(segment) + 1)) - 1
+            for table, shifts in offsets.items():
                 fitting = int.from_bytes(window.translate(table), "little")
                 for shift in shifts:
                     found &= fitting >> shift
             if found:
-                return begin + (found & -found).bit_length() // 8 + len(part)
+                return begin + (found & -found).bit_length() // 8 + len(segment)
         return -1
 
     return find
 
 
-def _has_choice(part: Part) -> bool:
-    return any(char[:1] in (b".", b"[") for char in part)
+def _has_wildcard(segment: Segment) -> bool:
+    return any(char[:1] in (b".", b"[") for char in segment)
 
 
-def _compile(part: Part) -> re.Pattern[bytes]:
-    return re.compile(b"".join(part), re.DOTALL)
+def _compile(segment: Segment) -> re.Pattern[bytes]:
+    return re.compile(b"".join(segment), re.DOTALL)
 
 
-def parts_of(pattern: bytes) -> list[Part]:
+def split_at_stars(pattern: bytes) -> list[Segment]:
     """The segments between the stars of a pattern. Raises TooLargeError."""
     if len(pattern) > PATTERN_BYTES_MAX:
         raise TooLargeError(f"a pattern may have {PATTERN_BYTES_MAX} bytes at most")
-    parts: list[Part] = [[]]
+    segments: list[Segment] = [[]]
     at = 0
     while at < len(pattern):
         char = pattern[at : at + 1]
         at += 1
         if char == b"*":
-            parts.append([])
+            segments.append([])
         elif char == b"?":
-            parts[-1].append(b".")
+            segments[-1].append(b".")
         elif char == b"[":
             piece, at = _translate_class(pattern, at)
-            parts[-1].append(piece)
+            segments[-1].append(piece)
         else:
             if char == b"\\" and at < len(pattern):
                 char = pattern[at : at + 1]
                 at += 1
-            parts[-1].append(re.escape(char))
-    for part in parts[1:-1]:
-        if len(part) > PART_CHARS_MAX and _has_choice(part):
+            segments[-1].append(re.escape(char))
+    for segment in segments[1:-1]:
+        if len(segment) > SEGMENT_CHARS_MAX and _has_wildcard(segment):
             raise TooLargeError(
-                f"the part of a pattern between two stars may have {PART_CHARS_MAX} characters at "
+                f"the part of a pattern between two stars may have {SEGMENT_CHARS_MAX} characters at "
                 "most, if one of them is ? or [...]"
             )
-    return parts
+    return segments
 
 
 _NOTHING: Final = rb"[^\x00-\xff]"  # as wide as a character, which lookbehind needs

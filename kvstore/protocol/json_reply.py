@@ -38,7 +38,7 @@ class JsonReply:
         while at < len(data):
             if self._text_bytes:
                 piece = data[at : at + self._text_bytes]
-                self._go_on(piece)
+                self._continue_string(piece)
                 at += len(piece)
                 continue
             end = data.find(b"\r\n", at)
@@ -46,14 +46,14 @@ class JsonReply:
                 self._line = data[at:]
                 break
             if end > at:  # else it is the end of a text
-                self._begin(data[at : at + 1], data[at + 1 : end])
+                self._begin_value(data[at : at + 1], data[at + 1 : end])
             at = end + 2
             if self._missing and not self._text_bytes:
-                at = self._take_short(data, at)
+                at = self._consume_short_strings(data, at)
         text, self._parts = "".join(self._parts), []
         return text.encode()
 
-    def _take_short(self, data: bytes, at: int) -> int:
+    def _consume_short_strings(self, data: bytes, at: int) -> int:
         """Consume a list's complete short strings, except its last; returns the next offset.
 
         This is five times as fast as the general path.
@@ -71,13 +71,13 @@ class JsonReply:
             self._parts.append(f"{_JSON.encode(texts)[1:-1]}, ")
         return at
 
-    def _begin(self, kind: bytes, line: bytes) -> None:
+    def _begin_value(self, kind: bytes, line: bytes) -> None:
         if kind == b"-":
             error = decode_error(line.decode("utf-8", "backslashreplace"))
             fields = {"status": "ERROR", "code": error.code, "message": str(error)}
             self._parts.append(_JSON.encode(fields))
             if self._missing:
-                self._end()
+                self._end_value()
             return
         if not self._missing:
             self._parts.append('{"status": "OK", "value": ')
@@ -100,17 +100,17 @@ class JsonReply:
                 self._missing.append(count)
                 return
             self._parts.append("]")
-        self._end()
+        self._end_value()
 
-    def _go_on(self, piece: bytes) -> None:
+    def _continue_string(self, piece: bytes) -> None:
         self._text_bytes -= len(piece)
         is_last = not self._text_bytes
         self._parts.append(_JSON.encode(self._decoder.decode(piece, is_last))[1:-1])
         if is_last:
             self._parts.append('"')
-            self._end()
+            self._end_value()
 
-    def _end(self) -> None:
+    def _end_value(self) -> None:
         """Finish a value, and close the lists that it completes."""
         while self._missing:
             self._missing[-1] -= 1

@@ -57,7 +57,7 @@ def json_or_text(value: bytes) -> object:
     Bytes that are not UTF-8 are kept as surrogates (PEP 383), so that nothing is lost.
     """
     try:
-        return _read(value.decode(), _JSON_WITHOUT_LOSS)
+        return _parse_strict(value.decode(), _JSON_WITHOUT_LOSS)
     except ValueError:
         return value.decode("utf-8", "surrogateescape")
 
@@ -69,35 +69,35 @@ def text_or_json_bytes(value: object) -> bytes:
     stored as JSON. That includes text such as 1.10, which other readers of JSON take for a number.
     Raises ValueError or TypeError for what JSON can't hold.
     """
-    if isinstance(value, str) and (data := _plain_text(value)) is not None:
+    if isinstance(value, str) and (data := _encode_unless_json(value)) is not None:
         return data
     if isinstance(value, SpelledFloat) and not _DECIMAL.fullmatch(str(value)):
         value = float(value)  # alone, 1e3 would be text
-    holds_spelling = _holds_spelling(
+    holds_spelling = _contains_spelled_float(
         value
     )  # first: encoding too deep a value can crash the process
     try:
-        text = _spell(value) if holds_spelling else _COMPACT_JSON.encode(value)
+        text = _dump_with_spellings(value) if holds_spelling else _COMPACT_JSON.encode(value)
     except RecursionError as error:  # the caller itself stands deep in the stack
         raise ValueError("nested too deep") from error
     # A lone surrogate is written as JSON escapes it: \ud800.
     return text.encode("utf-8", "backslashreplace")
 
 
-def _spell(value: object) -> str:
+def _dump_with_spellings(value: object) -> str:
     """Encode like ``_COMPACT_JSON``, but keep the spelling of each SpelledFloat."""
     if isinstance(value, SpelledFloat):
         return str(value)
     if isinstance(value, dict):
         # The encoder knows which keys that are no text have one.
         names = (_COMPACT_JSON.encode({key: 0})[1:-2] for key in value)
-        return f"{{{','.join(map(add, names, map(_spell, value.values())))}}}"
+        return f"{{{','.join(map(add, names, map(_dump_with_spellings, value.values())))}}}"
     if isinstance(value, list | tuple):
-        return f"[{','.join(map(_spell, value))}]"
+        return f"[{','.join(map(_dump_with_spellings, value))}]"
     return _COMPACT_JSON.encode(value)
 
 
-def _plain_text(text: str) -> bytes | None:
+def _encode_unless_json(text: str) -> bytes | None:
     """The text as bytes; None if those would be read as something else."""
     try:
         data = text.encode("utf-8", "surrogateescape")
@@ -117,12 +117,12 @@ def read_json(text: str) -> object:
 
     An object may have a key twice: this is for showing ``text`` itself, which loses nothing.
     """
-    return _read(text, _JSON)
+    return _parse_strict(text, _JSON)
 
 
-def _read(text: str, decoder: json.JSONDecoder) -> object:
+def _parse_strict(text: str, decoder: json.JSONDecoder) -> object:
     found = _parse(text, decoder)
-    if isinstance(found, str | dict | list) or text in (repr(found), *_WORDS):
+    if isinstance(found, str | dict | list) or text in (repr(found), *_LITERALS):
         return found
     # Within documents decimals are plain floats, as other readers of JSON have them.
     if isinstance(found, float) and _DECIMAL.fullmatch(text):
@@ -136,7 +136,7 @@ def _parse(text: str, decoder: json.JSONDecoder) -> object:
     return parse_json(text, decoder)
 
 
-_WORDS: Final = ("true", "false", "null")
+_LITERALS: Final = ("true", "false", "null")
 _DECIMAL: Final = re.compile(r"-?(?:0|[1-9][0-9]*)\.[0-9]+")
 _SPELLING: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9]+)?")
 # The characters that JSON can begin with. Most text does not begin so, and to try it would take
@@ -144,7 +144,7 @@ _SPELLING: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9
 _START = re.compile(r'[ \t\n\r]*+(?:[{\["0-9-]|true|false|null)')
 
 
-def _holds_spelling(value: object) -> bool:
+def _contains_spelled_float(value: object) -> bool:
     """Whether ``value`` contains a SpelledFloat. Raises ValueError if nested too deep."""
     found = type(value) is SpelledFloat
     # What is yet to be looked at, by level. Depth first: so a list that holds itself is soon too deep.
@@ -166,18 +166,18 @@ def _children(value: object) -> Collection[object]:
     return value if isinstance(value, list | tuple) else ()
 
 
-def _finite(text: str) -> float:
+def _parse_finite_float(text: str) -> float:
     number = float(text)
     if math.isinf(number):
         raise ValueError(f"{text[:20]} is beyond a float")
     return number
 
 
-def _refuse(word: str) -> object:
+def _reject_constant(word: str) -> object:
     raise ValueError(f"{word} is not JSON")
 
 
-def _object(members: list[tuple[str, object]]) -> dict[str, object]:
+def _dict_without_duplicates(members: list[tuple[str, object]]) -> dict[str, object]:
     found = dict(members)
     if len(found) < len(members):
         raise ValueError("an object has a key twice")
@@ -185,8 +185,10 @@ def _object(members: list[tuple[str, object]]) -> dict[str, object]:
 
 
 # Made once: json.loads and json.dumps with options make a decoder or encoder for each call.
-_JSON = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse)
+_JSON = json.JSONDecoder(parse_float=_parse_finite_float, parse_constant=_reject_constant)
 _JSON_WITHOUT_LOSS = json.JSONDecoder(
-    parse_float=_finite, parse_constant=_refuse, object_pairs_hook=_object
+    parse_float=_parse_finite_float,
+    parse_constant=_reject_constant,
+    object_pairs_hook=_dict_without_duplicates,
 )
 _COMPACT_JSON = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"))

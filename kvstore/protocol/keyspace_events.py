@@ -46,12 +46,12 @@ def parse_classes(text: str) -> str:
     return "".join(letter for letter in _LETTERS if letter in letters)
 
 
-def show_classes(classes: str) -> str:
+def format_classes(classes: str) -> str:
     """Format the result of ``parse_classes`` as Redis shows it."""
     return classes.replace(_ALL, "A")
 
 
-def messages(
+def event_messages(
     events: Iterable[tuple[str, int, bytes]], classes: str
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield (channel, message) for each event whose class is enabled."""

@@ -16,7 +16,7 @@ from typing import Final
 from kvstore.errors import KVError
 
 # A parsed request: its argv, or the error that replaces it.
-Item = list[bytes] | KVError
+ParsedRequest = list[bytes] | KVError
 
 # Redis' PROTO_INLINE_MAX_SIZE. It bounds every line: headers, inline requests, requests in lines.
 LINE_BYTES_MAX: Final = 64 * 1024
@@ -59,7 +59,7 @@ class Parser:
             self._tail += data
             self._tail_has_newline = self._tail_has_newline or b"\n" in data
 
-    def _gather(self) -> bytes:
+    def _join_buffer(self) -> bytes:
         """All bytes that are not parsed; none if parsing them again would lead nowhere yet."""
         if self._tail:
             unread = len(self._buffer) + len(self._tail)
@@ -73,7 +73,7 @@ class Parser:
             self._tail_has_newline = False
         return self._buffer
 
-    def _break(self) -> None:
+    def _mark_broken(self) -> None:
         self.broken = True
         self._buffer = b""
 
@@ -91,7 +91,7 @@ _ESCAPE = re.compile(rb"\\(?:x([0-9a-fA-F]{2})|(.))", re.DOTALL)
 _ESCAPED = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
 
 
-def refuse_browser(line: bytes) -> None:
+def reject_http_request(line: bytes) -> None:
     """Raise HangUpError if the line looks like HTTP."""
     if _HTTP.match(line):
         raise HangUpError
@@ -113,7 +113,7 @@ def _unescape_one(escape: re.Match[bytes]) -> bytes:
     return bytes.fromhex(code.decode()) if code else _ESCAPED.get(char, char)
 
 
-_SHORT: Final = {
+_SHORT_ESCAPES: Final = {
     ord("\n"): b"\\n",
     ord("\r"): b"\\r",
     ord("\t"): b"\\t",
@@ -123,12 +123,12 @@ _SHORT: Final = {
     ord("\\"): b"\\\\",
 }
 # How each byte is shown.
-_SHOWN: Final = tuple(
-    _SHORT.get(byte) or (bytes([byte]) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte)
+_BYTE_REPRS: Final = tuple(
+    _SHORT_ESCAPES.get(byte) or (bytes([byte]) if 0x20 <= byte < 0x7F else b"\\x%02x" % byte)
     for byte in range(256)
 )
 
 
-def quoted(word: bytes) -> bytes:
+def quoted(arg: bytes) -> bytes:
     """Quote an argument as Redis does, escaping unprintable bytes."""
-    return b'"' + b"".join(map(_SHOWN.__getitem__, word)) + b'"'
+    return b'"' + b"".join(map(_BYTE_REPRS.__getitem__, arg)) + b'"'

@@ -12,7 +12,7 @@ from typing import Final
 from kvstore import manual
 
 
-def _by_name(table: Mapping[str, str]) -> dict[str, frozenset[str]]:
+def _categories_by_name(table: Mapping[str, str]) -> dict[str, frozenset[str]]:
     return {
         name: frozenset(categories.split())
         for categories, names in table.items()
@@ -21,7 +21,7 @@ def _by_name(table: Mapping[str, str]) -> dict[str, frozenset[str]]:
 
 
 # Missing commands of Redis 7.0, with their ACL categories.
-_OF_REDIS_7: Final = _by_name(
+_MISSING_FROM_REDIS_7: Final = _categories_by_name(
     {
         "admin slow dangerous": "DEBUG REPLICAOF SHUTDOWN SLAVEOF",
         "keyspace write slow dangerous": "MIGRATE",
@@ -29,7 +29,7 @@ _OF_REDIS_7: Final = _by_name(
     }
 )
 # Missing commands and subcommands that Redis 8.8 or Valkey 9.1 have added. Source: their COMMAND.
-_ADDED_LATER: Final = _by_name(
+_ADDED_LATER: Final = _categories_by_name(
     {
         "array read fast": "ARCOUNT ARGET ARLEN ARMGET ARNEXT",
         "array read slow": "ARGETRANGE ARGREP ARINFO ARLASTITEMS AROP ARSCAN",
@@ -53,9 +53,11 @@ _ADDED_LATER: Final = _by_name(
         ),
     }
 )
-MISSING_COMMANDS: Final[Mapping[str, frozenset[str]]] = _OF_REDIS_7 | _ADDED_LATER
+MISSING_COMMANDS: Final[Mapping[str, frozenset[str]]] = _MISSING_FROM_REDIS_7 | _ADDED_LATER
 # The missing commands, without subcommands.
-REDIS_ALONE: Final = {name: each for name, each in MISSING_COMMANDS.items() if "|" not in name}
+MISSING_TOP_LEVEL_COMMANDS: Final = {
+    name: each for name, each in MISSING_COMMANDS.items() if "|" not in name
+}
 # The commands, missing or not, that the ACL rules of version 0.6.0 can't name.
 NEWER_COMMANDS: Final = frozenset(
     (*_ADDED_LATER, "DELIFEQ", "DIGEST", "WAITAOF", "XACKDEL", "XDELEX", "XNACK")

@@ -62,7 +62,7 @@ class MapReply(list[tuple[bytes, "Reply"]]):
     __slots__ = ()
 
 
-class Pieces(list[bytes]):
+class ChunkedBytes(list[bytes]):
     """A long value or encoded reply, as consecutive chunks.
 
     To join them would take a while, and memory for each client that reads them.
@@ -71,14 +71,14 @@ class Pieces(list[bytes]):
     __slots__ = ()
 
 
-Encoded = bytes | Pieces  # whole replies as they are sent: a push may come after them
+Encoded = bytes | ChunkedBytes  # whole replies as they are sent: a push may come after them
 
 
-def joined(replies: Iterable[Encoded]) -> bytes:
-    return b"".join(b"".join(r) if isinstance(r, Pieces) else r for r in replies)
+def join_encoded(replies: Iterable[Encoded]) -> bytes:
+    return b"".join(b"".join(r) if isinstance(r, ChunkedBytes) else r for r in replies)
 
 
-class Later:
+class LazyReply:
     """A long reply that is built when it is sent, so that others do not wait for the store."""
 
     __slots__ = ("make",)
@@ -87,7 +87,7 @@ class Later:
         self.make = make  # raises nothing
 
 
-class Parts:
+class ChunkedList:
     """A long list as chunks of the same list type, built while it is sent.
 
     A million elements at once would stall all other threads: Python holds the GIL while it joins or
@@ -138,8 +138,8 @@ Reply = (
     | KVError
     | RepeatedReply
     | EncodedReply
-    | Later
-    | Parts
+    | LazyReply
+    | ChunkedList
 )
 
 
@@ -156,7 +156,7 @@ def reply_size_bytes(reply: Reply) -> int:
         return reply_size_bytes(reply.reply)
     if isinstance(reply, EncodedReply):
         return len(reply.data)
-    if isinstance(reply, Later | Parts):
+    if isinstance(reply, LazyReply | ChunkedList):
         return REPLIES_BYTES_MAX + 1
     if isinstance(reply, dict):
         return sum(map(len, reply)) + sum(map(reply_size_bytes, reply.values()))

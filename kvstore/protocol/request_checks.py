@@ -19,7 +19,7 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.replies import Argv
 
 # SESSION DO id serial first-unanswered; the command itself follows.
-SESSION_WORDS: Final = 5
+SESSION_PREFIX_ARGS: Final = 5
 
 # While KEYS compares its pattern with one key, no other thread runs. Only new writes are refused. A
 # log from before this limit may hold longer keys.
@@ -36,7 +36,7 @@ def check_ping(argv: Argv) -> None:
 
 
 def check_bgsave(argv: Argv) -> None:
-    if [word.upper() for word in argv[1:]] not in ([], [b"SCHEDULE"]):
+    if [arg.upper() for arg in argv[1:]] not in ([], [b"SCHEDULE"]):
         raise syntax_error()
 
 
@@ -67,29 +67,29 @@ def check_eval(argv: Argv) -> int:
 
 def check_session(argv: Argv) -> None:
     """Validate SESSION OPEN, CLOSE or DO. The command after DO is validated separately."""
-    word = argv[1].upper()
-    if word == b"DO":
+    subcommand = argv[1].upper()
+    if subcommand == b"DO":
         _check_session_do(argv)
-    elif word not in {b"OPEN", b"CLOSE"}:
+    elif subcommand not in {b"OPEN", b"CLOSE"}:
         raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP SESSION.")
-    elif len(argv) != (2 if word == b"OPEN" else 3):
-        raise wrong_arity(f"session|{word.decode()}")
-    elif word == b"CLOSE":
+    elif len(argv) != (2 if subcommand == b"OPEN" else 3):
+        raise wrong_arity(f"session|{subcommand.decode()}")
+    elif subcommand == b"CLOSE":
         parse_int(argv[2])
 
 
 def _check_session_do(argv: Argv) -> None:
-    if len(argv) <= SESSION_WORDS:
+    if len(argv) <= SESSION_PREFIX_ARGS:
         raise wrong_arity("session|do")
     # ``parse_int`` would take three times as long, and each write of the client library comes here.
-    session_id, serial, first_unanswered = argv[2:SESSION_WORDS]
+    session_id, serial, first_unanswered = argv[2:SESSION_PREFIX_ARGS]
     if not (session_id.isdigit() and serial.isdigit() and first_unanswered.isdigit()) or (
         len(session_id) + len(serial) + len(first_unanswered) > 60
     ):
         raise BadRequestError("session, serial and first unanswered serial are positive integers")
     if not 1 <= int(first_unanswered) <= int(serial) <= INT64_MAX >= int(session_id):
         raise BadRequestError("serials begin with 1, and the first unanswered is not after its own")
-    if argv[SESSION_WORDS].upper() == b"SESSION":
+    if argv[SESSION_PREFIX_ARGS].upper() == b"SESSION":
         raise BadRequestError("SESSION DO cannot run another SESSION")
 
 

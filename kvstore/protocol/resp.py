@@ -35,25 +35,25 @@ from kvstore.errors import (
     WrongPasswordError,
 )
 from kvstore.protocol.arguments import canonical_int
-from kvstore.protocol.fast_path import BULK_HEADER, plain_run
+from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
 from kvstore.protocol.parser import (
     LINE_BYTES_MAX,
-    Item,
+    ParsedRequest,
     Parser,
-    refuse_browser,
+    reject_http_request,
     skip_blanks,
     unescape,
 )
 from kvstore.protocol.replies import (
     OK,
+    ChunkedBytes,
+    ChunkedList,
     Double,
     EncodedReply,
-    Later,
+    LazyReply,
     MapReply,
     NullArray,
     Pairs,
-    Parts,
-    Pieces,
     RepeatedReply,
     Reply,
     SetReply,
@@ -68,7 +68,7 @@ _INT32_MAX: Final = 2**31 - 1
 _CRLF: Final = b"\r\n"
 
 
-def _header_end(buffer: bytes, at: int, what: str) -> int:
+def _find_header_end(buffer: bytes, at: int, what: str) -> int:
     """The offset of the CRLF that ends the header at ``at``; -1 if it has not arrived."""
     end = buffer.find(_CRLF, at, at + LINE_BYTES_MAX + 2)
     if end < 0 and len(buffer) - at >= LINE_BYTES_MAX + 2:
@@ -82,12 +82,12 @@ def _header_end(buffer: bytes, at: int, what: str) -> int:
 _ARGC = {b"*%d" % argc: argc for argc in range(1, 65)}
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
 # As Redis' sdssplitargs: a quote may open inside a word and must close at its end.
-_INLINE_WORD = re.compile(
+_INLINE_ARG = re.compile(
     rb"""([^\s"']*+)(?:"((?:\\.|[^"\\])*+)"|'((?:\\'|[^'])*+)')?(?=\s|\Z)""", re.DOTALL
 )
 
 
-SEND_PARTS: Final = "send it in parts, and a value with APPEND"
+SPLIT_REQUEST_ADVICE: Final = "send it in parts, and a value with APPEND"
 
 
 class RequestScanner:
@@ -106,7 +106,7 @@ class RequestScanner:
 
     def set_limit(self, request_bytes_max: int, advice: str) -> None:
         """Change the size limit, also for a request that has begun. ``advice`` ends its error."""
-        self._advice = advice or SEND_PARTS
+        self._advice = advice or SPLIT_REQUEST_ADVICE
         self.line_bytes_max = min(LINE_BYTES_MAX, request_bytes_max)
         self._request_bytes_max = request_bytes_max
         # A two-byte argument is 8 bytes on the wire and 43 in memory. Without a bound on their
@@ -122,10 +122,10 @@ class RequestScanner:
         return self._request_start
 
     @property
-    def is_amid_request(self) -> bool:
+    def has_partial_request(self) -> bool:
         return self._missing > 0
 
-    def scan(self, buffer: bytes, items: list[Item]) -> int:
+    def scan(self, buffer: bytes, items: list[ParsedRequest]) -> int:
         """Append the requests in ``buffer`` to ``items``; returns how many bytes they took.
 
         Raises KVError for a fault after which the next request can't be found, and HangUpError.
@@ -155,7 +155,7 @@ class RequestScanner:
         return at
 
     def _begin_request(self, buffer: bytes, at: int) -> int:
-        end = _header_end(buffer, at, "mbulk count string")
+        end = _find_header_end(buffer, at, "mbulk count string")
         if end < 0:
             return at
         argc = canonical_int(buffer[at + 1 : end])
@@ -167,10 +167,10 @@ class RequestScanner:
         self._request_bytes = end + 2 - at
         return end + 2
 
-    def _scan_arguments(self, buffer: bytes, at: int, items: list[Item]) -> int:
+    def _scan_arguments(self, buffer: bytes, at: int, items: list[ParsedRequest]) -> int:
         while self._missing:
             if self._bulk_bytes < 0:
-                end = _header_end(buffer, at, "bulk count string")
+                end = _find_header_end(buffer, at, "bulk count string")
                 if end < 0:
                     return at
                 self._bulk_bytes = self._parse_bulk_header(buffer[at:end])
@@ -201,7 +201,7 @@ class RequestScanner:
             raise TooLargeError(text)
         return length
 
-    def _scan_inline(self, buffer: bytes, at: int, items: list[Item]) -> int:
+    def _scan_inline(self, buffer: bytes, at: int, items: list[ParsedRequest]) -> int:
         end = buffer.find(b"\n", at, at + self.line_bytes_max + 1)
         if end < 0:
             if len(buffer) - at > self.line_bytes_max:
@@ -212,18 +212,18 @@ class RequestScanner:
         return end + 1
 
 
-def scan_whole(buffer: bytes) -> Sequence[list[bytes]]:
+def scan_complete_requests(buffer: bytes) -> Sequence[list[bytes]]:
     """The requests in ``buffer`` if all are short and complete; else an empty list."""
     parts = buffer.split(_CRLF)
     if parts[-1]:
         return []  # the last request is not all there
-    if (run := plain_run(buffer, parts)) is not None:
-        return run
+    if (commands := parse_fast_path(buffer, parts)) is not None:
+        return commands
     requests: list[list[bytes]] = []
     return requests if _scan_short(parts, requests) == len(parts) - 1 else []
 
 
-def _scan_short(parts: list[bytes], items: list[Item] | list[list[bytes]]) -> int:
+def _scan_short(parts: list[bytes], items: list[ParsedRequest] | list[list[bytes]]) -> int:
     """Take the leading requests that are complete, canonical and short; returns how many parts.
 
     ``parts`` is the buffer split at CRLF: one split replaces all the searching. A request is
@@ -250,16 +250,16 @@ def _scan_short(parts: list[bytes], items: list[Item] | list[list[bytes]]) -> in
 
 def split_inline(line: bytes) -> list[bytes]:
     """Split an inline request into arguments. Raises ProtocolError."""
-    refuse_browser(line)
+    reject_http_request(line)
     argv: list[bytes] = []
     at = skip_blanks(line, 0)
     while at < len(line):
-        word = _INLINE_WORD.match(line, at)
-        if word is None:
+        match = _INLINE_ARG.match(line, at)
+        if match is None:
             raise ProtocolError("Protocol error: unbalanced quotes in request")
-        bare, double, single = word.groups(b"")
+        bare, double, single = match.groups(b"")
         argv.append(bare + unescape(double) + single.replace(b"\\'", b"'"))
-        at = skip_blanks(line, word.end())
+        at = skip_blanks(line, match.end())
     return argv
 
 
@@ -275,7 +275,7 @@ def encode_request(argv: Sequence[bytes]) -> bytes:
 OK_LINE: Final = b"+OK\r\n"
 _SHORT_BYTES_MAX: Final = 64 * 1024
 # A long list is joined this many items at a time, except for items above the size below.
-_PART_ITEMS: Final = 1000
+_CHUNK_ITEMS: Final = 1000
 _SHORT_ITEM_BYTES_MAX: Final = 1024
 _NULLS: Final = {2: b"$-1\r\n", 3: b"_\r\n"}
 
@@ -294,14 +294,14 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
     if type(reply) is list:
         items = [encode_reply(item, protocol, slot) for item in reply]
         return b"".join((b"*%d\r\n" % len(items), *items))
-    if isinstance(reply, Later):
+    if isinstance(reply, LazyReply):
         return encode_reply(reply.make(), protocol)
     parts: list[bytes] = []
     _encode_into(parts, reply, protocol, slot)
     return b"".join(parts)
 
 
-def encode_short(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
+def encode_short_replies(results: Sequence[tuple[Reply, int]], protocol: int) -> bytes:
     """Encode the results' replies like ``encode_reply``; b"" if they are too large."""
     if results[0][0] is OK and results.count(results[0]) == len(results):  # those of SETs
         return OK_LINE * len(results)
@@ -347,55 +347,55 @@ def encode_push(items: Sequence[Reply], protocol: int) -> bytes:
     return b"".join(parts)
 
 
-def encode_pieces(reply: Reply, protocol: int = 2) -> Pieces:
+def encode_chunked(reply: Reply, protocol: int = 2) -> ChunkedBytes:
     """Like ``encode_reply``, but in chunks, so that large values are not copied."""
     if isinstance(reply, bytes):
-        return Pieces((b"$%d\r\n" % len(reply), reply, _CRLF))
-    if isinstance(reply, Later):
-        return encode_pieces(reply.make(), protocol)
+        return ChunkedBytes((b"$%d\r\n" % len(reply), reply, _CRLF))
+    if isinstance(reply, LazyReply):
+        return encode_chunked(reply.make(), protocol)
     if isinstance(reply, RepeatedReply):
-        return encode_pieces(reply.reply, protocol)
+        return encode_chunked(reply.reply, protocol)
     if isinstance(reply, EncodedReply):
-        return Pieces((reply.data,))
-    if isinstance(reply, Pieces):
-        return Pieces((b"$%d\r\n" % reply_size_bytes(reply), *reply, _CRLF))
-    if isinstance(reply, Parts):
-        return _encode_parts(reply.lists, protocol)
+        return ChunkedBytes((reply.data,))
+    if isinstance(reply, ChunkedBytes):
+        return ChunkedBytes((b"$%d\r\n" % reply_size_bytes(reply), *reply, _CRLF))
+    if isinstance(reply, ChunkedList):
+        return _encode_chunked_list(reply.lists, protocol)
     if type(reply) is list:
         return _encode_list(reply, protocol)
-    if isinstance(reply, list) and len(reply) > _PART_ITEMS:
-        starts = range(0, len(reply), _PART_ITEMS)
-        parts = (type(reply)(reply[start : start + _PART_ITEMS]) for start in starts)
-        return _encode_parts(parts, protocol)
-    return Pieces((encode_reply(reply, protocol),))
+    if isinstance(reply, list) and len(reply) > _CHUNK_ITEMS:
+        starts = range(0, len(reply), _CHUNK_ITEMS)
+        parts = (type(reply)(reply[start : start + _CHUNK_ITEMS]) for start in starts)
+        return _encode_chunked_list(parts, protocol)
+    return ChunkedBytes((encode_reply(reply, protocol),))
 
 
-def _encode_list(reply: list[Reply], protocol: int) -> Pieces:
+def _encode_list(reply: list[Reply], protocol: int) -> ChunkedBytes:
     """Encode a list in chunks: short items are joined, and long ones are not copied."""
-    pieces, short = Pieces((b"*%d\r\n" % len(reply),)), list[bytes]()
+    chunks, short = ChunkedBytes((b"*%d\r\n" % len(reply),)), list[bytes]()
     for item in reply:
         if isinstance(item, bytes) and len(item) < _SHORT_ITEM_BYTES_MAX:
             short.append(b"$%d\r\n%b\r\n" % (len(item), item))
-            if len(short) < _PART_ITEMS:
+            if len(short) < _CHUNK_ITEMS:
                 continue
-        pieces.append(b"".join(short))
+        chunks.append(b"".join(short))
         short.clear()
         if not isinstance(item, bytes) or len(item) >= _SHORT_ITEM_BYTES_MAX:
-            pieces += encode_pieces(item, protocol)
-    pieces.append(b"".join(short))
-    return pieces
+            chunks += encode_chunked(item, protocol)
+    chunks.append(b"".join(short))
+    return chunks
 
 
-def _encode_parts(parts: Iterator[Reply], protocol: int) -> Pieces:
+def _encode_chunked_list(parts: Iterator[Reply], protocol: int) -> ChunkedBytes:
     """Encode the chunks as one list, whose length is the sum of their headers."""
-    pieces, count, kind = Pieces((b"",)), 0, b""
+    chunks, count, kind = ChunkedBytes((b"",)), 0, b""
     for part in parts:
         data = encode_reply(part, protocol)
         end = data.index(_CRLF)
         kind, count = data[:1], count + int(data[1:end])
-        pieces.append(data[end + 2 :])
-    pieces[0] = b"%b%d\r\n" % (kind, count)
-    return pieces
+        chunks.append(data[end + 2 :])
+    chunks[0] = b"%b%d\r\n" % (kind, count)
+    return chunks
 
 
 def _encode_into(parts: list[bytes], reply: Reply, protocol: int, slot: int) -> None:
@@ -415,8 +415,8 @@ def _encode_into(parts: list[bytes], reply: Reply, protocol: int, slot: int) -> 
             for key, value in reply.items():
                 parts.append(encode_reply(key, protocol))
                 parts.append(encode_reply(value, protocol, slot))
-        case Pieces() | Parts():
-            parts += encode_pieces(reply, protocol)
+        case ChunkedBytes() | ChunkedList():
+            parts += encode_chunked(reply, protocol)
         case list() | tuple():
             parts += _encode_items(reply, protocol, slot)
         case Double():
@@ -448,7 +448,7 @@ def error_text(error: KVError, slot: int = 0) -> str:
     """The RESP line of an error, starting with its code."""
     match error:
         case NotPrimaryError():
-            return f"{error.resp_code} {slot} {error.place(slot)}"
+            return f"{error.resp_code} {slot} {error.address_for_slot(slot)}"
         case MismatchError():
             return f"{error.resp_code} {error.version} {error}"
         case _:
@@ -490,17 +490,17 @@ _ERRORS: Final[dict[str, type[KVError]]] = {
 
 def decode_error(line: str) -> KVError:
     """The error that a line of RESP stands for. MOVED names no node, so its ``node_id`` is empty."""
-    word, _, text = line.partition(" ")
+    code, _, text = line.partition(" ")
     number, _, rest = text.partition(" ")
-    if word == NotPrimaryError.resp_code:
+    if code == NotPrimaryError.resp_code:
         host, _, port = rest.rpartition(":")
         if port.isdecimal():
             return NotPrimaryError("", host, int(port))
-    elif word == MismatchError.resp_code:
+    elif code == MismatchError.resp_code:
         if number.isdecimal():
             return MismatchError(rest, int(number))
-    elif word in _ERRORS:
-        return _ERRORS[word](text)
+    elif code in _ERRORS:
+        return _ERRORS[code](text)
     error = BadRequestError(line)
     error.resp_code = ""  # the line has it
     return error
@@ -541,13 +541,13 @@ class ReplyParser(Parser):
         If the server does not speak RESP: first the replies before that, then ProtocolError.
         """
         replies: list[Reply] = []
-        buffer = self._gather()
+        buffer = self._join_buffer()
         if buffer:
             try:
                 used = self._take_replies(buffer, replies)
             except (ProtocolError, ValueError) as error:
                 self._fault = str(error)
-                self._break()
+                self._mark_broken()
             else:
                 self._buffer = buffer[used:]
         if self.broken and not replies:
@@ -567,13 +567,13 @@ class ReplyParser(Parser):
                     self._bytes_needed = length + 2
                     break
                 self._blob = (0, -1)
-                self._place(_blob(kind, buffer[at:end]), replies)
+                self._add_value(_parse_blob(kind, buffer[at:end]), replies)
             elif may_split:
                 may_split = False
                 at += self._take_short(buffer[at:].split(_CRLF), replies)
                 continue
             else:
-                end = _header_end(buffer, at, "line")
+                end = _find_header_end(buffer, at, "line")
                 if end < 0:
                     break
                 self._take_header(buffer[at], buffer[at + 1 : end], replies)
@@ -614,11 +614,11 @@ class ReplyParser(Parser):
 
     def _take_header(self, kind: int, text: bytes, replies: list[Reply]) -> None:
         if kind in _BLOBS and text != b"-1":
-            self._blob = (kind, _length(text))
+            self._blob = (kind, _parse_length(text))
         elif kind in _AGGREGATES and text != b"-1":
-            self._begin_aggregate(kind, _length(text), replies)
+            self._begin_aggregate(kind, _parse_length(text), replies)
         else:
-            self._place(_scalar(kind, text), replies)
+            self._add_value(_parse_scalar(kind, text), replies)
 
     def _begin_aggregate(self, kind: int, length: int, replies: list[Reply]) -> None:
         if len(self._open) == _DEPTH_MAX:
@@ -626,9 +626,9 @@ class ReplyParser(Parser):
         elements = 2 * length if kind in b"%|" else length
         self._open.append(_Aggregate(kind, elements))
         if not elements:
-            self._close_full(replies)
+            self._close_aggregate(replies)
 
-    def _place(self, value: Reply, replies: list[Reply]) -> None:
+    def _add_value(self, value: Reply, replies: list[Reply]) -> None:
         """Put a value where it belongs: into the innermost open aggregate, or among the replies."""
         if not self._open:
             replies.append(value)
@@ -637,9 +637,9 @@ class ReplyParser(Parser):
         aggregate.items.append(value)
         aggregate.missing -= 1
         if not aggregate.missing:
-            self._close_full(replies)
+            self._close_aggregate(replies)
 
-    def _close_full(self, replies: list[Reply]) -> None:
+    def _close_aggregate(self, replies: list[Reply]) -> None:
         aggregate = self._open.pop()
         if aggregate.kind in b">|":
             return
@@ -647,7 +647,7 @@ class ReplyParser(Parser):
         value: Reply = items
         if aggregate.kind == 0x25:  # "%"
             value = {_map_key(key): item for key, item in zip(items[::2], items[1::2], strict=True)}
-        self._place(value, replies)
+        self._add_value(value, replies)
 
 
 def _map_key(key: Reply) -> bytes:
@@ -658,21 +658,21 @@ def _map_key(key: Reply) -> bytes:
     raise ProtocolError("a map has a key that is no string")
 
 
-def _length(text: bytes) -> int:
+def _parse_length(text: bytes) -> int:
     length = canonical_int(text)
     if length is None or length < 0:
         raise ProtocolError(f"{text[:20]!r} is not a length")
     return length
 
 
-def _blob(kind: int, data: bytes) -> Reply:
+def _parse_blob(kind: int, data: bytes) -> Reply:
     if kind == 0x24:  # "$"
         return data
     text = data.decode("utf-8", "backslashreplace")
     return decode_error(text) if kind == 0x21 else Verbatim(text[4:])  # "!"; "=" with "txt:"
 
 
-def _scalar(kind: int, text: bytes) -> Reply:
+def _parse_scalar(kind: int, text: bytes) -> Reply:
     """The reply that is complete with this line. Raises ProtocolError or ValueError."""
     match chr(kind):
         case "+":

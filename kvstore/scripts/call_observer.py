@@ -20,16 +20,16 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.commands.key_stats import used_keys
-from kvstore.commands.registry import full_name_of, lookup
+from kvstore.commands.key_stats import accessed_keys
+from kvstore.commands.registry import full_command_name, lookup
 from kvstore.errors import KVError
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
-from kvstore.state.entry_payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 KEYS_BYTES_MAX: Final = 1024 * 1024  # per batch, including each key's overhead
-WORDS_BYTES_MAX: Final = 1024 * 1024  # per batch, of the calls for MONITOR
+ARGV_BYTES_MAX: Final = 1024 * 1024  # per batch, of the calls for MONITOR
 _OVERHEAD_BYTES: Final = 50
 COUNT_MAX: Final = 10**12  # /metrics could not show larger counts
 
@@ -37,83 +37,83 @@ _COUNTS_BYTES_MAX: Final = 16 * 1024  # of the CALLS row
 
 # A call's database and arguments.
 Call = tuple[int, Argv]
-_NOTHING: Final[Mapping[int, Sequence[Call]]] = {}
+_NO_CALLS: Final[Mapping[int, Sequence[Call]]] = {}
 
 
-class Calls(NamedTuple):
+class CallReport(NamedTuple):
     """The commands that the scripts of one batch called."""
 
     hits: int = 0
     misses: int = 0
     counts: Sequence[tuple[str, int]] = ()  # (command name, count)
     errors: Sequence[tuple[str, str, bool, int]] = ()  # (name, error code, was refused, count)
-    passed: Sequence[tuple[str, int]] = ()  # (error code, count)
+    propagated: Sequence[tuple[str, int]] = ()  # (error code, count)
     keys: Sequence[tuple[int, Sequence[bytes]]] = ()  # accessed keys, by database
-    shown: Mapping[int, Sequence[Call]] = _NOTHING  # by request index
+    monitored: Mapping[int, Sequence[Call]] = _NO_CALLS  # by request index
 
 
-class Observer(Protocol):
+class ScriptObserver(Protocol):
     """Receives reports of script activity. Called on any thread; must not block."""
 
     @property
-    def wants_words(self) -> bool:
+    def wants_argv(self) -> bool:
         """Whether this node has a MONITOR client."""
 
-    def note(self, calls: Calls) -> None:
+    def record_calls(self, calls: CallReport) -> None:
         """Count the calls of scripts that ran on this node."""
 
-    def show(self, calls: Iterable[Call]) -> None:
+    def feed_monitors(self, calls: Iterable[Call]) -> None:
         """Send the calls of a local client's script to MONITOR clients."""
 
-    def note_time(self, duration_s: float, count: int, *, has_written: bool) -> None:
+    def record_latency(self, duration_s: float, count: int, *, has_written: bool) -> None:
         """Record how long a local client waited for a script request of ``count`` commands."""
 
 
 # ---- Inside the worker ----
 
 
-class CallNotes:
+class CallRecorder:
     """Records the calls of the current script batch."""
 
     def __init__(self) -> None:
         self.counts: defaultdict[str, int] = defaultdict(int)  # by name
-        self.job = 0  # of the running request
+        self.request_index = 0  # of the running request
         self.touches = True  # whether its calls count as key access
         self._errors: defaultdict[tuple[str, str, bool], int] = defaultdict(int)
-        self._passed: defaultdict[str, int] = defaultdict(int)
+        self._propagated: defaultdict[str, int] = defaultdict(int)
         self._last_error: KVError | None = None  # from a call of the current script
         self._keys: defaultdict[int, list[bytes]] = defaultdict(list)
         self._keys_bytes_left = 0
-        self._shown: list[Argv] = []
-        self._shown_bytes_left = 0
+        self._monitored: list[Argv] = []
+        self._monitored_bytes_left = 0
 
-    def begin_turn(self, *, wants_words: bool) -> None:
+    def begin_batch(self, *, wants_argv: bool) -> None:
         """Clear the previous batch's records."""
-        for noted in (self.counts, self._errors, self._passed, self._keys, self._shown):
+        for noted in (self.counts, self._errors, self._propagated, self._keys, self._monitored):
             noted.clear()
         self._keys_bytes_left = KEYS_BYTES_MAX
-        self._shown_bytes_left = WORDS_BYTES_MAX if wants_words else 0
+        self._monitored_bytes_left = ARGV_BYTES_MAX if wants_argv else 0
 
-    def note_error(self, name: str, error: KVError, *, was_refused: bool) -> None:
+    def record_error(self, name: str, error: KVError, *, was_refused: bool) -> None:
         """Record a failed call. ``counts`` already includes it, unless it was refused."""
         self.counts[name] += was_refused
         self._errors[name, error.resp_code, was_refused] += 1
         self._last_error = error
 
-    def note_details(self, database: int, command: Command, argv: Argv) -> None:
+    def record_call(self, database: int, spec: CommandSpec, argv: Argv) -> None:
         """Record an executed call's keys and arguments, within the limits."""
-        if self._keys_bytes_left > 0 and (self.touches or command.name == "TOUCH"):
-            for key in used_keys(command, argv):
+        if self._keys_bytes_left > 0 and (self.touches or spec.name == "TOUCH"):
+            for key in accessed_keys(spec, argv):
                 self._keys_bytes_left -= len(key) + _OVERHEAD_BYTES
                 if self._keys_bytes_left < 0:
                     break
                 self._keys[database].append(key)
-        if self._shown_bytes_left <= 0:
+        if self._monitored_bytes_left <= 0:
             return
         size_bytes = sum(map(len, argv)) + _OVERHEAD_BYTES * len(argv)
-        if size_bytes <= self._shown_bytes_left:
-            self._shown_bytes_left -= size_bytes
-            self._shown.append([b"CALL", b"%d" % self.job, b"%d" % database, *argv])
+        if size_bytes <= self._monitored_bytes_left:
+            self._monitored_bytes_left -= size_bytes
+            self._monitored.append([b"CALL", b"%d" % self.request_index, b"%d" % database, *argv])
 
     def end_script(self, reply: bytes) -> None:
         """Count a call's error only once if the script returns it, as Redis does."""
@@ -121,83 +121,85 @@ class CallNotes:
         if error is not None and reply.startswith(
             b"-" + error_text(error).encode("utf-8", "backslashreplace")
         ):
-            self._passed[error.resp_code] += 1
+            self._propagated[error.resp_code] += 1
 
-    def rows(self, hits: int, misses: int) -> Iterator[Argv]:
+    def encode_rows(self, hits: int, misses: int) -> Iterator[Argv]:
         """Yield the report's rows: see the module docstring."""
         # One string, because each argument costs as much as a short string, and every batch sends
         # this.
         counts = " ".join([f"{name} {count}" for name, count in self.counts.items()])
         yield [b"CALLS", f"{hits} {misses} {counts}".encode()]
-        for (name, word, was_refused), count in self._errors.items():
-            yield [b"ERROR", name.encode(), word.encode(), b"%d" % was_refused, b"%d" % count]
-        for word, count in self._passed.items():
-            yield [b"PASSED", word.encode(), b"%d" % count]
+        for (name, code, was_refused), count in self._errors.items():
+            yield [b"ERROR", name.encode(), code.encode(), b"%d" % was_refused, b"%d" % count]
+        for code, count in self._propagated.items():
+            yield [b"PASSED", code.encode(), b"%d" % count]
         for database, keys in self._keys.items():
             yield [b"KEYS", b"%d" % database, *keys]
-        yield from self._shown
+        yield from self._monitored
 
 
 # ---- In the server ----
 
 
-def read_calls(rows: Sequence[Argv]) -> Calls:
+def decode_call_report(rows: Sequence[Argv]) -> CallReport:
     """Decode the worker's report. Raises MALFORMED_MESSAGE_ERRORS."""
     (kind, text), *others = rows
     if kind != b"CALLS" or len(text) > _COUNTS_BYTES_MAX:
         raise ValueError("the call report must start with a CALLS row")
-    hits, misses, counts = _read_counts(text)
+    hits, misses, counts = _parse_counts(text)
     if not others:  # the common case
-        return Calls(hits, misses, counts)
+        return CallReport(hits, misses, counts)
     errors: list[tuple[str, str, bool, int]] = []
-    passed: list[tuple[str, int]] = []
+    propagated: list[tuple[str, int]] = []
     keys: list[tuple[int, Sequence[bytes]]] = []
-    shown: defaultdict[int, list[Call]] = defaultdict(list)
-    for kind, *words in others:
+    monitored: defaultdict[int, list[Call]] = defaultdict(list)
+    for kind, *args in others:
         match kind:
             case b"ERROR":
-                name, word, refused, count = words
-                errors.append((_name(name), word.decode("ascii"), refused != b"0", _count(count)))
+                name, code, refused, count = args
+                errors.append(
+                    (_parse_name(name), code.decode("ascii"), refused != b"0", _parse_count(count))
+                )
             case b"PASSED":
-                word, count = words
-                passed.append((word.decode("ascii"), _count(count)))
+                code, count = args
+                propagated.append((code.decode("ascii"), _parse_count(count)))
             case b"KEYS":
-                keys.append((_count(words[0]), words[1:]))
+                keys.append((_parse_count(args[0]), args[1:]))
             case b"CALL":
-                job, database, *argv = words
+                request_index, database, *argv = args
                 lookup(argv)  # an unknown command might be a password
-                shown[int(job)].append((_count(database), argv))
+                monitored[int(request_index)].append((_parse_count(database), argv))
             case _:
                 raise ValueError(f"unknown row in the call report: {kind!r:.50}")
-    return Calls(hits, misses, counts, errors, passed, keys, shown)
+    return CallReport(hits, misses, counts, errors, propagated, keys, monitored)
 
 
 @lru_cache(maxsize=100)  # the same scripts repeat the same calls
-def _read_counts(text: bytes) -> tuple[int, int, Sequence[tuple[str, int]]]:
+def _parse_counts(text: bytes) -> tuple[int, int, Sequence[tuple[str, int]]]:
     hits, misses, *pairs = text.split()
-    counts = zip(map(_name, pairs[::2]), map(_count, pairs[1::2]), strict=True)
-    return _count(hits), _count(misses), [*counts]
+    counts = zip(map(_parse_name, pairs[::2]), map(_parse_count, pairs[1::2]), strict=True)
+    return _parse_count(hits), _parse_count(misses), [*counts]
 
 
-def _name(word: bytes) -> str:
+def _parse_name(arg: bytes) -> str:
     """Return a command's full name. Invented names are not counted separately."""
-    return full_name_of(word.split(b"|"))
+    return full_command_name(arg.split(b"|"))
 
 
-def _count(word: bytes) -> int:
-    count = int(word)
+def _parse_count(arg: bytes) -> int:
+    count = int(arg)
     if not 0 <= count < COUNT_MAX:
-        raise ValueError(f"{word!r:.50} is not a valid count")
+        raise ValueError(f"{arg!r:.50} is not a valid count")
     return count
 
 
 # ---- From the primary to the client's node ----
 
 
-def encode_shown(calls: Iterable[Call]) -> bytes:
+def encode_monitored_calls(calls: Iterable[Call]) -> bytes:
     """Encode calls for the log entry that answers a request: see ``kvstore/state/forwarded_scripts.py``."""
-    return encode_words(0, [[b"%d" % database, *argv] for database, argv in calls])
+    return encode_argvs(0, [[b"%d" % database, *argv] for database, argv in calls])
 
 
-def decode_shown(text: bytes) -> Iterator[Call]:
-    return ((int(database), argv) for database, *argv in decode_words(text)[1])
+def decode_monitored_calls(text: bytes) -> Iterator[Call]:
+    return ((int(database), argv) for database, *argv in decode_argvs(text)[1])

@@ -23,7 +23,7 @@ class _ArgumentError(Exception):
         self.parts = False, at, reason.encode()
 
 
-def _checked(call: Callable[..., Any]) -> Callable[..., Any]:
+def _returning_errors(call: Callable[..., Any]) -> Callable[..., Any]:
     """Decorate a function to return its argument error instead of raising it."""
 
     @wraps(call)
@@ -36,7 +36,7 @@ def _checked(call: Callable[..., Any]) -> Callable[..., Any]:
     return checked
 
 
-def _number(arguments: tuple[object, ...], at: int) -> float:
+def _number_argument(arguments: tuple[object, ...], at: int) -> float:
     """Return argument ``at`` (from 1) as a number. Numeric strings are converted."""
     value = arguments[at - 1] if at <= len(arguments) else None
     if isinstance(value, int | float) and not isinstance(value, bool):
@@ -48,7 +48,7 @@ def _number(arguments: tuple[object, ...], at: int) -> float:
     raise _ArgumentError(at, "number")
 
 
-def _string(arguments: tuple[object, ...], at: int) -> bytes:
+def _string_argument(arguments: tuple[object, ...], at: int) -> bytes:
     value = arguments[at - 1] if at <= len(arguments) else None
     if isinstance(value, int | float) and not isinstance(value, bool):
         return b"%.14g" % value
@@ -82,29 +82,29 @@ _BITS: Final = 0xFFFFFFFF
 _MAGIC: Final = 2.0**52 + 2.0**51
 
 
-def _bits(arguments: tuple[object, ...], at: int) -> int:
+def _bits_argument(arguments: tuple[object, ...], at: int) -> int:
     """Return an argument's low 32 bits, rounded by LuaBitOp's magic-number addition."""
-    total = struct.pack("<d", _number(arguments, at) + _MAGIC)
+    total = struct.pack("<d", _number_argument(arguments, at) + _MAGIC)
     return int.from_bytes(total[:4], "little")
 
 
-@_checked
-def _bit(name: bytes, *arguments: object) -> object:
+@_returning_errors
+def _call_bit_function(name: bytes, *arguments: object) -> object:
     """Run the ``bit`` function called ``name``."""
-    bits = _bits(arguments, 1)
+    bits = _bits_argument(arguments, 1)
     match name:
         case b"band" | b"bor" | b"bxor":
             for at in range(len(arguments), 1, -1):
-                other = _bits(arguments, at)
+                other = _bits_argument(arguments, at)
                 bits = {b"band": bits & other, b"bor": bits | other, b"bxor": bits ^ other}[name]
         case b"bnot":
             bits ^= _BITS
         case b"bswap":
             bits = int.from_bytes(bits.to_bytes(4, "little"))
         case b"tohex":
-            return _hex(bits, _signed(_bits(arguments, 2)) if len(arguments) > 1 else 8)
+            return _hex(bits, _signed(_bits_argument(arguments, 2)) if len(arguments) > 1 else 8)
         case b"lshift" | b"rshift" | b"arshift" | b"rol" | b"ror":
-            bits = _shifted(name, bits, _bits(arguments, 2) & 31)
+            bits = _shifted(name, bits, _bits_argument(arguments, 2) & 31)
     return _signed(bits)
 
 
@@ -145,11 +145,11 @@ class _Format:
 
     def __init__(self, arguments: tuple[object, ...]) -> None:
         self.is_little = True
-        self._text = _string(arguments, 1).partition(b"\0")[0].decode("latin-1")
+        self._text = _string_argument(arguments, 1).partition(b"\0")[0].decode("latin-1")
         self._at = 0
         self._align = 1
 
-    def _count(self, default: int) -> int:
+    def _parse_count(self, default: int) -> int:
         """Parse the number that may follow an option."""
         start = self._at
         while self._text[self._at : self._at + 1] in set("0123456789"):
@@ -170,19 +170,19 @@ class _Format:
                 case ">" | "<":
                     self.is_little = option == "<"
                 case "!":
-                    self._align = self._count(8)
+                    self._align = self._parse_count(8)
                     if self._align.bit_count() != 1:
                         reason = f"alignment {self._align} is not a power of 2"
                         raise _ArgumentError(0, reason)
                 case "c":
-                    yield option, self._count(1)
+                    yield option, self._parse_count(1)
                 case "i" | "I":
                     yield option, self._integer_size()
                 case _:
                     yield option, _SIZES.get(option, 0)
 
     def _integer_size(self) -> int:
-        size = self._count(4)
+        size = self._parse_count(4)
         if size > _INTEGER_BYTES_MAX:
             limit = _INTEGER_BYTES_MAX
             reason = f"integral size {size} is larger than limit of {limit}"
@@ -197,7 +197,7 @@ class _Format:
         return size - (position & size - 1) & size - 1
 
 
-@_checked
+@_returning_errors
 def _struct_pack(*arguments: object) -> bytes:
     layout, at, data = _Format(arguments), 2, bytearray()
     for option, size in layout.options():
@@ -206,11 +206,13 @@ def _struct_pack(*arguments: object) -> bytes:
             data += b"\0"
             continue
         if option in _INTEGERS:
-            packed = _c_integer(_number(arguments, at)).to_bytes(max(size, 8), "little")[:size]
+            packed = _c_integer(_number_argument(arguments, at)).to_bytes(max(size, 8), "little")[
+                :size
+            ]
         elif option in "fd":
-            packed = _pack_c_float(option, _number(arguments, at))
+            packed = _pack_c_float(option, _number_argument(arguments, at))
         elif option in "cs":
-            packed = _string(arguments, at)
+            packed = _string_argument(arguments, at)
             if len(packed) < size:
                 raise _ArgumentError(at + 1, "string too short")
             data += packed[: size or None] + (b"\0" if option == "s" else b"")
@@ -237,10 +239,10 @@ def _pack_c_float(option: str, number: float) -> bytes:
         return struct.pack("<f", float("inf") if number > 0 else float("-inf"))
 
 
-@_checked
+@_returning_errors
 def _struct_unpack(*arguments: object) -> tuple[object, ...]:
-    layout, data = _Format(arguments), _string(arguments, 2)
-    position = int(_number(arguments, 3)) if arguments[2:] not in ((), (None,)) else 1
+    layout, data = _Format(arguments), _string_argument(arguments, 2)
+    position = int(_number_argument(arguments, 3)) if arguments[2:] not in ((), (None,)) else 1
     if position < 1:
         raise _ArgumentError(3, "offset must be 1 or greater")
     position -= 1
@@ -248,7 +250,7 @@ def _struct_unpack(*arguments: object) -> tuple[object, ...]:
     for option, size in layout.options():
         position += layout.padding(option, size, position)
         if option == "c" and not size:
-            size = _size_before(found)
+            size = _pop_string_size(found)
         if not 0 <= size <= len(data) - position:
             raise _ArgumentError(2, "data string too short")
         part = data[position : position + size]
@@ -272,10 +274,10 @@ def _struct_unpack(*arguments: object) -> tuple[object, ...]:
     return (*found, position + 1)
 
 
-def _size_before(found: list[float | bytes]) -> int:
+def _pop_string_size(found: list[float | bytes]) -> int:
     """Pop the previous value, which is the size of a ``c0`` string."""
     try:
-        return int(_number((found.pop(),), 1))
+        return int(_number_argument((found.pop(),), 1))
     except (IndexError, _ArgumentError):
         raise _ArgumentError(0, "format 'c0' needs a previous size") from None
 
@@ -287,7 +289,7 @@ def _read_integer(data: bytes, *, is_signed: bool) -> float:
     return float(number | signs if is_signed and number & signs else number)
 
 
-@_checked
+@_returning_errors
 def _struct_size(*arguments: object) -> int:
     layout, position = _Format(arguments), 0
     for option, size in layout.options():
@@ -301,4 +303,11 @@ def _struct_size(*arguments: object) -> int:
 
 
 # The arguments of libraries.lua, in order.
-FUNCTIONS: Final = (_pack_float, _unpack_float, _bit, _struct_pack, _struct_unpack, _struct_size)
+FUNCTIONS: Final = (
+    _pack_float,
+    _unpack_float,
+    _call_bit_function,
+    _struct_pack,
+    _struct_unpack,
+    _struct_size,
+)

@@ -21,11 +21,11 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import (
+    ChunkedBytes,
     Double,
     MapReply,
     NullArray,
     Pairs,
-    Pieces,
     Reply,
     SetReply,
     SimpleString,
@@ -36,7 +36,7 @@ from kvstore.protocol.resp import error_text
 from kvstore.scripts import lua_bits
 
 # Executes a script's call. Returns the reply, or raises the error for the script.
-Call = Callable[[Sequence[bytes]], Reply]
+CommandCallback = Callable[[Sequence[bytes]], Reply]
 
 # Redis lets a script use all of the server's memory. Here a huge table raises an error.
 MEMORY_BYTES_MAX: Final = 128 * 1024 * 1024
@@ -52,7 +52,7 @@ class ScriptError(KVError):
     """A script failed to compile, or a library failed to load."""
 
 
-class Registered(NamedTuple):
+class RegisteredFunction(NamedTuple):
     """A function that a library has registered."""
 
     callback: object
@@ -63,7 +63,7 @@ class Registered(NamedTuple):
 class Sandbox:
     """A Lua state that runs scripts one at a time."""
 
-    def __init__(self, call: Call, may: Call, version: str) -> None:
+    def __init__(self, call: CommandCallback, is_allowed: CommandCallback, version: str) -> None:
         """``call`` executes a script's command, and ``is_allowed`` checks its user's permission.
 
         Raises ImportError without ``lupa``.
@@ -71,10 +71,10 @@ class Sandbox:
         from lupa import lua51
 
         self._call = call
-        self._may = may
+        self._is_allowed = is_allowed
         self._lua = lua51.LuaRuntime(
             encoding=None,
-            attribute_filter=_refuse,
+            attribute_filter=_deny_attribute_access,
             register_eval=False,
             register_builtins=False,
             unpack_returned_tuples=True,
@@ -85,8 +85,8 @@ class Sandbox:
         major, minor, patch = map(int, version.split("."))
         prelude = self._lua.compile(_PRELUDE, b"=prelude")
         self._compile, self._run, self._load = prelude(
-            self._ask,
-            self._ask_long,
+            self._redis_call,
+            self._redis_call_from_table,
             _sha1hex,
             version.encode(),
             major << 16 | minor << 8 | patch,
@@ -105,28 +105,28 @@ class Sandbox:
 
     def compile(self, code: bytes) -> object:
         """Compile a script to a Lua function. Raises ScriptError."""
-        return self._compiled(code, b"@user_script", "script (new function)")
+        return self._compile_chunk(code, b"@user_script", "script (new function)")
 
-    def _compiled(self, code: bytes, source: bytes, what: str) -> object:
+    def _compile_chunk(self, code: bytes, source: bytes, what: str) -> object:
         function: object
-        function, mistake = self._compile(code, source)
-        if mistake is not None:
-            raise ScriptError(f"Error compiling {what}: {_text(mistake)}")
+        function, message = self._compile(code, source)
+        if message is not None:
+            raise ScriptError(f"Error compiling {what}: {_decode_message(message)}")
         return function
 
-    def load(self, code: bytes) -> Mapping[bytes, Registered]:
+    def load_library(self, code: bytes) -> Mapping[bytes, RegisteredFunction]:
         """Load a library and return its functions by name. Raises ScriptError."""
-        chunk = self._compiled(code, b"@user_function", "function")
+        chunk = self._compile_chunk(code, b"@user_function", "function")
         try:
-            functions, mistake = self._load(chunk)
+            functions, message = self._load(chunk)
         except self._memory_error:
-            functions, mistake = None, b"ERR not enough memory"
+            functions, message = None, b"ERR not enough memory"
         if functions is None:
-            raise ScriptError(f"Error registering functions: {_text(mistake)}")
+            raise ScriptError(f"Error registering functions: {_decode_message(message)}")
         found = {}
         for name in sorted(functions):
-            row = functions[name]
-            found[name] = Registered(row[1], row[2], frozenset(row[3] or ()))
+            fields = functions[name]
+            found[name] = RegisteredFunction(fields[1], fields[2], frozenset(fields[3] or ()))
         return found
 
     def run(
@@ -157,30 +157,30 @@ class Sandbox:
 
     # ---- Called by scripts ----
 
-    def _ask_long(self, protocol: int, count: int, words: Any) -> object:
+    def _redis_call_from_table(self, protocol: int, count: int, args: Any) -> object:
         """Like ``_redis_call``, with the arguments in a Lua table."""
-        return self._ask(protocol, *(words[at] for at in range(1, count + 1)))
+        return self._redis_call(protocol, *(args[at] for at in range(1, count + 1)))
 
-    def _ask(self, protocol: int, *words: object) -> object:
+    def _redis_call(self, protocol: int, *args: object) -> object:
         """Execute a command for Lua. Returns the result, paired with a type tag where one is needed.
 
         Protocol 0 only checks the user's permission.
         """
-        if not words:
+        if not args:
             return b"ERR Please specify at least one argument for this redis lib call", b"err"
         if self._failure is not None:
             return b"ERR the script has failed", b"err"
         try:
-            argv = [word if type(word) is bytes else _word_of(word) for word in words]
+            argv = [arg if type(arg) is bytes else _to_argument(arg) for arg in args]
         except BadRequestError as error:
             return error_text(error).encode(), b"err"
         try:
-            reply = (self._call if protocol else self._may)(argv)
+            reply = (self._call if protocol else self._is_allowed)(argv)
             if type(reply) is int or (type(reply) is bytes and len(reply) < _LARGE_BYTES):
                 return reply  # the common case
             if reply is None:  # common for lookups
                 return None if protocol == 3 else False
-            if not self._has_room(reply):
+            if not self._fits_in_memory(reply):
                 return b"ERR not enough memory", b"err"
             return self._to_lua(reply, protocol)
         except KVError as error:
@@ -189,7 +189,7 @@ class Sandbox:
             self._failure = failure
             return b"ERR the script has failed", b"err"
 
-    def _has_room(self, reply: Reply) -> bool:
+    def _fits_in_memory(self, reply: Reply) -> bool:
         size_bytes = reply_size_bytes(reply)
         if isinstance(reply, list):
             size_bytes += _ITEM_BYTES * len(reply)
@@ -203,9 +203,12 @@ class Sandbox:
         """Convert a reply as Redis does. A (value, field) pair tells Lua to build a one-field table."""
         if type(reply) is list:  # before the slower type checks
             return self._lua.table_from(
-                [item if type(item) is bytes else self._within(item, protocol) for item in reply]
+                [
+                    item if type(item) is bytes else self._to_lua_nested(item, protocol)
+                    for item in reply
+                ]
             )
-        if protocol == 3 and (typed := self._typed(reply)) is not None:
+        if protocol == 3 and (typed := self._to_lua_resp3(reply)) is not None:
             return typed
         match reply:
             case bytes() | int():
@@ -221,50 +224,52 @@ class Sandbox:
             case KVError():
                 return error_text(reply).encode("utf-8", "backslashreplace"), b"err"
             case Mapping():
-                flat = [word for pair in reply.items() for word in pair]
+                flat = [arg for pair in reply.items() for arg in pair]
                 return self._to_lua(flat, protocol)
             case Pairs() if protocol == 2:
                 return self._to_lua(reply.flat(), protocol)
         assert isinstance(reply, Sequence)
-        return b"".join(reply) if isinstance(reply, Pieces) else self._to_lua([*reply], protocol)
+        return (
+            b"".join(reply) if isinstance(reply, ChunkedBytes) else self._to_lua([*reply], protocol)
+        )
 
-    def _typed(self, reply: Reply) -> tuple[object, bytes] | None:
+    def _to_lua_resp3(self, reply: Reply) -> tuple[object, bytes] | None:
         """Return the (value, field) pair for a RESP3-only reply type, or None."""
         match reply:
             case Double():
                 return float(reply), b"double"
             case Mapping() | MapReply():
-                items = {key: self._within(value, 3) for key, value in dict(reply).items()}
+                items = {key: self._to_lua_nested(value, 3) for key, value in dict(reply).items()}
                 return self._lua.table_from(items), b"map"
             case SetReply():
                 return self._lua.table_from(dict.fromkeys(reply, True)), b"set"
         return None
 
-    def _within(self, reply: Reply, protocol: int) -> Any:
+    def _to_lua_nested(self, reply: Reply, protocol: int) -> Any:
         """Like ``_to_lua``, for a value inside a table."""
         value = self._to_lua(reply, protocol)
         return self._lua.table_from({value[1]: value[0]}) if isinstance(value, tuple) else value
 
 
-def _refuse(owner: object, name: object, is_setting: bool) -> object:
+def _deny_attribute_access(owner: object, name: object, is_setting: bool) -> object:
     raise AttributeError("scripts see nothing of Python")
 
 
-def _text(mistake: bytes) -> str:
-    return mistake.decode("utf-8", "backslashreplace")
+def _decode_message(message: bytes) -> str:
+    return message.decode("utf-8", "backslashreplace")
 
 
 def _sha1hex(text: bytes) -> bytes:
     return hashlib.sha1(text, usedforsecurity=False).hexdigest().encode()
 
 
-def _word_of(value: object) -> bytes:
+def _to_argument(value: object) -> bytes:
     """Convert a non-string Lua value to a command argument. Raises BadRequestError."""
     if isinstance(value, bool) or not isinstance(value, int | float):
         raise BadRequestError("Lua redis lib command arguments must be strings or integers")
-    return number_text(value)
+    return format_number(value)
 
 
-def number_text(number: float) -> bytes:
+def format_number(number: float) -> bytes:
     """Format a Lua number as a command argument, with 17 digits as in Redis."""
     return b"%d" % number if isinstance(number, int) and abs(number) < 10**17 else b"%.17g" % number

@@ -45,29 +45,29 @@ from kvstore.data.engine.unique_times import ASK_FOR_TIME, digit_of_term
 from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text
-from kvstore.scripts.call_observer import Calls, Observer, encode_shown
-from kvstore.scripts.row_sync import Supply
-from kvstore.scripts.script_batch import Orders, Turn, step_of
+from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
+from kvstore.scripts.row_sync import WorkerCacheSync
+from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
-from kvstore.scripts.script_request import PATIENCE_S, Job
-from kvstore.scripts.speculative import Attempt
-from kvstore.scripts.worker_process import SCRIPT_S_MAX, JobFailedError, ScriptProcess
-from kvstore.scripts.write_gate import Gate
-from kvstore.state.entry_payload import PLAIN, Write, encode_batch
-from kvstore.state.forwarded_scripts import answer_request
+from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
+from kvstore.scripts.speculative import SpeculativeRun
+from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
+from kvstore.scripts.write_gate import WriteGate
+from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch
+from kvstore.state.forwarded_scripts import encode_answer
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.transactions import COMMANDS_BYTES_MAX, Basis, encode_exec, exec_bytes
+from kvstore.state.transactions import COMMANDS_BYTES_MAX, ReadVersion, encode_exec, exec_bytes
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.node import RaftNode
-from raft.requests.pending import Pending
-from raft.util.fatal import Guard
+from raft.requests.pending import PendingRequest
+from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
 # Per batch. Other writes wait meanwhile, and a conflict reruns the whole batch.
-JOBS_MAX: Final = 200
+REQUESTS_MAX: Final = 200
 STEPS_MAX: Final = 500  # per batch, unless a single request has more
-SHORT_S: Final = 0.5  # how long a script may run while others wait
+SHORT_SCRIPT_S: Final = 0.5  # how long a script may run while others wait
 # How long a batch waits to reach the size of the previous one. Those clients were just answered and
 # most will send again, and one batch costs less than two.
 GATHER_S: Final = 0.002
@@ -75,16 +75,16 @@ GATHER_S: Final = 0.002
 # Below that, the extra entry is not worth it.
 OVERLAP_S_MIN: Final = 0.002
 # How long overlapping stays off after it has failed.
-APART_S: Final = 0.1
+OVERLAP_BACKOFF_S: Final = 0.1
 # How much scripts may write before the worker must discard its changes: see
 # ``kvstore/scripts/row_sync.py``.
-KEPT_BYTES_MAX: Final = 2 * 1024 * 1024
-_KEPT_OVERHEAD_BYTES: Final = 500
+UNSYNCED_BYTES_MAX: Final = 2 * 1024 * 1024
+_COMMAND_OVERHEAD_BYTES: Final = 500
 # How long a row fetch waits for the previous batch to commit. It counts toward the script's time.
-ROW_S: Final = 0.2
+FETCH_WAIT_S: Final = 0.2
 
 # The command prefixes that SCRIPT KILL and FUNCTION KILL apply to.
-_CALLS: Final = {"SCRIPT": "EVAL", "FUNCTION": "FCALL"}
+_KILLABLE_PREFIXES: Final = {"SCRIPT": "EVAL", "FUNCTION": "FCALL"}
 
 
 class NotBusyError(BadRequestError):
@@ -93,25 +93,25 @@ class NotBusyError(BadRequestError):
     resp_code = "NOTBUSY"
 
 
-class OtherKindError(BadRequestError):
+class WrongKillCommandError(BadRequestError):
     """SCRIPT KILL was used on a function, or FUNCTION KILL on a script."""
 
     resp_code = "BUSY"
 
 
-class Scripts:
+class ScriptScheduler:
     """Runs the scripts of all clients of a node."""
 
     def __init__(
         self,
         node: RaftNode,
         machine: StoreMachine,
-        shortage: Callable[[], KVError | None],
+        write_rejection: Callable[[], KVError | None],
         with_evictions: Callable[[Sequence[Write]], Sequence[Write]],
         publish: Callable[[Argv], object],
-        may_follow: Callable[[], bool],
+        forward_to_leader: Callable[[], bool],
         find_user: Callable[[str], User | None],
-        observer: Observer,
+        observer: ScriptObserver,
         next_time_us: Callable[[], int],
         redis_version: str,
     ) -> None:
@@ -121,16 +121,16 @@ class Scripts:
         whether a batch's entry may be forwarded to a new primary. ``next_time_us`` is this node's
         TIME.
         """
-        self.gate = Gate(node.loop.wake)
+        self.gate = WriteGate(node.loop.wake)
         node.hold_back_when(lambda: self.gate.is_closed)
         self.cache = ScriptCache(machine)
         self.script_s_max = SCRIPT_S_MAX
         self._node = node
         self._machine = machine
-        self._shortage = shortage
+        self._write_rejection = write_rejection
         self._with_evictions = with_evictions
         self._publish = publish
-        self._may_follow = may_follow
+        self._forward_to_leader = forward_to_leader
         self._find_user = find_user
         self._observer = observer
         self._next_time_us = next_time_us
@@ -138,57 +138,57 @@ class Scripts:
         # Guards the next four fields, ``_is_busy`` and ``_current_step``. Notified on a new request
         # and on stop.
         self._changed = threading.Condition()
-        self._jobs: deque[Job] = deque()  # requests that have not run yet
-        self._again: deque[Sequence[Job]] = deque()  # batches that go before the queue
-        self._attempts: deque[Attempt] = deque()  # on a secondary
+        self._queue: deque[ScriptRequest] = deque()  # requests that have not run yet
+        self._reruns: deque[Sequence[ScriptRequest]] = deque()  # batches that go before the queue
+        self._speculations: deque[SpeculativeRun] = deque()  # on a secondary
         self._is_stopping = False
         self._is_busy = False  # a batch is running long
         # While busy: the commands of the running step, and its duration in seconds.
-        self._present: tuple[Sequence[Argv], float] | None = None
+        self._current_step: tuple[Sequence[Argv], float] | None = None
         # Owned by the thread; ``kill`` only reads them.
-        self._process: ScriptProcess | None = None
-        self._supply = Supply(machine, self.cache)
-        self._held: Turn | None = None  # its entry is proposed while the next batch runs
+        self._worker: ScriptWorker | None = None
+        self._cache_sync = WorkerCacheSync(machine, self.cache)
+        self._held: ScriptBatch | None = None  # its entry is proposed while the next batch runs
         self._last_count = 0  # requests in the previous batch
-        self._jobs_max = JOBS_MAX  # what fits in a batch's time, judging by earlier ones
-        self._apart_until_s = 0.0
-        self._job_s = 0.0  # the previous batch's worker time per request
-        self._kept_bytes = 0  # written since the worker last discarded its changes
-        self._slow: deque[Job] = deque()  # each runs alone
+        self._requests_max = REQUESTS_MAX  # what fits in a batch's time, judging by earlier ones
+        self._no_overlap_until_s = 0.0
+        self._request_s = 0.0  # the previous batch's worker time per request
+        self._unsynced_bytes = 0  # written since the worker last discarded its changes
+        self._slow: deque[ScriptRequest] = deque()  # each runs alone
         self._slow_from_s = 0.0  # when the next slow request may run
-        self._gives_way = False  # the running script was killed so that others can run
+        self._was_preempted = False  # the running script was killed so that others can run
 
     # ---- Any thread ----
 
-    def submit(self, jobs: Sequence[Job]) -> None:
+    def submit(self, requests: Sequence[ScriptRequest]) -> None:
         """Queue requests. Each ``on_done`` is called once, on any thread, and must not block.
 
         Continues in ``_execute_batch`` on script-turns.
         """
         with self._changed:
             if not self._is_stopping:
-                self._jobs += jobs
+                self._queue += requests
                 self._changed.notify()
                 return
-        _fail(jobs, NoLeaderError("the node is stopping"))
+        _fail_requests(requests, NoLeaderError("the node is stopping"))
 
-    def attempt(self, attempt: Attempt) -> None:
+    def submit_speculative(self, speculation: SpeculativeRun) -> None:
         """Queue a speculative run on the local state. Its writes are discarded."""
         with self._changed:
             if not self._is_stopping:
-                if attempt.tries_count:
-                    self._attempts.appendleft(attempt)  # it started before the others
+                if speculation.tries_count:
+                    self._speculations.appendleft(speculation)  # it started before the others
                 else:
-                    self._attempts.append(attempt)
+                    self._speculations.append(speculation)
                 self._changed.notify()
                 return
-        _fail(attempt.jobs, NoLeaderError("the node is stopping"))
+        _fail_requests(speculation.requests, NoLeaderError("the node is stopping"))
 
     @property
-    def present(self) -> tuple[Sequence[Argv], float] | None:
+    def running_step(self) -> tuple[Sequence[Argv], float] | None:
         """The commands of a long-running step and its duration in seconds, or None."""
         with self._changed:
-            return self._present if self._is_busy else None
+            return self._current_step if self._is_busy else None
 
     def kill(self, kind: str) -> None:
         """Kill the long-running script, if it matches ``kind``: SCRIPT or FUNCTION.
@@ -196,24 +196,26 @@ class Scripts:
         Raises NotBusyError or WrongKillCommandError.
         """
         with self._changed:  # so that it can't hit a finished batch, or the next one
-            run = self._present[0] if self._is_busy and self._present else ()
-            names = [registry.lookup(argv).name for argv in run]
+            commands = self._current_step[0] if self._is_busy and self._current_step else ()
+            names = [registry.lookup(argv).name for argv in commands]
             kinds = [
-                each for each, call in _CALLS.items() if any(n.startswith(call) for n in names)
+                each
+                for each, call in _KILLABLE_PREFIXES.items()
+                if any(n.startswith(call) for n in names)
             ]
-            if self._process is None or not kinds:
+            if self._worker is None or not kinds:
                 raise NotBusyError("No scripts in execution right now.")
             if kind not in kinds:
-                raise OtherKindError(
+                raise WrongKillCommandError(
                     "Redis is busy running a script. "
                     f"You can only call {kinds[0]} KILL or SHUTDOWN NOSAVE."
                 )
-            self._process.kill(f"Script killed by user with {kind} KILL")
+            self._worker.kill(f"Script killed by user with {kind} KILL")
 
     def start(self, on_fatal: Callable[[BaseException], None]) -> None:
         """Start the scheduler thread. ``on_fatal`` is called if it dies."""
         threading.Thread(
-            target=self._run, args=(on_fatal,), name="script-turns", daemon=True
+            target=self._thread_main, args=(on_fatal,), name="script-turns", daemon=True
         ).start()
 
     def stop(self) -> None:
@@ -221,69 +223,72 @@ class Scripts:
         with self._changed:
             self._is_stopping = True
             self._changed.notify()
-        if process := self._process:
-            process.kill("the node is stopping")
+        if worker := self._worker:
+            worker.kill("the node is stopping")
 
     # ---- Thread script-turns ----
 
-    def _run(self, on_fatal: Callable[[BaseException], None]) -> None:
+    def _thread_main(self, on_fatal: Callable[[BaseException], None]) -> None:
         try:
-            with Guard(on_fatal):
-                while task := self._take():
-                    if isinstance(task, Attempt):
-                        self._try(task)
+            with FatalErrorGuard(on_fatal):
+                while task := self._next_task():
+                    if isinstance(task, SpeculativeRun):
+                        self._execute_speculation(task)
                     else:
-                        self._do(task)
+                        self._execute_batch(task)
         finally:
             self.gate.open()  # a held batch may have left it closed
-            if self._process is not None:
-                self._process.close()
+            if self._worker is not None:
+                self._worker.close()
 
-    def _take(self) -> Sequence[Job] | Attempt:
+    def _next_task(self) -> Sequence[ScriptRequest] | SpeculativeRun:
         """Wait for the next batch or speculative run. Returns an empty list when the node stops."""
         with self._changed:
             while not self._is_stopping:
-                if self._attempts and self._held is None:
-                    return self._next_attempt()
-                if self._again:
-                    return self._again.popleft()
+                if self._speculations and self._held is None:
+                    return self._next_speculation()
+                if self._reruns:
+                    return self._reruns.popleft()
                 pause_s = self._slow_from_s - time.monotonic() if self._slow else None
                 if pause_s is not None and pause_s <= 0:
                     return [self._slow.popleft()]
-                if self._jobs:
+                if self._queue:
                     if self._held is None:
                         self._changed.wait_for(
-                            lambda: len(self._jobs) >= self._last_count or self._is_stopping,
+                            lambda: len(self._queue) >= self._last_count or self._is_stopping,
                             GATHER_S,
                         )
-                    self._last_count = self._next_count()
-                    return [self._jobs.popleft() for _ in range(self._last_count)]
+                    self._last_count = self._next_batch_size()
+                    return [self._queue.popleft() for _ in range(self._last_count)]
                 self._changed.wait(pause_s)
-            held = self._held.jobs if self._held is not None else ()
-            left = [*held, *chain(*self._again), *self._slow, *self._jobs]
-            left += chain.from_iterable(attempt.jobs for attempt in self._attempts)
-            self._jobs.clear()
-            self._attempts.clear()
-        _fail(left, NoLeaderError("the node is stopping"))
+            held = self._held.requests if self._held is not None else ()
+            left = [*held, *chain(*self._reruns), *self._slow, *self._queue]
+            left += chain.from_iterable(speculation.requests for speculation in self._speculations)
+            self._queue.clear()
+            self._speculations.clear()
+        _fail_requests(left, NoLeaderError("the node is stopping"))
         return []
 
-    def _next_attempt(self) -> Attempt:
+    def _next_speculation(self) -> SpeculativeRun:
         """Merge as many queued speculative runs as fit in a batch. The caller holds ``_changed``."""
-        attempt = self._attempts.popleft()
-        while self._attempts and len(attempt.jobs) + len(self._attempts[0].jobs) <= JOBS_MAX:
-            earlier, attempt = attempt, self._attempts.popleft()
-            attempt.join(earlier)
-        return attempt
+        speculation = self._speculations.popleft()
+        while (
+            self._speculations
+            and len(speculation.requests) + len(self._speculations[0].requests) <= REQUESTS_MAX
+        ):
+            earlier, speculation = speculation, self._speculations.popleft()
+            speculation.merge(earlier)
+        return speculation
 
-    def _next_count(self) -> int:
+    def _next_batch_size(self) -> int:
         """Return how many queued requests to run now: all that fit, or half if batches can overlap."""
-        count = len(self._jobs)
-        held = len(self._held.jobs) if self._held is not None else 0
+        count = len(self._queue)
+        held = len(self._held.requests) if self._held is not None else 0
         if self._may_overlap(count + held):
             count = min(count, (count + held + 1) // 2)
         fits = steps_count = 0
-        for job in islice(self._jobs, min(count, self._jobs_max)):
-            steps_count += len(job.steps)
+        for request in islice(self._queue, min(count, self._requests_max)):
+            steps_count += len(request.steps)
             if steps_count > STEPS_MAX:
                 break
             fits += 1
@@ -291,329 +296,366 @@ class Scripts:
 
     def _may_overlap(self, count: int) -> bool:
         """Whether ``count`` requests are worth two overlapping batches."""
-        return count * self._job_s >= OVERLAP_S_MIN and time.monotonic() >= self._apart_until_s
+        return (
+            count * self._request_s >= OVERLAP_S_MIN
+            and time.monotonic() >= self._no_overlap_until_s
+        )
 
-    def _repeat(self, turn: Turn) -> None:
+    def _rerun_batch(self, batch: ScriptBatch) -> None:
         """Requeue a batch after a conflict, with a longer gate timeout."""
-        for job in turn.jobs:
-            job.patience_s = max(PATIENCE_S, 2 * (time.monotonic() - turn.began_s))
+        for request in batch.requests:
+            request.gate_timeout_s = max(GATE_TIMEOUT_S, 2 * (time.monotonic() - batch.began_s))
         waiting = self._machine.store.jobs
         # Deduplicate, and drop forwarded requests that an earlier primary has completed.
-        due = {job.name or id(job): job for job in turn.jobs if not job.name or job.name in waiting}
+        due = {
+            request.name or id(request): request
+            for request in batch.requests
+            if not request.name or request.name in waiting
+        }
         if due:
             with self._changed:
-                self._again.appendleft([*due.values()])
+                self._reruns.appendleft([*due.values()])
                 self._changed.notify()
 
-    def _do(self, jobs: Sequence[Job]) -> None:
+    def _execute_batch(self, requests: Sequence[ScriptRequest]) -> None:
         try:
-            if refusal := self._machine.store.moved_away:
+            if refusal := self._machine.store.migrated_error:
                 raise refusal
-            process = self._usable_process()
+            worker = self._ensure_worker()
         except Exception as error:  # noqa: BLE001  # see rule 7
-            self._finish_held()
+            self._commit_held()
             self.gate.open()
-            _fail(jobs, error if isinstance(error, KVError) else surprise(error))
+            _fail_requests(requests, error if isinstance(error, KVError) else internal_error(error))
             return
         began_s = time.monotonic()
-        self._gives_way = False
+        self._was_preempted = False
         try:
             self.gate.close()
-            turn = self._run_scripts(process, jobs)
-            if turn.before is not None:
-                turn.before.has_come.wait()
+            batch = self._run_in_worker(worker, requests)
+            if batch.previous_commit is not None:
+                batch.previous_commit.settled.wait()
                 with self._machine.lock:
-                    turn.is_torn |= not self._supply.is_on_basis(turn)
+                    batch.has_conflict |= not self._cache_sync.matches_read_version(batch)
         except RaftError as error:
-            self._finish_held()
-            _fail(jobs, error)
-        except JobFailedError as error:
-            self._finish_held()
+            self._commit_held()
+            _fail_requests(requests, error)
+        except WorkerDiedError as error:
+            self._commit_held()
             with self._changed:
-                self._process, self._is_busy = None, False
-            self._sort_out(jobs, error)
+                self._worker, self._is_busy = None, False
+            self._handle_worker_death(requests, error)
         except Exception as error:  # noqa: BLE001  # see rule 7
-            self._finish_held()
-            process.close()  # the worker's state is unknown
+            self._commit_held()
+            worker.close()  # the worker's state is unknown
             with self._changed:
-                self._process, self._is_busy = None, False
-                if len(jobs) > 1:  # rerun them singly, so that only the culprit fails
-                    self._again.extendleft([job] for job in reversed(jobs))
+                self._worker, self._is_busy = None, False
+                if len(requests) > 1:  # rerun them singly, so that only the culprit fails
+                    self._reruns.extendleft([request] for request in reversed(requests))
                     return
-            _fail(jobs, surprise(error))
+            _fail_requests(requests, internal_error(error))
         else:
-            self._go_on(turn)
+            self._after_batch(batch)
         finally:
-            if jobs[0].is_slow:
+            if requests[0].is_slow:
                 self._slow_from_s = 2 * time.monotonic() - began_s
             if self._held is None:
                 self.gate.open()
 
-    def _try(self, attempt: Attempt) -> None:
+    def _execute_speculation(self, speculation: SpeculativeRun) -> None:
         """Run requests on the local state. Continues in ``SpeculativeRunner._on_run_end``."""
-        attempt.turn = None
+        speculation.batch = None
         try:
-            process = self._usable_process()
+            worker = self._ensure_worker()
             try:
-                turn = attempt.turn = self._run_scripts(process, attempt.jobs, attempt)
-                attempt.jobs = turn.jobs
-                if turn.rest:
-                    self.attempt(attempt.of_rest(turn.rest))
-            except JobFailedError as error:
-                self._process = None
-                if process.is_killed and attempt.jobs:
-                    place, _ = step_of(attempt.jobs, error.number)
-                    attempt.slow = attempt.jobs[place]
+                batch = speculation.batch = self._run_in_worker(
+                    worker, speculation.requests, speculation
+                )
+                speculation.requests = batch.requests
+                if batch.remaining:
+                    self.submit_speculative(speculation.for_remaining(batch.remaining))
+            except WorkerDiedError as error:
+                self._worker = None
+                if worker.is_killed and speculation.requests:
+                    index, _ = locate_step(speculation.requests, error.number)
+                    speculation.timed_out = speculation.requests[index]
                 else:
-                    attempt.has_failed = True
+                    speculation.has_failed = True
         except RaftError:
             pass  # another node may lead by now
         except Exception as error:  # noqa: BLE001  # see rule 7
-            attempt.has_failed = True
+            speculation.has_failed = True
             if not isinstance(error, KVError):
-                surprise(error)
-            if self._process is not None:
-                self._process.close()  # the worker's state is unknown
-                self._process = None
-        attempt.on_end(attempt)
+                internal_error(error)
+            if self._worker is not None:
+                self._worker.close()  # the worker's state is unknown
+                self._worker = None
+        speculation.on_end(speculation)
 
-    def _go_on(self, turn: Turn) -> None:
+    def _after_batch(self, batch: ScriptBatch) -> None:
         """Rerun, hold or commit a batch that the worker has finished."""
-        if turn.rest:
-            self._jobs_max = len(turn.jobs)
+        if batch.remaining:
+            self._requests_max = len(batch.requests)
             with self._changed:
-                self._jobs.extendleft(reversed(turn.rest))
+                self._queue.extendleft(reversed(batch.remaining))
         else:
-            self._jobs_max = min(2 * self._jobs_max, JOBS_MAX)
-        if turn.is_torn:
-            self._repeat(turn)
+            self._requests_max = min(2 * self._requests_max, REQUESTS_MAX)
+        if batch.has_conflict:
+            self._rerun_batch(batch)
             return
-        self._job_s = sum(map(sum, turn.steps_s)) / len(turn.jobs)
-        if self._may_hold(turn):
-            self._held = turn
+        self._request_s = sum(map(sum, batch.steps_s)) / len(batch.requests)
+        if self._may_hold(batch):
+            self._held = batch
         else:
-            self._finish(turn)
+            self._commit_batch(batch)
             self.gate.open()
-            turn.end.has_come.wait()
+            batch.commit.settled.wait()
 
-    def _sort_out(self, jobs: Sequence[Job], error: JobFailedError) -> None:
+    def _handle_worker_death(
+        self, requests: Sequence[ScriptRequest], error: WorkerDiedError
+    ) -> None:
         """Blame one request for the worker's death, and rerun the others.
 
         The earlier requests go first, since they are known to finish. No new request joins them: it
         could be the next that does not.
         """
-        place, step = step_of(jobs, error.number)
-        blamed, others = jobs[place], [jobs[:place], jobs[place + 1 :]]
+        index, step = locate_step(requests, error.number)
+        blamed, others = requests[index], [requests[:index], requests[index + 1 :]]
         if self._is_stopping:
-            others = [jobs]
-        elif self._gives_way:
+            others = [requests]
+        elif self._was_preempted:
             blamed.is_slow = True
             self._slow.append(blamed)
         else:
             blamed.fail(step, error)
         with self._changed:
-            self._again.extendleft(filter(None, reversed(others)))
+            self._reruns.extendleft(filter(None, reversed(others)))
 
-    def _usable_process(self) -> ScriptProcess:
+    def _ensure_worker(self) -> ScriptWorker:
         """Return the worker, starting a new one if needed. Raises KVError."""
-        if self._process is not None and self._process.is_killed:
-            self._process.close()
-            self._process = None
-        if self._process is None:
+        if self._worker is not None and self._worker.is_killed:
+            self._worker.close()
+            self._worker = None
+        if self._worker is None:
             try:
-                self._process = ScriptProcess(self._redis_version)
+                self._worker = ScriptWorker(self._redis_version)
             except OSError as error:
                 raise BusyError(f"the script worker can't be started now: {error}") from None
-            self._supply.begin_anew()
-        return self._process
+            self._cache_sync.reset()
+        return self._worker
 
     # ---- Talking to the worker ----
 
-    def _run_scripts(
-        self, process: ScriptProcess, jobs: Sequence[Job], attempt: Attempt | None = None
-    ) -> Turn:
-        orders = Orders(jobs)
-        shortage = self._shortage()
-        wants_words = self._observer.wants_words or any(job.wants_words for job in jobs)
-        if attempt is None:
-            turn, forgets_rows, rows = self._begin(jobs, orders.keys)
-            digit = digit_of_term(turn.term)
+    def _run_in_worker(
+        self,
+        worker: ScriptWorker,
+        requests: Sequence[ScriptRequest],
+        speculation: SpeculativeRun | None = None,
+    ) -> ScriptBatch:
+        encoder = BatchEncoder(requests)
+        write_rejection = self._write_rejection()
+        wants_argv = self._observer.wants_argv or any(request.wants_argv for request in requests)
+        if speculation is None:
+            batch, forgets_rows, rows = self._start_batch(requests, encoder.keys)
+            digit = digit_of_term(batch.term)
         else:
-            turn, forgets_rows, rows = self._begin_attempt(attempt, orders.keys)
+            batch, forgets_rows, rows = self._start_speculative_batch(speculation, encoder.keys)
             digit = ASK_FOR_TIME
             # Other nodes must know the script too, so code that came with EVAL is not enough.
-            orders.scripts, orders.called = dict.fromkeys(orders.scripts), []
+            encoder.scripts, encoder.eval_scripts = dict.fromkeys(encoder.scripts), []
         # Resolve users only now: one who lost a permission must not see later writes.
         is_blocked = self._machine.store.has_blocked_clients
-        commands = [*orders.rows(self._find_user, has_blocked_clients=is_blocked)]
-        forgets, codes = self._supply.codes(orders.scripts)
-        for code in orders.called:
-            self.cache.keep(code)
+        commands = [*encoder.encode_rows(self._find_user, has_blocked_clients=is_blocked)]
+        forgets, codes = self._cache_sync.scripts_to_send(encoder.scripts)
+        for code in encoder.eval_scripts:
+            self.cache.add_local(code)
         agreement = self._machine.store.agreement
         head = [
-            *(b"TURN", b"%d" % turn.basis.revision, b"%d" % agreement.clock_offset_ms),
+            *(b"TURN", b"%d" % batch.read_version.revision, b"%d" % agreement.clock_offset_ms),
             *(
                 b"%d" % agreement.level,
-                error_text(shortage).encode() if shortage else b"",
+                error_text(write_rejection).encode() if write_rejection else b"",
                 b"%d" % forgets,
                 forgets_rows,
                 b"%d" % len(codes),
                 b"%d" % len(rows),
                 b"%d" % self._node.cluster_clock.unix_us(),
                 b"%d" % digit,
-                b"%d" % wants_words,
+                b"%d" % wants_argv,
             ),
         ]
-        process.run(
-            turn.basis.now_ms,
+        worker.run_batch(
+            batch.read_version.now_ms,
             [head, *codes.items(), *rows, *commands],
-            self._finish_held,
-            partial(self._answer, turn),
-            partial(self._end, process, turn),
-            partial(self._on_wait, process, turn) if attempt is None else lambda _: None,
-            self.script_s_max if attempt is None else SHORT_S,
+            self._commit_held,
+            partial(self._answer_query, batch),
+            partial(self._on_results, worker, batch),
+            partial(self._on_long_batch, worker, batch) if speculation is None else lambda _: None,
+            self.script_s_max if speculation is None else SHORT_SCRIPT_S,
         )
-        if attempt is None:
-            turn.tell_slow(self._machine.slow_log)
-        return turn
+        if speculation is None:
+            batch.log_slow_steps(self._machine.slow_log)
+        return batch
 
-    def _begin(
-        self, jobs: Sequence[Job], named: Iterable[tuple[int, bytes]]
-    ) -> tuple[Turn, bytes, Sequence[Argv]]:
+    def _start_batch(
+        self, requests: Sequence[ScriptRequest], declared_keys: Iterable[tuple[int, bytes]]
+    ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
         """Return a new batch, which rows the worker must drop, and the rows to send."""
         if (held := self._held) is not None:
-            if self._supply.has_all(named):
-                basis = Basis(held.end.left[0], max(self._node.stamp_ms(), held.basis.now_ms))
-                return Turn(jobs, basis, held.term, held.end), b"NONE", ()
-            self._apart_until_s = time.monotonic() + APART_S
-            self._finish_held()
+            if self._cache_sync.has_all(declared_keys):
+                read_version = ReadVersion(
+                    held.commit.worker_version[0],
+                    max(self._node.stamp_ms(), held.read_version.now_ms),
+                )
+                return ScriptBatch(requests, read_version, held.term, held.commit), b"NONE", ()
+            self._no_overlap_until_s = time.monotonic() + OVERLAP_BACKOFF_S
+            self._commit_held()
         term = self._node.wait_until_applied()
         now_ms = self._node.stamp_ms()
         with self._machine.lock:
-            return self._begin_now(jobs, named, now_ms, term)
+            return self._start_on_current_state(requests, declared_keys, now_ms, term)
 
-    def _begin_attempt(
-        self, attempt: Attempt, named: Iterable[tuple[int, bytes]]
-    ) -> tuple[Turn, bytes, Sequence[Argv]]:
+    def _start_speculative_batch(
+        self, speculation: SpeculativeRun, declared_keys: Iterable[tuple[int, bytes]]
+    ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
         """Like ``_start_batch``, behind the run's barrier. Raises NoLeaderError if that is outdated."""
-        since = attempt.since
-        now_ms = since.cluster_ms or self._node.cluster_clock.now_ms()
+        barrier = speculation.barrier
+        now_ms = barrier.cluster_ms or self._node.cluster_clock.now_ms()
         with self._machine.lock:
-            if self._node.is_outdated(since) or self._machine.store.moved_away:
+            if self._node.is_outdated(barrier) or self._machine.store.migrated_error:
                 raise NoLeaderError
-            return self._begin_now(attempt.jobs, named, now_ms, since.term)
+            return self._start_on_current_state(
+                speculation.requests, declared_keys, now_ms, barrier.term
+            )
 
-    def _begin_now(
-        self, jobs: Sequence[Job], named: Iterable[tuple[int, bytes]], now_ms: int, term: int
-    ) -> tuple[Turn, bytes, Sequence[Argv]]:
+    def _start_on_current_state(
+        self,
+        requests: Sequence[ScriptRequest],
+        declared_keys: Iterable[tuple[int, bytes]],
+        now_ms: int,
+        term: int,
+    ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
         """Start a batch at the store's current revision. The caller holds the store lock."""
-        self._kept_bytes = 0
+        self._unsynced_bytes = 0
         store = self._machine.store
-        turn = Turn(jobs, Basis(store.revision, max(now_ms, store.last_stamp_ms)), term)
-        return turn, *self._supply.rows(named)
+        batch = ScriptBatch(
+            requests, ReadVersion(store.revision, max(now_ms, store.last_stamp_ms)), term
+        )
+        return batch, *self._cache_sync.rows_to_send(declared_keys)
 
-    def _answer(self, turn: Turn, question: Argv) -> Sequence[Argv]:
-        if question == [b"TIME"]:
+    def _answer_query(self, batch: ScriptBatch, query: Argv) -> Sequence[Argv]:
+        if query == [b"TIME"]:
             return [[b"TIME", b"%d" % self._next_time_us()]]
-        if turn.before is not None:
-            turn.before.has_come.wait(ROW_S)
+        if batch.previous_commit is not None:
+            batch.previous_commit.settled.wait(FETCH_WAIT_S)
         with self._machine.lock:
-            turn.is_torn |= not self._supply.is_on_basis(turn)
-            if turn.is_torn:
+            batch.has_conflict |= not self._cache_sync.matches_read_version(batch)
+            if batch.has_conflict:
                 return [[b"TORN"]]
-            return self._supply.answer(question)
+            return self._cache_sync.answer_query(query)
 
-    def _on_wait(self, process: ScriptProcess, turn: Turn, script_s: float) -> None:
+    def _on_long_batch(self, worker: ScriptWorker, batch: ScriptBatch, script_s: float) -> None:
         """Open the gate or preempt the script if a batch runs long. ``script_s`` is its time so far."""
         with self._changed:
             self._is_busy = True
-            place, step = step_of(turn.jobs, process.step)
-            self._present = turn.jobs[place].of_step(step), script_s
-        if time.monotonic() - turn.began_s > max(job.patience_s for job in turn.jobs):
+            index, step = locate_step(batch.requests, worker.step)
+            self._current_step = batch.requests[index].step_commands(step), script_s
+        if time.monotonic() - batch.began_s > max(
+            request.gate_timeout_s for request in batch.requests
+        ):
             self.gate.open()
-        others_wait = len(turn.jobs) > 1 or self._jobs or self._again
-        if script_s > SHORT_S and others_wait and not turn.jobs[0].is_slow:
-            self._gives_way = True
-            process.kill("others wait")
+        others_wait = len(batch.requests) > 1 or self._queue or self._reruns
+        if script_s > SHORT_SCRIPT_S and others_wait and not batch.requests[0].is_slow:
+            self._was_preempted = True
+            worker.kill("others wait")
 
-    def _end(self, process: ScriptProcess, turn: Turn, results: Sequence[Argv]) -> None:
+    def _on_results(
+        self, worker: ScriptWorker, batch: ScriptBatch, results: Sequence[Argv]
+    ) -> None:
         """Store the worker's results. Raises MALFORMED_MESSAGE_ERRORS, also if it was just killed."""
         with self._changed:
             self._is_busy = False
-            if process.is_killed:
+            if worker.is_killed:
                 raise ValueError
         if results[0][0] == b"TORN":
-            if not turn.is_torn:
+            if not batch.has_conflict:
                 raise ValueError
         else:
-            turn.read(results)
+            batch.load_results(results)
 
     # ---- Committing a batch ----
 
-    def _may_hold(self, turn: Turn) -> bool:
+    def _may_hold(self, batch: ScriptBatch) -> bool:
         """Whether enough scripts are waiting to hold this batch's entry until the next batch runs.
 
         The gate stays closed meanwhile, so no write may be waiting at it.
         """
-        if self.gate.has_kept:
-            self._apart_until_s = time.monotonic() + APART_S
+        if self.gate.has_deferred:
+            self._no_overlap_until_s = time.monotonic() + OVERLAP_BACKOFF_S
         with self._changed:
-            is_free = not (self._again or self._attempts or self._is_stopping)
-            waiting = len(self._jobs)
+            is_free = not (self._reruns or self._speculations or self._is_stopping)
+            waiting = len(self._queue)
         return (
             is_free
-            and 0 < len(turn.jobs) <= 2 * waiting
-            and self._may_overlap(len(turn.jobs) + waiting)
-            and self._kept_bytes < KEPT_BYTES_MAX
+            and 0 < len(batch.requests) <= 2 * waiting
+            and self._may_overlap(len(batch.requests) + waiting)
+            and self._unsynced_bytes < UNSYNCED_BYTES_MAX
         )
 
-    def _finish_held(self) -> None:
+    def _commit_held(self) -> None:
         held, self._held = self._held, None
         if held is not None:
-            self._finish(held)
+            self._commit_batch(held)
 
-    def _finish(self, turn: Turn) -> None:
+    def _commit_batch(self, batch: ScriptBatch) -> None:
         """Propose the batch's writes, or fail its requests."""
         try:
-            self._propose(turn)
+            self._propose(batch)
         except Exception as error:  # see rule 7
             # Requests that did not fit in the entry run again.
             if not isinstance(error, KVError | RaftError):
                 log.error("what scripts wrote could not be proposed", exc_info=error)
                 error = OutcomeUnknownError(f"this node failed as it wrote ({error!r:.200})")
-            _fail(turn.jobs, error)
-            turn.end.has_come.set()
+            _fail_requests(batch.requests, error)
+            batch.commit.settled.set()
 
-    def _propose(self, turn: Turn) -> None:
+    def _propose(self, batch: ScriptBatch) -> None:
         """Propose the entry, or a read barrier if nothing was written. Continues in ``_notify_clients``."""
-        for number, job in enumerate(turn.jobs):
-            if job.name:
-                turn.writes[number] = [_answer(job, turn.replies[number], turn.writes[number])]
-        self._shorten(turn)
-        on_done = partial(self._tell, turn)
-        parts: list[Write] = []
-        for number, (job, writes) in enumerate(zip(turn.jobs, turn.writes, strict=True)):
-            if job.wants_words and (shown := turn.calls.shown.get(number)):
-                parts.append((PLAIN, [b"CALLED", job.name, encode_shown(shown)]))
+        for number, request in enumerate(batch.requests):
+            if request.name:
+                batch.writes[number] = [
+                    _answer_command(request, batch.replies[number], batch.writes[number])
+                ]
+        self._trim_to_entry_size(batch)
+        on_done = partial(self._notify_clients, batch)
+        commands: list[Write] = []
+        for number, (request, writes) in enumerate(zip(batch.requests, batch.writes, strict=True)):
+            if request.wants_argv and (monitored := batch.calls.monitored.get(number)):
+                commands.append(
+                    (NO_ENVELOPE, [b"CALLED", request.name, encode_monitored_calls(monitored)])
+                )
             if writes:
-                parts.append(writes[0] if job.name else (PLAIN, encode_exec(writes)))
-        if parts:
-            batch = self._with_evictions([(PLAIN, encode_exec(parts, basis=turn.basis))])
+                commands.append(writes[0] if request.name else (NO_ENVELOPE, encode_exec(writes)))
+        if commands:
+            entry_commands = self._with_evictions(
+                [(NO_ENVELOPE, encode_exec(commands, read_version=batch.read_version))]
+            )
             level = self._machine.store.agreement.level
-            payload = encode_batch(turn.basis.now_ms, batch, level)
-            self._machine.store.expect(payload, turn.basis.now_ms, batch)
-            self._kept_bytes += len(payload) + _KEPT_OVERHEAD_BYTES * sum(map(len, turn.writes))
+            payload = encode_batch(batch.read_version.now_ms, entry_commands, level)
+            self._machine.store.cache_decoded(payload, batch.read_version.now_ms, entry_commands)
+            self._unsynced_bytes += len(payload) + _COMMAND_OVERHEAD_BYTES * sum(
+                map(len, batch.writes)
+            )
             # A new primary may commit it too: after a conflict it is a no-op.
             self._node.propose_later(
-                [payload], on_done, may_follow=self._may_follow(), keeps_place=True
+                [payload], on_done, forward_to_leader=self._forward_to_leader(), keeps_place=True
             )
         else:
             self._node.read_later(on_done)
 
-    def _shorten(self, turn: Turn) -> None:
+    def _trim_to_entry_size(self, batch: ScriptBatch) -> None:
         """Cut the batch to what fits in one entry, and rerun the remaining requests."""
         count = size_bytes = 0
-        for writes in turn.writes:
+        for writes in batch.writes:
             for _, argv in writes:
                 size_bytes += exec_bytes(argv)
             if size_bytes > COMMANDS_BYTES_MAX:
@@ -621,68 +663,70 @@ class Scripts:
             count += 1
         else:
             return
-        rest = turn.jobs[count:]
+        rest = batch.requests[count:]
         if not count:
             does = "write and return together, at a secondary," if rest[0].name else "write"
             text = f"a script may {does} {COMMANDS_BYTES_MAX} bytes at most"
-            rest[0].fail(len(turn.steps_s[0]) - 1, TooLargeError(text))  # the last step that ran
+            rest[0].fail(len(batch.steps_s[0]) - 1, TooLargeError(text))  # the last step that ran
             rest = rest[1:]
         if rest:
             with self._changed:
-                self._again.appendleft(rest)
-        turn.jobs, turn.writes = turn.jobs[:count], turn.writes[:count]
-        turn.replies, turn.messages = turn.replies[:count], turn.messages[:count]
+                self._reruns.appendleft(rest)
+        batch.requests, batch.writes = batch.requests[:count], batch.writes[:count]
+        batch.replies, batch.messages = batch.replies[:count], batch.messages[:count]
         # The counts are not per request, and the cut requests will call again.
-        turn.calls = Calls(shown=turn.calls.shown)
+        batch.calls = CallReport(monitored=batch.calls.monitored)
 
-    def _tell(self, turn: Turn, pending: Pending) -> None:
+    def _notify_clients(self, batch: ScriptBatch, pending: PendingRequest) -> None:
         """Answer or rerun the batch once its entry is applied, its read is confirmed, or either fails."""
         if pending.error is not None:
-            turn.end.has_come.set()
+            batch.commit.settled.set()
             error = pending.error
             read_error = NoLeaderError() if isinstance(error, OutcomeUnknownError) else error
-            for job, writes in zip(turn.jobs, turn.writes, strict=True):
-                job.on_done(error if writes else read_error, 0)
+            for request, writes in zip(batch.requests, batch.writes, strict=True):
+                request.on_done(error if writes else read_error, 0)
             return
-        revision = turn.basis.revision
+        revision = batch.read_version.revision
         if pending.results:
             ((reply, _), *_), *_ = pending.results
             revision = pending.results[-1][-1][1]  # evictions may have followed
             is_valid = reply is not None  # None: a conflict made the entry a no-op
         else:
             # Otherwise another node may have led meanwhile, or the keys have migrated.
-            is_valid = pending.term == turn.term and not self._machine.store.moved_away
+            is_valid = pending.term == batch.term and not self._machine.store.migrated_error
         if not is_valid:
-            self._repeat(turn)
-            turn.end.has_come.set()
+            self._rerun_batch(batch)
+            batch.commit.settled.set()
             return
-        turn.end.is_as_left = revision == turn.end.left[0]
-        turn.end.has_come.set()
-        for argv in chain(*turn.messages):
+        batch.commit.matches_worker = revision == batch.commit.worker_version[0]
+        batch.commit.settled.set()
+        for argv in chain(*batch.messages):
             self._publish(argv)
-        self._observer.note(turn.calls)
+        self._observer.record_calls(batch.calls)
         now_s = time.monotonic()
-        for number, job in enumerate(turn.jobs):
-            if not job.name:  # a forwarded request is recorded by its own node
-                if number in turn.calls.shown:
-                    self._observer.show(turn.calls.shown[number])
-                took_s, count = now_s - job.began_s, len(turn.replies[number] or ())
-                self._observer.note_time(took_s, count, has_written=bool(turn.writes[number]))
-            job.on_done(turn.replies[number], pending.last)
+        for number, request in enumerate(batch.requests):
+            if not request.name:  # a forwarded request is recorded by its own node
+                if number in batch.calls.monitored:
+                    self._observer.feed_monitors(batch.calls.monitored[number])
+                took_s, count = now_s - request.began_s, len(batch.replies[number] or ())
+                self._observer.record_latency(took_s, count, has_written=bool(batch.writes[number]))
+            request.on_done(batch.replies[number], pending.last_index)
 
 
-def _answer(job: Job, replies: Sequence[Reply] | None, writes: Sequence[Write]) -> Write:
+def _answer_command(
+    request: ScriptRequest, replies: Sequence[Reply] | None, writes: Sequence[Write]
+) -> Write:
     """Return the command that answers a forwarded request, with its replies and its writes."""
     encoded = [reply.data for reply in replies or () if isinstance(reply, EncodedReply)]
-    return PLAIN, answer_request(job.name, encoded, writes)
+    return NO_ENVELOPE, encode_answer(request.name, encoded, writes)
 
 
-def surprise(error: Exception) -> KVError:
+def internal_error(error: Exception) -> KVError:
     """Log an unexpected exception, and return the error for the client."""
     log.error("a script could not be run", exc_info=error)
     return KVError(f"this node can't run the script ({error!r:.200}). Nothing of it was done")
 
 
-def _fail(jobs: Sequence[Job], error: KVError | RaftError) -> None:
-    for job in jobs:
-        job.on_done(error, 0)
+def _fail_requests(requests: Sequence[ScriptRequest], error: KVError | RaftError) -> None:
+    for request in requests:
+        request.on_done(error, 0)

@@ -12,141 +12,160 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
-from kvstore.access.users import NOBODY, User
+from kvstore.access.users import NO_PERMISSIONS_USER, User
 from kvstore.commands import registry
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.errors import BadRequestError
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
-from kvstore.scripts.call_observer import Calls, read_calls
+from kvstore.scripts.call_observer import CallReport, decode_call_report
 from kvstore.scripts.script_cache import sha_of
-from kvstore.scripts.script_request import Job
-from kvstore.state.entry_payload import Envelope, Write, enclosed, in_words
+from kvstore.scripts.script_request import ScriptRequest
+from kvstore.state.entry_payload import Envelope, Write, inline_envelope, split_envelope
 from kvstore.state.slow_log import SlowLog
-from kvstore.state.transactions import Basis
+from kvstore.state.transactions import ReadVersion
 
 # The commands that name or include a script.
 _WITH_CODE: Final = frozenset(("EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO", "SCRIPT"))
 
 
-class End:
+class BatchCommit:
     """The commit status of a batch, for the next batch that overlaps with it."""
 
     def __init__(self) -> None:
-        self.left = 0, b""  # the revision and last id that the worker reached
+        self.worker_version = 0, b""  # the revision and last id that the worker reached
         # Set when the entry is applied, or is known to be a no-op.
-        self.has_come = threading.Event()
-        self.is_as_left = False  # the entry brought the store to the worker's revision
+        self.settled = threading.Event()
+        self.matches_worker = False  # the entry brought the store to the worker's revision
 
 
-class Turn:
+class ScriptBatch:
     """Script requests that run together, and their results."""
 
     def __init__(
-        self, jobs: Sequence[Job], basis: Basis, term: int, before: End | None = None
+        self,
+        requests: Sequence[ScriptRequest],
+        read_version: ReadVersion,
+        term: int,
+        previous_commit: BatchCommit | None = None,
     ) -> None:
-        self.jobs = jobs
-        self.rest: Sequence[Job] = ()  # requests that there was no time for
+        self.requests = requests
+        self.remaining: Sequence[ScriptRequest] = ()  # requests that there was no time for
         self.began_s = time.monotonic()
-        self.basis = basis
+        self.read_version = read_version
         self.term = term  # the term when the scripts started
-        self.before = before  # of the batch that this one overlaps with, if any
-        self.end = End()
-        self.is_torn = False  # the store differs from the state that the scripts ran on
+        self.previous_commit = previous_commit  # of the batch that this one overlaps with, if any
+        self.commit = BatchCommit()
+        self.has_conflict = False  # the store differs from the state that the scripts ran on
         self.steps_s: list[Sequence[float]] = []  # each step's worker time, by request
         self.replies: list[Sequence[Reply] | None] = []
         self.writes: list[list[Write]] = []  # by request
         self.messages: list[list[Argv]] = []  # PUBLISH commands, by request
-        self.calls = Calls()  # of all scripts
+        self.calls = CallReport()  # of all scripts
 
-    def read(self, results: Sequence[Argv]) -> None:
+    def load_results(self, results: Sequence[Argv]) -> None:
         """Validate and store the worker's results: a script may have escaped the sandbox.
 
         Raises MALFORMED_MESSAGE_ERRORS.
         """
         rest: Iterator[Argv] = iter(results)
         _, revision, last_id, *ends = next(rest)
-        self.end.left = int(revision), last_id
+        self.commit.worker_version = int(revision), last_id
         done = len(ends) // 2
-        if self.jobs and not done:
+        if self.requests and not done:
             raise ValueError
-        self.jobs, self.rest = self.jobs[:done], self.jobs[done:]
-        for job, count, times in zip(self.jobs, ends[::2], ends[1::2], strict=True):
+        self.requests, self.remaining = self.requests[:done], self.requests[done:]
+        for request, count, times in zip(self.requests, ends[::2], ends[1::2], strict=True):
             replies = next(rest)
             has_changed = replies[0] == b""  # a watched key
             steps_us = [*map(int, times.split())]
-            is_whole = len(replies) == sum(job.steps[: len(steps_us)]) and steps_us
-            if not (job.watched if has_changed else is_whole):
+            is_whole = len(replies) == sum(request.steps[: len(steps_us)]) and steps_us
+            if not (request.watched if has_changed else is_whole):
                 raise ValueError
             self.steps_s.append([step_us / 1e6 for step_us in steps_us])
             self.replies.append(None if has_changed else [EncodedReply(r) for r in replies])
             writes: list[Write] = []
             messages: list[Argv] = []
-            for words in islice(rest, int(count)):
-                write = enclosed(words)
-                if "primary" in _check(write, job.user).flags:
+            for args in islice(rest, int(count)):
+                write = split_envelope(args)
+                if "primary" in _validate_write(write, request.user).flags:
                     messages.append(write[1])
                 else:
                     writes.append(write)
             self.writes.append(writes)
             self.messages.append(messages)
-        self.calls = read_calls([*rest])
+        self.calls = decode_call_report([*rest])
 
-    def tell_slow(self, slow_log: SlowLog) -> None:
+    def log_slow_steps(self, slow_log: SlowLog) -> None:
         """Add the slow steps and their commands to the slow log."""
-        for job, steps_s in zip(self.jobs, self.steps_s, strict=False):  # empty after a conflict
+        for request, steps_s in zip(
+            self.requests, self.steps_s, strict=False
+        ):  # empty after a conflict
             for step, took_s in enumerate(steps_s):
                 if took_s >= slow_log.slower_than_s:
-                    slow_log.note(took_s, job.of_step(step), job.address, job.client_name)
+                    slow_log.record(
+                        took_s, request.step_commands(step), request.address, request.client_name
+                    )
 
 
-def step_of(jobs: Sequence[Job], number: int) -> tuple[int, int]:
+def locate_step(requests: Sequence[ScriptRequest], number: int) -> tuple[int, int]:
     """Convert a step's index in the batch to (request index, step within the request)."""
-    for place, job in enumerate(jobs):
-        if number < len(job.steps):
-            return place, number
-        number -= len(job.steps)
-    return len(jobs) - 1, len(jobs[-1].steps) - 1  # out of range, but some step must take the blame
+    for index, request in enumerate(requests):
+        if number < len(request.steps):
+            return index, number
+        number -= len(request.steps)
+    return len(requests) - 1, len(
+        requests[-1].steps
+    ) - 1  # out of range, but some step must take the blame
 
 
-class Orders:
+class BatchEncoder:
     """Encodes requests for the worker, and collects the scripts and keys that they name."""
 
-    def __init__(self, jobs: Sequence[Job]) -> None:
+    def __init__(self, requests: Sequence[ScriptRequest]) -> None:
         self.scripts: dict[bytes, bytes | None] = {}  # by SHA-1; None: no request includes the code
-        self.called: list[bytes] = []  # the code that came with EVAL
+        self.eval_scripts: list[bytes] = []  # the code that came with EVAL
         self.keys: dict[tuple[int, bytes], None] = {}  # the declared keys, deduplicated
-        self._jobs = jobs
-        self._commands = [[self._order(*write) for write in job.run] for job in jobs]
-        for job in jobs:
-            self.keys |= dict.fromkeys(job.watched)
+        self._requests = requests
+        self._commands = [
+            [self._encode_command(*write) for write in request.commands] for request in requests
+        ]
+        for request in requests:
+            self.keys |= dict.fromkeys(request.watched)
 
-    def _order(self, envelope: Envelope, argv: Argv) -> Argv:
-        command = registry.lookup(argv)
-        if command.name in _WITH_CODE:
-            argv, code = _with_sha(command.name, argv)
+    def _encode_command(self, envelope: Envelope, argv: Argv) -> Argv:
+        spec = registry.lookup(argv)
+        if spec.name in _WITH_CODE:
+            argv, code = _with_sha(spec.name, argv)
             if code is not None or argv[1] not in self.scripts:
                 self.scripts[argv[1]] = code
-            if code is not None and command.name != "SCRIPT":
-                self.called.append(code)
-        for key in registry.keys_of(command, argv):
+            if code is not None and spec.name != "SCRIPT":
+                self.eval_scripts.append(code)
+        for key in registry.keys_of(spec, argv):
             self.keys[envelope.database, key] = None
-        return in_words((envelope, argv))
+        return inline_envelope((envelope, argv))
 
-    def rows(
+    def encode_rows(
         self, find_user: Callable[[str], User | None], *, has_blocked_clients: bool
     ) -> Iterator[Argv]:
         """Yield the requests' rows, with each user's current permissions. The flag is for this node."""
-        users = {name: find_user(name) for name in {job.user.name for job in self._jobs}}
-        for job, run in zip(self._jobs, self._commands, strict=True):
-            job.user = users[job.user.name] or NOBODY
-            head = [b"%d" % job.protocol, b" ".join([b"%d" % count for count in job.steps])]
-            head += [job.user.rights.encode("utf-8", "surrogateescape"), b"%d" % job.touches]
-            head.append(b"%d" % (job.has_blocked_clients if job.name else has_blocked_clients))
-            for (database, key), version in job.watched.items():
+        users = {
+            name: find_user(name) for name in {request.user.name for request in self._requests}
+        }
+        for request, commands in zip(self._requests, self._commands, strict=True):
+            request.user = users[request.user.name] or NO_PERMISSIONS_USER
+            head = [b"%d" % request.protocol, b" ".join([b"%d" % count for count in request.steps])]
+            head += [
+                request.user.stored_permissions.encode("utf-8", "surrogateescape"),
+                b"%d" % request.touches,
+            ]
+            head.append(
+                b"%d" % (request.has_blocked_clients if request.name else has_blocked_clients)
+            )
+            for (database, key), version in request.watched.items():
                 head += (b"%d" % database, key, b"%d" % version)
             yield head
-            yield from run
+            yield from commands
 
 
 def _with_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:
@@ -159,13 +178,13 @@ def _with_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:
     return [by_sha, sha_of(argv[1]), *argv[2:]], argv[1]
 
 
-def _check(write: Write, user: User) -> Command:
+def _validate_write(write: Write, user: User) -> CommandSpec:
     """Return a write's spec. Raises BadRequestError unless this user's script could have made it."""
     envelope, argv = write
-    command = check(argv)
-    is_allowed = (command.is_for_store and command.name != "SESSION") or "primary" in command.flags
-    if not is_allowed or envelope.once is not None:
-        raise BadRequestError(f"{command.name} is not a write that a script can make")
-    if not user.may_all and user.denial(command, argv) is not None:
-        raise BadRequestError(f"{command.name} is not permitted for this user")
-    return command
+    spec = validate(argv)
+    is_allowed = (spec.is_for_store and spec.name != "SESSION") or "primary" in spec.flags
+    if not is_allowed or envelope.session_tag is not None:
+        raise BadRequestError(f"{spec.name} is not a write that a script can make")
+    if not user.is_unrestricted and user.denial(spec, argv) is not None:
+        raise BadRequestError(f"{spec.name} is not permitted for this user")
+    return spec

@@ -25,7 +25,7 @@ def sha_of(code: bytes) -> bytes:
     return hashlib.sha1(code, usedforsecurity=False).hexdigest().encode()
 
 
-def text_of(code: bytes) -> bytes:
+def encode_script(code: bytes) -> bytes:
     """Encode a script as a system key's value, which must not be empty."""
     return b"\n" + code
 
@@ -41,11 +41,11 @@ class ScriptCache:
         self._last_flush: bytes | None = None  # the last cluster-wide flush applied here
         self._flushes_count = 0
 
-    def keep(self, code: bytes) -> bytes:
+    def add_local(self, code: bytes) -> bytes:
         """Add a script to the local cache. Returns its SHA-1."""
         sha = sha_of(code)
         with self._lock:
-            self._follow_flush()
+            self._apply_cluster_flush()
             if sha not in self._codes:
                 self._codes[sha] = code
                 self._size_bytes += len(code)
@@ -53,36 +53,36 @@ class ScriptCache:
                     self._size_bytes -= len(self._codes.popitem(last=False)[1])
         return sha
 
-    def kept(self, sha: bytes) -> bytes | None:
+    def get_local(self, sha: bytes) -> bytes | None:
         """Return a script from the local cache, or None."""
         with self._lock:
-            self._follow_flush()
+            self._apply_cluster_flush()
             if sha in self._codes:
                 self._codes.move_to_end(sha)
             return self._codes.get(sha)
 
-    def loaded(self, sha: bytes) -> bytes | None:
+    def get_replicated(self, sha: bytes) -> bytes | None:
         """Return a script that SCRIPT LOAD has replicated, or None."""
-        text = self._machine.store.system_text(SCRIPT + sha)
-        return None if text is None else text[len(text_of(b"")) :]
+        text = self._machine.store.system_value(SCRIPT + sha)
+        return None if text is None else text[len(encode_script(b"")) :]
 
     def get(self, sha: bytes) -> bytes | None:
-        code = self.loaded(sha)
-        return self.kept(sha) if code is None else code
+        code = self.get_replicated(sha)
+        return self.get_local(sha) if code is None else code
 
     def usage(self) -> tuple[int, int]:
         """Return the number of scripts and their total size."""
         loaded = self._machine.store.scripts.copy()
         with self._lock:
             own = [self._codes[sha] for sha in self._codes.keys() - loaded.keys()]
-        texts_bytes = sum(loaded.values()) - len(loaded) * len(text_of(b""))
+        texts_bytes = sum(loaded.values()) - len(loaded) * len(encode_script(b""))
         return len(loaded) + len(own), texts_bytes + sum(map(len, own))
 
     @property
     def flushes_count(self) -> int:
         """The number of flushes so far. The worker drops its scripts when it changes."""
         with self._lock:
-            self._follow_flush()
+            self._apply_cluster_flush()
             return self._flushes_count
 
     def clear(self) -> None:
@@ -90,8 +90,8 @@ class ScriptCache:
         with self._lock:
             self._clear()
 
-    def _follow_flush(self) -> None:
-        flush = self._machine.store.system_text(SCRIPTS_FLUSHED)
+    def _apply_cluster_flush(self) -> None:
+        flush = self._machine.store.system_value(SCRIPTS_FLUSHED)
         if flush != self._last_flush:
             self._last_flush = flush
             self._clear()

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from kvstore.access.users import NOBODY, User
+from kvstore.access.users import NO_PERMISSIONS_USER, User
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import Write
@@ -15,9 +15,9 @@ from raft.core.errors import RaftError
 
 # How long other writes wait for a script batch. If it takes longer and they cause a conflict, the
 # rerun gets twice the time that this run took.
-PATIENCE_S: Final = 0.05
+GATE_TIMEOUT_S: Final = 0.05
 # A batch that has run this long ends after the current step, so the gate seldom times out.
-TURN_S: Final = 0.05
+BATCH_S: Final = 0.05
 
 # A request's outcome is a reply per executed command, None if a watched key changed, or an error.
 # The callback also gets the log index of its entry (0: none).
@@ -34,7 +34,7 @@ class StepFailedError(KVError):
         self.error = error
 
 
-class Job:
+class ScriptRequest:
     """One client's scripts, and the commands that it sent between them.
 
     It consists of atomic *steps*, each a command or a transaction. If a batch ends between two
@@ -43,7 +43,7 @@ class Job:
 
     def __init__(
         self,
-        run: Sequence[Write],
+        commands: Sequence[Write],
         user: User | None,
         protocol: int,
         watched: Watched,
@@ -53,7 +53,7 @@ class Job:
         *,
         steps: Sequence[int] = (),
         name: bytes = b"",
-        wants_words: bool = False,
+        wants_argv: bool = False,
         touches: bool = True,
         has_blocked_clients: bool = False,
     ) -> None:
@@ -63,26 +63,26 @@ class Job:
         ``wants_argv`` and ``has_blocked_clients`` say that the client's node has a MONITOR client
         or blocked clients. ``touches`` is False after CLIENT NO-TOUCH.
         """
-        self.run = run
-        self.steps = steps or (len(run),)
+        self.commands = commands
+        self.steps = steps or (len(commands),)
         # The client's user may have been deleted since admission. It then has no permissions.
-        self.user = user or NOBODY
+        self.user = user or NO_PERMISSIONS_USER
         self.protocol = protocol
         self.watched = watched
         self.on_done = on_done
         self.address = address  # the client's
         self.client_name = client_name
         self.name = name
-        self.wants_words = wants_words
+        self.wants_argv = wants_argv
         self.touches = touches
         self.has_blocked_clients = has_blocked_clients
         self.began_s = time.monotonic()
-        self.patience_s = PATIENCE_S
+        self.gate_timeout_s = GATE_TIMEOUT_S
         self.is_slow = False  # it has exceeded SHORT_SCRIPT_S
 
-    def of_step(self, step: int) -> Sequence[Argv]:
+    def step_commands(self, step: int) -> Sequence[Argv]:
         begin = sum(self.steps[:step])
-        return [argv for _, argv in self.run[begin : begin + self.steps[step]]]
+        return [argv for _, argv in self.commands[begin : begin + self.steps[step]]]
 
     def fail(self, step: int, error: KVError) -> None:
         """Fail the request because of this step. Nothing took effect."""

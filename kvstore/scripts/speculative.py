@@ -28,53 +28,56 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.protocol.replies import EncodedReply
-from kvstore.scripts.call_observer import Observer
-from kvstore.scripts.script_batch import Turn
+from kvstore.scripts.call_observer import ScriptObserver
+from kvstore.scripts.script_batch import ScriptBatch
 from kvstore.scripts.script_cache import ScriptCache, sha_of
-from kvstore.scripts.script_request import Job
+from kvstore.scripts.script_request import ScriptRequest
 from kvstore.state.slow_log import SlowLog
 from raft.core.errors import RaftError
 from raft.node import RaftNode
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
-AWAY_S: Final = 10.0  # how long a script skips speculation after it needed the primary
-AWAY_MAX: Final = 10_000  # scripts remembered for that
+FORWARD_DIRECTLY_S: Final = 10.0  # how long a script skips speculation after it needed the primary
+FORWARD_DIRECTLY_MAX: Final = 10_000  # scripts remembered for that
 TRIES_MAX: Final = 3  # runs that may conflict with applied entries before the request is forwarded
-JOBS_MAX: Final = 200  # per script batch
+REQUESTS_MAX: Final = 200  # per script batch
 
 # The scripts (by SHA-1) and functions (by name) that a request calls.
-_Names = frozenset[bytes]
+_ScriptNames = frozenset[bytes]
 
 
-class Attempt:
+class SpeculativeRun:
     """Script requests that run together on a secondary. An empty run only starts the worker."""
 
     def __init__(
-        self, jobs: Sequence[Job], since: Pending, on_end: Callable[[Attempt], None]
+        self,
+        requests: Sequence[ScriptRequest],
+        barrier: PendingRequest,
+        on_end: Callable[[SpeculativeRun], None],
     ) -> None:
-        self.jobs = jobs
-        self.since = since  # the read barrier that precedes the run
+        self.requests = requests
+        self.barrier = barrier  # the read barrier that precedes the run
         self.on_end = on_end  # ``SpeculativeRunner._on_run_end``, called on script-turns
         self.tries_count = 0
         # The outcome of the last try: a finished batch, a request that timed out, or a lasting
         # failure. If none is set, leadership may have changed.
-        self.turn: Turn | None = None
-        self.slow: Job | None = None
+        self.batch: ScriptBatch | None = None
+        self.timed_out: ScriptRequest | None = None
         self.has_failed = False
 
-    def of_rest(self, jobs: Sequence[Job]) -> Attempt:
+    def for_remaining(self, requests: Sequence[ScriptRequest]) -> SpeculativeRun:
         """Return a follow-up run for the requests that this one did not reach."""
-        attempt = Attempt(jobs, self.since, self.on_end)
-        attempt.tries_count = 1  # so it comes before those with a later barrier
-        return attempt
+        speculation = SpeculativeRun(requests, self.barrier, self.on_end)
+        speculation.tries_count = 1  # so it comes before those with a later barrier
+        return speculation
 
-    def join(self, earlier: Attempt) -> None:
+    def merge(self, earlier: SpeculativeRun) -> None:
         """Add the requests of an earlier run, which this later barrier also covers."""
-        self.jobs = [*earlier.jobs, *self.jobs]
+        self.requests = [*earlier.requests, *self.requests]
         self.tries_count = max(self.tries_count, earlier.tries_count)
 
 
-class Attempts:
+class SpeculativeRunner:
     """Runs local clients' scripts on a secondary, and forwards those that need the primary."""
 
     def __init__(
@@ -83,10 +86,10 @@ class Attempts:
         cache: ScriptCache,
         slow_log: SlowLog,
         *,
-        run: Callable[[Attempt], None],
-        forward: Callable[[Sequence[Job]], None],
-        has_told: Callable[[bytes], bool],
-        observer: Observer,
+        run: Callable[[SpeculativeRun], None],
+        forward: Callable[[Sequence[ScriptRequest]], None],
+        has_sent_script: Callable[[bytes], bool],
+        observer: ScriptObserver,
     ) -> None:
         """``forward`` sends requests to the primary. ``has_sent_script`` checks whether a SHA-1 was
         sent there.
@@ -96,164 +99,170 @@ class Attempts:
         self._slow_log = slow_log
         self._run = run
         self._forward = forward
-        self._has_told = has_told
+        self._has_sent_script = has_sent_script
         self._observer = observer
         self._lock = threading.Lock()  # guards the fields below
-        self._waiting: list[Job] = []
+        self._waiting: list[ScriptRequest] = []
         # A read barrier is in flight. Requests that arrive meanwhile share the next one.
-        self._is_asking = False
+        self._barrier_in_flight = False
         self._is_ready = False  # the local script worker is running
         self._is_starting = False  # the worker is starting
-        self._none_until_s = 0.0  # no speculation before this time
-        self._away: dict[_Names, float] = {}  # scripts that skip speculation, and until when
+        self._disabled_until_s = 0.0  # no speculation before this time
+        self._forward_until_s: dict[
+            _ScriptNames, float
+        ] = {}  # scripts that skip speculation, and until when
 
     # ---- Any thread ----
 
-    def begin(self, jobs: Sequence[Job]) -> None:
+    def submit(self, requests: Sequence[ScriptRequest]) -> None:
         """Execute the requests, locally if they may be read-only, otherwise on the primary."""
-        tried: list[Job] = []
-        others: list[Job] = []
-        for job in jobs:
-            (tried if self._may_only_read(job) else others).append(job)
+        tried: list[ScriptRequest] = []
+        others: list[ScriptRequest] = []
+        for request in requests:
+            (tried if self._should_speculate(request) else others).append(request)
         if others:
             self._forward(others)
         with self._lock:
             self._waiting += tried
-        self._ask()
+        self._start_barrier()
 
-    def _may_only_read(self, job: Job) -> bool:
+    def _should_speculate(self, request: ScriptRequest) -> bool:
         """Whether the request is worth running locally: nothing shows yet that it needs the primary."""
-        names = self._names(job)
+        names = self._script_names(request)
         if names is None:
             return False
         now_s = time.monotonic()
         with self._lock:
-            if self._is_starting or now_s < self._none_until_s:
+            if self._is_starting or now_s < self._disabled_until_s:
                 return False
             alone = (frozenset((name,)) for name in names)
-            return all(self._away.get(each, 0.0) <= now_s for each in (names, *alone))
+            return all(self._forward_until_s.get(each, 0.0) <= now_s for each in (names, *alone))
 
-    def _names(self, job: Job) -> _Names | None:
+    def _script_names(self, request: ScriptRequest) -> _ScriptNames | None:
         """Return the scripts that the request calls, or None if it needs the primary in any case."""
-        if job.watched:
+        if request.watched:
             return None
         names: set[bytes] = set()
-        for envelope, argv in job.run:
-            command = registry.lookup(argv)
-            if envelope.once is not None:
+        for envelope, argv in request.commands:
+            spec = registry.lookup(argv)
+            if envelope.session_tag is not None:
                 return None
-            if command.name in ("FCALL", "FCALL_RO"):
+            if spec.name in ("FCALL", "FCALL_RO"):
                 names.add(argv[1].lower())
-            elif command.name in ("EVALSHA", "EVALSHA_RO"):
+            elif spec.name in ("EVALSHA", "EVALSHA_RO"):
                 sha = argv[1].lower()
                 if sha not in names and self._cache.get(sha) is None:
                     return None
                 names.add(sha)
-            elif command.name in ("EVAL", "EVAL_RO"):
+            elif spec.name in ("EVAL", "EVAL_RO"):
                 # EVAL makes the script available to EVALSHA on every node, so the primary must see
                 # it once.
                 sha = sha_of(argv[1])
-                if self._cache.loaded(sha) is None and not self._has_told(sha):
+                if self._cache.get_replicated(sha) is None and not self._has_sent_script(sha):
                     return None
                 names.add(sha)
-            elif "read" not in command.flags:
+            elif "read" not in spec.flags:
                 return None
         return frozenset(names)
 
-    def _ask(self) -> None:
+    def _start_barrier(self) -> None:
         """Start a read barrier for the waiting requests. Continues in ``_on_barrier``."""
         with self._lock:
-            if self._is_asking or not self._waiting:
+            if self._barrier_in_flight or not self._waiting:
                 return
-            self._is_asking = True
-            jobs, self._waiting = self._waiting[:JOBS_MAX], self._waiting[JOBS_MAX:]
+            self._barrier_in_flight = True
+            requests, self._waiting = self._waiting[:REQUESTS_MAX], self._waiting[REQUESTS_MAX:]
         try:
-            self._node.read_later(partial(self._try, jobs), may_follow=True)
+            self._node.read_later(partial(self._on_barrier, requests), forward_to_leader=True)
         except RaftError:
-            self._end_ask()
-            self._forward(jobs)
+            self._finish_barrier()
+            self._forward(requests)
 
-    def _end_ask(self) -> None:
+    def _finish_barrier(self) -> None:
         with self._lock:
-            self._is_asking = False
-        self._ask()
+            self._barrier_in_flight = False
+        self._start_barrier()
 
-    def _try(self, jobs: Sequence[Job], since: Pending) -> None:
+    def _on_barrier(self, requests: Sequence[ScriptRequest], barrier: PendingRequest) -> None:
         """Run the requests now that the local state is current, or fail them if there is no primary."""
         with self._lock:
             is_ready = self._is_ready
-            starts = since.error is None and not (is_ready or self._is_starting)
+            starts = barrier.error is None and not (is_ready or self._is_starting)
             self._is_starting |= starts
-        if since.error is not None:  # the barrier has already waited for a primary
-            for job in jobs:
-                job.on_done(since.error, 0)
+        if barrier.error is not None:  # the barrier has already waited for a primary
+            for request in requests:
+                request.on_done(barrier.error, 0)
         elif is_ready:
-            self._run(Attempt(jobs, since, self._end))
+            self._run(SpeculativeRun(requests, barrier, self._on_run_end))
         else:
-            self._forward(jobs)
+            self._forward(requests)
         if starts:
-            self._run(Attempt((), since, self._end))
-        self._end_ask()
+            self._run(SpeculativeRun((), barrier, self._on_run_end))
+        self._finish_barrier()
 
     # ---- Thread script-turns ----
 
-    def _end(self, attempt: Attempt) -> None:
+    def _on_run_end(self, speculation: SpeculativeRun) -> None:
         """Answer, retry or forward the requests of a finished speculative run."""
-        turn, jobs = attempt.turn, attempt.jobs
+        batch, requests = speculation.batch, speculation.requests
         with self._lock:
-            self._is_ready, self._is_starting = turn is not None, False
-            if attempt.has_failed:
-                self._none_until_s = time.monotonic() + AWAY_S
-        attempt.tries_count += 1
-        if not jobs:
+            self._is_ready, self._is_starting = batch is not None, False
+            if speculation.has_failed:
+                self._disabled_until_s = time.monotonic() + FORWARD_DIRECTLY_S
+        speculation.tries_count += 1
+        if not requests:
             return
-        if turn is None:
-            if attempt.slow is not None:
-                self._remember(attempt.slow)
-            self._forward(jobs)
-        elif turn.is_torn:
-            if attempt.tries_count < TRIES_MAX:
-                self._run(attempt)
+        if batch is None:
+            if speculation.timed_out is not None:
+                self._skip_speculation(speculation.timed_out)
+            self._forward(requests)
+        elif batch.has_conflict:
+            if speculation.tries_count < TRIES_MAX:
+                self._run(speculation)
             else:
-                self._forward(jobs)
-        elif away := [job for number, job in enumerate(jobs) if self._needs_primary(turn, number)]:
-            self._forward(away)
+                self._forward(requests)
+        elif for_primary := [
+            request for number, request in enumerate(requests) if self._needs_primary(batch, number)
+        ]:
+            self._forward(for_primary)
             # Rerun the others: the batch's call statistics are not per request, and each call must
             # count once.
-            attempt.jobs = [job for job in jobs if job not in away]
-            if attempt.jobs:
-                self._run(attempt)
+            speculation.requests = [request for request in requests if request not in for_primary]
+            if speculation.requests:
+                self._run(speculation)
         else:
-            self._answer(turn, attempt.since.last)
+            self._send_replies(batch, speculation.barrier.last_index)
 
-    def _needs_primary(self, turn: Turn, number: int) -> bool:
+    def _needs_primary(self, batch: ScriptBatch, number: int) -> bool:
         """Whether the request wrote, published, or called a script that this node lacks."""
-        writes, messages = turn.writes[number], turn.messages[number]
+        writes, messages = batch.writes[number], batch.messages[number]
         # A read is among the writes if it found an expired key, which only the log can delete.
         if messages or any("read" not in registry.lookup(argv).flags for _, argv in writes):
-            self._remember(turn.jobs[number])
-        replies = turn.replies[number] or ()
+            self._skip_speculation(batch.requests[number])
+        replies = batch.replies[number] or ()
         lacks_script = any(
             isinstance(reply, EncodedReply) and reply.data.startswith(b"-NOSCRIPT")
             for reply in replies
         )
         return bool(writes or messages) or lacks_script
 
-    def _remember(self, job: Job) -> None:
+    def _skip_speculation(self, request: ScriptRequest) -> None:
         """Forward this combination of scripts directly for a while. Its read-only members alone
         stay local.
         """
-        if names := self._names(job):
+        if names := self._script_names(request):
             with self._lock:
-                if len(self._away) >= AWAY_MAX:
-                    self._away.clear()
-                self._away[names] = time.monotonic() + AWAY_S
+                if len(self._forward_until_s) >= FORWARD_DIRECTLY_MAX:
+                    self._forward_until_s.clear()
+                self._forward_until_s[names] = time.monotonic() + FORWARD_DIRECTLY_S
 
-    def _answer(self, turn: Turn, last_index: int) -> None:
-        turn.tell_slow(self._slow_log)
-        self._observer.note(turn.calls)
-        self._observer.show(chain.from_iterable(turn.calls.shown.values()))
+    def _send_replies(self, batch: ScriptBatch, last_index: int) -> None:
+        batch.log_slow_steps(self._slow_log)
+        self._observer.record_calls(batch.calls)
+        self._observer.feed_monitors(chain.from_iterable(batch.calls.monitored.values()))
         now_s = time.monotonic()
-        for job, replies in zip(turn.jobs, turn.replies, strict=True):
-            self._observer.note_time(now_s - job.began_s, len(replies or ()), has_written=False)
-            job.on_done(replies, last_index)
+        for request, replies in zip(batch.requests, batch.replies, strict=True):
+            self._observer.record_latency(
+                now_s - request.began_s, len(replies or ()), has_written=False
+            )
+            request.on_done(replies, last_index)

@@ -25,19 +25,19 @@ from typing import Final
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.worker_protocol import Pipe, PipeError
+from kvstore.scripts.worker_protocol import PipeError, WorkerPipe
 from kvstore.version import VERSION
 
 # The default of busy-reply-threshold, after which Redis would accept SCRIPT KILL. A script has no
 # effect until it finishes, so here it can simply be killed. Operators can raise the setting.
 SCRIPT_S_MAX: Final = 5.0  # of CPU time
 # On a loaded machine, a script's wall time may be this multiple of its CPU limit.
-_DELAY_MAX: Final = 12
+_WALL_TIME_FACTOR: Final = 12
 START_S_MAX: Final = 60.0  # for the worker to read a message and start the first script
-_NONE: Final = 0  # no step has started
+_NO_STEP: Final = 0  # no step has started
 _PROGRESS_BYTES: Final = 64 * 1024  # the capacity of a pipe
 _STEP: Final = struct.Struct(">I")
-_LOOK_S: Final = 0.1  # how often the server checks on a long-running script
+_POLL_S: Final = 0.1  # how often the server checks on a long-running script
 # The limit per message, and so on what a script batch reads or writes.
 MESSAGE_BYTES_MAX: Final = 512 * 1024 * 1024
 # Python, Lua's 128 MiB, and copies of what a script reads and writes.
@@ -46,10 +46,10 @@ _ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 # The errors that decoding a malformed worker message can raise.
-NONSENSE: Final = (KVError, LookupError, StopIteration, ValueError)
+MALFORMED_MESSAGE_ERRORS: Final = (KVError, LookupError, StopIteration, ValueError)
 
 
-class JobFailedError(KVError):
+class WorkerDiedError(KVError):
     """The worker died during step ``number``. Nothing of its batch took effect."""
 
     def __init__(self, message: str, number: int) -> None:
@@ -57,30 +57,30 @@ class JobFailedError(KVError):
         self.number = number
 
 
-class TornError(Exception):
+class StateConflictError(Exception):
     """The store changed while scripts were reading it."""
 
 
-class ScriptProcess:
+class ScriptWorker:
     """The server's handle to the worker process. Used by one thread, except for ``kill``."""
 
     def __init__(self, redis_version: str) -> None:
         """Start the worker. Raises BadRequestError if ``lupa`` is missing or unusable, or OSError."""
         _check_lupa()
         ours, theirs = socket.socketpair()
-        self._pipe = Pipe(ours, MESSAGE_BYTES_MAX)
+        self._pipe = WorkerPipe(ours, MESSAGE_BYTES_MAX)
         # The worker writes the number of each step that it starts to this pipe, counting from 1. If
         # it dies, the last step reported is to blame.
-        begun, begins = os.pipe()
-        os.set_blocking(begun, False)
-        self._begun = open(begun, "rb", buffering=0)  # noqa: SIM115 - ``close`` does
-        self._last_begun = _NONE
-        self._why = ""  # set once the server has killed the worker
-        fds = (theirs.fileno(), begins)
-        words = (*map(str, fds), redis_version, VERSION)
+        progress, progress_fd = os.pipe()
+        os.set_blocking(progress, False)
+        self._progress = open(progress, "rb", buffering=0)  # noqa: SIM115 - ``close`` does
+        self._last_started = _NO_STEP
+        self._kill_reason = ""  # set once the server has killed the worker
+        fds = (theirs.fileno(), progress_fd)
+        args = (*map(str, fds), redis_version, VERSION)
         try:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "kvstore.scripts.worker_process", *words],
+                [sys.executable, "-m", "kvstore.scripts.worker_process", *args],
                 cwd=_ROOT,
                 env={
                     **os.environ,
@@ -93,19 +93,19 @@ class ScriptProcess:
             )
         except BaseException:
             self._pipe.close()
-            self._begun.close()
+            self._progress.close()
             raise
         finally:
             theirs.close()
-            os.close(begins)
+            os.close(progress_fd)
 
-    def run(
+    def run_batch(
         self,
         now_ms: int,
-        turn: Sequence[Argv],
-        meanwhile: Callable[[], None],
-        answer: Callable[[Argv], Sequence[Argv]],
-        read: Callable[[Sequence[Argv]], None],
+        batch: Sequence[Argv],
+        while_running: Callable[[], None],
+        on_fetch: Callable[[Argv], Sequence[Argv]],
+        on_results: Callable[[Sequence[Argv]], None],
         on_wait: Callable[[float], None],
         script_s_max: float,
     ) -> None:
@@ -118,44 +118,44 @@ class ScriptProcess:
         ``on_wait`` is called periodically during a long batch, with the seconds that the current
         script has taken.
         """
-        step, since_s, worked_s = _NONE, time.monotonic(), 0.0
-        look_s = since_s + _LOOK_S
-        self._look()  # drain the previous batch's progress
-        self._last_begun = _NONE
+        step, since_s, cpu_s = _NO_STEP, time.monotonic(), 0.0
+        poll_s = since_s + _POLL_S
+        self._poll_progress()  # drain the previous batch's progress
+        self._last_started = _NO_STEP
         try:
-            self._pipe.send(now_ms, turn, START_S_MAX)
+            self._pipe.send(now_ms, batch, START_S_MAX)
         except PipeError as error:
-            raise self._failure(error) from None
-        meanwhile()
+            raise self._close_after_error(error) from None
+        while_running()
         try:
             while True:
                 message: Sequence[Argv] = ()
                 with suppress(TimeoutError):
-                    _, message = self._pipe.receive(_LOOK_S)
+                    _, message = self._pipe.receive(_POLL_S)
                 if message and message[0][0] in (b"DONE", b"TORN"):
-                    read(message)
+                    on_results(message)
                     return
                 now_s = time.monotonic()
-                if now_s >= look_s:  # even if the worker keeps sending queries
-                    look_s = now_s + _LOOK_S
-                    if step != self._look():
-                        step, since_s, worked_s = self._last_begun, now_s, self._worked_s()
+                if now_s >= poll_s:  # even if the worker keeps sending queries
+                    poll_s = now_s + _POLL_S
+                    if step != self._poll_progress():
+                        step, since_s, cpu_s = self._last_started, now_s, self._cpu_time_s()
                     took_s = now_s - since_s
-                    if step == _NONE and took_s > START_S_MAX:
+                    if step == _NO_STEP and took_s > START_S_MAX:
                         self.kill(f"the script worker took more than {START_S_MAX:g} s to start")
-                    elif step != _NONE and (
-                        self._worked_s() - worked_s > script_s_max
-                        or took_s > _DELAY_MAX * script_s_max
+                    elif step != _NO_STEP and (
+                        self._cpu_time_s() - cpu_s > script_s_max
+                        or took_s > _WALL_TIME_FACTOR * script_s_max
                     ):
                         self.kill(f"the script took more than {script_s_max:g} s")
                     else:
-                        on_wait(0.0 if step == _NONE else took_s)
+                        on_wait(0.0 if step == _NO_STEP else took_s)
                 if message:
-                    self._pipe.send(now_ms, answer(message[0]), START_S_MAX)
-        except (PipeError, *NONSENSE) as error:
-            raise self._failure(error) from None
+                    self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
+        except (PipeError, *MALFORMED_MESSAGE_ERRORS) as error:
+            raise self._close_after_error(error) from None
 
-    def _worked_s(self) -> float:
+    def _cpu_time_s(self) -> float:
         """Return the worker's CPU time on Linux, and monotonic time elsewhere."""
         if sys.platform != "linux":
             return time.monotonic()
@@ -163,34 +163,38 @@ class ScriptProcess:
             return time.clock_gettime(~self._process.pid << 3 | 2)  # see clock_getcpuclockid(3)
         return 0.0
 
-    def _failure(self, error: Exception) -> JobFailedError:
+    def _close_after_error(self, error: Exception) -> WorkerDiedError:
         """Stop the worker, and return an error that names the step to blame."""
-        self._look()
+        self._poll_progress()
         self.close()
-        why = self._why or "the script took too much memory, or crashed Lua"
-        if not self._why and isinstance(error, PipeError) and self._last_begun == _NONE:
-            why = "the script worker exited before it ran a script: see this node's stderr"
-        return JobFailedError(f"{why}. Nothing of it was done", self.step)
+        reason = self._kill_reason or "the script took too much memory, or crashed Lua"
+        if (
+            not self._kill_reason
+            and isinstance(error, PipeError)
+            and self._last_started == _NO_STEP
+        ):
+            reason = "the script worker exited before it ran a script: see this node's stderr"
+        return WorkerDiedError(f"{reason}. Nothing of it was done", self.step)
 
-    def _look(self) -> int:
+    def _poll_progress(self) -> int:
         """Return the last step that the worker has reported."""
-        if begun := self._begun.read(_PROGRESS_BYTES):
-            (self._last_begun,) = _STEP.unpack(begun[-_STEP.size :])
-        return self._last_begun
+        if progress := self._progress.read(_PROGRESS_BYTES):
+            (self._last_started,) = _STEP.unpack(progress[-_STEP.size :])
+        return self._last_started
 
     @property
     def step(self) -> int:
         """The index of the step that was running, or about to, at the last poll."""
-        return max(self._last_begun - 1, 0)
+        return max(self._last_started - 1, 0)
 
     @property
     def is_killed(self) -> bool:
         """Whether the worker was killed, and so can't run another batch."""
-        return bool(self._why)
+        return bool(self._kill_reason)
 
-    def kill(self, why: str) -> None:
+    def kill(self, reason: str) -> None:
         """Kill the worker. The running script fails with ``reason``. Any thread."""
-        self._why = why
+        self._kill_reason = reason
         self._process.kill()
 
     def close(self) -> None:
@@ -198,7 +202,7 @@ class ScriptProcess:
         self._process.kill()
         self._process.wait()
         self._pipe.close()
-        self._begun.close()
+        self._progress.close()
 
 
 def _check_lupa() -> None:
@@ -225,45 +229,47 @@ def main() -> None:
     # An upgrade replaces the files under a running server. 0.5.0 does not pass its version.
     if sys.argv[4:] != [VERSION]:
         sys.exit(f"no scripts run until this node is restarted: {VERSION} has replaced its files")
-    sock_fd, begins_fd = int(sys.argv[1]), int(sys.argv[2])
-    pipe = Pipe(socket.socket(fileno=sock_fd), MESSAGE_BYTES_MAX)
+    sock_fd, progress_fd = int(sys.argv[1]), int(sys.argv[2])
+    pipe = WorkerPipe(socket.socket(fileno=sock_fd), MESSAGE_BYTES_MAX)
 
-    def ask(question: Sequence[Argv]) -> Sequence[Argv]:
-        pipe.send(0, question)
+    def ask(query: Sequence[Argv]) -> Sequence[Argv]:
+        pipe.send(0, query)
         answer = pipe.receive()[1]
         if answer[0] == [b"TORN"]:
-            raise TornError
+            raise StateConflictError
         return answer
 
     def begin(step: int) -> None:
-        os.write(begins_fd, _STEP.pack(step + 1))
+        os.write(progress_fd, _STEP.pack(step + 1))
 
     # The server kills a script that takes too long. If the server dies, this thread does.
-    threading.Thread(target=_end_with, args=(sock_fd,), name="script-end", daemon=True).start()
+    threading.Thread(
+        target=_exit_on_hangup, args=(sock_fd,), name="script-end", daemon=True
+    ).start()
     runner = ScriptRunner(ask, begin, sys.argv[3])
-    _limit()
+    _set_resource_limits()
     while True:
         try:
-            now_ms, turn = pipe.receive()
+            now_ms, batch = pipe.receive()
         except PipeError:
             return
         try:
-            results = runner.run(now_ms, turn)
-        except TornError:
+            results = runner.run_batch(now_ms, batch)
+        except StateConflictError:
             results = [[b"TORN"]]
         pipe.send(now_ms, results)
 
 
-def _end_with(sock_fd: int) -> None:
+def _exit_on_hangup(sock_fd: int) -> None:
     """Exit when the server closes the connection, even in the middle of a script."""
     watch = select.poll()
     watch.register(sock_fd, select.POLLHUP)
     while not watch.poll():  # macOS may also wake the poll for a message
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
     os._exit(0)
 
 
-def _limit() -> None:
+def _set_resource_limits() -> None:
     """Give up files, sockets and processes, in case a script escapes the Lua sandbox."""
     limits = {
         resource.RLIMIT_AS: _ADDRESS_SPACE_BYTES,
@@ -275,10 +281,10 @@ def _limit() -> None:
     # On Linux, make the OOM killer choose the worker rather than the server.
     with suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text("1000")
-    for name, most in limits.items():
+    for name, limit in limits.items():
         # macOS has no address space limit. Elsewhere a lower limit may already be set.
         with suppress(ValueError, OSError):
-            resource.setrlimit(name, (most, most))
+            resource.setrlimit(name, (limit, limit))
 
 
 if __name__ == "__main__":

@@ -58,7 +58,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 _LENGTH: Final = struct.Struct(">Q")
 _RECEIVE_BYTES: Final = 256 * 1024
@@ -68,7 +68,7 @@ class PipeError(Exception):
     """The other side closed the connection or sent a malformed message."""
 
 
-class Pipe:
+class WorkerPipe:
     """One end of the message connection between the server and the script worker."""
 
     def __init__(self, sock: socket.socket, message_bytes_max: int) -> None:
@@ -78,7 +78,7 @@ class Pipe:
 
     def send(self, now_ms: int, message: Sequence[Argv], timeout_s: float | None = None) -> None:
         """Send a message. Raises PipeError, also if it is not read within ``timeout_s``."""
-        data = encode_words(now_ms, message)
+        data = encode_argvs(now_ms, message)
         self._sock.settimeout(timeout_s)
         try:
             self._sock.sendall(_LENGTH.pack(len(data)) + data)
@@ -112,7 +112,7 @@ class Pipe:
         message = bytes(memoryview(received)[_LENGTH.size : end])
         received.clear()
         try:
-            return decode_words(message)
+            return decode_argvs(message)
         except ValueError as error:
             raise PipeError(str(error)) from None
 

@@ -13,60 +13,67 @@ from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from kvstore.commands.dispatch import FUNCTIONS
+from kvstore.commands.dispatch import COMMAND_FUNCTIONS
 from kvstore.data.engine.blocks import (
     BLOCK_OVERHEAD_BYTES,
+    BlockDirectory,
     Blocks,
-    Directory,
-    Rows,
-    id_of,
+    ValueBlocks,
+    block_info,
     is_collection,
     is_pointer,
-    place_of,
+    value_id_of,
 )
-from kvstore.data.engine.databases import BLOCK_ROWS, Databases
-from kvstore.data.engine.execution_context import Deadline, Moment
-from kvstore.data.engine.expiring_fields import next_deadlines
-from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.databases import BLOCK_TABLE, Databases
+from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
+from kvstore.data.engine.expiring_fields import next_field_expiries
+from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.scan_order import KeyOrder
+from kvstore.data.engine.scan_order import ScanOrder
 from kvstore.data.engine.value_types import Value, WrongTypeError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.scripts.prefetch import ReadAhead, Walk
+from kvstore.scripts.prefetch import AccessPattern, Prefetcher
 from kvstore.version import BLOCKS_LEVEL
 
 # Sends a query to the server and returns the answer.
-Ask = Callable[[Sequence[Argv]], Sequence[Argv]]
+QueryServer = Callable[[Sequence[Argv]], Sequence[Argv]]
 
 _BLOCK_KEY_BYTES: Final = 16  # the block keys of a long string have a different length
 
-_TOGETHER_MAX: Final = 10  # a command that misses more keys makes a large query anyway
+_PREFETCH_MISSES_MAX: Final = 10  # a command that misses more keys makes a large query anyway
 _POPS: Final = frozenset(("LPOP", "RPOP", "RPOPLPUSH", "LMOVE", "ZPOPMIN", "ZPOPMAX"))
-_POPPED_MAX: Final = 64  # queue elements to peek at after a pop
-_BLOCKS_AHEAD_MAX: Final = 64
-_NEAR: Final = 10  # blocks to scan for each missing block to prefetch
+_PEEK_MAX: Final = 64  # queue elements to peek at after a pop
+_PREFETCH_BLOCKS_MAX: Final = 64
+_PREFETCH_WINDOW: Final = 10  # blocks to scan for each missing block to prefetch
 
 
-class CopiedState:
+class WorkerState:
     """The worker's cached databases, and the blocks of their values."""
 
-    def __init__(self, moment: Moment, ask: Ask, level: int) -> None:
+    def __init__(self, context: ExecutionContext, query_server: QueryServer, level: int) -> None:
         """``level`` is the cluster level."""
-        self.databases = _CopiedDatabases(self._new_database)
-        self.read_ahead = ReadAhead()
+        self.databases = _WorkerDatabases(self._new_database)
+        self.prefetcher = Prefetcher()
         self.libraries = b""  # function libraries: see ``kvstore/state/function_libraries.py``
-        self._moment = moment
-        self._ask = ask
+        self._context = context
+        self._query_server = query_server
         self._level = level
-        self._blocks = CopiedBlocks(ask)
+        self._blocks = WorkerBlocks(query_server)
 
-    def _new_database(self, number: int) -> CopiedKeyspace:
-        keys = CopiedKeyspace(
-            *(self._moment, number, self.databases, self._blocks, self._ask, self.read_ahead)
+    def _new_database(self, number: int) -> WorkerKeyspace:
+        keys = WorkerKeyspace(
+            *(
+                self._context,
+                number,
+                self.databases,
+                self._blocks,
+                self._query_server,
+                self.prefetcher,
+            )
         )
         if self._level >= BLOCKS_LEVEL:
-            keys.keep_in_blocks()
+            keys.enable_string_blocks()
         return keys
 
     @property
@@ -74,61 +81,61 @@ class CopiedState:
         """The last id given to a value or block: see ``Blocks``."""
         return self._blocks.last_id
 
-    def note_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
+    def observe_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
         """Show the prefetcher a reply that a script got. It may name the keys needed next."""
         if name in _POPS and reply is not None:
-            self.read_ahead.note_popped(reply, self.databases[number].next_popped(name, argv))
+            self.prefetcher.observe_pop(reply, self.databases[number].peek_next_pops(name, argv))
         elif type(reply) is not bytes:  # most replies are bytes
-            self.read_ahead.note(reply)
+            self.prefetcher.observe_reply(reply)
 
-    def forget_changes(self, rows: Sequence[Argv]) -> None:
+    def discard_changes(self, rows: Sequence[Argv]) -> None:
         """Discard the scripts' changes. ``rows`` are about to be loaded."""
-        self.databases.forget_changes()
-        self._blocks.forget_changes({row[1] for row in rows if row[0] == b"BLOCK"})
+        self.databases.discard_changes()
+        self._blocks.discard_changes({row[1] for row in rows if row[0] == b"BLOCK"})
 
-    def take(self, rows: Sequence[Argv]) -> None:
+    def load_rows(self, rows: Sequence[Argv]) -> None:
         """Load rows received from the server."""
         for table, *row in rows:
             if table.isdigit():
-                self.databases[int(table)].learn(*row)
+                self.databases[int(table)].load_row(*row)
             elif table == b"LIBRARIES":
                 (self.libraries,) = row
             elif table == b"DATABASES":
                 self.databases.count, *self.databases.numbers = map(int, row)
             else:
-                self._blocks.take(table, *row)
-        self._blocks.learn_again()
+                self._blocks.load_row(table, *row)
+        self._blocks.refetch_discarded()
 
 
-class _CopiedDatabases(Databases["CopiedKeyspace"]):
+class _WorkerDatabases(Databases["WorkerKeyspace"]):
     """The server's databases, plus any that scripts have selected."""
 
     numbers: Sequence[int] = ()  # the databases that the server has
 
-    def __iter__(self) -> Iterator[CopiedKeyspace]:
+    def __iter__(self) -> Iterator[WorkerKeyspace]:
         return (self[number] for number in sorted({*self.numbers, *self._made}))
 
-    def forget_changes(self) -> None:
+    def discard_changes(self) -> None:
         """Discard the scripts' changes."""
-        kept = {number: keys for number, keys in self._made.items() if keys.forget_changes()}
+        kept = {number: keys for number, keys in self._made.items() if keys.discard_changes()}
         self._made = kept
 
 
-class CopiedBlocks(Blocks):
+class WorkerBlocks(Blocks):
     """The worker's cache of value blocks, filled on demand."""
 
-    def __init__(self, ask: Ask) -> None:
-        super().__init__(BLOCK_ROWS)
-        self._ask = ask
+    def __init__(self, query_server: QueryServer) -> None:
+        super().__init__(BLOCK_TABLE)
+        self._query_server = query_server
         # The indexes of the blocks fetched last. A command that continues from there gets a larger
         # fetch. Never empty.
-        self._asked = range(-1, 0)
+        self._last_fetched = range(-1, 0)
         # The number of single-block fetches, by collection id.
-        self._questions: Counter[int] = Counter()
-        self._made: set[int] = set()  # collections that scripts have created
+        self._fetch_counts: Counter[int] = Counter()
+        self._created_ids: set[int] = set()  # collections that scripts have created
         # Blocks whose changes were discarded. They are refetched to repair their collections'
         # directories.
-        self._again: list[bytes] = []
+        self._to_refetch: list[bytes] = []
 
     @property
     def last_id(self) -> bytes:
@@ -136,13 +143,13 @@ class CopiedBlocks(Blocks):
 
     # ---- Between batches ----
 
-    def forget_changes(self, news: set[bytes]) -> None:
+    def discard_changes(self, resent: set[bytes]) -> None:
         """Discard the scripts' changes, except in the blocks that the server is about to resend."""
         flush = self.begin_flush()
-        self.changes.end_flush(flush, saved=True)
-        made, self._made = self._made, set()
-        for key in flush.keys.keys() - news:
-            number = id_of(key)
+        self.dirty.end_flush(flush, saved=True)
+        made, self._created_ids = self._created_ids, set()
+        for key in flush.keys.keys() - resent:
+            number = value_id_of(key)
             if len(key) != _BLOCK_KEY_BYTES:
                 if rows := self._rows.get(number):
                     rows.blocks.pop(key, None)
@@ -153,40 +160,40 @@ class CopiedBlocks(Blocks):
                     number, None
                 )  # the store may have given the id to another collection
             elif number in self._rows:
-                self._again.append(key)
+                self._to_refetch.append(key)
 
-    def learn_again(self) -> None:
+    def refetch_discarded(self) -> None:
         """Refetch the blocks that scripts changed in an entry that never reached the log."""
-        keys, self._again = self._again, []
+        keys, self._to_refetch = self._to_refetch, []
         if not keys:
             return
         try:
-            rows = self._ask([[b"BLOCKS", *keys]])
+            rows = self._query_server([[b"BLOCKS", *keys]])
         except BaseException:
             for key in keys:
-                self._rows.pop(id_of(key), None)
+                self._rows.pop(value_id_of(key), None)
             raise
         for row in rows:
-            self.take(*row)
+            self.load_row(*row)
 
-    def take(self, kind: bytes, *words: bytes) -> None:
+    def load_row(self, kind: bytes, *args: bytes) -> None:
         """Load a BLOCK or DIRECTORY row received from the server."""
         if kind == b"BLOCK":
-            self._learn(*words)
+            self._load_block(*args)
         else:
-            self._learn_directory(*words)
+            self._load_directory(*args)
 
-    def _learn(self, key: bytes, block: bytes | None = None) -> None:
-        number = id_of(key)
+    def _load_block(self, key: bytes, block: bytes | None = None) -> None:
+        number = value_id_of(key)
         rows = self._rows.get(number)
         if rows is None:
             if len(key) == _BLOCK_KEY_BYTES:
                 return  # no cached directory refers to the block
-            rows = self._rows[number] = Rows(number)
+            rows = self._rows[number] = ValueBlocks(number)
         if block is not None and block == rows.blocks.get(key):
             return
-        if isinstance(rows, Directory):
-            rows.learn(key, None if block is None else place_of(key, block))
+        if isinstance(rows, BlockDirectory):
+            rows.update_block(key, None if block is None else block_info(key, block))
             if not rows.keys:
                 del self._rows[number]
         if block is None:
@@ -194,281 +201,285 @@ class CopiedBlocks(Blocks):
         else:
             rows.blocks[key] = block
 
-    def _learn_directory(self, pointer: bytes, keys: bytes, counts: bytes, *firsts: bytes) -> None:
+    def _load_directory(self, pointer: bytes, keys: bytes, counts: bytes, *firsts: bytes) -> None:
         number = int.from_bytes(pointer[1:])
         each = [keys[at : at + _BLOCK_KEY_BYTES] for at in range(0, len(keys), _BLOCK_KEY_BYTES)]
         sizes = struct.unpack(f">{len(each)}I", counts)
-        self._rows[number] = Directory(number, [*zip(firsts, each, sizes, strict=True)])
+        self._rows[number] = BlockDirectory(number, [*zip(firsts, each, sizes, strict=True)])
 
     # ---- The interface for commands ----
 
     def get(self, key: bytes) -> bytes | None:
         if super().get(key) is None:
-            self._need((key,))
+            self._fetch_missing((key,))
         return super().get(key)
 
-    def read(self, directory: Directory, at: int) -> bytes:
+    def read(self, directory: BlockDirectory, at: int) -> bytes:
         key = directory.keys[at]
         if key not in directory.blocks:
-            self._need(self._ahead(directory, at))
+            self._fetch_missing(self._keys_to_fetch(directory, at))
         return directory.blocks[key]
 
-    def _need(self, keys: Iterable[bytes]) -> None:
-        lacking = [key for key in keys if super(CopiedBlocks, self).get(key) is None]
-        if lacking:
-            for _, key, *block in self._ask([[b"BLOCKS", *lacking]]):
+    def _fetch_missing(self, keys: Iterable[bytes]) -> None:
+        missing = [key for key in keys if super(WorkerBlocks, self).get(key) is None]
+        if missing:
+            for _, key, *block in self._query_server([[b"BLOCKS", *missing]]):
                 if block:
-                    self._rows.setdefault(id_of(key), Rows(id_of(key))).blocks[key] = block[0]
+                    self._rows.setdefault(value_id_of(key), ValueBlocks(value_id_of(key))).blocks[
+                        key
+                    ] = block[0]
 
-    def _ahead(self, directory: Directory, at: int) -> Iterable[bytes]:
+    def _keys_to_fetch(self, directory: BlockDirectory, at: int) -> Iterable[bytes]:
         """Return the key of a block, and the keys of blocks to prefetch with it.
 
         A sequential scan prefetches the next blocks. Random access prefetches more with each miss:
         such scripts end up needing every block, and a fetch costs as much as a short script.
         """
-        keys, asked = directory.keys, self._asked
+        keys, asked = directory.keys, self._last_fetched
         ahead = 2 * len(asked)
         if at == asked.stop:
-            self._asked = range(at, min(at + ahead, len(keys)))
+            self._last_fetched = range(at, min(at + ahead, len(keys)))
         elif at == asked.start - 1:
-            self._asked = range(max(at + 1 - ahead, 0), at + 1)
+            self._last_fetched = range(max(at + 1 - ahead, 0), at + 1)
         else:
-            self._asked = range(at, at + 1)
-            self._questions[directory.id] += 1
-            count = min(self._questions[directory.id], _BLOCKS_AHEAD_MAX)
-            near = keys[at : at + _NEAR * count]
+            self._last_fetched = range(at, at + 1)
+            self._fetch_counts[directory.id] += 1
+            count = min(self._fetch_counts[directory.id], _PREFETCH_BLOCKS_MAX)
+            near = keys[at : at + _PREFETCH_WINDOW * count]
             return islice((each for each in near if each not in directory.blocks), count)
-        return keys[self._asked.start : self._asked.stop]
+        return keys[self._last_fetched.start : self._last_fetched.stop]
 
-    def write(self, rows: Rows, key: bytes, block: bytes) -> None:
-        self.changes.touch(key)
+    def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
+        self.dirty.touch(key)
         rows.blocks[key] = block
 
     def put(self, key: bytes, block: bytes) -> None:
-        self.write(self._rows.setdefault(id_of(key), Rows(id_of(key))), key, block)
+        self.write(
+            self._rows.setdefault(value_id_of(key), ValueBlocks(value_id_of(key))), key, block
+        )
 
-    def remove(self, directory: Directory, start: int, stop: int) -> None:
+    def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         for key in directory.keys[start:stop]:
-            self.changes.touch(key)
+            self.dirty.touch(key)
             directory.blocks.pop(key, None)
         directory.delete(start, stop)
 
-    def new_collection(self) -> tuple[bytes, Directory]:
+    def new_collection(self) -> tuple[bytes, BlockDirectory]:
         pointer, directory = super().new_collection()
-        self._made.add(directory.id)
+        self._created_ids.add(directory.id)
         return pointer, directory
 
     def drop(self, part: bytes) -> None:
-        if id_of(part[1:]) in self._rows:
+        if value_id_of(part[1:]) in self._rows:
             super().drop(part)
 
-    def directory(self, pointer: bytes) -> Directory:
-        if id_of(pointer[1:]) not in self._rows:
-            for row in self._ask([[b"DIRECTORY", pointer]]):
-                self.take(*row)
+    def directory(self, pointer: bytes) -> BlockDirectory:
+        if value_id_of(pointer[1:]) not in self._rows:
+            for row in self._query_server([[b"DIRECTORY", pointer]]):
+                self.load_row(*row)
         return super().directory(pointer)
 
     def copy(self, part: bytes) -> bytes:
-        self._need(self._keys(part))
+        self._fetch_missing(self._block_keys(part))
         copy = super().copy(part)
         if is_collection(copy):
-            self._made.add(id_of(copy[1:]))
+            self._created_ids.add(value_id_of(copy[1:]))
         return copy
 
     def size_bytes(self, part: bytes) -> int:
-        keys = [*self._keys(part)]
-        self._need(keys)
+        keys = [*self._block_keys(part)]
+        self._fetch_missing(keys)
         sizes = [len(self.get(key) or b"") for key in keys]
         return sum(sizes) + len(sizes) * BLOCK_OVERHEAD_BYTES
 
-    def pieces(self, pointer: bytes) -> Iterator[bytes]:
-        self._need(self.piece_keys(pointer))
-        return super().pieces(pointer)
+    def string_chunks(self, pointer: bytes) -> Iterator[bytes]:
+        self._fetch_missing(self.chunk_keys(pointer))
+        return super().string_chunks(pointer)
 
-    def _keys(self, part: bytes) -> Iterable[bytes]:
+    def _block_keys(self, part: bytes) -> Iterable[bytes]:
         """Return the keys of all blocks that a stored value part refers to."""
         if is_collection(part):
             return self.directory(part).keys
-        return self.piece_keys(part) if is_pointer(part) else ()
+        return self.chunk_keys(part) if is_pointer(part) else ()
 
 
-class AskedUses(KeyUses):
+class RemoteKeyAccess(KeyAccessTracker):
     """Key access data (LRU/LFU) queried from the server. Only OBJECT uses it."""
 
-    def __init__(self, ask: Ask) -> None:
+    def __init__(self, query_server: QueryServer) -> None:
         super().__init__()
-        self._ask = ask
+        self._query_server = query_server
 
     def idle_s(self, database: int, key: bytes, version: int, now_ms: int) -> int:
-        return self._answer(b"IDLETIME", database, key, version, now_ms)
+        return self._query(b"IDLETIME", database, key, version, now_ms)
 
     def frequency(self, database: int, key: bytes) -> int:
-        return self._answer(b"FREQ", database, key)
+        return self._query(b"FREQ", database, key)
 
-    def _answer(self, what: bytes, database: int, key: bytes, *numbers: int) -> int:
-        words = (b"USES", what, b"%d" % database, key, *(b"%d" % each for each in numbers))
-        ((_, *answer),) = self._ask([words])
+    def _query(self, what: bytes, database: int, key: bytes, *numbers: int) -> int:
+        args = (b"USES", what, b"%d" % database, key, *(b"%d" % each for each in numbers))
+        ((_, *answer),) = self._query_server([args])
         if len(answer) > 1:
             raise BadRequestError(answer[1].decode())
         return int(answer[0])
 
 
-class CopiedKeyspace(Keyspace):
+class WorkerKeyspace(Keyspace):
     """The worker's cache of one database's keys, filled on demand."""
 
     def __init__(
         self,
-        moment: Moment,
+        context: ExecutionContext,
         number: int,
         databases: Databases[Keyspace],
-        blocks: CopiedBlocks,
-        ask: Ask,
-        read_ahead: ReadAhead,
+        blocks: WorkerBlocks,
+        query_server: QueryServer,
+        prefetcher: Prefetcher,
     ) -> None:
-        super().__init__(moment, number, databases, blocks)
-        self._copied_blocks = blocks
-        self._ask = ask
-        self._read_ahead = read_ahead
-        self._origin = number  # its number on the server, which differs after SWAPDB
+        super().__init__(context, number, databases, blocks)
+        self._worker_blocks = blocks
+        self._query_server = query_server
+        self._prefetcher = prefetcher
+        self._server_database = number  # its number on the server, which differs after SWAPDB
         self._known: set[bytes] = set()  # keys whose value, or absence, is cached
         # Whether all key names are cached. Keys outside ``_known`` then hold a placeholder.
         self._has_names = False
         # Prefetched rows that no script has used yet, each with the pattern that predicted it.
-        self._ahead: dict[bytes, tuple[Walk, Argv]] = {}
+        self._prefetched: dict[bytes, tuple[AccessPattern, Argv]] = {}
         self._record_hash = _no_hash  # the worker needs no state hash
 
     # ---- Between batches ----
 
-    def forget_changes(self) -> bool:
+    def discard_changes(self) -> bool:
         """Discard the scripts' changes. Returns False if the whole keyspace must be replaced."""
         flush = self.begin_flush()
-        self.changes.end_flush(flush, saved=True)
+        self.dirty.end_flush(flush, saved=True)
         for key in flush.keys:
-            self.learn(key)
+            self.load_row(key)
             self._known.discard(key)
         return not (flush.clear or self._has_names)
 
-    def learn(self, key: bytes, *row: bytes) -> None:
+    def load_row(self, key: bytes, *row: bytes) -> None:
         """Load a key's row from the server. An empty row means that the key does not exist."""
         self._known.add(key)
-        self._ahead.pop(key, None)
+        self._prefetched.pop(key, None)
         if row:
-            version, deadline, value, *is_text = row
+            version, expiry, value, *is_text = row
             held = value.decode("latin-1") if is_text else value
-            self._add(key, int(version), int(deadline), held)
+            self._store_row(key, int(version), int(expiry), held)
         elif key in self._values:
-            for each in (self._values, self._versions, self._deadlines, self._expiring_hashes):
+            for each in (self._values, self._versions, self._expiries, self._expiring_hashes):
                 each.pop(key, None)
 
-    def _add(self, key: bytes, version: int, deadline: int, value: Value) -> None:
+    def _store_row(self, key: bytes, version: int, expiry: int, value: Value) -> None:
         """Like ``load``, but skips what no command sees: the state hash and the expiry order."""
         self._values[key], self._versions[key] = value, version
-        if deadline:
-            self._deadlines[key] = Deadline(deadline)
+        if expiry:
+            self._expiries[key] = ExpiryTime(expiry)
         else:
-            self._deadlines.pop(key, None)
-        if next_deadlines(value):
+            self._expiries.pop(key, None)
+        if next_field_expiries(value):
             self._expiring_hashes[key] = None
         else:
             self._expiring_hashes.pop(key, None)
 
     # ---- Fetching ----
 
-    def _need(self, keys: Iterable[bytes]) -> None:
-        lacking, known, ahead = [], self._known, self._ahead
+    def _ensure_cached(self, keys: Iterable[bytes]) -> None:
+        missing, known, ahead = [], self._known, self._prefetched
         for key in keys:
             if key in known or (self._has_names and key not in self._values):
                 continue
             if key not in ahead:
-                lacking.append(key)
+                missing.append(key)
                 continue
             walk, row = ahead.pop(key)
             walk.used += 1
             if row:
-                self.learn(key, *row)
+                self.load_row(key, *row)
             else:
                 known.add(key)
-        if lacking:
-            self._fetch(lacking)
+        if missing:
+            self._fetch(missing)
 
-    def _fetch(self, lacking: Sequence[bytes]) -> None:
+    def _fetch(self, missing: Sequence[bytes]) -> None:
         """Fetch the rows of these keys, and prefetch those that scripts will probably need next."""
-        known, came = self._known, self._ahead
+        known, prefetched = self._known, self._prefetched
         names = self._values if self._has_names else None
-        ahead: dict[bytes, Walk] = {}
+        ahead: dict[bytes, AccessPattern] = {}
 
         def is_new(key: bytes) -> bool:
-            if key in known or key in came or key in ahead or key in lacking:
+            if key in known or key in prefetched or key in ahead or key in missing:
                 return False
             return names is None or key in names
 
-        if len(lacking) <= _TOGETHER_MAX:
-            for key in lacking:
-                ahead |= self._read_ahead.next_keys(key, is_new)
-        numbers = self._origin, len(lacking)
-        question = (b"ROWS", *(b"%d" % number for number in numbers), *lacking, *ahead)
-        for table, *row in self._ask([question]):
+        if len(missing) <= _PREFETCH_MISSES_MAX:
+            for key in missing:
+                ahead |= self._prefetcher.predict_keys(key, is_new)
+        numbers = self._server_database, len(missing)
+        query = (b"ROWS", *(b"%d" % number for number in numbers), *missing, *ahead)
+        for table, *row in self._query_server([query]):
             if table == b"MISSING":
                 for key in row:
-                    self._take(key, (), ahead)
+                    self._load_fetched(key, (), ahead)
             elif table.isdigit():
-                self._take(row[0], row[1:], ahead)
+                self._load_fetched(row[0], row[1:], ahead)
             else:
-                self._copied_blocks.take(table, *row)
+                self._worker_blocks.load_row(table, *row)
 
-    def _take(self, key: bytes, row: Argv, ahead: Mapping[bytes, Walk]) -> None:
+    def _load_fetched(self, key: bytes, row: Argv, ahead: Mapping[bytes, AccessPattern]) -> None:
         """Load a fetched row, or set it aside if it was only prefetched."""
         if key in ahead:
-            ahead[key].ahead += 1
-            self._ahead[key] = ahead[key], row
+            ahead[key].prefetched += 1
+            self._prefetched[key] = ahead[key], row
         else:
-            self.learn(key, *row)
+            self.load_row(key, *row)
 
-    def next_popped(self, name: str, argv: Argv) -> Iterator[Reply]:
+    def peek_next_pops(self, name: str, argv: Argv) -> Iterator[Reply]:
         """Yield what further pops would return, without affecting the hit and miss counters."""
-        key, moment = argv[1], self.moment
+        key, context = argv[1], self.context
         if key not in self._known or not self.is_alive(key):
             return
-        looked = moment.hits, moment.misses
+        counters = context.hits, context.misses
         with suppress(WrongTypeError):
             is_first = name in ("LPOP", "ZPOPMIN") or (
                 name == "LMOVE" and argv[3].upper() == b"LEFT"
             )
-            bounds = (b"0", b"%d" % _POPPED_MAX) if is_first else (b"-%d" % _POPPED_MAX, b"-1")
+            bounds = (b"0", b"%d" % _PEEK_MAX) if is_first else (b"-%d" % _PEEK_MAX, b"-1")
             name = "ZRANGE" if name.startswith("Z") else "LRANGE"
-            found = FUNCTIONS[name](self, [name.encode(), key, *bounds])
+            found = COMMAND_FUNCTIONS[name](self, [name.encode(), key, *bounds])
             assert isinstance(found, list)
             yield found if is_first else found[::-1]
-        moment.hits, moment.misses = looked
+        context.hits, context.misses = counters
 
-    def _need_names(self) -> None:
+    def _fetch_key_names(self) -> None:
         if self._has_names:
             return
-        ((_, *words),) = self._ask([[b"NAMES", b"%d" % self._origin]])
-        pairs = zip(words[::2], words[1::2], strict=True)
-        for key, deadline in pairs:
+        ((_, *args),) = self._query_server([[b"NAMES", b"%d" % self._server_database]])
+        pairs = zip(args[::2], args[1::2], strict=True)
+        for key, expiry in pairs:
             if key not in self._known:
-                self._add(key, 1, int(deadline), b"")
+                self._store_row(key, 1, int(expiry), b"")
         self._has_names = True
 
     # ---- The interface for commands ----
 
     def __len__(self) -> int:
-        self._need_names()
+        self._fetch_key_names()
         return super().__len__()
 
     def __iter__(self) -> Iterator[bytes]:
-        self._need_names()
+        self._fetch_key_names()
         return super().__iter__()
 
     def get(self, key: bytes) -> Value | None:
         if key not in self._known:
-            self._need((key,))
+            self._ensure_cached((key,))
         return super().get(key)
 
-    def order(self) -> KeyOrder:
-        self._need_names()
-        return super().order()
+    def scan_order(self) -> ScanOrder:
+        self._fetch_key_names()
+        return super().scan_order()
 
     def report_expired(self, keys: Iterable[bytes]) -> None:
         """Fetch all keys of a multi-key read in one query.
@@ -477,8 +488,8 @@ class CopiedKeyspace(Keyspace):
         report them.
         """
         keys = list(keys)
-        self._need(keys)
-        if self._deadlines or self._expiring_hashes:
+        self._ensure_cached(keys)
+        if self._expiries or self._expiring_hashes:
             for key in keys:
                 super().get(key)
 
@@ -486,19 +497,19 @@ class CopiedKeyspace(Keyspace):
         self,
         key: bytes,
         value: Value,
-        deadline: Deadline | None = None,
+        expiry: ExpiryTime | None = None,
         event: str = "set",
         *,
         keeps_blocks: bool = False,
         keeps_version: bool = False,
     ) -> None:
         if key not in self._known:
-            if deadline is not None:  # an expiry in the past changes only an existing key
-                self._need((key,))
+            if expiry is not None:  # an expiry in the past changes only an existing key
+                self._ensure_cached((key,))
             self._known.add(key)
-            self._ahead.pop(key, None)
+            self._prefetched.pop(key, None)
         super().put(
-            *(key, value, deadline, event), keeps_blocks=keeps_blocks, keeps_version=keeps_version
+            *(key, value, expiry, event), keeps_blocks=keeps_blocks, keeps_version=keeps_version
         )
 
     def clear(self) -> None:
@@ -506,13 +517,16 @@ class CopiedKeyspace(Keyspace):
         self._has_names = True
 
     def swap(self, other: Keyspace) -> None:
-        assert isinstance(other, CopiedKeyspace)
+        assert isinstance(other, WorkerKeyspace)
         super().swap(other)
         self._known, other._known = other._known, self._known
-        self._ahead, other._ahead = other._ahead, self._ahead
+        self._prefetched, other._prefetched = other._prefetched, self._prefetched
         self._has_names, other._has_names = other._has_names, self._has_names
-        self._origin, other._origin = other._origin, self._origin
+        self._server_database, other._server_database = (
+            other._server_database,
+            self._server_database,
+        )
 
 
-def _no_hash(key: bytes, value: Value, version: int, deadline: int) -> int:
+def _no_hash(key: bytes, value: Value, version: int, expiry: int) -> int:
     return 0

@@ -8,7 +8,7 @@ from functools import partial
 from queue import SimpleQueue
 
 
-class Gate:
+class WriteGate:
     """Defers proposals while closed, and submits them when it opens."""
 
     def __init__(self, on_open: Callable[[], None]) -> None:
@@ -17,23 +17,23 @@ class Gate:
         # through while the gate closes may cause a conflict, and the batch then reruns.
         self.is_closed = False
         self._lock = threading.Lock()
-        self._kept: list[Callable[[], None]] = []
+        self._deferred: list[Callable[[], None]] = []
 
-    def keep(self, propose: Callable[[], None]) -> bool:
+    def defer_if_closed(self, propose: Callable[[], None]) -> bool:
         """If the gate is closed, queue ``propose`` to be called by ``open`` and return True."""
         with self._lock:
             if self.is_closed:
-                self._kept.append(propose)
+                self._deferred.append(propose)
             return self.is_closed
 
     @property
-    def has_kept(self) -> bool:
+    def has_deferred(self) -> bool:
         """Whether any proposal is waiting for the gate to open."""
-        return bool(self._kept)
+        return bool(self._deferred)
 
-    def wait(self) -> None:
+    def wait_until_open(self) -> None:
         opened: SimpleQueue[None] = SimpleQueue()
-        if self.keep(partial(opened.put, None)):
+        if self.defer_if_closed(partial(opened.put, None)):
             opened.get()
 
     def close(self) -> None:
@@ -46,7 +46,7 @@ class Gate:
             return
         with self._lock:
             self.is_closed = False
-            kept, self._kept = self._kept, []
-        for propose in kept:
+            deferred, self._deferred = self._deferred, []
+        for propose in deferred:
             propose()
         self._on_open()

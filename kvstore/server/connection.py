@@ -47,22 +47,28 @@ from typing import Final
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import AccessError
 from kvstore.feeds.blocking.pop_acks import Delivery
-from kvstore.feeds.output_buffers import TwoWaySocket, grouped
+from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
 from kvstore.protocol import resp
-from kvstore.protocol.fast_path import PLAIN
-from kvstore.protocol.parser import Item
-from kvstore.protocol.replies import REPLIES_BYTES_MAX, Argv, Encoded, joined, reply_size_bytes
+from kvstore.protocol.fast_path import FAST_PATH_TYPES
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import (
+    REPLIES_BYTES_MAX,
+    Argv,
+    Encoded,
+    join_encoded,
+    reply_size_bytes,
+)
 from kvstore.server import accounting, operations
-from kvstore.server.accounting import arrived
+from kvstore.server.accounting import record_arrival
 from kvstore.server.admission import admit
 from kvstore.server.executor import Executor
-from kvstore.server.pipeline import begun_transaction
+from kvstore.server.pipeline import open_transaction_length
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.sockets import leaves_unread, receive_some, sends_soon
+from kvstore.sockets import closes_with_unread_data, receive_some, wait_readable
 from kvstore.state.store import Result
-from raft.transport.sockets import Receiver, configure, cut, send_without_waiting
+from raft.transport.sockets import SocketReader, configure_socket, send_nonblocking, shutdown_socket
 from raft.transport.tls import TlsSocket
 
 log = logging.getLogger(__name__)
@@ -70,25 +76,25 @@ log = logging.getLogger(__name__)
 RECEIVE_BYTES: Final = 64 * 1024
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
-HELD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
+TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
 # The timeout for a partial request to continue, a reply to be read, or the client's host to
 # respond.
 STALL_S: Final = 60
 LINGER_S: Final = 10.0
-LAST_LOOK_S: Final = (
+FINAL_ACK_WAIT_S: Final = (
     0.2  # how long to watch for a reset from a closing client with an unacknowledged pop
 )
 # Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
 # this, because it also reads from peers, and a peer that seems silent is presumed dead.
-LINES_BYTES_MAX: Final = 64 * 1024
+TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
 
 
-class State(Enum):
+class ConnectionState(Enum):
     """Which thread owns a connection's requests: see the module docstring."""
 
     IDLE = auto()
     BATCHED = auto()
-    FOLLOWED = auto()
+    BACKLOGGED = auto()
     RETURNED = auto()
     LISTENING = auto()
     AWAKE = auto()
@@ -96,7 +102,7 @@ class State(Enum):
 
 # Each request reads these several times, and enum attribute access is five times slower in Python
 # 3.11.
-_IDLE, _BATCHED, _RETURNED = State.IDLE, State.BATCHED, State.RETURNED
+_IDLE, _BATCHED, _RETURNED = ConnectionState.IDLE, ConnectionState.BATCHED, ConnectionState.RETURNED
 
 
 class Connection:
@@ -115,24 +121,24 @@ class Connection:
         self._service = service
         self._register, self._loop = register, service.node.loop
         traffic = service.statistics.traffic
-        self._note_received, self._note_sent = traffic.received.note, traffic.sent.note
+        self._record_received, self._record_sent = traffic.received.record, traffic.sent.record
         self.client = Client(service, sock, address)
         self.executor = Executor(self.client)
-        self._replies_to = self.client.replies_to = TwoWaySocket(
+        self._reply_socket = self.client.reply_socket = DuplexSocket(
             sock, service.replies, STALL_S, self._may_read_ahead
         )
         # Owned by whichever thread is reading: ``raft-loop`` or the client thread.
         self._parser = self.client.parser = RequestParser(service.settings.request_bytes_max)
-        self.items: list[Item] = []  # received, but not yet answered or batched
-        self._at_end = False
+        self.items: list[ParsedRequest] = []  # received, but not yet answered or batched
+        self._at_eof = False
         self._was_reset = False  # the client left data unread
         self._delivery: Delivery | None = None  # the popped element in the batch reply being sent
         # Set by ``stop_reading``. The last line may then be truncated, so an unterminated line is
         # not executed.
-        self._reads_no_more = False
+        self._reading_stopped = False
         # Guards ``state`` while a batch holds requests, when several threads may change it.
         self._lock = threading.Lock()
-        self.state = State.AWAKE
+        self.state = ConnectionState.AWAKE
         # The work that a batch has handed back, in state RETURNED.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
@@ -145,7 +151,7 @@ class Connection:
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
-        self._reads_no_more = self.client.is_ending = True
+        self._reading_stopped = self.client.is_draining = True
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
@@ -153,11 +159,11 @@ class Connection:
 
     def serve(self) -> None:
         """Serve requests until the connection ends. Raises OSError if the client is gone or stalls."""
-        configure(self._sock, self._service.live_settings.silence_s, STALL_S)
+        configure_socket(self._sock, self._service.runtime_config.dead_peer_timeout_s, STALL_S)
         for option in (socket.SO_SNDTIMEO, socket.SO_RCVTIMEO):
-            _set_stall(self._sock, option, STALL_S)
+            _set_socket_timeout(self._sock, option, STALL_S)
         self._service.clients[self.client.id] = self.client
-        self.client.await_pushes = self._await_pushes
+        self.client.wake_for_pushes = self._wake_for_pushes
         self._service.access.log_in_as_default(self.client)
         self._service.statistics.connections_count += 1
         try:
@@ -165,56 +171,56 @@ class Connection:
                 # The first request may have arrived with the end of the handshake, where poll can't
                 # see it.
                 with suppress(BlockingIOError):
-                    self._take(self._sock.recv_all(may_wait=False))
-                self._answer()
-                self._read_the_rest()
-            while not self._is_ending():
+                    self._feed_parser(self._sock.recv_all(may_wait=False))
+                self._execute_items()
+                self._drain_partial_requests()
+            while not self._should_close():
                 self._sleep()
-                self._answer()
-                self._read_the_rest()
-            if self._reads_no_more and self.client.unread:
-                self._was_reset |= leaves_unread(self._sock, LAST_LOOK_S)
+                self._execute_items()
+                self._drain_partial_requests()
+            if self._reading_stopped and self.client.unacked_pops:
+                self._was_reset |= closes_with_unread_data(self._sock, FINAL_ACK_WAIT_S)
             if self._parser.broken:
-                close_gently(self._sock)
+                lingering_close(self._sock)
         except OSError as error:
             self._was_reset |= isinstance(error, ConnectionError)
             raise
         finally:
-            self.client.unread.end(was_reset=self._was_reset)
+            self.client.unacked_pops.on_disconnect(was_reset=self._was_reset)
             del self._service.clients[self.client.id]
-            self._service.live_settings.answered(self.client.id)
+            self._service.runtime_config.end_config_set(self.client.id)
             self._service.blocked.pop(self.client.id, None)
             self.client.unwatch()
-            self.client.await_pushes = lambda: None  # break the reference cycle
+            self.client.wake_for_pushes = lambda: None  # break the reference cycle
             self._stop_pushes()
-            self._service.feeds.tracking.target_left(self.client)
-            self._replies_to.close()
+            self._service.feeds.tracking.on_target_closed(self.client)
+            self._reply_socket.close()
 
     def _stop_pushes(self) -> None:
-        if self.client.outbox is not None:
+        if self.client.output_buffer is not None:
             self.client.stop_listening()
-            self.client.outbox.close()
+            self.client.output_buffer.close()
 
-    def _is_ending(self) -> bool:
-        return self.client.is_leaving or self._parser.broken or self._at_end
+    def _should_close(self) -> bool:
+        return self.client.close_after_reply or self._parser.broken or self._at_eof
 
     def _sleep(self) -> None:
         """Let the event loop read until there is work for this thread."""
         client = self.client
-        client.settle_outbox()
-        is_plain = not (client.takes_pushes or client.muted)
-        self.state = State.IDLE if is_plain else State.LISTENING
+        client.update_output_buffer()
+        is_idle = not (client.receives_pushes or client.replies_to_skip)
+        self.state = ConnectionState.IDLE if is_idle else ConnectionState.LISTENING
         self._register(self)
         if self._service.feeds.tracking.is_target(
             client
         ):  # it may have just become a redirect target
-            self._await_pushes()
+            self._wake_for_pushes()
         self._asleep.acquire()
-        if self.state is State.RETURNED:
+        if self.state is ConnectionState.RETURNED:
             self._loop.unregister(self.fd)
             self.items[:0] = map(list, self._returned)
             self._returned = ()
-            self.state = State.AWAKE
+            self.state = ConnectionState.AWAKE
             self._send_unsent()
         if self._failure is not None:
             raise self._failure
@@ -225,90 +231,98 @@ class Connection:
         if replies is None:
             return
         try:
-            for group in grouped(replies):
+            for group in coalesce_replies(replies):
                 self._send(group)
         except OSError:
             self._was_reset = True
-            self._cut_off()  # the client stalled for STALL_S
+            self._disconnect()  # the client stalled for STALL_S
         finally:
-            self._end_replies()
+            self._on_replies_sent()
 
-    def _await_pushes(self) -> None:
+    def _wake_for_pushes(self) -> None:
         """Wake the client thread so that it sets up for push messages. Any thread."""
-        sleeps = self.state in (State.IDLE, State.BATCHED, State.LISTENING)
-        if sleeps and not self.client.takes_pushes and self._loop.unregister(self.fd):
+        sleeps = self.state in (
+            ConnectionState.IDLE,
+            ConnectionState.BATCHED,
+            ConnectionState.LISTENING,
+        )
+        if sleeps and not self.client.receives_pushes and self._loop.unregister(self.fd):
             self.wake()
 
-    def _answer(self, *, is_sending: bool = True) -> None:
+    def _execute_items(self, *, is_sending: bool = True) -> None:
         """Execute and answer ``items``. ``is_sending`` means that the rest of a partial request is
         coming.
         """
         items, self.items = self.items, []
-        may_hold = is_sending and self.client.user is not None and not self._is_ending()
+        may_hold = is_sending and self.client.user is not None and not self._should_close()
         if may_hold and self._parser.has_partial:
             # An open transaction can wait for its EXEC, and run together with what follows.
-            end = len(items) - begun_transaction(items)
+            end = len(items) - open_transaction_length(items)
             items, self.items = items[:end], items[end:]
-        for replies in grouped(self.executor.answer(items)):
+        for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
-        self._service.live_settings.answered(self.client.id)
+        self._service.runtime_config.end_config_set(self.client.id)
 
-    def _read_the_rest(self) -> None:
+    def _drain_partial_requests(self) -> None:
         """Keep reading and answering until no partial request remains."""
-        while not self._is_ending():
+        while not self._should_close():
             if self._parser.is_paused:
                 self._parse()
-            elif self._replies_to.has_received:
-                self._take(self._replies_to.take())
-            elif self.items and not sends_soon(self._sock, HELD_S):
-                self._answer(is_sending=False)  # the client may be waiting for the reply to MULTI
+            elif self._reply_socket.has_received:
+                self._feed_parser(self._reply_socket.pop_received())
+            elif self.items and not wait_readable(self._sock, TRANSACTION_HOLD_S):
+                self._execute_items(
+                    is_sending=False
+                )  # the client may be waiting for the reply to MULTI
                 continue
             elif self._parser.has_partial:
-                self._take(receive_some(self._sock, PIPELINE_BYTES))
+                self._feed_parser(receive_some(self._sock, PIPELINE_BYTES))
             else:
                 return
-            self._answer()
+            self._execute_items()
 
     def _send(self, replies: Encoded) -> None:
-        if self.client.outbox is None:
-            self._service.replies.send(self._replies_to, replies, self._cut_off)
+        if self.client.output_buffer is None:
+            self._service.replies.send(self._reply_socket, replies, self._disconnect)
         else:
-            self.client.outbox.send(replies, self._replies_to.receive_now)
+            self.client.output_buffer.send(replies, self._reply_socket.receive_now)
 
     def _may_read_ahead(self) -> bool:
         """Whether requests may be buffered while replies are sent."""
         return self.client.user is not None
 
-    def _cut_off(self) -> None:
-        cut(self._sock)
+    def _disconnect(self) -> None:
+        shutdown_socket(self._sock)
 
     # ---- Whichever thread is reading ----
 
-    def _take(self, data: bytes) -> None:
+    def _feed_parser(self, data: bytes) -> None:
         """Parse received bytes into ``items``. Empty data means EOF."""
         if data:
-            self._note_received(len(data))
+            self._record_received(len(data))
             self._parser.feed(data)
             self._parse()
         else:
-            self._at_end = True
-            self._add([] if self._reads_no_more else self._parser.end())
+            self._at_eof = True
+            self._add_items([] if self._reading_stopped else self._parser.take_at_eof())
 
     def _parse(self) -> None:
         """Add the complete requests, under the size limit that applies to this client now."""
         self._parser.set_authenticated(self.client.user is not None)
-        self._add(self._parser.take())
+        self._add_items(self._parser.take())
 
-    def _add(self, items: list[Item]) -> None:
+    def _add_items(self, items: list[ParsedRequest]) -> None:
         self.client.language = self._parser.language
         if items:
-            arrived(self.client, items)
+            record_arrival(self.client, items)
             self.items += items
 
     # ---- Thread raft-loop ----
 
     def read(
-        self, receiver: Receiver, join: Callable[[Connection, Sequence[list[bytes]]], bool]
+        self,
+        receiver: SocketReader,
+        add_to_batch: Callable[[Connection, Sequence[list[bytes]]], bool],
     ) -> bool:
         """Read from the socket and batch the requests. Returns False if the client thread must take over."""
         if self.state is _RETURNED:
@@ -320,21 +334,26 @@ class Connection:
         except OSError as error:  # a silent host may only have lost its network
             data, self._was_reset = b"", isinstance(error, ConnectionError)
         parser = self._parser
-        run = parser.take_whole(data) if self.state is _IDLE else []
-        if type(run) in PLAIN or run:
-            self._note_received(len(data))
-            arrived(self.client, run)
+        commands = parser.parse_complete(data) if self.state is _IDLE else []
+        if type(commands) in FAST_PATH_TYPES or commands:
+            self._record_received(len(data))
+            record_arrival(self.client, commands)
         else:
-            self._take(data)
-        if self.state is not _IDLE or self._at_end or parser.broken or parser.is_paused:
-            self.items += run
+            self._feed_parser(data)
+        if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
+            self.items += commands
             return False
-        return join(self, run)
+        return add_to_batch(self, commands)
 
-    def turn_away(self) -> bool:
+    def reject_unauthorized(self) -> bool:
         """Reject forbidden requests on the event loop, so that a refusal costs no more than serving."""
         client, items = self.client, self.items
-        if client.may_all or client.queue is not None or client.outbox is not None or not items:
+        if (
+            client.is_unrestricted
+            or client.queue is not None
+            or client.output_buffer is not None
+            or not items
+        ):
             return False
         refusals = []
         for item in items:
@@ -343,67 +362,71 @@ class Connection:
                 return False
             refusals.append(refusal)
         self.items = []
-        replies = self.executor.refuse(items, refusals)
+        replies = self.executor.reject_all(items, refusals)
         try:
-            sent = send_without_waiting(self._sock, replies)
-            self._note_sent(sent)
+            sent = send_nonblocking(self._sock, replies)
+            self._record_sent(sent)
         except OSError:  # the client is gone, or is not reading
             sent = 0
         if sent < len(replies):
-            self._cut_off()
+            self._disconnect()
         return True
 
     def wake(self, failure: Exception | None = None) -> None:
         """Wake the client thread, after any batch in flight. The event loop has stopped reading."""
-        if self.client.last.command == "CONFIG|SET":
-            self._service.live_settings.asked(self.client.id)
+        if self.client.last_request.command == "CONFIG|SET":
+            self._service.runtime_config.begin_config_set(self.client.id)
         blocked = None
         with self._lock:
             self._failure = failure
-            if self.state is State.BATCHED:
-                self.state, blocked = State.FOLLOWED, self.client.blocked
-            elif self.state in (State.IDLE, State.LISTENING):
-                self.state = State.AWAKE
+            if self.state is ConnectionState.BATCHED:
+                self.state, blocked = ConnectionState.BACKLOGGED, self.client.blocked
+            elif self.state in (ConnectionState.IDLE, ConnectionState.LISTENING):
+                self.state = ConnectionState.AWAKE
                 self._asleep.release()
         if blocked is not None:  # it sent more or disconnected: keep watching for a disconnect
-            self.client.link.when_gone(partial(self._service.blocked_clients.end, blocked))
+            self.client.socket.watch_disconnect(
+                partial(self._service.blocked_clients.unblock, blocked)
+            )
 
-    def begin_wait(self, request: Request) -> None:
+    def start_blocking(self, request: Request) -> None:
         """Start a blocking command, which counts as batched. Continues in ``_finish_blocking``."""
-        begin_reply = partial(self.executor.begin_reply, request)
-        operations.wait(request, begin_reply, partial(self._end_wait, request, time.monotonic()))
+        begin_reply = partial(self.executor.track_reads, request)
+        operations.start_blocking(
+            request, begin_reply, partial(self._finish_blocking, request, time.monotonic())
+        )
 
-    def _end_wait(
+    def _finish_blocking(
         self, request: Request, began_s: float, result: Result | None, last_index: int
     ) -> None:
-        if self.state is State.FOLLOWED:
-            self.client.link.forget_end()
-        if not operations.waited(request, result, last_index):
-            self.client.is_leaving = True
-            self._end_batch()
+        if self.state is ConnectionState.BACKLOGGED:
+            self.client.socket.unwatch_disconnect()
+        if not operations.finish_blocking(request, result, last_index):
+            self.client.close_after_reply = True
+            self._finish_batch()
             return
         self._delivery = request.delivery
-        accounting.ended(self._service, [request], began_s, last_index)
-        self.reply(request.run, request.results)
+        accounting.record_completion(self._service, [request], began_s, last_index)
+        self.send_results(request.argvs, request.results)
 
     # ---- The thread that completes a batch: it must not block ----
 
-    def take_back(self, run: Sequence[Argv]) -> None:
+    def retry_on_client_thread(self, commands: Sequence[Argv]) -> None:
         """Hand the commands of a failed batch to the client thread. None of them was proposed."""
-        self._returned = run
-        self._return()
+        self._returned = commands
+        self._return_to_thread()
 
-    def _reply_slowly(self, replies: Iterator[Encoded]) -> None:
+    def _defer_replies(self, replies: Iterator[Encoded]) -> None:
         """Hand these replies to the client thread. Continues in ``_send_unsent``."""
         self._unsent = replies
-        self._return()
+        self._return_to_thread()
 
-    def _return(self) -> None:
+    def _return_to_thread(self) -> None:
         with self._lock:
-            self.state = State.RETURNED
+            self.state = ConnectionState.RETURNED
             self._asleep.release()
 
-    def reply(self, run: Sequence[Argv], results: Sequence[Result]) -> None:
+    def send_results(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
         """Send the replies. Commands without a result have yet to run.
 
         A client that does not read can't block this thread: anything slow, and anything that the
@@ -411,80 +434,80 @@ class Connection:
         """
         client = self.client
         data = b""
-        if client.language == "resp" and len(results) == len(run):
-            data = resp.encode_short(results, client.protocol)
+        if client.language == "resp" and len(results) == len(commands):
+            data = resp.encode_short_replies(results, client.protocol)
         if not data:
-            self.executor.state.begin()  # the remaining commands get a fresh timeout
-            replies = self.executor.encoded(run, results)
-            limit_bytes = LINES_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
+            self.executor.runner.start_pipeline()  # the remaining commands get a fresh timeout
+            replies = self.executor.encode_results(commands, results)
+            limit_bytes = TEXT_REPLY_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
             size_bytes = sum(reply_size_bytes(reply) for reply, _ in results)
-            if len(results) < len(run) or size_bytes > limit_bytes:
-                self._reply_slowly(replies)
+            if len(results) < len(commands) or size_bytes > limit_bytes:
+                self._defer_replies(replies)
                 return
-            data = joined(replies)
-        self.answer(data)
+            data = join_encoded(replies)
+        self.send_batch_reply(data)
 
-    def reply_plain(self, request: Request) -> None:
+    def send_fast_path_results(self, request: Request) -> None:
         """Like ``send_results``, for successful fast-path SETs or GETs."""
-        if request.way == "write":
-            self.answer(resp.OK_LINE * request.size)
+        if request.kind == "write":
+            self.send_batch_reply(resp.OK_LINE * request.size)
         elif data := resp.encode_strings(request.strings, self.client.protocol):
-            self.answer(data)
+            self.send_batch_reply(data)
         else:
-            self.reply(request.run, [(value, 0) for value in request.strings])
+            self.send_results(request.argvs, [(value, 0) for value in request.strings])
 
-    def answer(self, data: bytes) -> None:
+    def send_batch_reply(self, data: bytes) -> None:
         """Send encoded replies without blocking, and finish the batch."""
-        cache, outbox = self.client.cache, self.client.outbox
+        cache, outbox = self.client.cache, self.client.output_buffer
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
             # Nothing is added to the output buffer before ``end_reply``.
             is_free = outbox is None or outbox.is_empty
-            count = send_without_waiting(self._sock, data) if is_free else 0
-            self._note_sent(count)
+            count = send_nonblocking(self._sock, data) if is_free else 0
+            self._record_sent(count)
         except BlockingIOError:
             count = 0
         except OSError:
             count = len(data)  # the client is gone, which its thread will notice
             self._was_reset = True
         if count < len(data):
-            self._reply_slowly(iter((data[count:],)))
+            self._defer_replies(iter((data[count:],)))
         else:
-            self._end_batch()
+            self._finish_batch()
 
-    def _end_replies(self) -> None:
+    def _on_replies_sent(self) -> None:
         """Record that all replies of a batch are sent."""
         if self.client.cache is not None:
             self._service.feeds.tracking.end_reply(self.client.cache)
         if self._delivery is not None:
-            self.client.unread.sent(self._delivery)
+            self.client.unacked_pops.on_sent(self._delivery)
             self._delivery = None
 
-    def _end_batch(self) -> None:
+    def _finish_batch(self) -> None:
         """Return to IDLE, or wake the client thread if more requests are queued."""
-        self._end_replies()
+        self._on_replies_sent()
         with self._lock:
             if self.state is _BATCHED:
                 self.state = _IDLE
             else:
-                assert self.state is State.FOLLOWED
-                self.state = State.AWAKE
+                assert self.state is ConnectionState.BACKLOGGED
+                self.state = ConnectionState.AWAKE
                 self._asleep.release()
 
 
-def _set_stall(sock: socket.socket, option: int, seconds: int) -> None:
+def _set_socket_timeout(sock: socket.socket, option: int, seconds: int) -> None:
     """Set a kernel timeout for each send or receive, which costs nothing until it fires."""
     sock.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", seconds, 0))
 
 
-def close_gently(sock: socket.socket) -> None:
+def lingering_close(sock: socket.socket) -> None:
     """Drain the socket so that the client can read the error. Closing with unread input sends a reset."""
     try:
         sock.shutdown(socket.SHUT_WR)
     except OSError:
         return  # the client has reset the connection: ENOTCONN, which is no ConnectionError
-    _set_stall(sock, socket.SO_RCVTIMEO, 1)
+    _set_socket_timeout(sock, socket.SO_RCVTIMEO, 1)
     # A client that is still sending an oversized request reads the reply only afterwards.
     until_s = time.monotonic() + LINGER_S
     while time.monotonic() < until_s and sock.recv(RECEIVE_BYTES):

@@ -20,51 +20,51 @@ from typing import Final
 
 from kvstore.node.task_limit import TaskLimit
 from kvstore.service.client import Client
-from kvstore.settings.open_files import is_one_of_the_last
-from raft.transport.sockets import LISTEN_BACKLOG, bind, cut
+from kvstore.settings.open_files import is_reserved_fd
+from raft.transport.sockets import LISTEN_BACKLOG, bind, shutdown_socket
 from raft.transport.tls import TlsSocket
 
 log = logging.getLogger(__name__)
 
-PLACES_MAX: Final = 64
-LEAVE_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
+SLOTS_MAX: Final = 64
+EVICTION_WAIT_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
 ACCEPT_PAUSE_S: Final = 0.1
-COMPLAINT_PAUSE_S: Final = 10.0
+WARNING_INTERVAL_S: Final = 10.0
 
 
-class Place:
+class ConnectionSlot:
     """One connection's slot in a port's limit."""
 
     def __init__(self, sock: socket.socket) -> None:
         self.client: Client | None = None  # None until the client is identified
         self._sock = sock
-        self._is_cut = False
+        self._is_disconnected = False
 
     @property
-    def has_user(self) -> bool:
+    def is_authenticated(self) -> bool:
         """Whether the client has logged in, or does not need to."""
         return self.client is not None and self.client.user is not None
 
-    def encrypt(self, context: ssl.SSLContext) -> TlsSocket:
+    def start_tls(self, context: ssl.SSLContext) -> TlsSocket:
         """Wrap the socket in TLS. The caller then runs the handshake. Raises OSError."""
         self._sock = encrypted = TlsSocket(self._sock, context)
         # ``disconnect`` sets the flag and then reads _sock, so one of the two shuts this socket
         # down.
-        if self._is_cut:
-            cut(encrypted)
+        if self._is_disconnected:
+            shutdown_socket(encrypted)
         return encrypted
 
-    def cut(self) -> None:
+    def disconnect(self) -> None:
         """Shut the connection down. Any thread."""
-        self._is_cut = True
-        cut(self._sock)
+        self._is_disconnected = True
+        shutdown_socket(self._sock)
 
     def close(self) -> None:
         """Close the current socket, which with TLS is not the one that was accepted."""
         self._sock.close()
 
 
-class Port(socketserver.ThreadingTCPServer):
+class LimitedTCPServer(socketserver.ThreadingTCPServer):
     """A TCP server with a connection limit. It binds on creation, so a port in use fails early."""
 
     daemon_threads = True
@@ -80,19 +80,19 @@ class Port(socketserver.ThreadingTCPServer):
         self._task_limit = TaskLimit()
         self._warned_s = -math.inf  # when a lack of files or threads was last logged
         # Guards the following fields, and is notified when a slot is freed.
-        self._change = threading.Condition()
-        self._taken: dict[object, Place] = {}  # by accepted socket
+        self._slot_freed = threading.Condition()
+        self._slots: dict[object, ConnectionSlot] = {}  # by accepted socket
         # The slots not yet evicted or seen to be authenticated, oldest first.
-        self._strangers: dict[object, Place] = {}
+        self._unauthenticated: dict[object, ConnectionSlot] = {}
 
     @property
-    def places_max(self) -> int:
+    def slots_max(self) -> int:
         """The maximum number of simultaneous connections."""
-        return PLACES_MAX
+        return SLOTS_MAX
 
-    def place_of(self, request: object) -> Place:
+    def slot_of(self, request: object) -> ConnectionSlot:
         """Return the slot of an accepted socket."""
-        return self._taken[request]
+        return self._slots[request]
 
     def handle_error(self, request: object, client_address: object) -> None:
         """Log a connection's error: usually a disconnect. A bug closes only the connection that hit it."""
@@ -116,27 +116,29 @@ class Port(socketserver.ThreadingTCPServer):
             return listening.accept()
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
-                self._complain("can't accept a client: %s", error.strerror)
+                self._warn_throttled("can't accept a client: %s", error.strerror)
                 time.sleep(ACCEPT_PAUSE_S)
             raise  # socketserver then goes on to the next client
 
-    def _complain(self, text: str, *values: object) -> None:
+    def _warn_throttled(self, text: str, *values: object) -> None:
         """Log a warning at most once per WARNING_INTERVAL_S."""
-        if time.monotonic() > self._warned_s + COMPLAINT_PAUSE_S:
+        if time.monotonic() > self._warned_s + WARNING_INTERVAL_S:
             self._warned_s = time.monotonic()
             log.warning(text, *values)
 
     def process_request(self, request: object, client_address: object) -> None:
         """Give a new connection a slot and a thread, or refuse it."""
         assert isinstance(request, socket.socket)
-        if is_one_of_the_last(request.fileno()):
-            self._complain("connection refused: the last open files are for the log (ulimit -n)")
+        if is_reserved_fd(request.fileno()):
+            self._warn_throttled(
+                "connection refused: the last open files are for the log (ulimit -n)"
+            )
             self.refuse(request, "max number of clients reached")
             return
         has_thread = self._task_limit.allows_thread(self.task_reserve_share)
-        if not self._take_place(request, has_thread=has_thread):
+        if not self._acquire_slot(request, has_thread=has_thread):
             if not has_thread:
-                self._complain(
+                self._warn_throttled(
                     "connection refused: the last threads are reserved for the node. Raise the task "
                     "limit (--pids-limit of a container, TasksMax of systemd, ulimit -u)"
                 )
@@ -145,38 +147,38 @@ class Port(socketserver.ThreadingTCPServer):
         try:
             super().process_request(request, client_address)
         except RuntimeError as error:
-            self._complain("connection refused client=%s: %s", client_address, error)
+            self._warn_throttled("connection refused client=%s: %s", client_address, error)
             self.refuse(request, "the server has no thread left for another client")
 
-    def refuse(self, request: socket.socket, why: str) -> None:
+    def refuse(self, request: socket.socket, reason: str) -> None:
         """Close a connection that exceeds the limit. ``reason`` is for the client."""
         self.shutdown_request(request)
 
-    def _take_place(self, sock: socket.socket, *, has_thread: bool) -> bool:
+    def _acquire_slot(self, sock: socket.socket, *, has_thread: bool) -> bool:
         """Take a slot, or return False if users hold them all. May wait for EVICTION_WAIT_S."""
-        with self._change:
-            is_full = len(self._taken) >= self.places_max or not has_thread
-            if is_full and not self._make_room():
+        with self._slot_freed:
+            is_full = len(self._slots) >= self.slots_max or not has_thread
+            if is_full and not self._evict_unauthenticated():
                 return False
-            self._taken[sock] = self._strangers[sock] = Place(sock)
+            self._slots[sock] = self._unauthenticated[sock] = ConnectionSlot(sock)
             return True
 
-    def _make_room(self) -> bool:
+    def _evict_unauthenticated(self) -> bool:
         """Evict the oldest unauthenticated connection. Returns whether its slot was freed."""
-        while self._strangers:
-            oldest = next(iter(self._strangers))
-            if not self._strangers.pop(oldest).has_user:
+        while self._unauthenticated:
+            oldest = next(iter(self._unauthenticated))
+            if not self._unauthenticated.pop(oldest).is_authenticated:
                 break
         else:
             return False
-        self._taken[oldest].cut()
-        return self._change.wait_for(lambda: oldest not in self._taken, LEAVE_S)
+        self._slots[oldest].disconnect()
+        return self._slot_freed.wait_for(lambda: oldest not in self._slots, EVICTION_WAIT_S)
 
     def close_request(self, request: object) -> None:
         """Release the slot. Called for every connection, including refused ones."""
         super().close_request(request)  # type: ignore[arg-type]
-        with self._change:
-            self._strangers.pop(request, None)
-            if (place := self._taken.pop(request, None)) is not None:
-                place.close()
-                self._change.notify()
+        with self._slot_freed:
+            self._unauthenticated.pop(request, None)
+            if (slot := self._slots.pop(request, None)) is not None:
+                slot.close()
+                self._slot_freed.notify()

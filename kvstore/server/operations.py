@@ -18,61 +18,63 @@ from typing import Final
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
-from kvstore.protocol.fast_path import PlainGets, PlainSets
+from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.replies import OK, Argv
-from kvstore.scripts.script_request import Job, OnDone, Outcome, StepFailedError
+from kvstore.scripts.script_request import OnDone, Outcome, ScriptRequest, StepFailedError
 from kvstore.server.admission import admit
 from kvstore.server.request import Request
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import Write
-from kvstore.state.state_machine import results_of, were_stopped
+from kvstore.state.state_machine import were_paused, write_results
 from kvstore.state.store import KeyValueStore, Result
 from raft.core.errors import RaftError
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 # Batched reads hold the store lock for about this long before yielding it.
 READS_S_MAX: Final = 0.05
-PLAIN_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
-GETS_TOGETHER: Final = 4096  # keys per bulk lookup: about 2 ms
+FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
+LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
 _size_of: Final = attrgetter("size")
 
 # ---- Writes --------------------------------------------------------------------------------------
 
 
-def propose(
+def propose_writes(
     service: Service,
     requests: list[Request],
-    on_done: Callable[[Pending], None],
+    on_done: Callable[[PendingRequest], None],
     *,
-    blind: bool,
-    basis: int,
+    ack_before_apply: bool,
+    acl_index: int,
 ) -> None:
     """Propose the requests together, sorting the list into log order. Raises like ``propose_later``."""
-    together: list[Write] = []
-    sets: list[PlainSets] = []
+    writes: list[Write] = []
+    sets: list[FastPathSets] = []
     for request in requests:
-        if type(request.run) is PlainSets:
-            sets.append(request.run)
+        if type(request.argvs) is FastPathSets:
+            sets.append(request.argvs)
         else:
-            together += request.for_log()
-    if sets and together:
-        requests.sort(key=lambda request: type(request.run) is not PlainSets)
-    service.proposals.propose_later(together, on_done, sets=sets, blind=blind, basis=basis)
+            writes += request.log_commands()
+    if sets and writes:
+        requests.sort(key=lambda request: type(request.argvs) is not FastPathSets)
+    service.proposer.propose_later(
+        writes, on_done, sets=sets, ack_before_apply=ack_before_apply, acl_index=acl_index
+    )
 
 
-def written(requests: Sequence[Request], pending: Pending) -> Sequence[Request]:
+def finish_writes(requests: Sequence[Request], pending: PendingRequest) -> Sequence[Request]:
     """Give each request its results. Returns those that ran: writes may be briefly stopped."""
-    results = results_of(pending, sum(map(_size_of, requests)))
+    results = write_results(pending, sum(map(_size_of, requests)))
     are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
     done, begin = [], 0
     for request in requests:
         found = results[begin : begin + request.size]
         begin += request.size
-        if are_sets and type(request.run) is PlainSets:
-            request.results, request.is_plain = found, True
+        if are_sets and type(request.argvs) is FastPathSets:
+            request.results, request.is_fast_path = found, True
             done.append(request)
-        elif not were_stopped(found):
-            request.take(found)
+        elif not were_paused(found):
+            request.set_results(found)
             done.append(request)
     return done
 
@@ -80,24 +82,24 @@ def written(requests: Sequence[Request], pending: Pending) -> Sequence[Request]:
 # ---- Reads ---------------------------------------------------------------------------------------
 
 
-class Unread(Enum):
+class ReadRetryReason(Enum):
     """Why ``execute_reads`` read nothing."""
 
-    BUSY = auto()  # the store lock was not available in time
+    STORE_BUSY = auto()  # the store lock was not available in time
     OUTDATED = auto()  # another node may have led since the barrier
-    RIGHTS = auto()  # since the requests were admitted
-    EXPIRED = auto()  # a key seems expired, which only the log can confirm
+    ACL_CHANGED = auto()  # since the requests were admitted
+    KEY_EXPIRED = auto()  # a key seems expired, which only the log can confirm
 
 
-def read(
+def execute_reads(
     service: Service,
     requests: Sequence[Request],
     *,
     now_ms: int,
-    rights: int,
-    since: Pending | None = None,
+    acl_revision: int,
+    barrier: PendingRequest | None = None,
     wait_s: float = -1,
-) -> Unread | None:
+) -> ReadRetryReason | None:
     """Execute as many of the reads as fit in READS_S_MAX.
 
     ``acl_revision`` is the ACL revision at admission. ``barrier`` is the completed read barrier, or
@@ -105,31 +107,39 @@ def read(
     """
     machine = service.machine
     if not machine.lock.acquire(timeout=wait_s):
-        return Unread.BUSY
+        return ReadRetryReason.STORE_BUSY
     try:
-        if since is not None and service.node.is_outdated(since):
-            return Unread.OUTDATED
-        if machine.store.users_revision != rights:
-            return Unread.RIGHTS
-        store, is_stale, slow_s = machine.store, since is None, machine.slow_log.slower_than_s
+        if barrier is not None and service.node.is_outdated(barrier):
+            return ReadRetryReason.OUTDATED
+        if machine.store.users_revision != acl_revision:
+            return ReadRetryReason.ACL_CHANGED
+        store, is_stale, slow_s = machine.store, barrier is None, machine.slow_log.slower_than_s
         until_s = time.monotonic() + READS_S_MAX
-        left = _read_gets(store, requests, now_ms, until_s) if slow_s >= PLAIN_S_MAX else requests
+        remaining = (
+            _read_fast_path_gets(store, requests, now_ms, until_s)
+            if slow_s >= FAST_GET_S_MAX
+            else requests
+        )
         now_s = time.monotonic()
-        for request in left:
+        for request in remaining:
             results: list[Result] = []
-            began_s, run = now_s, request.for_store()
-            is_quick = len(run) == 1 or (type(run) is PlainGets and slow_s >= PLAIN_S_MAX)
-            reads = run if is_quick else _timed(request, run, until_s)
+            began_s, commands = now_s, request.read_commands()
+            is_quick = len(commands) == 1 or (
+                type(commands) is FastPathGets and slow_s >= FAST_GET_S_MAX
+            )
+            reads = commands if is_quick else _timed_commands(request, commands, until_s)
             try:
-                store.read_run(reads, now_ms, results, database=request.database, stale=is_stale)
+                store.read_commands(
+                    reads, now_ms, results, database=request.database, stale=is_stale
+                )
             except ExpiredKeysError:
                 if len(requests) == 1 and not results:
-                    return Unread.EXPIRED
+                    return ReadRetryReason.KEY_EXPIRED
             if results:
-                request.take(results)
+                request.set_results(results)
             now_s = time.monotonic()
-            if now_s - began_s >= slow_s and len(run) == 1:
-                _note_time(request, run[0], now_s - began_s)
+            if now_s - began_s >= slow_s and len(commands) == 1:
+                _log_if_slow(request, commands[0], now_s - began_s)
             if now_s > until_s:
                 break
     finally:
@@ -137,92 +147,101 @@ def read(
     return None
 
 
-def _read_gets(
+def _read_fast_path_gets(
     store: KeyValueStore, requests: Sequence[Request], now_ms: int, until_s: float
 ) -> list[Request]:
     """Look up all fast-path GETs in bulk until ``until_s``. Returns the requests to read one by one."""
-    left: list[Request] = []
+    remaining: list[Request] = []
     gets: list[Request] = []
     names: list[bytes] = []
     for request in requests:
-        run = request.run
-        if type(run) is not PlainGets:
-            left.append(request)
+        commands = request.argvs
+        if type(commands) is not FastPathGets:
+            remaining.append(request)
             continue
-        if gets and (request.database != gets[0].database or len(names) >= GETS_TOGETHER):
-            left += _look_up(store, gets, names, now_ms)
+        if gets and (request.database != gets[0].database or len(names) >= LOOKUP_KEYS_MAX):
+            remaining += _bulk_lookup(store, gets, names, now_ms)
             if time.monotonic() > until_s:
-                return left
+                return remaining
             gets, names = [], []
         gets.append(request)
-        names += run.keys
-    return left + _look_up(store, gets, names, now_ms) if gets else left
+        names += commands.keys
+    return remaining + _bulk_lookup(store, gets, names, now_ms) if gets else remaining
 
 
-def _look_up(
+def _bulk_lookup(
     store: KeyValueStore, gets: list[Request], names: list[bytes], now_ms: int
 ) -> list[Request]:
     """Set each request's ``strings``. Returns those with an expired key or a value that is not a
     short string.
     """
-    values = store.strings(gets[0].database, names, now_ms)
+    values = store.get_strings(gets[0].database, names, now_ms)
     if values is None and len(gets) == 1:
         return gets
-    left, begin = [], 0
+    remaining, begin = [], 0
     for request in gets:
         end = begin + request.size
         if values is None:
-            left += _look_up(store, [request], names[begin:end], now_ms)
+            remaining += _bulk_lookup(store, [request], names[begin:end], now_ms)
         else:
-            request.strings, request.is_plain = values[begin:end], True
+            request.strings, request.is_fast_path = values[begin:end], True
         begin = end
-    return left
+    return remaining
 
 
-def _timed(request: Request, run: Iterable[Argv], until_s: float) -> Iterator[Argv]:
+def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
     """Yield a request's commands until ``until_s``, timing each for the slow log."""
     now_s = time.monotonic()
-    for argv in run:
+    for argv in commands:
         began_s = now_s
         try:
             yield argv
         finally:  # also if a large reply makes this the last command
             now_s = time.monotonic()
-            _note_time(request, argv, now_s - began_s)
+            _log_if_slow(request, argv, now_s - began_s)
         if now_s > until_s:
             return
 
 
-def _note_time(request: Request, argv: Argv, took_s: float) -> None:
+def _log_if_slow(request: Request, argv: Argv, took_s: float) -> None:
     client = request.client
     slow_log = client.service.machine.slow_log
     if took_s >= slow_log.slower_than_s:
-        slow_log.note(took_s, [argv], client.link.address, client.name)
+        slow_log.record(took_s, [argv], client.socket.address, client.name)
 
 
 # ---- Scripts -------------------------------------------------------------------------------------
 
 
-def run_scripts(
+def submit_scripts(
     service: Service, requests: Sequence[Request], on_done: Callable[[Request, Outcome, int], None]
 ) -> None:
     """Submit script requests, to run locally or on the primary. Continues in ``on_done``."""
-    service.run_jobs([_job(request, partial(on_done, request)) for request in requests])
-
-
-def _job(request: Request, on_done: OnDone) -> Job:
-    client = request.client
-    who = client.link.address, client.name
-    return Job(
-        *(request.commands(), client.user, client.protocol, request.watched, on_done, *who),
-        steps=request.steps,
-        touches=client.touches,
+    service.run_scripts(
+        [_to_script_request(request, partial(on_done, request)) for request in requests]
     )
 
 
-def ran(request: Request, outcome: Outcome, last_index: int) -> RaftError | None:
+def _to_script_request(request: Request, on_done: OnDone) -> ScriptRequest:
+    client = request.client
+    who = client.socket.address, client.name
+    return ScriptRequest(
+        *(
+            request.enveloped_commands(),
+            client.user,
+            client.protocol,
+            request.watched,
+            on_done,
+            *who,
+        ),
+        steps=request.steps,
+        touches=client.touches_keys,
+    )
+
+
+def finish_script(request: Request, outcome: Outcome, last_index: int) -> RaftError | None:
     """Store the script's replies or error on the request. Returns the error if no node could run it."""
-    request.client.note_write(last_index)
+    request.client.record_write(last_index)
     if isinstance(outcome, RaftError):
         return outcome
     if isinstance(outcome, StepFailedError):
@@ -230,19 +249,19 @@ def ran(request: Request, outcome: Outcome, last_index: int) -> RaftError | None
     elif isinstance(outcome, KVError):
         request.fail_scripts(outcome)
     else:
-        request.take_replies(outcome)
+        request.set_script_replies(outcome)
     return None
 
 
 # ---- Blocking commands ----
 
 
-def wait(
+def start_blocking(
     request: Request, on_read: Callable[[], None], on_done: Callable[[Result | None, int], None]
 ) -> BlockedClient:
     """Start a command that blocks if no element is available. See ``BlockedClient`` for the callbacks."""
     client = request.client
-    (argv,) = request.run
+    (argv,) = request.argvs
 
     def refusal() -> KVError | None:
         found = admit(client, [*argv])
@@ -253,24 +272,24 @@ def wait(
     blocked = client.blocked = BlockedClient(
         *(argv, request.database, refusal, on_read, on_done), client.cache
     )
-    client.note_blocked()
-    client.show([argv])
-    request.was_shown = True
-    client.service.blocked_clients.begin(blocked)
+    client.update_blocked_index()
+    client.feed_monitors([argv])
+    request.was_monitored = True
+    client.service.blocked_clients.block(blocked)
     return blocked
 
 
-def waited(request: Request, result: Result | None, last_index: int) -> bool:
+def finish_blocking(request: Request, result: Result | None, last_index: int) -> bool:
     """Store the result on the request. Returns False if the client left; its element is then requeued."""
     client = request.client
     assert client.blocked is not None
     blocked = client.blocked
-    client.end_wait()
-    if result is None or client.unread.misses(blocked.delivery):
+    client.finish_blocking()
+    if result is None or client.unacked_pops.requeue_if_disconnected(blocked.delivery):
         return False
-    if not blocked.places:  # it never blocked, so it is timed like any other command
-        request.way = "read" if blocked.is_reading else "write"
-    client.note_write(last_index)
+    if not blocked.wait_entries:  # it never blocked, so it is timed like any other command
+        request.kind = "read" if blocked.is_reading else "write"
+    client.record_write(last_index)
     request.delivery = blocked.delivery
-    request.take([result])
+    request.set_results([result])
     return True

@@ -18,7 +18,7 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.service.client import Client
-from kvstore.state.migration import StoppedError
+from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
 
 # Reply types that are never large. They are the most common, so they are checked first.
@@ -36,23 +36,23 @@ class LoadingError(NoPrimaryError):
     resp_code = resp.LOADING
 
 
-def as_told(client: Client, error: KVError) -> KVError:
+def error_for_client(client: Client, error: KVError) -> KVError:
     """Replace MOVED or CLUSTERDOWN with LOADING if the client is not cluster-aware."""
-    if type(error) not in (NoPrimaryError, NotPrimaryError, StoppedError):
+    if type(error) not in (NoPrimaryError, NotPrimaryError, WritesPausedError):
         return error
-    if client.knows_map or client.is_readonly or not client.may_be_served:
+    if client.is_cluster_aware or client.is_readonly or not client.may_be_served_by_any_node:
         return error
-    why = client.service.node.stands_still or str(error).rstrip(".")
-    return LoadingError(f"{why}. To find out more: cluster_manager.py --action status")
+    reason = client.service.node.halt_reason or str(error).rstrip(".")
+    return LoadingError(f"{reason}. To find out more: cluster_manager.py --action status")
 
 
 def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes:
     """Encode the reply to a command. An empty ``argv`` selects no command-specific format."""
     if isinstance(reply, KVError):
-        reply = as_told(client, reply)
+        reply = error_for_client(client, reply)
     if client.language == "lines":
         return text_protocol.encode_reply(argv, reply, revision)
-    slot = _slot(argv) if isinstance(reply, NotPrimaryError) else 0
+    slot = _hash_slot(argv) if isinstance(reply, NotPrimaryError) else 0
     return resp.encode_reply(reply, client.protocol, slot)
 
 
@@ -66,11 +66,11 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
                 line = encode(client, argv, reply, revision)
             yield line
         else:
-            yield resp.encode_pieces(reply, client.protocol)
+            yield resp.encode_chunked(reply, client.protocol)
 
 
-def _slot(argv: Argv) -> int:
+def _hash_slot(argv: Argv) -> int:
     """The hash slot that MOVED names for cluster clients; there is one shard with all slots."""
-    argv = registry.acting(argv)
+    argv = registry.unwrap_session(argv)
     keys = registry.keys_of(registry.lookup(argv), argv)
     return registry.crc16_slot(keys[0]) if keys else 0

@@ -30,23 +30,23 @@ from kvstore.errors import (
 )
 from kvstore.scripts.script_request import Outcome
 from kvstore.server import accounting, admission, operations
-from kvstore.server.operations import Unread
+from kvstore.server.operations import ReadRetryReason
 from kvstore.server.request import Request, Transaction
 from kvstore.service.client import Client
-from kvstore.state.internal_entries import clock_due
+from kvstore.state.internal_entries import due_clock_entry
 from kvstore.state.store import Result
 from kvstore.version import USERS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, OutdatedError, RaftError
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
-HOLD_S: Final = 1.5
-STOP_LOOK_S: Final = 0.02
+PRIMARY_WAIT_S: Final = 1.5
+STOPPED_WRITES_POLL_S: Final = 0.02
 # The most arguments of a blocking command. The event loop handles each of its keys and must not
 # stall: with a million keys, a primary was presumed dead.
-WAIT_WORDS_MAX: Final = 10_000
+BLOCKING_ARGS_MAX: Final = 10_000
 
 
-class ReplicatedState:
+class RequestRunner:
     """Runs one client's requests against the replicated store, waiting and retrying as needed."""
 
     def __init__(self, client: Client) -> None:
@@ -59,38 +59,42 @@ class ReplicatedState:
         self._refusal: KVError | None = None
         # The user, ACL index and ACL revision from just before the current request was admitted.
         self._user: User | None = None
-        self._basis = self._rights = 0
+        self._acl_index = self._acl_revision = 0
 
-    def begin(self) -> None:
+    def start_pipeline(self) -> None:
         """Reset the timeout for a new pipeline.
 
         A closing client's last commands count as one pipeline, however they arrive.
         """
-        if self._refusal is None or not self._client.is_ending:
+        if self._refusal is None or not self._client.is_draining:
             self._held_until_s = self._refusal = None
 
-    def begin_check(self) -> None:
+    def snapshot_acl(self) -> None:
         """Record the user and the ACL version just before admission."""
         machine = self._machine
-        self._basis, self._rights = machine.users_index, machine.told_users
+        self._acl_index, self._acl_revision = machine.users_index, machine.notified_users_revision
         self._user = self._client.user
 
-    def carry_out(self, request: Request, *, blind: bool = False) -> None:
+    def execute(self, request: Request, *, ack_before_apply: bool = False) -> None:
         """Execute a non-blocking request, and set its results or its error."""
         began_s = time.monotonic()
-        if request.way == "read":
-            error = self.look_up(request)
-        elif request.way == "script":
+        if request.kind == "read":
+            error = self.execute_read(request)
+        elif request.kind == "script":
             error = self._run_script(request)
         else:
-            error = self._write(request, blind=blind)
+            error = self._write(request, ack_before_apply=ack_before_apply)
         request.error = error or request.error
         if request.error is None:
-            accounting.ended(self._service, [request], began_s, self._client.last_write_index)
+            accounting.record_completion(
+                self._service, [request], began_s, self._client.last_write_index
+            )
 
     # ---- Retries ----
 
-    def hold(self, attempt: Callable[[], object], *, needs_primary: bool = True) -> KVError | None:
+    def run_with_retry(
+        self, attempt: Callable[[], object], *, needs_primary: bool = True
+    ) -> KVError | None:
         """Call ``attempt``, retrying for up to PRIMARY_WAIT_S on leadership errors. Returns its error.
 
         The timeout covers a whole pipeline, so a thousand requests wait only once. After one is
@@ -109,14 +113,14 @@ class ReplicatedState:
             try:
                 attempt()
             except (NoLeaderError, NotLeaderError) as error:
-                if self._is_final(error):
+                if self._is_final_error(error):
                     refusal = from_raft(error)
-                    self._refusal = refusal if self._client.is_ending else None
+                    self._refusal = refusal if self._client.is_draining else None
                     return refusal
                 if isinstance(error, AskAgainError):
                     continue  # the attempt waited, and there is a primary now
                 if self._held_until_s is None:
-                    self._held_until_s = time.monotonic() + HOLD_S
+                    self._held_until_s = time.monotonic() + PRIMARY_WAIT_S
                 left_s = self._held_until_s - time.monotonic()
                 if left_s <= 0 or self._node.wait_for_leader(left_s) is None:
                     self._refusal = from_raft(error)
@@ -129,167 +133,179 @@ class ReplicatedState:
             else:
                 return None
 
-    def _is_final(self, error: RaftError) -> bool:
+    def _is_final_error(self, error: RaftError) -> bool:
         """Whether retrying on this node is useless for this client."""
         client = self._client
-        if client.is_served:
+        if client.is_served_by_any_node:
             # The client may have retried on another node by now.
-            return client.link.has_left() or self._node.driver.stopping
-        return isinstance(error, NotLeaderError) and not client.may_be_served
+            return client.socket.has_peer_closed() or self._node.driver.stopping
+        return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
 
-    def await_level(self, needed: int) -> KVError | None:
+    def check_level(self, needed: int) -> KVError | None:
         """Return an error if the cluster level is below ``needed``, even after catching up."""
         if self._machine.store.agreement.level >= needed:
             return None
         # A node that has just started may not have applied the level yet.
-        if error := self.hold(self._service.proposals.catch_up):
+        if error := self.run_with_retry(self._service.proposer.catch_up):
             return error
         level = self._machine.store.agreement.level
         return None if level >= needed else NotYetKnownError.at(level, needed)
 
     # ---- Writes ----
 
-    def _write(self, request: Request, *, blind: bool) -> KVError | None:
-        if isinstance(request, Transaction) and (error := self.await_level(USERS_LEVEL)):
+    def _write(self, request: Request, *, ack_before_apply: bool) -> KVError | None:
+        if isinstance(request, Transaction) and (error := self.check_level(USERS_LEVEL)):
             return error
-        done: list[Pending] = []
+        done: list[PendingRequest] = []
 
         def propose() -> None:
             # Built again for each attempt: the timestamp may be known only once there is a primary.
             gate = self._service.scripts.gate
             if gate.is_closed:
-                gate.wait()
-            if not self._client.is_served:
+                gate.wait_until_open()
+            if not self._client.is_served_by_any_node:
                 self._node.check_leading()
-            if clock := self.clock_for(request):
+            if clock := self.clock_entry_for(request):
                 with suppress(RaftError):  # the write itself will meet the same error
                     self._node.propose_later(clock, lambda _: None)
-            done.append(self._propose(request, blind=blind))
+            done.append(self._propose(request, ack_before_apply=ack_before_apply))
 
         while True:
-            error = self.hold(propose)
+            error = self.run_with_retry(propose)
             if error is not None:
                 return error
-            if operations.written([request], done[-1]):
+            if operations.finish_writes([request], done[-1]):
                 break
             # Writes are briefly stopped. Usually this node knows for how long.
-            if not self._service.pause.holds_up(writes=True, wait_s=STOP_LOOK_S):
-                time.sleep(STOP_LOOK_S)
-        last = self._client.last_write_index = done[-1].last
-        if done[-1].blind:
+            if not self._service.pause.wait_if_paused(writes=True, wait_s=STOPPED_WRITES_POLL_S):
+                time.sleep(STOPPED_WRITES_POLL_S)
+        last = self._client.last_write_index = done[-1].last_index
+        if done[-1].ack_before_apply:
             self._client.async_write = last, done[-1].term
         if self._client.cache is not None:
             own = range(last - len(done[-1].commands) + 1, last + 1)
-            self._service.feeds.tracking.own_entries(self._client.cache, own)
+            self._service.feeds.tracking.skip_own_writes(self._client.cache, own)
         return None
 
-    def _propose(self, request: Request, *, blind: bool) -> Pending:
+    def _propose(self, request: Request, *, ack_before_apply: bool) -> PendingRequest:
         while True:
             try:
-                return self._service.proposals.propose(
-                    request.for_log(), blind=blind, basis=self._basis
+                return self._service.proposer.propose(
+                    request.log_commands(),
+                    ack_before_apply=ack_before_apply,
+                    acl_index=self._acl_index,
                 )
             except OutdatedError:
                 if self._client.user is not self._user:
                     text = "the rules of this user have just changed: nothing was done"
                     raise ForbiddenError(text) from None
-                self._basis = self._machine.users_index
+                self._acl_index = self._machine.users_index
 
-    def clock_for(self, request: Request) -> list[bytes]:
+    def clock_entry_for(self, request: Request) -> list[bytes]:
         """Return the clock-offset entry that must precede the request, if any.
 
         Only a write with an absolute (Unix time) expiry needs one.
         """
-        if not any(map(registry.names_unix_time, request.run)):
+        if not any(map(registry.has_absolute_expiry, request.argvs)):
             return []
-        return clock_due(self._node, self._machine.store)
+        return due_clock_entry(self._node, self._machine.store)
 
     # ---- Reads ----
 
     @property
-    def reads_stale(self) -> bool:
+    def allows_stale_reads(self) -> bool:
         """Whether a secondary answers this client from local state, without a read barrier."""
         return self._client.is_readonly and self._service.settings.replica_reads == "stale"
 
-    def look_up(self, request: Request) -> KVError | None:
+    def execute_read(self, request: Request) -> KVError | None:
         """Execute at least the first command of a read request. Returns the error, if any."""
-        if any("sorted" in command.flags for command, _ in islice(request.asked(), 1)):
+        if any("sorted" in spec.flags for spec, _ in islice(request.commands_with_specs(), 1)):
             self._machine.sort_keys(request.database)
-        is_stale = self.reads_stale and not self._node.is_leader
-        if is_stale and (why := self._node.stands_still):
-            return NoPrimaryError(why)
+        is_stale = self.allows_stale_reads and not self._node.is_leader
+        if is_stale and (reason := self._node.halt_reason):
+            return NoPrimaryError(reason)
         if not is_stale:
-            self._service.blocked_clients.wait_until_served(request.parts())
+            self._service.blocked_clients.wait_for_pops(request.commands_with_databases())
         has_expired = False
         while True:
-            barrier = None if is_stale else self._read_barrier(needs_stamp=has_expired)
+            barrier = None if is_stale else self._read_barrier(needs_timestamp=has_expired)
             if isinstance(barrier, KVError):
                 if not has_expired:
                     return barrier
-                request.take([(barrier, 0)])
+                request.set_results([(barrier, 0)])
                 return None
             # With time 0, only keys that the log has expired count as gone, which is permanent.
             known_ms = barrier.cluster_ms if barrier else 0
             now_ms = 0 if has_expired else known_ms or self._service.node.cluster_clock.now_ms()
-            why_not = operations.read(
-                self._service, [request], now_ms=now_ms, rights=self._rights, since=barrier
+            retry_reason = operations.execute_reads(
+                self._service,
+                [request],
+                now_ms=now_ms,
+                acl_revision=self._acl_revision,
+                barrier=barrier,
             )
-            if why_not is None:
+            if retry_reason is None:
                 return None
-            has_expired |= why_not is Unread.EXPIRED
-            if why_not is Unread.RIGHTS:
-                self._rights = self._machine.store.users_revision
-                if error := admission.refusal_since(self._client, request.asked()):
+            has_expired |= retry_reason is ReadRetryReason.KEY_EXPIRED
+            if retry_reason is ReadRetryReason.ACL_CHANGED:
+                self._acl_revision = self._machine.store.users_revision
+                if error := admission.recheck_permissions(
+                    self._client, request.commands_with_specs()
+                ):
                     return error
 
-    def _read_barrier(self, *, needs_stamp: bool) -> Pending | KVError:
+    def _read_barrier(self, *, needs_timestamp: bool) -> PendingRequest | KVError:
         """Wait until the store may be read; see ``RaftNode.read_later``."""
-        done: list[Pending] = []
+        done: list[PendingRequest] = []
 
         def wait() -> None:
             # A node that has just started may learn meanwhile that it can serve this client.
-            may_follow = self._client.is_readonly or self._client.is_served
-            done.append(self._node.read_barrier(may_follow=may_follow, needs_stamp=needs_stamp))
+            forward_to_leader = self._client.is_readonly or self._client.is_served_by_any_node
+            done.append(
+                self._node.read_barrier(
+                    forward_to_leader=forward_to_leader, needs_timestamp=needs_timestamp
+                )
+            )
 
-        return self.hold(wait) or done[0]
+        return self.run_with_retry(wait) or done[0]
 
     # ---- Scripts ----
 
     def _run_script(self, request: Request) -> KVError | None:
         def run() -> None:
             done: SimpleQueue[tuple[Outcome, int]] = SimpleQueue()
-            operations.run_scripts(self._service, [request], lambda _, *end: done.put(end))
-            if error := operations.ran(request, *done.get()):
+            operations.submit_scripts(self._service, [request], lambda _, *end: done.put(end))
+            if error := operations.finish_script(request, *done.get()):
                 raise error
 
-        return self.hold(run)
+        return self.run_with_retry(run)
 
     # ---- Blocking commands ----
 
-    def wait(self, request: Request, on_read: Callable[[], None]) -> None:
+    def execute_blocking(self, request: Request, on_read: Callable[[], None]) -> None:
         """Run a blocking command until it is served, times out, or the client disconnects."""
         client = self._client
-        (argv,) = request.run
-        if len(argv) > WAIT_WORDS_MAX:
-            text = f"a blocking command can have {WAIT_WORDS_MAX} arguments at most"
+        (argv,) = request.argvs
+        if len(argv) > BLOCKING_ARGS_MAX:
+            text = f"a blocking command can have {BLOCKING_ARGS_MAX} arguments at most"
             request.error = TooLargeError(text)
             return
-        may_follow = client.is_readonly and "read" in registry.lookup(argv).flags
-        if not may_follow and (error := self.hold(self._check_served)):
+        forward_to_leader = client.is_readonly and "read" in registry.lookup(argv).flags
+        if not forward_to_leader and (error := self.run_with_retry(self._check_served)):
             request.error = error
             return
         began_s = time.monotonic()
         done: SimpleQueue[tuple[Result | None, int]] = SimpleQueue()
-        blocked = operations.wait(request, on_read, lambda *end: done.put(end))
-        client.link.when_gone(lambda: self._service.blocked_clients.end(blocked))
+        blocked = operations.start_blocking(request, on_read, lambda *end: done.put(end))
+        client.socket.watch_disconnect(lambda: self._service.blocked_clients.unblock(blocked))
         result = done.get()
-        client.link.forget_end()
-        if operations.waited(request, *result):
-            accounting.ended(self._service, [request], began_s, client.last_write_index)
+        client.socket.unwatch_disconnect()
+        if operations.finish_blocking(request, *result):
+            accounting.record_completion(self._service, [request], began_s, client.last_write_index)
         else:
-            client.is_leaving = True
+            client.close_after_reply = True
 
     def _check_served(self) -> None:
         """Raise a RaftError if this node can't serve the client."""
-        if not self._client.is_served:
+        if not self._client.is_served_by_any_node:
             self._node.check_leading()

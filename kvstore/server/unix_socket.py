@@ -15,7 +15,7 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from kvstore.server.connection_limit import Port
+from kvstore.server.connection_limit import LimitedTCPServer
 from kvstore.settings.config import SOCKET_MODE
 from raft.transport.sockets import LISTEN_BACKLOG, AddressError
 
@@ -24,10 +24,10 @@ class SocketTakenError(AddressError):
     """Another process listens on the socket path. It may be about to exit."""
 
 
-class UnixSocket(socketserver.UnixStreamServer):
+class UnixSocketListener(socketserver.UnixStreamServer):
     """Accepts clients on a Unix socket. Those that connect early wait in the backlog."""
 
-    def __init__(self, path: Path, port: Port) -> None:
+    def __init__(self, path: Path, port: LimitedTCPServer) -> None:
         """Listen on ``path``. Raises AddressError."""
         listening = listen_at(path)
         super().__init__(str(path), socketserver.BaseRequestHandler, bind_and_activate=False)
@@ -70,7 +70,7 @@ def listen_at(path: Path) -> socket.socket:
         # Otherwise two nodes starting together could both find a stale file, and one would remove
         # the other's new socket.
         fcntl.flock(directory, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        _remove_old(path)
+        _remove_stale_socket(path)
         sock.bind(str(path))
         path.chmod(SOCKET_MODE)
         sock.listen(LISTEN_BACKLOG)
@@ -90,7 +90,7 @@ def listen_at(path: Path) -> socket.socket:
     return sock
 
 
-def _remove_old(path: Path) -> None:
+def _remove_stale_socket(path: Path) -> None:
     """Remove a socket file left by a killed process. Raises AddressError if anything else is there."""
     try:
         is_socket = stat.S_ISSOCK(path.lstat().st_mode)

@@ -19,88 +19,114 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
-from kvstore.version import KEY_USES_LEVEL
+from kvstore.version import KEY_ACCESS_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-USES: Final = b"USES"  # the app message's type
+KEY_ACCESS_MESSAGE: Final = b"USES"  # the app message's type
 _NEW, _KNOWN, _SINCE = b"N", b"K", b"S"
-_TOGETHER_MAX: Final = 5000  # so that heartbeats are not delayed
+_KEYS_PER_MESSAGE_MAX: Final = 5000  # so that heartbeats are not delayed
 _COUNT_MAX: Final = 255  # a byte
 
 
-class UseNotices:
+class KeyAccessGossip:
     """Sends this node's key accesses to its peers, and merges theirs."""
 
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
         self._gaps: Mapping[MemberId, int] = {}  # the node's counts of possible message losses
-        self._untold: Sequence[int] | None = None  # fingerprints; None: nothing to resend
+        self._to_resend: Sequence[int] | None = None  # fingerprints; None: nothing to resend
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """Broadcast new key accesses. Called several times a second, by one thread."""
-        uses, store, clock = self._machine.uses, self._machine.store, self._node.cluster_clock
-        if not clock.is_sure:
+        key_access, store, clock = (
+            self._machine.key_access,
+            self._machine.store,
+            self._node.cluster_clock,
+        )
+        if not clock.is_synchronized:
             return
-        used = uses.settle(clock.now_ms(), store.revision, len(store))
-        if store.agreement.level < KEY_USES_LEVEL:
-            uses.forget()  # older nodes send none, and would crash on this message
+        used = key_access.flush(clock.now_ms(), store.revision, len(store))
+        if store.agreement.level < KEY_ACCESS_LEVEL:
+            key_access.invalidate()  # older nodes send none, and would crash on this message
             return
-        gaps = self._node.peers.notice_gaps
+        gaps = self._node.peers.message_gaps
         if not gaps:
             return  # there is no other node
         marks = [*used]
-        for at in range(0, len(marks), _TOGETHER_MAX):
-            part, counts = marks[at : at + _TOGETHER_MAX], b""
-            if uses.counts:
-                counts = bytes(min(used[mark], _COUNT_MAX) for mark in part)
-            self._tell(uses, _NEW, _packed("I", part), counts)
+        for at in range(0, len(marks), _KEYS_PER_MESSAGE_MAX):
+            chunk, counts = marks[at : at + _KEYS_PER_MESSAGE_MAX], b""
+            if key_access.is_lfu:
+                counts = bytes(min(used[mark], _COUNT_MAX) for mark in chunk)
+            self._broadcast(key_access, _NEW, _pack_numbers("I", chunk), counts)
         if gaps != self._gaps:
-            self._gaps, self._untold = gaps, uses.marks()
-        if self._untold is not None:
-            self._tell_again(uses, self._untold)
+            self._gaps, self._to_resend = gaps, key_access.all_fingerprints()
+        if self._to_resend is not None:
+            self._resend_chunk(key_access, self._to_resend)
 
-    def _tell_again(self, uses: KeyUses, untold: Sequence[int]) -> None:
-        part, self._untold = untold[:_TOGETHER_MAX], untold[_TOGETHER_MAX:]
-        if part:
-            self._tell(uses, _KNOWN, _packed("I", part), _packed("Q", uses.known(part)))
+    def _resend_chunk(self, key_access: KeyAccessTracker, to_resend: Sequence[int]) -> None:
+        chunk, self._to_resend = (
+            to_resend[:_KEYS_PER_MESSAGE_MAX],
+            to_resend[_KEYS_PER_MESSAGE_MAX:],
+        )
+        if chunk:
+            self._broadcast(
+                key_access,
+                _KNOWN,
+                _pack_numbers("I", chunk),
+                _pack_numbers("Q", key_access.export_history(chunk)),
+            )
         else:
-            self._untold = None
-            points = [*chain.from_iterable(uses.changes.points())]
-            self._tell(uses, _SINCE, _packed("Q", [uses.since_ms]), _packed("Q", points))
+            self._to_resend = None
+            points = [*chain.from_iterable(key_access.revision_times.points())]
+            self._broadcast(
+                key_access,
+                _SINCE,
+                _pack_numbers("Q", [key_access.since_ms]),
+                _pack_numbers("Q", points),
+            )
 
-    def _tell(self, uses: KeyUses, kind: bytes, one: bytes, other: bytes) -> None:
-        head = kind + b"%d" % uses.counts
+    def _broadcast(
+        self, key_access: KeyAccessTracker, kind: bytes, first_column: bytes, second_column: bytes
+    ) -> None:
+        head = kind + b"%d" % key_access.is_lfu
         # An older version started here by mistake must survive long enough to report that.
-        notice = encode_payload(0, [USES, head + one, other])
-        self._node.peers.tell_others(notice, level=KEY_USES_LEVEL)
+        message = encode_payload(0, [KEY_ACCESS_MESSAGE, head + first_column, second_column])
+        self._node.peers.broadcast(message, level=KEY_ACCESS_LEVEL)
 
-    def hear(self, one: bytes, other: bytes) -> None:
+    def on_message(self, first_column: bytes, second_column: bytes) -> None:
         """Merge a peer's key access message."""
-        uses, kind, counts, one = self._machine.uses, one[:1], one[1:2], one[2:]
+        key_access, kind, counts, first_column = (
+            self._machine.key_access,
+            first_column[:1],
+            first_column[1:2],
+            first_column[2:],
+        )
         if kind == _NEW:
-            value = 1 if uses.counts else self._node.cluster_clock.now_ms()
-            used = dict.fromkeys(_unpacked("I", one), value)
-            if uses.counts and other:
-                used.update(zip(used, other, strict=True))
-            uses.hear(used)
-        elif counts != b"%d" % uses.counts:
+            value = 1 if key_access.is_lfu else self._node.cluster_clock.now_ms()
+            used = dict.fromkeys(_unpack_numbers("I", first_column), value)
+            if key_access.is_lfu and second_column:
+                used.update(zip(used, second_column, strict=True))
+            key_access.merge_recent(used)
+        elif counts != b"%d" % key_access.is_lfu:
             return  # the peer has another eviction policy, so its data is useless here
         elif kind == _KNOWN:
-            uses.learn(_unpacked("I", one), _unpacked("Q", other))
+            key_access.merge_history(
+                _unpack_numbers("I", first_column), _unpack_numbers("Q", second_column)
+            )
         elif kind == _SINCE:
-            numbers = iter(_unpacked("Q", other))
-            uses.changes.learn(zip(numbers, numbers, strict=True))
-            uses.learn_since(*_unpacked("Q", one))
+            numbers = iter(_unpack_numbers("Q", second_column))
+            key_access.revision_times.merge(zip(numbers, numbers, strict=True))
+            key_access.extend_history_to(*_unpack_numbers("Q", first_column))
 
 
-def _packed(letter: str, numbers: Sequence[int]) -> bytes:
+def _pack_numbers(letter: str, numbers: Sequence[int]) -> bytes:
     return struct.pack(f">{len(numbers)}{letter}", *numbers)
 
 
-def _unpacked(letter: str, data: bytes) -> Sequence[int]:
+def _unpack_numbers(letter: str, data: bytes) -> Sequence[int]:
     return struct.unpack(f">{len(data) // struct.calcsize('>' + letter)}{letter}", data)

@@ -10,19 +10,19 @@ log = logging.getLogger(__name__)
 ANOTHER_CLUSTER: Final = "another cluster"  # this alarm also blocks writes to an empty cluster
 
 
-class Troubles:
+class Alarms:
     """The current alarm text for each subject, or "" for none. Any thread."""
 
     def __init__(self) -> None:
         self._texts: dict[str, str] = {}
 
-    def note(self, about: str, text: str, level: int = logging.WARNING) -> None:
+    def set_alarm(self, about: str, text: str, level: int = logging.WARNING) -> None:
         """Raise an alarm in STATUS and the log. An empty text clears it."""
         if text and text != self._texts.get(about):
             log.log(level, "%s", text)
         self._texts[about] = text
 
-    def about(self, subject: str) -> str:
+    def text_for(self, subject: str) -> str:
         """Return the subject's alarm, or ""."""
         return self._texts.get(subject, "")
 

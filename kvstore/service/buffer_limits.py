@@ -12,26 +12,26 @@ from typing import Final
 from kvstore.feeds.output_buffers import PUSHES_WAITING_BYTES_MAX, BufferLimit
 from kvstore.protocol.arguments import printable
 from kvstore.service.redis_config import INT32_MAX, parse_bytes, parse_number
-from kvstore.state.replica_stream import AWAITED_BYTES_MAX
+from kvstore.state.replica_stream import PENDING_BYTES_MAX
 
 BufferLimits = Mapping[str, BufferLimit]  # by class
 
 DEFAULT_LIMITS: Final[BufferLimits] = {
     "normal": BufferLimit(0),
-    "slave": BufferLimit(AWAITED_BYTES_MAX),
+    "slave": BufferLimit(PENDING_BYTES_MAX),
     "pubsub": BufferLimit(PUSHES_WAITING_BYTES_MAX),
 }
 
 
 def parse_limits(text: bytes) -> BufferLimits:
     """Parse a value such as ``pubsub 64mb 16mb 60``. Raises ValueError with Redis' error text."""
-    words = text.split()
-    if len(words) % 4:
+    args = text.split()
+    if len(args) % 4:
         raise ValueError("Wrong number of arguments in buffer limit configuration.")
     limits = {}
-    for start in range(0, len(words), 4):
-        word, hard, soft, seconds = words[start : start + 4]
-        name = "slave" if word.lower() == b"replica" else printable(word).lower()
+    for start in range(0, len(args), 4):
+        class_name, hard, soft, seconds = args[start : start + 4]
+        name = "slave" if class_name.lower() == b"replica" else printable(class_name).lower()
         if name not in DEFAULT_LIMITS:
             raise ValueError("Invalid client class specified in buffer limit configuration.")
         try:
@@ -45,7 +45,7 @@ def parse_limits(text: bytes) -> BufferLimits:
     return limits
 
 
-def show_limits(limits: BufferLimits) -> str:
+def format_limits(limits: BufferLimits) -> str:
     """Format the limits for CONFIG GET."""
     return " ".join(
         f"{name} {limit.hard_bytes} {limit.soft_bytes} {limit.soft_s}"

@@ -18,36 +18,39 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from kvstore.state.node_numbers import PLACES
+from kvstore.state.node_numbers import NODE_NUMBERS_MAX
 from raft.apply.cluster_clock import ClusterClock
 
 TICKS_PER_MS: Final = 8
 # The starting values for nodes without a number. Ids with a node number have been larger since
 # 2004.
-FIRST_WITHOUT_PLACE: Final = range(2**50, 2**51)
+FALLBACK_START_RANGE: Final = range(2**50, 2**51)
 
 
-class ClientIds:
+class ClientIdGenerator:
     """Generates the ids of this node's clients."""
 
-    def __init__(self, clock: ClusterClock, place: Callable[[], int | None]) -> None:
+    def __init__(self, clock: ClusterClock, node_number: Callable[[], int | None]) -> None:
         """``node_number`` returns this node's number, or None if it has none yet."""
         self._clock = clock
-        self._place = place
-        self._without_place = itertools.count(secrets.choice(FIRST_WITHOUT_PLACE))
+        self._node_number = node_number
+        self._fallback_ids = itertools.count(secrets.choice(FALLBACK_START_RANGE))
         self._lock = threading.Lock()  # guards _last_tick
         self._last_tick = 0
 
     def next(self) -> int:
         """Return a new client id. Any thread; the store lock is not needed."""
         # Until it is synchronized, cluster time may be earlier than this node's last ids.
-        place = self._place() if self._clock.is_sure else None
-        if place is None:
-            return next(self._without_place)
+        node_number = self._node_number() if self._clock.is_synchronized else None
+        if node_number is None:
+            return next(self._fallback_ids)
         with self._lock:
             self._last_tick = max(self._last_tick + 1, self._clock.now_ms() * TICKS_PER_MS)
-            return self._last_tick * PLACES + place
+            return self._last_tick * NODE_NUMBERS_MAX + node_number
 
     def is_own(self, client_id: int) -> bool:
         """Whether the id carries this node's number, so that no other node can have the client."""
-        return client_id >= FIRST_WITHOUT_PLACE.stop and client_id % PLACES == self._place()
+        return (
+            client_id >= FALLBACK_START_RANGE.stop
+            and client_id % NODE_NUMBERS_MAX == self._node_number()
+        )

@@ -9,12 +9,12 @@ import threading
 import time
 
 
-class Pause:
+class ClientPause:
     """A node's CLIENT PAUSE state."""
 
     def __init__(self) -> None:
         # Read without the lock, so requests pay almost nothing when there is no pause.
-        self.is_on = False
+        self.is_active = False
         self._only_writes = False
         self._until_s = 0.0
         self._changed = threading.Condition()  # notified when the pause ends
@@ -25,32 +25,32 @@ class Pause:
             now_s = time.monotonic()
             until_s = now_s + duration_s
             # On an idle node no request has noticed that the last pause has expired.
-            if self.is_on and self._until_s > now_s:
+            if self.is_active and self._until_s > now_s:
                 only_writes &= self._only_writes
                 until_s = max(until_s, self._until_s)
-            self._only_writes, self._until_s, self.is_on = only_writes, until_s, True
+            self._only_writes, self._until_s, self.is_active = only_writes, until_s, True
 
     def end(self) -> None:
         """End the pause and wake all paused clients."""
         with self._changed:
-            self.is_on = False
+            self.is_active = False
             self._changed.notify_all()
 
     @property
-    def stops_writes(self) -> bool:
-        return self.is_on and self.holds_up(writes=True, wait_s=0.0)
+    def pauses_writes(self) -> bool:
+        return self.is_active and self.wait_if_paused(writes=True, wait_s=0.0)
 
     @property
-    def stops_all(self) -> bool:
+    def pauses_all(self) -> bool:
         """Whether reads are paused too."""
-        return self.is_on and self.holds_up(writes=False, wait_s=0.0)
+        return self.is_active and self.wait_if_paused(writes=False, wait_s=0.0)
 
-    def holds_up(self, *, writes: bool, wait_s: float) -> bool:
+    def wait_if_paused(self, *, writes: bool, wait_s: float) -> bool:
         """Return whether the pause applies to a request. If so, wait up to ``wait_s`` first."""
         with self._changed:
             left_s = self._until_s - time.monotonic()
-            self.is_on &= left_s > 0
-            if not self.is_on or (self._only_writes and not writes):
+            self.is_active &= left_s > 0
+            if not self.is_active or (self._only_writes and not writes):
                 return False
             self._changed.wait(min(left_s, wait_s))
             return True

@@ -8,17 +8,17 @@ from functools import cached_property
 
 from kvstore.access.access_control import is_loopback
 from kvstore.settings.address import Address
-from kvstore.sockets import has_arrived, lasts
-from raft.transport.event_loop import Loop
-from raft.transport.poll import ENDS
-from raft.transport.sockets import cut, has_closed, sends_no_more
+from kvstore.sockets import is_all_delivered, stays_connected
+from raft.transport.event_loop import EventLoop
+from raft.transport.poll import HANGUP
+from raft.transport.sockets import has_hung_up, is_closed_by_peer, shutdown_socket
 from raft.transport.tls import TlsSocket
 
 
-class Link:
+class ClientSocket:
     """A client's socket: where it comes from, and whether it is still connected."""
 
-    def __init__(self, sock: socket.socket, address: str, loop: Loop) -> None:
+    def __init__(self, sock: socket.socket, address: str, loop: EventLoop) -> None:
         self.sock = sock
         self.address = address
         # Whether the client presented a verified certificate, which the TLS settings may require.
@@ -33,19 +33,19 @@ class Link:
         return self.address.rpartition(":")[0]
 
     @cached_property
-    def is_local(self) -> bool:
+    def is_unix_socket(self) -> bool:
         """Whether the client connected through ``--unix-socket``."""
         return self.sock.family == socket.AF_UNIX
 
     @property
-    def source(self) -> str:
+    def monitor_address(self) -> str:
         """The address as MONITOR shows it."""
-        return f"unix:{self.host}" if self.is_local else self.address
+        return f"unix:{self.host}" if self.is_unix_socket else self.address
 
     @cached_property
-    def own_address(self) -> str:
+    def local_address(self) -> str:
         """The address of this node that the client connected to."""
-        if self.is_local:
+        if self.is_unix_socket:
             return self.address
         try:
             host, port = self.sock.getsockname()[:2]
@@ -54,9 +54,9 @@ class Link:
             return ""
 
     @cached_property
-    def is_stranger(self) -> bool:
+    def is_untrusted_remote(self) -> bool:
         """Whether the client is on another host and has no certificate."""
-        if self.has_certificate or self.is_local:
+        if self.has_certificate or self.is_unix_socket:
             return False
         try:
             there, here = self.sock.getpeername()[0], self.sock.getsockname()[0]
@@ -66,39 +66,39 @@ class Link:
 
     # ---- Connection status ----
 
-    def cut_off(self) -> None:
-        cut(self.sock)
+    def disconnect(self) -> None:
+        shutdown_socket(self.sock)
 
-    def rest(self, duration_s: float) -> bool:
+    def sleep_while_connected(self, duration_s: float) -> bool:
         """Sleep for ``duration_s``. Returns False if the connection ends meanwhile."""
-        return lasts(self.sock, duration_s)
+        return stays_connected(self.sock, duration_s)
 
-    def is_gone(self) -> bool:
+    def is_read_closed(self) -> bool:
         """Whether no more input will arrive, even if some is still unread.
 
         Also true if this node has stopped reading because it is shutting down.
         """
-        return sends_no_more(self.sock)
+        return has_hung_up(self.sock)
 
-    def has_left(self) -> bool:
+    def has_peer_closed(self) -> bool:
         """Whether the client has closed or half-closed the connection."""
-        return has_closed(self.sock)
+        return is_closed_by_peer(self.sock)
 
-    def has_arrived(self) -> bool:
+    def is_output_acked(self) -> bool:
         """Whether the client's host has acknowledged everything sent."""
-        return has_arrived(self.sock)
+        return is_all_delivered(self.sock)
 
-    def when_gone(self, call: Callable[[], None]) -> None:
+    def watch_disconnect(self, call: Callable[[], None]) -> None:
         """Have the event loop call ``call`` once no more input will arrive, until ``unwatch_disconnect``.
 
         Nothing else may register the socket meanwhile.
         """
 
-        def tell() -> None:
-            self.forget_end()
+        def on_hangup() -> None:
+            self.unwatch_disconnect()
             call()
 
-        self._loop.register(self.sock.fileno(), tell, events=ENDS)
+        self._loop.register(self.sock.fileno(), on_hangup, events=HANGUP)
 
-    def forget_end(self) -> None:
+    def unwatch_disconnect(self) -> None:
         self._loop.unregister(self.sock.fileno())

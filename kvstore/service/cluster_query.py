@@ -23,38 +23,38 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from kvstore.errors import KVError, OutcomeUnknownError
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import decode_words, encode_words
-from kvstore.version import ALL_NODES_LEVEL
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.version import CLUSTER_QUERIES_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-if TYPE_CHECKING:
-    from kvstore.service.service import Service
-
 log = logging.getLogger(__name__)
 
-ASK: Final = b"ASK"  # the app message types
-TELL: Final = b"TELL"
-_NONE_YET: Final = -1  # the chunk index and count of a keepalive
+QUERY_MESSAGE: Final = b"ASK"  # the app message types
+ANSWER_MESSAGE: Final = b"TELL"
+_KEEPALIVE: Final = -1  # the chunk index and count of a keepalive
 _ANSWERED: Final = b"OK"  # prefixes an answer's values, which may be empty
-LIMIT_S: Final = 1.0  # for an answer, and for each further chunk
-SIGN_S: Final = 0.2  # while a slow answer is being produced
+TIMEOUT_S: Final = 1.0  # for an answer, and for each further chunk
+KEEPALIVE_INTERVAL_S: Final = 0.2  # while a slow answer is being produced
 SLOW_BYTES_S: Final = 1 << 20  # a long query's timeout allows for this transfer rate
-PIECE_BYTES: Final = 64 << 10  # Raft messages can pass between chunks
+CHUNK_BYTES: Final = 64 << 10  # Raft messages can pass between chunks
 WAITING_MAX: Final = 1000  # queued queries per node; more are dropped
 
-_QUESTIONS: Final[dict[bytes, Question]] = {}
+# What a node computes its answers from: its ``Service``.
+ContextT = TypeVar("ContextT")
+
+_QUERIES: Final[dict[bytes, ClusterQuery[Any]]] = {}
 
 
-class Question:
+class ClusterQuery(Generic[ContextT]):
     """A type of cluster query. Each is defined next to the command that uses it."""
 
     def __init__(
-        self, name: str, answer: Callable[[Service, Argv], Iterable[bytes]], *, reads: bool = False
+        self, name: str, answer: Callable[[ContextT, Argv], Iterable[bytes]], *, reads: bool = False
     ) -> None:
         """``answer`` computes one node's answer. If it is slow, it must yield its values one by one.
 
@@ -63,11 +63,11 @@ class Question:
         self.name = name.encode()
         self.answer = answer
         self.reads = reads
-        assert self.name not in _QUESTIONS
-        _QUESTIONS[self.name] = self
+        assert self.name not in _QUERIES
+        _QUERIES[self.name] = self
 
 
-class Answers(NamedTuple):
+class QueryAnswers(NamedTuple):
     """The nodes' answers to a cluster query."""
 
     found: Sequence[Sequence[bytes]]  # this node's first
@@ -76,77 +76,79 @@ class Answers(NamedTuple):
     @property
     def total(self) -> int:
         """The sum of the answers, if each is a number."""
-        return sum(int(words[0]) for words in self.found)
+        return sum(int(args[0]) for args in self.found)
 
 
-def unknown_at(names: Iterable[str]) -> OutcomeUnknownError:
+def unanswered_error(names: Iterable[str]) -> OutcomeUnknownError:
     """Return the error for a search that found nothing while these nodes did not answer."""
     return OutcomeUnknownError(
         f"{', '.join(sorted(names))} did not answer, and may have what you look for"
     )
 
 
-class _Piece(NamedTuple):
+class _Chunk(NamedTuple):
     """One app message of a query or an answer."""
 
     sender: MemberId
     number: bytes  # the query's id on the originating node
     until_ms: int  # the query's deadline, in cluster time
-    part: int
-    parts: int
+    chunk_index: int
+    chunk_count: int
     data: bytes
 
     def encode(self, kind: bytes) -> bytes:
         """Encode the chunk as an app message of this type."""
-        numbers = (b"%d" % each for each in (self.until_ms, self.part, self.parts))
-        return _encoded([kind, self.sender.encode(), self.number, *numbers, self.data])
+        numbers = (b"%d" % each for each in (self.until_ms, self.chunk_index, self.chunk_count))
+        return _encode_args([kind, self.sender.encode(), self.number, *numbers, self.data])
 
     @classmethod
-    def decode(cls, words: Argv) -> _Piece:
+    def decode(cls, args: Argv) -> _Chunk:
         """Decode a chunk from an app message's arguments, without the type."""
-        sender, number, until_ms, part, parts, data = words
-        return cls(sender.decode(), number, int(until_ms), int(part), int(parts), data)
+        sender, number, until_ms, index, count, data = args
+        return cls(sender.decode(), number, int(until_ms), int(index), int(count), data)
 
 
-class _Pieces:
+class _ChunkAssembler:
     """Reassembles one payload from its chunks. If a chunk is lost, it never completes."""
 
     def __init__(self) -> None:
-        self._parts: list[bytes] = []
+        self._chunks: list[bytes] = []
 
-    def add(self, piece: _Piece) -> bytes | None:
+    def add(self, chunk: _Chunk) -> bytes | None:
         """Add a chunk. Returns the payload once it is complete."""
-        if piece.part == len(self._parts):
-            self._parts.append(piece.data)
-        return b"".join(self._parts) if len(self._parts) == piece.parts else None
+        if chunk.chunk_index == len(self._chunks):
+            self._chunks.append(chunk.data)
+        return b"".join(self._chunks) if len(self._chunks) == chunk.chunk_count else None
 
 
 @dataclass
-class _Asked:
+class _PendingQuery:
     """A local client's query that awaits answers."""
 
     number: bytes
-    patience_s: float  # for the first chunk of an answer
+    timeout_s: float  # for the first chunk of an answer
     others: dict[MemberId, str]  # the names of the members that have not answered
     awaited: set[MemberId] = field(default_factory=set)  # those of them that the query reached
-    pieces: SimpleQueue[_Piece] = field(default_factory=SimpleQueue)
+    chunks: SimpleQueue[_Chunk] = field(default_factory=SimpleQueue)
 
 
-class AllNodes:
+class ClusterQueries(Generic[ContextT]):
     """Sends cluster queries to the peers, and answers theirs."""
 
-    def __init__(self, service: Service, node: RaftNode) -> None:
-        self._service = service
+    def __init__(self, context: ContextT, node: RaftNode) -> None:
+        self._context = context
         self._node = node
         # Random, because peers may still answer queries of this node's previous process.
         self._numbers = itertools.count(secrets.randbits(48))
-        self._asked: dict[bytes, _Asked] = {}
+        self._pending: dict[bytes, _PendingQuery] = {}
         # Members that timed out and have not answered since. Queries don't wait for them.
         self._silent: set[MemberId] = set()
         # Partly received queries. Owned by the event loop.
-        self._coming: dict[tuple[MemberId, bytes], tuple[int, _Pieces]] = {}
-        self._questions: SimpleQueue[tuple[_Piece, bytes] | None] = SimpleQueue()  # None: the end
-        self._thread = threading.Thread(target=self._run, name="for-other-nodes", daemon=True)
+        self._partial_queries: dict[tuple[MemberId, bytes], tuple[int, _ChunkAssembler]] = {}
+        self._queries: SimpleQueue[tuple[_Chunk, bytes] | None] = SimpleQueue()  # None: the end
+        self._thread = threading.Thread(
+            target=self._answer_queries, name="for-other-nodes", daemon=True
+        )
 
     def start(self) -> None:
         """Start answering queries."""
@@ -154,166 +156,180 @@ class AllNodes:
 
     def stop(self) -> None:
         """Stop answering queries."""
-        self._questions.put(None)
+        self._queries.put(None)
 
     # ---- A client's thread ----
 
-    def ask(self, question: Question, *words: bytes, own: Sequence[bytes] | None = None) -> Answers:
+    def query_all(
+        self, query: ClusterQuery[ContextT], *args: bytes, own: Sequence[bytes] | None = None
+    ) -> QueryAnswers:
         """Gather the answers of all nodes. ``own`` is this node's answer, if the caller has it.
 
         A KVError on this node is raised before any peer is queried.
         """
-        found = [[*question.answer(self._service, words)] if own is None else own]
-        asked = self._begin(question, words)
-        found += self._answers(asked)
-        return Answers(found, [*asked.others.values()])
+        found = [[*query.answer(self._context, args)] if own is None else own]
+        pending = self._send_query(query, args)
+        found += self._receive_answers(pending)
+        return QueryAnswers(found, [*pending.others.values()])
 
-    def find(self, question: Question, *words: bytes) -> int:
+    def query_until_found(self, query: ClusterQuery[ContextT], *args: bytes) -> int:
         """Run a query that at most one node can satisfy. Returns that node's count, or 0.
 
         Raises OutcomeUnknownError if that node may be one that did not answer.
         """
-        if count := int(next(iter(question.answer(self._service, words)))):
+        if count := int(next(iter(query.answer(self._context, args)))):
             return count
-        asked = self._begin(question, words)
-        for answer in self._answers(asked):
+        pending = self._send_query(query, args)
+        for answer in self._receive_answers(pending):
             if count := int(answer[0]):
                 return count
-        if asked.others:
-            raise unknown_at(asked.others.values())
+        if pending.others:
+            raise unanswered_error(pending.others.values())
         return 0
 
-    def _begin(self, question: Question, words: Argv) -> _Asked:
+    def _send_query(self, query: ClusterQuery[ContextT], args: Argv) -> _PendingQuery:
         assert threading.current_thread() is not self._thread, (
             "a query handler must not send queries"
         )
-        text = _encoded([question.name, *words])
-        patience_s = LIMIT_S + len(text) / SLOW_BYTES_S
-        asked = _Asked(b"%d" % next(self._numbers), patience_s, self._node.peers.others())
-        until_ms = self._node.cluster_clock.now_ms() + round(1000 * patience_s)
-        self._asked[asked.number] = asked
-        asked.awaited = {
-            each for each in asked.others if self._send(each, ASK, asked.number, until_ms, text)
+        text = _encode_args([query.name, *args])
+        timeout_s = TIMEOUT_S + len(text) / SLOW_BYTES_S
+        pending = _PendingQuery(
+            b"%d" % next(self._numbers), timeout_s, self._node.peers.other_nodes()
+        )
+        until_ms = self._node.cluster_clock.now_ms() + round(1000 * timeout_s)
+        self._pending[pending.number] = pending
+        pending.awaited = {
+            each
+            for each in pending.others
+            if self._send(each, QUERY_MESSAGE, pending.number, until_ms, text)
         }
-        return asked
+        return pending
 
-    def _answers(self, asked: _Asked) -> Iterator[Sequence[bytes]]:
+    def _receive_answers(self, pending: _PendingQuery) -> Iterator[Sequence[bytes]]:
         """Yield the peers' answers as they arrive. ``pending.others`` is left with those that gave none."""
-        pieces = {each: _Pieces() for each in asked.awaited}
-        until_s = time.monotonic() + asked.patience_s
+        assembler = {each: _ChunkAssembler() for each in pending.awaited}
+        until_s = time.monotonic() + pending.timeout_s
         try:
-            while asked.awaited - self._silent:
+            while pending.awaited - self._silent:
                 try:
-                    piece = asked.pieces.get(timeout=max(0.0, until_s - time.monotonic()))
+                    chunk = pending.chunks.get(timeout=max(0.0, until_s - time.monotonic()))
                 except Empty:
-                    late = asked.awaited - self._silent
-                    names = ",".join(sorted(asked.others[each] for each in late))
+                    late = pending.awaited - self._silent
+                    names = ",".join(sorted(pending.others[each] for each in late))
                     log.warning("cluster query timed out nodes=%s", names)
                     self._silent |= late
                     break
-                until_s = time.monotonic() + LIMIT_S
-                text = pieces[piece.sender].add(piece)
+                until_s = time.monotonic() + TIMEOUT_S
+                text = assembler[chunk.sender].add(chunk)
                 if text is None:
                     continue
-                asked.awaited.discard(piece.sender)
+                pending.awaited.discard(chunk.sender)
                 if text:  # else that node can't answer
-                    del asked.others[piece.sender]
-                    yield _decoded(zlib.decompress(text))[1:]
+                    del pending.others[chunk.sender]
+                    yield _decode_args(zlib.decompress(text))[1:]
         finally:
-            self._asked.pop(asked.number, None)
+            self._pending.pop(pending.number, None)
 
     # ---- Thread raft-loop ----
 
-    def hear_question(self, *words: bytes) -> None:
+    def on_query(self, *args: bytes) -> None:
         """Handle a chunk of a peer's query. Continues in ``_answer_queries`` on for-other-nodes."""
-        piece = _Piece.decode(words)
-        place = piece.sender, piece.number
-        if piece.part == 0 and piece.parts > 1:
+        chunk = _Chunk.decode(args)
+        query_key = chunk.sender, chunk.number
+        if chunk.chunk_index == 0 and chunk.chunk_count > 1:
             now_ms = self._node.cluster_clock.now_ms()
-            self._coming = {p: each for p, each in self._coming.items() if each[0] > now_ms}
-            self._coming[place] = piece.until_ms, _Pieces()
-        pieces = _Pieces() if piece.parts == 1 else self._coming.get(place, (0, _Pieces()))[1]
-        text = pieces.add(piece)
+            self._partial_queries = {
+                p: each for p, each in self._partial_queries.items() if each[0] > now_ms
+            }
+            self._partial_queries[query_key] = chunk.until_ms, _ChunkAssembler()
+        assembler = (
+            _ChunkAssembler()
+            if chunk.chunk_count == 1
+            else self._partial_queries.get(query_key, (0, _ChunkAssembler()))[1]
+        )
+        text = assembler.add(chunk)
         if text is not None:
-            self._coming.pop(place, None)
-            if self._questions.qsize() < WAITING_MAX:
-                self._questions.put((piece, text))
+            self._partial_queries.pop(query_key, None)
+            if self._queries.qsize() < WAITING_MAX:
+                self._queries.put((chunk, text))
 
-    def hear_answer(self, *words: bytes) -> None:
+    def on_answer(self, *args: bytes) -> None:
         """Pass a chunk of a peer's answer to the waiting client thread."""
-        piece = _Piece.decode(words)
-        self._silent.discard(piece.sender)
-        asked = self._asked.get(piece.number)
-        if asked is not None:
-            asked.pieces.put(piece)
+        chunk = _Chunk.decode(args)
+        self._silent.discard(chunk.sender)
+        pending = self._pending.get(chunk.number)
+        if pending is not None:
+            pending.chunks.put(chunk)
 
     # ---- Thread for-other-nodes ----
 
-    def _run(self) -> None:
-        while question := self._questions.get():
-            questions = [question]
-            while not self._questions.empty():
-                if (question := self._questions.get()) is None:
+    def _answer_queries(self) -> None:
+        while query := self._queries.get():
+            queries = [query]
+            while not self._queries.empty():
+                if (query := self._queries.get()) is None:
                     return
-                questions.append(question)
+                queries.append(query)
             shared: dict[
                 bytes, bytes
             ] = {}  # safe to share: computed after all these queries arrived
-            for piece, text in questions:
+            for chunk, text in queries:
                 now_ms = self._node.cluster_clock.now_ms()
                 # An empty answer shows that this node is alive, but the query expired or is
                 # unknown.
                 answer = b""
-                if now_ms <= piece.until_ms:
-                    answer = shared.get(text) or self._answer(piece, text, shared)
-                self._send(piece.sender, TELL, piece.number, piece.until_ms, answer)
+                if now_ms <= chunk.until_ms:
+                    answer = shared.get(text) or self._execute_query(chunk, text, shared)
+                self._send(chunk.sender, ANSWER_MESSAGE, chunk.number, chunk.until_ms, answer)
 
-    def _answer(self, piece: _Piece, text: bytes, shared: dict[bytes, bytes]) -> bytes:
+    def _execute_query(self, chunk: _Chunk, text: bytes, shared: dict[bytes, bytes]) -> bytes:
         try:
-            name, *words = _decoded(text)
-            question = _QUESTIONS.get(name)
-            if question is None:
+            name, *args = _decode_args(text)
+            query = _QUERIES.get(name)
+            if query is None:
                 return b""
-            found = [*self._with_signs(piece, question.answer(self._service, words))]
+            found = [*self._with_keepalives(chunk, query.answer(self._context, args))]
         except KVError as error:
             log.warning("cluster query from a peer was refused: %s", error)
             return b""
         except Exception:
             log.exception("cluster query from a peer failed")
             return b""
-        answer = zlib.compress(_encoded([_ANSWERED, *found]), 1)
-        if question.reads:
+        answer = zlib.compress(_encode_args([_ANSWERED, *found]), 1)
+        if query.reads:
             shared[text] = answer
         return answer
 
-    def _with_signs(self, asked: _Piece, words: Iterable[bytes]) -> Iterator[bytes]:
+    def _with_keepalives(self, pending: _Chunk, args: Iterable[bytes]) -> Iterator[bytes]:
         """Yield ``args``, sending keepalives to the originating node while they are slow to come."""
         me = self._node.identity.member_id
-        sign = _Piece(me, asked.number, asked.until_ms, _NONE_YET, _NONE_YET, b"").encode(TELL)
-        told_s = time.monotonic()
-        for word in words:
-            yield word
-            if time.monotonic() > told_s + SIGN_S:
-                told_s = time.monotonic()
-                self._node.peers.tell(asked.sender, sign, level=ALL_NODES_LEVEL)
+        keepalive = _Chunk(
+            me, pending.number, pending.until_ms, _KEEPALIVE, _KEEPALIVE, b""
+        ).encode(ANSWER_MESSAGE)
+        sent_s = time.monotonic()
+        for arg in args:
+            yield arg
+            if time.monotonic() > sent_s + KEEPALIVE_INTERVAL_S:
+                sent_s = time.monotonic()
+                self._node.peers.send(pending.sender, keepalive, level=CLUSTER_QUERIES_LEVEL)
 
     # ---- Any thread ----
 
     def _send(self, to: MemberId, kind: bytes, number: bytes, until_ms: int, text: bytes) -> bool:
         """Send a payload in chunks. Returns whether all of them could be sent."""
-        me, starts = self._node.identity.member_id, range(0, len(text) or 1, PIECE_BYTES)
-        for part, start in enumerate(starts):
-            data = text[start : start + PIECE_BYTES]
-            notice = _Piece(me, number, until_ms, part, len(starts), data).encode(kind)
-            if not self._node.peers.tell(to, notice, level=ALL_NODES_LEVEL):
+        me, starts = self._node.identity.member_id, range(0, len(text) or 1, CHUNK_BYTES)
+        for index, start in enumerate(starts):
+            data = text[start : start + CHUNK_BYTES]
+            message = _Chunk(me, number, until_ms, index, len(starts), data).encode(kind)
+            if not self._node.peers.send(to, message, level=CLUSTER_QUERIES_LEVEL):
                 return False
         return True
 
 
-def _encoded(words: Argv) -> bytes:
-    return encode_words(0, [words])
+def _encode_args(args: Argv) -> bytes:
+    return encode_argvs(0, [args])
 
 
-def _decoded(text: bytes) -> Argv:
-    _, [words] = decode_words(text)
-    return words
+def _decode_args(text: bytes) -> Argv:
+    _, [args] = decode_argvs(text)
+    return args

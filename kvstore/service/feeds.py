@@ -9,13 +9,13 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from kvstore.data.engine.execution_context import Event
+from kvstore.data.engine.execution_context import KeyspaceEvent
 from kvstore.feeds.change_feed import ChangeFeed
 from kvstore.feeds.monitor import Monitors
-from kvstore.feeds.pubsub import Kind, PubSub
-from kvstore.feeds.tracking.redirects import Target
-from kvstore.feeds.tracking.tracker import Tracking
-from kvstore.protocol.keyspace_events import messages
+from kvstore.feeds.pubsub import PubSub, SubscriptionKind
+from kvstore.feeds.tracking.redirects import RedirectTarget
+from kvstore.feeds.tracking.tracker import Tracker
+from kvstore.protocol.keyspace_events import event_messages
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import CHANNEL_BYTES_MAX
 from kvstore.state.entry_payload import encode_payload
@@ -30,7 +30,7 @@ class Feeds:
         self,
         node: RaftNode,
         machine: StoreMachine,
-        find: Callable[[int], Target | None],
+        find: Callable[[int], RedirectTarget | None],
         recent_bytes_max: int,
     ) -> None:
         """``find`` looks up a local client by id."""
@@ -38,22 +38,24 @@ class Feeds:
         self._machine = machine
         self.pubsub = PubSub(threading.Lock())
         self.monitors = Monitors()
-        self.tracking = Tracking(machine, node, find)
+        self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
 
     def publish(self, argv: Argv) -> int:
         """Run PUBLISH or SPUBLISH cluster-wide. Returns the number of local receivers."""
-        kind = Kind.SHARD if argv[0].upper() == b"SPUBLISH" else Kind.CHANNEL
-        notice = encode_payload(0, [kind.value, *argv[1:]])
-        hand_on = partial(self._node.peers.tell_others, notice)
-        return self.pubsub.publish(argv[1], argv[2], kind, hand_on=hand_on)
+        kind = (
+            SubscriptionKind.SHARD if argv[0].upper() == b"SPUBLISH" else SubscriptionKind.CHANNEL
+        )
+        message = encode_payload(0, [kind.value, *argv[1:]])
+        hand_on = partial(self._node.peers.broadcast, message)
+        return self.pubsub.publish(argv[1], argv[2], kind, forward=hand_on)
 
-    def notify(self, classes: str) -> None:
+    def set_keyspace_events(self, classes: str) -> None:
         """Publish events of these classes from now on: ``--notify-keyspace-events``."""
         self._machine.on_events = partial(self._publish_events, classes) if classes else None
 
-    def _publish_events(self, classes: str, events: Sequence[Event]) -> None:
-        if self.pubsub.is_heard:
-            for channel, message in messages(events, classes):
+    def _publish_events(self, classes: str, events: Sequence[KeyspaceEvent]) -> None:
+        if self.pubsub.has_subscribers:
+            for channel, message in event_messages(events, classes):
                 if len(channel) <= CHANNEL_BYTES_MAX:
                     self.pubsub.publish(channel, message)

@@ -31,15 +31,15 @@ class MemoryLimit:
         self._machine = machine
         self._bytes_max = 0
         self._has_caught_up = has_caught_up
-        self._taken_bytes = 0  # forwarded write bytes that eviction has already covered
-        self.evictor = Evictor("noeviction", Random(), machine.uses)
+        self._forwarded_bytes = 0  # forwarded write bytes that eviction has already covered
+        self.evictor = Evictor("noeviction", Random(), machine.key_access)
 
-    def change(self, bytes_max: int, policy: MemoryPolicy) -> None:
+    def configure(self, bytes_max: int, policy: MemoryPolicy) -> None:
         """Set the limit and the eviction policy."""
         self._bytes_max = bytes_max
         if policy != self.evictor.policy:
-            self._machine.note_uses(counts=policy.endswith("lfu"))
-            self.evictor = Evictor(policy, Random(), self._machine.uses)
+            self._machine.set_access_tracking(counts=policy.endswith("lfu"))
+            self.evictor = Evictor(policy, Random(), self._machine.key_access)
 
     @property
     def excess_bytes(self) -> int:
@@ -61,11 +61,11 @@ class MemoryLimit:
         return self._machine.store.memory_bytes + limit - data_bytes_max(limit)
 
     @property
-    def is_used_up(self) -> bool:
+    def is_out_of_memory(self) -> bool:
         """Whether the limit is exceeded and neither eviction nor expiry will help. May take the
         store lock.
         """
-        return self.excess_bytes > 0 and not self.may_evict and not self._will_shrink()
+        return self.excess_bytes > 0 and not self.may_evict and not self._expiry_will_free_enough()
 
     @property
     def may_evict(self) -> bool:
@@ -77,7 +77,7 @@ class MemoryLimit:
             and has_candidates(self.evictor.policy, store.databases)
         )
 
-    def _will_shrink(self) -> bool:
+    def _expiry_will_free_enough(self) -> bool:
         """Whether deleting the expired keys will remove the excess. Takes the store lock.
 
         With TTLs in use a few expired keys always exist, so their mere presence is not enough.
@@ -86,7 +86,7 @@ class MemoryLimit:
             return True  # the next write checks again
         try:
             excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
-            return self._machine.store.due_bytes(now_ms, excess_bytes) >= excess_bytes
+            return self._machine.store.expired_bytes(now_ms, excess_bytes) >= excess_bytes
         finally:
             self._machine.lock.release()
 
@@ -94,11 +94,11 @@ class MemoryLimit:
         """Return ``writes`` plus the evictions that they and ``others_bytes`` need, if over the limit."""
         if self.excess_bytes <= 0 or not self._node.is_leader:
             return writes
-        added_bytes = others_bytes + sum(len(word) for _, argv in writes for word in argv)
+        added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
         if not self._machine.lock.acquire(timeout=EVICT_WAIT_S):
             return writes  # later writes will evict
         try:
-            return [*writes, *self._evictions(2 * added_bytes)]
+            return [*writes, *self._choose_evictions(2 * added_bytes)]
         finally:
             self._machine.lock.release()
 
@@ -107,10 +107,13 @@ class MemoryLimit:
 
         The caller holds the store lock.
         """
-        before, self._taken_bytes = self._taken_bytes, self._node.driver.callers.taken_bytes
-        return self._evictions(2 * (self._taken_bytes - before))
+        before, self._forwarded_bytes = (
+            self._forwarded_bytes,
+            self._node.driver.tracker.forwarded_bytes,
+        )
+        return self._choose_evictions(2 * (self._forwarded_bytes - before))
 
-    def _evictions(self, bytes_max: int) -> list[Write]:
+    def _choose_evictions(self, bytes_max: int) -> list[Write]:
         """Return commands that bring the data toward the limit, if the policy allows any.
 
         They free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers ask for twice

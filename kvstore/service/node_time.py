@@ -6,26 +6,26 @@ import threading
 import time
 from typing import Final
 
-from kvstore.data.engine.unique_times import UniqueTimes, slot_of_node
+from kvstore.data.engine.unique_times import UniqueTimestamps, node_time_residue
 from raft.node import RaftNode
 
 AHEAD_US_MAX: Final = 10_000
 
 
-class NodeTime:
+class UniqueClock:
     """Generates this node's share of cluster-wide unique timestamps."""
 
     def __init__(self, node: RaftNode) -> None:
         self._node = node
         self._lock = threading.Lock()
-        self._times = UniqueTimes()
+        self._times = UniqueTimestamps()
 
     def next_us(self) -> int:
         """Unix time in microseconds. Any thread."""
         member_ids = sorted(each.member_id for each in self._node.membership.members)
         me = self._node.identity.member_id
         position = member_ids.index(me) if me in member_ids else 0
-        remainder, modulus = slot_of_node(position, len(member_ids))
+        remainder, modulus = node_time_residue(position, len(member_ids))
         with self._lock:
             now_us = self._node.cluster_clock.unix_us()
             time_us = self._times.next(now_us, remainder, modulus)

@@ -11,37 +11,37 @@ from typing import Final
 
 from kvstore.errors import KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
-from kvstore.protocol.fast_path import PlainSets
+from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.service.client_pause import Pause
+from kvstore.service.client_pause import ClientPause
 from kvstore.service.memory_limit import MemoryLimit
 from kvstore.state.entry_payload import (
     IN_DATABASE,
-    PLAIN,
+    NO_ENVELOPE,
     Write,
-    enclosed,
     encode_batches,
     encode_sets,
-    grouped_sets,
+    group_sets,
+    split_envelope,
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
-from kvstore.state.state_machine import StoreMachine, results_of
-from kvstore.state.store import DATABASES_AGREED
+from kvstore.state.state_machine import StoreMachine, write_results
+from kvstore.state.store import DATABASE_COUNT
 from kvstore.version import DATABASES_LEVEL
 from raft.core.errors import RaftError
 from raft.core.membership import MemberId
 from raft.node import RaftNode
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 _OPEN: Final = [b"SESSION", b"OPEN"]
 SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold no more exactly
 # Client libraries send AUTH and CONFIG GET on every connect, which must not wait for a dead
 # primary.
-NEWS_S_MAX: Final = 0.1
-DUE_S_MAX: Final = 0.01  # CPU time under the store lock to collect one batch of cron work
+CATCH_UP_TIMEOUT_S: Final = 0.1
+CRON_LOCK_S_MAX: Final = 0.01  # CPU time under the store lock to collect one batch of cron work
 
 
-class Proposals:
+class Proposer:
     """Proposes this node's entries. A secondary forwards them to the primary."""
 
     def __init__(
@@ -49,37 +49,37 @@ class Proposals:
         node: RaftNode,
         machine: StoreMachine,
         memory: MemoryLimit,
-        pause: Pause,
-        may_follow: Callable[[], bool],
+        pause: ClientPause,
+        forward_to_leader: Callable[[], bool],
     ) -> None:
         """``forward_to_leader`` reports whether clients may write through a secondary."""
         self._node = node
         self._machine = machine
         self._memory = memory
         self._pause = pause
-        self._may_follow = may_follow
+        self._forward_to_leader = forward_to_leader
 
     @staticmethod
-    def enveloped(run: Iterable[Argv], database: int) -> list[Write]:
+    def with_envelopes(commands: Iterable[Argv], database: int) -> list[Write]:
         """Pair admitted commands with their envelopes, as a log entry holds them."""
         envelope = IN_DATABASE[database]
         return [
             # A cheap test rules out SESSION for most commands.
             (envelope, argv)
             if len(argv[0]) != 7 or argv[0][:1] not in b"Ss"
-            else enclosed(with_id(argv), database)
-            for argv in run
+            else split_envelope(with_session_id(argv), database)
+            for argv in commands
         ]
 
     def propose_later(
         self,
         writes: Sequence[Write],
-        on_done: Callable[[Pending], None],
+        on_done: Callable[[PendingRequest], None],
         *,
-        sets: Sequence[PlainSets] = (),
-        blind: bool = False,
-        basis: int | None = None,
-        may_follow: bool | None = None,
+        sets: Sequence[FastPathSets] = (),
+        ack_before_apply: bool = False,
+        acl_index: int | None = None,
+        forward_to_leader: bool | None = None,
     ) -> None:
         """Propose admitted writes, ``sets`` first. See ``RaftNode.propose_later``, also for errors.
 
@@ -88,69 +88,73 @@ class Proposals:
 
         At --max-memory, evictions are appended and produce extra results. Takes the store lock.
         """
-        may_follow = self._may_follow() if may_follow is None else may_follow
-        now_ms = self._stamp_ms(may_follow)
+        forward_to_leader = (
+            self._forward_to_leader() if forward_to_leader is None else forward_to_leader
+        )
+        now_ms = self._timestamp_ms(forward_to_leader)
         self._node.propose_later(
-            self._payloads(now_ms, writes, sets),
+            self._encode_payloads(now_ms, writes, sets),
             on_done,
-            blind=blind,
-            may_follow=may_follow,
-            needs_stamp=not now_ms,
-            basis=basis,
+            ack_before_apply=ack_before_apply,
+            forward_to_leader=forward_to_leader,
+            needs_timestamp=not now_ms,
+            acl_index=acl_index,
         )
 
     def propose(
         self,
         writes: Sequence[Write],
         *,
-        blind: bool = False,
-        basis: int | None = None,
-        may_follow: bool | None = None,
-    ) -> Pending:
+        ack_before_apply: bool = False,
+        acl_index: int | None = None,
+        forward_to_leader: bool | None = None,
+    ) -> PendingRequest:
         """Like ``propose_later``, but wait until the writes are applied."""
-        may_follow = self._may_follow() if may_follow is None else may_follow
-        now_ms = self._stamp_ms(may_follow)
+        forward_to_leader = (
+            self._forward_to_leader() if forward_to_leader is None else forward_to_leader
+        )
+        now_ms = self._timestamp_ms(forward_to_leader)
         return self._node.propose(
-            self._payloads(now_ms, writes),
-            blind=blind,
-            may_follow=may_follow,
-            needs_stamp=not now_ms,
-            basis=basis,
+            self._encode_payloads(now_ms, writes),
+            ack_before_apply=ack_before_apply,
+            forward_to_leader=forward_to_leader,
+            needs_timestamp=not now_ms,
+            acl_index=acl_index,
         )
 
-    def _stamp_ms(self, may_follow: bool) -> int:
+    def _timestamp_ms(self, forward_to_leader: bool) -> int:
         """Return the timestamp for new entries, or 0 if the leader must assign it. May raise a RaftError."""
         node = self._node
-        if may_follow and not (node.is_leader and node.cluster_clock.is_sure):
+        if forward_to_leader and not (node.is_leader and node.cluster_clock.is_synchronized):
             return 0
         return node.stamp_ms()
 
-    def _payloads(
-        self, now_ms: int, writes: Sequence[Write], sets: Sequence[PlainSets] = ()
+    def _encode_payloads(
+        self, now_ms: int, writes: Sequence[Write], sets: Sequence[FastPathSets] = ()
     ) -> list[bytes]:
         store = self._machine.store
         level = store.agreement.level
         if level == 1:  # a session's id is its log position
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         payloads, sets_bytes = [], 0
-        for group in grouped_sets(sets):
+        for group in group_sets(sets):
             payloads.append(encode_sets(now_ms, group))
             sets_bytes += len(group.data)
-            store.expect_sets(group)
+            store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):
             for payload, batch in encode_batches(now_ms, writes, level):
                 if now_ms:
-                    store.expect(payload, now_ms, batch)
+                    store.cache_decoded(payload, now_ms, batch)
                 payloads.append(payload)
         return payloads
 
-    def change_text(
+    def update_system_key(
         self,
         name: bytes,
         level: int,
         change: Callable[[bytes], bytes | None],
         *,
-        may_follow: bool | None = None,
+        forward_to_leader: bool | None = None,
     ) -> bool:
         """Replace a system key's value with ``change(value)``, by compare-and-swap.
 
@@ -159,54 +163,57 @@ class Proposals:
         cluster level ``level``.
         """
         while True:
-            self.catch_up(may_follow)  # raises a redirect if only the leader may do this
+            self.catch_up(forward_to_leader)  # raises a redirect if only the leader may do this
             with self._machine.lock:
                 store = self._machine.store
                 present = store.agreement.level
-                version, text = store.system_version(name), store.system_text(name)
+                version, text = store.system_version(name), store.system_value(name)
             if present < level:
                 raise NotYetKnownError.at(present, level)
             new = change(text or b"")
             if new is None:
                 return False
-            if self.commit([b"SYSTEM", name, b"%d" % version, new], may_follow) == 1:
+            if (
+                self.commit_internal([b"SYSTEM", name, b"%d" % version, new], forward_to_leader)
+                == 1
+            ):
                 return True
 
     def add_databases(self, wanted: int) -> None:
         """Raise the number of databases to at least ``wanted``. Raises like ``update_system_key``."""
         if wanted > self._machine.store.databases.count:
-            self.change_text(
-                *(DATABASES_AGREED, DATABASES_LEVEL),
+            self.update_system_key(
+                *(DATABASE_COUNT, DATABASES_LEVEL),
                 lambda text: b"%d" % wanted if wanted > int(text or DATABASES) else None,
             )
 
-    def commit(self, argv: Argv, may_follow: bool | None = None) -> Reply:
+    def commit_internal(self, argv: Argv, forward_to_leader: bool | None = None) -> Reply:
         """Commit one internal command and return its reply. Raises like ``RaftNode.propose``."""
-        pending = self.propose([(PLAIN, argv)], may_follow=may_follow)
-        ((reply, _),) = results_of(pending, 1)
+        pending = self.propose([(NO_ENVELOPE, argv)], forward_to_leader=forward_to_leader)
+        ((reply, _),) = write_results(pending, 1)
         if isinstance(reply, KVError):
             raise reply
         return reply
 
-    def catch_up(self, may_follow: bool | None = None) -> None:
+    def catch_up(self, forward_to_leader: bool | None = None) -> None:
         """Wait until everything that any client could have seen is applied here. Raises a RaftError."""
         try:
             self._node.wait_until_applied()
         except RaftError:
-            if not (self._may_follow() if may_follow is None else may_follow):
+            if not (self._forward_to_leader() if forward_to_leader is None else forward_to_leader):
                 raise
-            self._node.read_barrier(may_follow=True)
+            self._node.read_barrier(forward_to_leader=True)
 
-    def catch_up_soon(self) -> None:
+    def try_catch_up(self) -> None:
         """Like ``catch_up``, but give up silently after CATCH_UP_TIMEOUT_S."""
         if not self._node.has_leader:
             return
         done = threading.Event()
         with suppress(RaftError):
-            self._node.read_later(lambda _: done.set(), may_follow=True)
-            done.wait(NEWS_S_MAX)
+            self._node.read_later(lambda _: done.set(), forward_to_leader=True)
+            done.wait(CATCH_UP_TIMEOUT_S)
 
-    def due_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
+    def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
         """Yield the due cron entries in batches. Take the next batch once the previous one is applied.
 
         Work that becomes due meanwhile waits for the next call, which keeps entries few.
@@ -214,7 +221,7 @@ class Proposals:
         """
         began_ms = self._node.cluster_clock.now_ms()
         # As in Redis, nothing expires while CLIENT PAUSE holds writes.
-        has_more, keys_max = True, 0 if self._pause.stops_writes else PURGE_KEYS_MAX
+        has_more, keys_max = True, 0 if self._pause.pauses_writes else PURGE_KEYS_MAX
         while has_more:
             new_master = due_master()
             with self._machine.lock:
@@ -228,15 +235,15 @@ class Proposals:
                 return
             yield payloads
             # Busy clients raise the commit latency, so larger batches are needed to keep up.
-            if took_s < DUE_S_MAX / 2:
+            if took_s < CRON_LOCK_S_MAX / 2:
                 keys_max *= 2
-            elif took_s > DUE_S_MAX:
+            elif took_s > CRON_LOCK_S_MAX:
                 keys_max = max(keys_max // 2, PURGE_KEYS_MAX)
             with self._machine.lock:
-                has_more = self._machine.store.has_due(began_ms) or self._memory.may_evict
+                has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
 
 
-def with_id(argv: Argv) -> Argv:
+def with_session_id(argv: Argv) -> Argv:
     """Add a random id to SESSION OPEN, so that other clusters and restored copies never reuse it."""
     if len(argv) != 2 or argv[0].upper() != b"SESSION":
         return argv

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.errors import BadRequestError
-from kvstore.feeds.psync.full_sync import CopyError, redis_file
+from kvstore.feeds.psync.full_sync import FullSyncError, temporary_rdb
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
@@ -30,7 +30,7 @@ FILE_NAME: Final = "dump.rdb"
 RETRY_S: Final = 60.0  # after a scheduled save has failed
 
 
-class Saves:
+class RdbSaver:
     """Writes ``dump.rdb``, and keeps the persistence fields of INFO."""
 
     def __init__(
@@ -56,11 +56,11 @@ class Saves:
         # can't default to 0, because a new cluster's first revision is a Unix time.
         self._revision: int | None = None
         # Unix time of the last save. As in Redis, it is the start time until the first one.
-        self.last_s = int(time.time())
+        self.last_save_s = int(time.time())
         self.took_s = -1  # the duration of the last save
         self.count = 0
         self._has_field_expiry = False  # at the last save
-        self.trouble = ""  # why the last save failed
+        self.last_error = ""  # why the last save failed
         # The (seconds, changes) pairs of CONFIG SET save.
         self.points: tuple[tuple[int, int], ...] = ()
 
@@ -71,7 +71,7 @@ class Saves:
         return -1 if began_s is None else int(time.monotonic() - began_s)
 
     @property
-    def changes(self) -> int:
+    def unsaved_changes(self) -> int:
         """The number of changes since the last save."""
         if self._revision is None and self._has_caught_up():
             self._revision = self._machine.store.revision
@@ -79,29 +79,29 @@ class Saves:
 
     def save(self) -> None:
         """Save in the foreground. Raises BadRequestError on failure, or if a save is running."""
-        self._begin()
-        self._write()
-        if self.trouble:
-            raise BadRequestError(f"{FILE_NAME} was not written: {self.trouble}")
+        self._mark_started()
+        self._run_save()
+        if self.last_error:
+            raise BadRequestError(f"{FILE_NAME} was not written: {self.last_error}")
 
-    def start(self) -> None:
+    def start_background_save(self) -> None:
         """Save on a new thread. Raises BadRequestError if a save is running."""
-        self._begin()
+        self._mark_started()
         try:
-            threading.Thread(target=self._write, name="dump-writer", daemon=True).start()
+            threading.Thread(target=self._run_save, name="dump-writer", daemon=True).start()
         except RuntimeError:
             self._began_s = None
             raise BadRequestError("the server has no thread left") from None
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """Start a background save if a save point has been reached."""
-        age_s, changes = time.time() - self.last_s, self.changes
+        age_s, changes = time.time() - self.last_save_s, self.unsaved_changes
         is_due = any(age_s > seconds and changes >= count for seconds, count in self.points)
         if is_due and time.monotonic() >= self._tried_s + RETRY_S:
             with suppress(BadRequestError):  # a save is running, or the next call retries
-                self.start()
+                self.start_background_save()
 
-    def _begin(self) -> None:
+    def _mark_started(self) -> None:
         with self._lock:
             if self._began_s is not None:
                 raise BadRequestError("Background save already in progress")
@@ -109,18 +109,18 @@ class Saves:
 
     # ---- Thread dump-writer, or the client thread for SAVE ----
 
-    def _write(self) -> None:
+    def _run_save(self) -> None:
         assert self._began_s is not None
         try:
             self._revision = self._write_file()
             # Backup scripts wait for LASTSAVE to change, even within the same second.
-            self.last_s = max(int(time.time()), self.last_s + 1)
+            self.last_save_s = max(int(time.time()), self.last_save_s + 1)
             self.took_s = self.running_s
             self.count += 1
-            self.trouble = ""
+            self.last_error = ""
             log.info("saved path=%s took=%d", self._directory / FILE_NAME, self.took_s)
-        except (OSError, StateError, CopyError) as error:
-            self.trouble = str(error)
+        except (OSError, StateError, FullSyncError) as error:
+            self.last_error = str(error)
             self._tried_s = time.monotonic()
             log.warning("%s was not written: %s", FILE_NAME, error)
         finally:
@@ -130,7 +130,7 @@ class Saves:
         """Write and install the file. Returns its revision."""
         reader = self._open_snapshot()
         try:
-            with redis_file(reader, self._directory, Dialect.REDIS_7_0) as path:
+            with temporary_rdb(reader, self._directory, Dialect.REDIS_7_0) as path:
                 with path.open("rb") as file:
                     sync(file.fileno())
                 path.replace(self._directory / FILE_NAME)
@@ -155,7 +155,7 @@ class Saves:
             )
 
 
-def parse_points(text: str) -> tuple[tuple[int, int], ...]:
+def parse_save_points(text: str) -> tuple[tuple[int, int], ...]:
     """Parse (seconds, changes) pairs such as ``900 1 60 10000``. Raises ValueError with Redis' text."""
     if not re.fullmatch(r"\s*(\d{1,9}\s+\d{1,9}(\s+|$)){0,20}", text):
         raise ValueError("Invalid save parameters")

@@ -16,7 +16,7 @@ from kvstore.protocol.arguments import INT64_MAX, parse_int, printable
 from kvstore.settings.parsing import parse_size
 
 # Parses a value and returns it as CONFIG GET shows it. Raises ValueError with Redis' error text.
-Form = Callable[[bytes], str]
+ValueParser = Callable[[bytes], str]
 
 INT32_MAX: Final = 2**31 - 1
 
@@ -27,29 +27,29 @@ def parse_number(text: bytes, low: int, high: int = INT64_MAX) -> int:
         value = parse_int(text)
     except BadRequestError:
         raise ValueError("argument couldn't be parsed into an integer") from None
-    return _within(value, low, high)
+    return _check_range(value, low, high)
 
 
 def parse_bytes(text: bytes, low: int = 0) -> int:
     """Parse a size such as 64mb. As in Redis, 64m is 64,000,000 and "" is 0. Raises ValueError."""
     if not text:
-        return _within(0, low, INT64_MAX)
+        return _check_range(0, low, INT64_MAX)
     if match := re.fullmatch(rb"(\d{1,18})([kmg])", text.lower()):
-        return _within(int(match[1]) * 1000 ** (1 + b"kmg".index(match[2])), low, INT64_MAX)
+        return _check_range(int(match[1]) * 1000 ** (1 + b"kmg".index(match[2])), low, INT64_MAX)
     try:
         size_bytes = parse_size(text.decode())
     except ValueError:
         raise ValueError("argument must be a memory value") from None
-    return _within(size_bytes, low, INT64_MAX)
+    return _check_range(size_bytes, low, INT64_MAX)
 
 
-def _within(value: int, low: int, high: int) -> int:
+def _check_range(value: int, low: int, high: int) -> int:
     if not low <= value <= high:
         raise ValueError(f"argument must be between {low} and {high} inclusive")
     return value
 
 
-def choice(*words: str) -> Form:
+def enum_parser(*words: str) -> ValueParser:
     """Return a parser that accepts one of these words, in any case."""
 
     def parse(text: bytes) -> str:
@@ -63,15 +63,15 @@ def choice(*words: str) -> Form:
     return parse
 
 
-def _number(low: int, high: int = INT32_MAX) -> Form:
+def _integer_parser(low: int, high: int = INT32_MAX) -> ValueParser:
     return lambda text: str(parse_number(text, low, high))
 
 
-def _size(low: int = 0) -> Form:
+def _size_parser(low: int = 0) -> ValueParser:
     return lambda text: str(parse_bytes(text, low))
 
 
-def _size_or_share(text: bytes) -> str:
+def _parse_size_or_percent(text: bytes) -> str:
     if not (share := re.fullmatch(rb"(\d{1,9})%", text)):
         return str(parse_bytes(text))
     if int(share[1]) > 100:
@@ -79,7 +79,7 @@ def _size_or_share(text: bytes) -> str:
     return text.decode()
 
 
-def _percentiles(text: bytes) -> str:
+def _parse_percentiles(text: bytes) -> str:
     try:
         values = [float(word) for word in text.split()]
     except ValueError:
@@ -91,11 +91,11 @@ def _percentiles(text: bytes) -> str:
     return " ".join(f"{value:g}" for value in values)
 
 
-YES_OR_NO: Final = choice("yes", "no")
+YES_OR_NO: Final = enum_parser("yes", "no")
 
 # ---- Tables of names and default values ----
 
-_SETTABLE: Final[tuple[tuple[Form, str], ...]] = (
+_SETTABLE: Final[tuple[tuple[ValueParser, str], ...]] = (
     (
         YES_OR_NO,
         """
@@ -113,7 +113,7 @@ dual-channel-replication-enabled=no extended-redis-compatibility=no
 """,
     ),
     (
-        _number(0),
+        _integer_parser(0),
         """
 auto-aof-rewrite-percentage=100 cluster-migration-barrier=1 cluster-replica-validity-factor=10 hz=10
 lfu-decay-time=1 lfu-log-factor=10 list-compress-depth=0 min-replicas-max-lag=10
@@ -121,39 +121,42 @@ repl-diskless-sync-delay=5 repl-diskless-sync-max-replicas=0 replica-priority=10
 acllog-max-len=128 prefetch-batch-max-size=16 active-defrag-cycle-us=500
 """,
     ),
-    (_number(1), "maxmemory-samples=5 repl-ping-replica-period=10 repl-timeout=60"),
+    (_integer_parser(1), "maxmemory-samples=5 repl-ping-replica-period=10 repl-timeout=60"),
     (
-        _number(1),
+        _integer_parser(1),
         "lookahead=16 max-new-connections-per-cycle=10 max-new-tls-connections-per-cycle=1",
     ),
-    (_number(1, 10), "active-expire-effort=1"),
-    (_number(0, 100), "maxmemory-eviction-tenacity=10"),
-    (_number(1, 99), "active-defrag-cycle-max=25 active-defrag-cycle-min=1"),
-    (_number(0, 1000), "active-defrag-threshold-lower=10 active-defrag-threshold-upper=100"),
-    (_number(-INT32_MAX - 1), "list-max-listpack-size=-2"),
+    (_integer_parser(1, 10), "active-expire-effort=1"),
+    (_integer_parser(0, 100), "maxmemory-eviction-tenacity=10"),
+    (_integer_parser(1, 99), "active-defrag-cycle-max=25 active-defrag-cycle-min=1"),
     (
-        _number(0, INT64_MAX),
+        _integer_parser(0, 1000),
+        "active-defrag-threshold-lower=10 active-defrag-threshold-upper=100",
+    ),
+    (_integer_parser(-INT32_MAX - 1), "list-max-listpack-size=-2"),
+    (
+        _integer_parser(0, INT64_MAX),
         """
 cluster-node-timeout=15000 hash-max-listpack-entries=512
 repl-backlog-ttl=3600 set-max-intset-entries=512 set-max-listpack-entries=128
 stream-node-max-entries=100 zset-max-listpack-entries=128
 """,
     ),
-    (_number(1, INT64_MAX), "active-defrag-max-scan-fields=1000"),
+    (_integer_parser(1, INT64_MAX), "active-defrag-max-scan-fields=1000"),
     (
-        _size(),
+        _size_parser(),
         """
 auto-aof-rewrite-min-size=67108864 cluster-link-sendbuf-limit=0 hash-max-listpack-value=64
 hll-sparse-max-bytes=3000 set-max-listpack-value=64 stream-node-max-bytes=4096
 zset-max-listpack-value=64 replica-full-sync-buffer-limit=0
 """,
     ),
-    (_size(1), "active-defrag-ignore-bytes=104857600 repl-backlog-size=1048576"),
-    (_size_or_share, "maxmemory-clients=0"),
-    (_percentiles, "latency-tracking-info-percentiles='50 99 99.9'"),
-    (choice("disabled", "on-empty-db", "swapdb"), "repl-diskless-load=disabled"),
-    (choice("no", "yes", "clients"), "sanitize-dump-payload=yes"),
-    (choice("ignore", "panic", "panic-on-replicas"), "propagation-error-behavior=ignore"),
+    (_size_parser(1), "active-defrag-ignore-bytes=104857600 repl-backlog-size=1048576"),
+    (_parse_size_or_percent, "maxmemory-clients=0"),
+    (_parse_percentiles, "latency-tracking-info-percentiles='50 99 99.9'"),
+    (enum_parser("disabled", "on-empty-db", "swapdb"), "repl-diskless-load=disabled"),
+    (enum_parser("no", "yes", "clients"), "sanitize-dump-payload=yes"),
+    (enum_parser("ignore", "panic", "panic-on-replicas"), "propagation-error-behavior=ignore"),
     (printable, "ignore-warnings= proc-title-template='{title} {listen-addr} {server-mode}'"),
 )
 
@@ -187,16 +190,20 @@ oom-score-adj=no oom-score-adj-values='0 200 800'
 }
 
 
-def _rows(text: str) -> Iterable[tuple[str, str]]:
+def _parse_table(text: str) -> Iterable[tuple[str, str]]:
     for word in shlex.split(text):
         name, _, value = word.partition("=")
         yield name, value
 
 
 # name: (parser, default value)
-SETTABLE: Final = {name: (form, value) for form, text in _SETTABLE for name, value in _rows(text)}
+SETTABLE: Final = {
+    name: (form, value) for form, text in _SETTABLE for name, value in _parse_table(text)
+}
 # name: (value, why it can't be changed)
-FIXED: Final = {name: (value, why) for why, text in _FIXED.items() for name, value in _rows(text)}
+FIXED: Final = {
+    name: (value, why) for why, text in _FIXED.items() for name, value in _parse_table(text)
+}
 
 # Redis has a legacy alias ("slave", "ziplist") for each of these.
 _HAVE_OLDER_NAMES: Final = """
@@ -206,7 +213,7 @@ repl-ping-replica-period replica-announce-ip replica-announce-port replica-ignor
 replica-lazy-flush replica-priority replica-read-only replica-serve-stale-data replicaof
 zset-max-listpack-entries zset-max-listpack-value
 """
-NEWER_NAMES: Final = {
+ALIASES: Final = {
     "lua-time-limit": "busy-reply-threshold",
     **{
         name.replace("replica", "slave").replace("listpack", "ziplist"): name

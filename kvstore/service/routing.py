@@ -12,18 +12,18 @@ from typing import Final, NamedTuple
 
 from kvstore.shards import Shard
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.internal_entries import ANNOUNCED_MASTER
-from kvstore.state.migration import HANDOVER, Handover
+from kvstore.state.internal_entries import ADVERTISED_MASTER
+from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.state_machine import StoreMachine
 from kvstore.version import WITNESS_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 
-SIGNPOSTS: Final = b"SIGNPOSTS"  # the app message's type
+ROUTING_MESSAGE: Final = b"SIGNPOSTS"  # the app message's type
 REPEAT_S: Final = 0.5
 
 
-class _Heard(NamedTuple):
+class _LeaderRouting(NamedTuple):
     """The routing information last received from a leader."""
 
     applied_index: int
@@ -31,49 +31,53 @@ class _Heard(NamedTuple):
     other_shards: Sequence[Shard]
 
 
-class Signposts:
+class Routing:
     """This node's view of where to send clients. Any thread may read it."""
 
     def __init__(self, node: RaftNode, machine: StoreMachine) -> None:
         self._node = node
         self._machine = machine
-        self._heard: _Heard | None = None  # on a witness
-        self._told: Sequence[bytes] = ()  # on a leader
-        self._told_s = 0.0
+        self._received: _LeaderRouting | None = None  # on a witness
+        self._last_sent: Sequence[bytes] = ()  # on a leader
+        self._last_sent_s = 0.0
 
     @property
-    def are_known(self) -> bool:
+    def is_known(self) -> bool:
         """False on a witness that has just started."""
-        return self._heard is not None or not self._node.disk.is_witness
+        return self._received is not None or not self._node.disk.is_witness
 
     @property
     def master(self) -> MemberId:
         """The advertised master, or "" if there is none."""
-        if self._heard is not None:
-            return self._heard.master
-        return (self._machine.store.system_text(ANNOUNCED_MASTER) or b"").decode()
+        if self._received is not None:
+            return self._received.master
+        return (self._machine.store.system_value(ADVERTISED_MASTER) or b"").decode()
 
     @property
     def other_shards(self) -> Sequence[Shard]:
         """The shards of the store that all keys have migrated to. Empty if the keys are here."""
-        return self._machine.store.other_shards if self._heard is None else self._heard.other_shards
+        return (
+            self._machine.store.migrated_shards
+            if self._received is None
+            else self._received.other_shards
+        )
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """If this node leads, send the routing to the witness. Called several times a second."""
         witness_id = self._node.membership.witness_id
         if witness_id is None or not self._node.is_leader:
             return
         store = self._machine.store
         applied_index = store.applied_index  # first, so that the values are at least this recent
-        texts = [store.system_text(name) or b"" for name in (ANNOUNCED_MASTER, HANDOVER)]
-        if texts != self._told or time.monotonic() > self._told_s + REPEAT_S:
-            self._told, self._told_s = texts, time.monotonic()
-            notice = encode_payload(0, [SIGNPOSTS, b"%d" % applied_index, *texts])
-            self._node.peers.tell(witness_id, notice, level=WITNESS_LEVEL)
+        texts = [store.system_value(name) or b"" for name in (ADVERTISED_MASTER, MIGRATION_KEY)]
+        if texts != self._last_sent or time.monotonic() > self._last_sent_s + REPEAT_S:
+            self._last_sent, self._last_sent_s = texts, time.monotonic()
+            message = encode_payload(0, [ROUTING_MESSAGE, b"%d" % applied_index, *texts])
+            self._node.peers.send(witness_id, message, level=WITNESS_LEVEL)
 
-    def hear(self, applied_index: bytes, master: bytes, handover_text: bytes) -> None:
+    def on_message(self, applied_index: bytes, master: bytes, encoded_migration: bytes) -> None:
         """Store routing sent to this witness, unless it is older: the sender may be a deposed leader."""
-        if self._heard is None or self._heard.applied_index <= int(applied_index):
-            handover = Handover.decode(handover_text)
-            shards = handover.shards if handover else ()
-            self._heard = _Heard(int(applied_index), master.decode(), shards)
+        if self._received is None or self._received.applied_index <= int(applied_index):
+            migration = MigrationState.decode(encoded_migration)
+            shards = migration.shards if migration else ()
+            self._received = _LeaderRouting(int(applied_index), master.decode(), shards)

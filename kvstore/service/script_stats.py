@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from kvstore.feeds.monitor import Monitors
-from kvstore.scripts.call_observer import Call, Calls
+from kvstore.scripts.call_observer import Call, CallReport
 from kvstore.service.stats import Statistics
 from kvstore.state.state_machine import StoreMachine
 
 
-class ScriptCalls:
+class ScriptStats:
     """Implements ``ScriptObserver`` of ``kvstore/scripts/call_observer.py``, which names the threads."""
 
     def __init__(
@@ -28,33 +28,33 @@ class ScriptCalls:
         self._monitors = monitors
 
     @property
-    def wants_words(self) -> bool:
+    def wants_argv(self) -> bool:
         """Whether this node has a MONITOR client."""
         return len(self._monitors) > 0
 
-    def note(self, calls: Calls) -> None:
+    def record_calls(self, calls: CallReport) -> None:
         """Count the calls of scripts that ran on this node."""
         statistics = self._statistics
         for name, count in calls.counts:
-            statistics.note_done(name, count)
-        for name, word, was_refused, count in calls.errors:
-            statistics.note_done(name, -count)
-            statistics.note_error(name, word, count, was_rejected=was_refused)
-        for word, count in calls.passed:
-            statistics.passed_errors[word] += count
+            statistics.record_success(name, count)
+        for name, code, was_refused, count in calls.errors:
+            statistics.record_success(name, -count)
+            statistics.record_error(name, code, count, was_rejected=was_refused)
+        for code, count in calls.propagated:
+            statistics.propagated_errors[code] += count
         store = self._machine.store
         store.moment.hits += calls.hits
         store.moment.misses += calls.misses
         for database, keys in calls.keys:
-            self._machine.uses.note(database, keys)
+            self._machine.key_access.record(database, keys)
 
-    def show(self, calls: Iterable[Call]) -> None:
+    def feed_monitors(self, calls: Iterable[Call]) -> None:
         """Send the calls of a local client's script to MONITOR clients."""
         for database, argv in calls:
-            self._monitors.tell([argv], database, "lua")
+            self._monitors.broadcast([argv], database, "lua")
 
-    def note_time(self, duration_s: float, count: int, *, has_written: bool) -> None:
+    def record_latency(self, duration_s: float, count: int, *, has_written: bool) -> None:
         """Record how long a local client waited for a script request of ``count`` commands."""
         statistics = self._statistics
-        statistics.scripts.note(duration_s, count)
-        (statistics.writes if has_written else statistics.reads).note(duration_s, count)
+        statistics.scripts.record(duration_s, count)
+        (statistics.writes if has_written else statistics.reads).record(duration_s, count)

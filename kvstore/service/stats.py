@@ -14,12 +14,12 @@ from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.commands.registry import acting
+from kvstore.commands.registry import unwrap_session
 from kvstore.feeds.output_buffers import Traffic
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import Argv
 from raft.node import RaftNode
-from raft.util.histogram import Durations
+from raft.util.histogram import LatencyHistogram
 
 INTERVAL_S: Final = 10.0
 SAMPLES_MAX: Final = 360
@@ -35,16 +35,16 @@ class Sample(NamedTuple):
     write_p99_ms: float | None
 
 
-class History:
+class SampleHistory:
     """Takes a sample every INTERVAL_S."""
 
-    def __init__(self, reads: Durations, writes: Durations) -> None:
+    def __init__(self, reads: LatencyHistogram, writes: LatencyHistogram) -> None:
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)  # the newest last
         self._timers = (reads, writes)
         self._before = tuple(list(timer.counts) for timer in self._timers)
         self._due_s = time.monotonic() + INTERVAL_S
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """Take a sample if one is due. Called periodically by one thread."""
         late_s = time.monotonic() - self._due_s
         if late_s < 0:
@@ -76,7 +76,7 @@ SLOW_WRITE_S: Final = 1.0  # slower writes are logged, at most once per this int
 SPIKES_MAX: Final = 160  # latency spikes kept, as in Redis
 
 
-class Timer(Durations):
+class LatencyTracker(LatencyHistogram):
     """A request latency histogram with spike history, from the start of execution to the reply."""
 
     def __init__(self) -> None:
@@ -86,20 +86,20 @@ class Timer(Durations):
         self.longest_spike_ms = 0  # including spikes that have left the history
         self.spike_s = math.inf  # the spike threshold
 
-    def note(self, duration_s: float, count: int = 1) -> None:
+    def record(self, duration_s: float, count: int = 1) -> None:
         """Record ``count`` requests that were answered together after ``duration_s``."""
-        super().note(duration_s, count)
+        super().record(duration_s, count)
         if duration_s >= self.spike_s:
-            self._note_spike(int(duration_s * 1000))
+            self._record_spike(int(duration_s * 1000))
 
-    def _note_spike(self, duration_ms: int) -> None:
+    def _record_spike(self, duration_ms: int) -> None:
         now_s = int(time.time())
         if self.spikes and self.spikes[-1][0] == now_s:
             duration_ms = max(duration_ms, self.spikes.pop()[1])
         self.spikes.append((now_s, duration_ms))
         self.longest_spike_ms = max(self.longest_spike_ms, duration_ms)
 
-    def forget_spikes(self) -> bool:
+    def reset_spikes(self) -> bool:
         """Clear the spike history. Returns whether it had any."""
         found = bool(self.spikes)
         self.spikes.clear()
@@ -107,7 +107,7 @@ class Timer(Durations):
         return found
 
 
-class Rate:
+class RateMeter:
     """The recent per-second growth of a counter."""
 
     def __init__(self) -> None:
@@ -133,7 +133,7 @@ class Rate:
         return max(0, round((last - first) / (last_s - first_s)))
 
 
-class Excess:
+class OverLimitTimer:
     """Measures the time spent over a limit."""
 
     def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
@@ -144,16 +144,16 @@ class Excess:
     def reset(self) -> None:
         self._since_s, self._earlier_s = None, 0.0
 
-    def sample(self, *, is_too_much: bool) -> None:
+    def sample(self, *, is_over_limit: bool) -> None:
         """Record whether the limit is exceeded now. Called periodically."""
-        if not is_too_much:
-            self._earlier_s += self.now_s
+        if not is_over_limit:
+            self._earlier_s += self.current_s
             self._since_s = None
         elif self._since_s is None:
             self._since_s = self._clock()
 
     @property
-    def now_s(self) -> float:
+    def current_s(self) -> float:
         """The duration of the current excess, or 0."""
         since_s = self._since_s  # another thread may reset it
         return 0.0 if since_s is None else self._clock() - since_s
@@ -161,7 +161,7 @@ class Excess:
     @property
     def total_s(self) -> float:
         """The total time over the limit, including the current excess."""
-        return self._earlier_s + self.now_s
+        return self._earlier_s + self.current_s
 
 
 class Statistics:
@@ -173,21 +173,21 @@ class Statistics:
         self.connections_count = 0
         self.refusals_count = 0  # connections refused for lack of a slot or thread
         self.commands_count = 0  # executed commands
-        self.commands_rate = Rate()
+        self.commands_rate = RateMeter()
         self.traffic = Traffic()  # of clients
-        self.received_rate, self.sent_rate = Rate(), Rate()  # in bytes
+        self.received_rate, self.sent_rate = RateMeter(), RateMeter()  # in bytes
         self.command_counts = Counter[str]()  # successful calls, by name
         self.error_counts = Counter[tuple[str, str]]()  # by (name, error code)
         self.rejected_counts = Counter[str]()  # the errors that were rejected before execution
         # By error code: errors counted for both a call and its script. INFO shows each once.
-        self.passed_errors = Counter[str]()
+        self.propagated_errors = Counter[str]()
         self.busy_s: dict[str, float] = {}  # CPU time of local commands, by name
-        self.reads = Timer()
-        self.writes = Timer()
-        self.scripts = Durations()  # including all waiting
-        self.history = History(self.reads, self.writes)
+        self.reads = LatencyTracker()
+        self.writes = LatencyTracker()
+        self.scripts = LatencyHistogram()  # including all waiting
+        self.history = SampleHistory(self.reads, self.writes)
         self.memory_peak_bytes = 0
-        self.memory_excess = Excess()
+        self.memory_excess = OverLimitTimer()
         self._slow_logged_s = 0.0  # when a slow write was last logged
 
     def reset(self) -> None:
@@ -195,64 +195,64 @@ class Statistics:
         self.commands_count = self.connections_count = self.refusals_count = 0
         for counts in (self.command_counts, self.error_counts, self.rejected_counts, self.busy_s):
             counts.clear()
-        self.passed_errors.clear()
+        self.propagated_errors.clear()
         for rate in (self.commands_rate, self.received_rate, self.sent_rate):
             rate.reset()
         for figure in (self.traffic, self.memory_excess, self.reads, self.writes, self.scripts):
             figure.reset()
 
-    def remember_spikes(self, spike_s: float) -> None:
+    def set_spike_threshold(self, spike_s: float) -> None:
         """Count requests that take at least this long as spikes."""
         self.reads.spike_s = self.writes.spike_s = spike_s
 
     def sample(self, memory_bytes: int, *, has_excess: bool = False) -> None:
         """Sample the rates and memory usage. Called several times a second."""
         self.commands_rate.sample(self.commands_count)
-        self.received_rate.sample(self.traffic.received.look()[0])
-        self.sent_rate.sample(self.traffic.sent.look()[0])
-        self.memory_excess.sample(is_too_much=has_excess)
-        self.history.look()
+        self.received_rate.sample(self.traffic.received.totals()[0])
+        self.sent_rate.sample(self.traffic.sent.totals()[0])
+        self.memory_excess.sample(is_over_limit=has_excess)
+        self.history.cron()
         self.memory_peak_bytes = max(self.memory_peak_bytes, memory_bytes)
 
     # ---- Request outcomes ----
 
-    def note_done(self, name: str, count: int = 1) -> None:
+    def record_success(self, name: str, count: int = 1) -> None:
         """Count ``count`` successful calls of a command."""
         self.commands_count += count
         self.command_counts[name] += count
 
-    def note_error(
-        self, name: str, word: str, count: int = 1, *, was_rejected: bool = False
+    def record_error(
+        self, name: str, code: str, count: int = 1, *, was_rejected: bool = False
     ) -> None:
         """Count ``count`` errors with this code. Rejected commands never started executing."""
         counts = self.error_counts
-        is_known = (name, word) in counts or len(counts) < ERROR_COUNTS_MAX
-        counts[name, word if is_known else "ERR"] += count
+        is_known = (name, code) in counts or len(counts) < ERROR_COUNTS_MAX
+        counts[name, code if is_known else "ERR"] += count
         if was_rejected:
             self.rejected_counts[name] += count
         else:
             self.commands_count += count
 
-    def errors(self) -> Counter[str]:
+    def errors_by_code(self) -> Counter[str]:
         """Return the error counts by error code."""
         found = Counter[str]()
-        for (_, word), count in list(self.error_counts.items()):
-            found[word] += count
-        return found - self.passed_errors.copy()  # scripts may add some meanwhile
+        for (_, code), count in list(self.error_counts.items()):
+            found[code] += count
+        return found - self.propagated_errors.copy()  # scripts may add some meanwhile
 
-    def note_busy(self, name: str, duration_s: float) -> None:
+    def record_cpu_time(self, name: str, duration_s: float) -> None:
         """Add to the CPU time of a local command."""
         self.busy_s[name] = self.busy_s.get(name, 0.0) + duration_s
 
-    def note_writes(self, count: int, first: Argv, began_s: float, last_index: int) -> None:
+    def record_writes(self, count: int, first: Argv, began_s: float, last_index: int) -> None:
         """Record the latency of ``count`` writes. If they were slow, log where the time went."""
         now_s = time.monotonic()
-        self.writes.note(now_s - began_s, count)
+        self.writes.record(now_s - began_s, count)
         if now_s - began_s < SLOW_WRITE_S or now_s - self._slow_logged_s < SLOW_WRITE_S:
             return
         self._slow_logged_s = now_s
-        phases = self._node.driver.applier.milestones.phases(last_index, began_s, now_s)
+        phases = self._node.driver.applier.latency_trace.phases(last_index, began_s, now_s)
         # A write that was refused, as without a primary, has no phases.
         where = "".join(f" {k}={v:.3f}" for k, v in phases._asdict().items()) if phases else ""
-        name = printable(acting(first)[0]).upper()
+        name = printable(unwrap_session(first)[0]).upper()
         log.warning("slow writes=%d first=%s took=%.3f%s", count, name, now_s - began_s, where)

@@ -2,44 +2,44 @@
 
 from __future__ import annotations
 
-from kvstore.feeds.blocking.pop_acks import Deliveries, Delivery
-from kvstore.service.client_socket import Link
+from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.service.client_socket import ClientSocket
 
 
-class UnreadElements:
+class UnackedPops:
     """One client's unacknowledged pops. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
 
-    def __init__(self, link: Link, deliveries: Deliveries) -> None:
-        self._link = link
-        self._deliveries = deliveries
-        self._unread: list[Delivery] = []
+    def __init__(self, client_socket: ClientSocket, pop_acks: PopAcks) -> None:
+        self._socket = client_socket
+        self._pop_acks = pop_acks
+        self._unacked: list[Delivery] = []
 
     def __len__(self) -> int:
-        return len(self._unread)
+        return len(self._unacked)
 
-    def misses(self, delivery: Delivery | None) -> bool:
+    def requeue_if_disconnected(self, delivery: Delivery | None) -> bool:
         """Requeue the element, if there is one and the client has left. Returns whether it did."""
-        if delivery is None or not self._link.is_gone():
+        if delivery is None or not self._socket.is_read_closed():
             return False
-        self._deliveries.lost(delivery)
+        self._pop_acks.requeue(delivery)
         return True
 
-    def sent(self, delivery: Delivery) -> None:
+    def on_sent(self, delivery: Delivery) -> None:
         """Record that the element's reply was sent."""
-        self._unread.append(delivery)
-        self._deliveries.sent(delivery, self._link.has_arrived)
+        self._unacked.append(delivery)
+        self._pop_acks.on_sent(delivery, self._socket.is_output_acked)
 
-    def read(self) -> None:
+    def ack_all(self) -> None:
         """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""
-        if self._unread:
-            for delivery in self._unread:
-                self._deliveries.arrived(delivery)
-            self._unread = []
+        if self._unacked:
+            for delivery in self._unacked:
+                self._pop_acks.ack(delivery)
+            self._unacked = []
 
-    def end(self, *, was_reset: bool) -> None:
+    def on_disconnect(self, *, was_reset: bool) -> None:
         """Acknowledge the pops that reached the client, and requeue the rest."""
-        for delivery in self._unread:
-            if was_reset or not (delivery.is_settled or self._link.has_arrived()):
-                self._deliveries.lost(delivery)
+        for delivery in self._unacked:
+            if was_reset or not (delivery.is_settled or self._socket.is_output_acked()):
+                self._pop_acks.requeue(delivery)
             else:
-                self._deliveries.arrived(delivery)
+                self._pop_acks.ack(delivery)

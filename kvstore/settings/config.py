@@ -106,7 +106,7 @@ class Settings:
     sentinel_auth: bool
     access_optional: bool
     max_clients: int
-    databases: int  # requested: see ``Proposals.add_databases``
+    databases: int  # requested: see ``Proposer.add_databases``
     request_bytes_max: int
     memory_bytes_max: int  # 0: no limit
     memory_policy: MemoryPolicy

@@ -15,8 +15,8 @@ from typing import Final
 FILES_RESERVED: Final = 256
 # No connection may take the last file descriptors, however many the log uses or a lower limit
 # allows. With a small limit they are a share of it.
-LAST_FILES: Final = 64
-LAST_FILES_SHARE: Final = 1 / 4
+EMERGENCY_FILES: Final = 64
+EMERGENCY_FILES_SHARE: Final = 1 / 4
 OPEN_MAX: Final = 10240  # some versions of macOS refuse any more, and begin with 256
 
 
@@ -38,10 +38,10 @@ def files_max() -> int:
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft
 
 
-def is_one_of_the_last(fd: int) -> bool:
+def is_reserved_fd(fd: int) -> bool:
     """Whether ``fd`` is one of the last descriptors, which a connection may not keep.
 
     Its number tells how many are open, because the system gives the lowest that is free.
     """
     limit = files_max()
-    return fd >= limit - min(LAST_FILES, int(limit * LAST_FILES_SHARE))
+    return fd >= limit - min(EMERGENCY_FILES, int(limit * EMERGENCY_FILES_SHARE))

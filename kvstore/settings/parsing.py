@@ -43,7 +43,7 @@ from kvstore.settings.config import (
     Setting,
     Settings,
 )
-from kvstore.settings.validation import check_relations, is_here
+from kvstore.settings.validation import check_relations, is_local_address
 from kvstore.version import VERSION
 from raft.util.text_file import read_text
 
@@ -94,7 +94,7 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
     variables = _from_environment(environ)
     given = variables | flags
     file = _from_file(Path(given["config"].text)) if "config" in given else {}
-    defaults = {row.name: _Raw(row.default, row.flag) for row in SETTINGS}
+    defaults = {setting.name: _RawValue(setting.default, setting.flag) for setting in SETTINGS}
     settings = _build(defaults | file | given)
     check_relations(settings)
     return replace(settings, origins={name: raw.origin for name, raw in (file | given).items()})
@@ -106,26 +106,30 @@ def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
     A flag replaces the one of the same name, and ``--name=`` only removes it. Paths become
     absolute, so that they work from any directory. Raises ConfigError.
     """
-    removals = {f"{row.flag}=": row.name for row in SETTINGS}
+    removals = {f"{setting.flag}=": setting.name for setting in SETTINGS}
     flags = _from_command_line(held)
-    for word in given:
-        if word in removals:
-            flags.pop(removals[word], None)
-    flags |= _from_command_line([word for word in given if word not in removals])
-    return tuple(_as_word(row, flags[row.name].text) for row in SETTINGS if row.name in flags)
+    for arg in given:
+        if arg in removals:
+            flags.pop(removals[arg], None)
+    flags |= _from_command_line([arg for arg in given if arg not in removals])
+    return tuple(
+        _as_argument(setting, flags[setting.name].text)
+        for setting in SETTINGS
+        if setting.name in flags
+    )
 
 
-def _as_word(row: Setting, text: str) -> str:
-    if not row.metavar:
-        return row.flag
-    return f"{row.flag}={Path(text).absolute() if row.metavar in ('FILE', 'DIR', 'PATH') else text}"
+def _as_argument(setting: Setting, text: str) -> str:
+    if not setting.metavar:
+        return setting.flag
+    return f"{setting.flag}={Path(text).absolute() if setting.metavar in ('FILE', 'DIR', 'PATH') else text}"
 
 
 # ---- Sources: each gives the texts that it has, by setting ---------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class _Raw:
+class _RawValue:
     """The text of a setting, and where it was read, as errors name it."""
 
     text: str
@@ -152,27 +156,31 @@ def _parser() -> argparse.ArgumentParser:
         argument_default=argparse.SUPPRESS,
     )
     parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
-    for title, rows in GROUPS.items():
+    for title, known_settings in GROUPS.items():
         group = parser.add_argument_group(title)
-        for row in rows:
-            if not row.metavar:
-                group.add_argument(row.flag, action="store_const", const="true", help=row.help)
+        for setting in known_settings:
+            if not setting.metavar:
+                group.add_argument(
+                    setting.flag, action="store_const", const="true", help=setting.help
+                )
             else:
-                text = f"{row.help} (default: {row.default_text})"
-                group.add_argument(row.flag, metavar=row.metavar, help=text)
+                text = f"{setting.help} (default: {setting.default_text})"
+                group.add_argument(setting.flag, metavar=setting.metavar, help=text)
     return parser
 
 
-def _from_command_line(argv: Sequence[str]) -> dict[str, _Raw]:
+def _from_command_line(argv: Sequence[str]) -> dict[str, _RawValue]:
     namespace, unknown = _parser().parse_known_args(argv)
     if unknown:
         name = unknown[0].partition("=")[0]
-        raise ConfigError(f"unknown argument {name!r}{_hint(name, (row.flag for row in SETTINGS))}")
+        raise ConfigError(
+            f"unknown argument {name!r}{_did_you_mean(name, (setting.flag for setting in SETTINGS))}"
+        )
     given: dict[str, str] = vars(namespace)
     return {
-        row.name: _Raw(given[key], row.flag)
-        for row in SETTINGS
-        if (key := row.name.replace("-", "_")) in given
+        setting.name: _RawValue(given[key], setting.flag)
+        for setting in SETTINGS
+        if (key := setting.name.replace("-", "_")) in given
     }
 
 
@@ -183,17 +191,17 @@ _SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://\S+")
 
 def service_links(environ: Mapping[str, str]) -> list[str]:
     """The variables that look like a setting, but were set by Kubernetes for a service."""
-    names = (row.variable for row in SETTINGS if row.name.endswith("port"))
+    names = (setting.variable for setting in SETTINGS if setting.name.endswith("port"))
     return [name for name in names if _SERVICE_LINK.fullmatch(environ.get(name, ""))]
 
 
-def _from_environment(environ: Mapping[str, str]) -> dict[str, _Raw]:
+def _from_environment(environ: Mapping[str, str]) -> dict[str, _RawValue]:
     links = service_links(environ)
     # An empty variable does not count: container tools pass on variables that nobody has set.
     return {
-        row.name: _Raw(text, row.variable)
-        for row in SETTINGS
-        if (text := environ.get(row.variable)) and row.variable not in links
+        setting.name: _RawValue(text, setting.variable)
+        for setting in SETTINGS
+        if (text := environ.get(setting.variable)) and setting.variable not in links
     }
 
 
@@ -206,32 +214,36 @@ _TYPE_NAMES: Final[Mapping[type, str]] = {
 }
 
 
-def _from_file(path: Path) -> dict[str, _Raw]:
+def _from_file(path: Path) -> dict[str, _RawValue]:
     try:
         document: Mapping[str, object] = tomllib.loads(read_text(path))
     except OSError as error:
         raise ConfigError(f"--config: cannot read {path}: {error.strerror}") from error
     except (ValueError, RecursionError) as error:  # not TOML, not UTF-8, or nested without end
         raise ConfigError(f"--config: {path} is not a TOML file: {error}") from error
-    rows = {row.name: row for row in SETTINGS if row.name != "config"}
-    found: dict[str, _Raw] = {}
+    known_settings = {setting.name: setting for setting in SETTINGS if setting.name != "config"}
+    found: dict[str, _RawValue] = {}
     for key, value in document.items():
         name = key.replace("_", "-")
-        if name not in rows:
-            raise ConfigError(f"{path}: unknown setting {key!r}{_hint(name, rows)}")
+        if name not in known_settings:
+            raise ConfigError(
+                f"{path}: unknown setting {key!r}{_did_you_mean(name, known_settings)}"
+            )
         if name in found:
             raise ConfigError(f"{path}: {name!r} stands there twice, with a dash and an underscore")
-        found[name] = _Raw(_toml_text(rows[name], value, f"{path}: {key}"), f"{path}: {key}")
+        found[name] = _RawValue(
+            _toml_text(known_settings[name], value, f"{path}: {key}"), f"{path}: {key}"
+        )
     return found
 
 
-def _toml_text(row: Setting, value: object, origin: str) -> str:
+def _toml_text(setting: Setting, value: object, origin: str) -> str:
     """A value of the TOML file, as one would type it after the flag."""
     try:
         shown = repr(value)
     except ValueError as error:  # more digits than Python writes; hexadecimal, so it could be read
         raise ConfigError(f"{origin}: the number is too large") from error
-    types = _kind(row).types
+    types = _value_type(setting).types
     fits = type(value) in types  # not isinstance: True is an int to Python
     if fits and isinstance(value, list):
         fits = all(isinstance(item, str) for item in value)
@@ -243,7 +255,7 @@ def _toml_text(row: Setting, value: object, origin: str) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
-def _hint(wrong: str, names: Iterable[str]) -> str:
+def _did_you_mean(wrong: str, names: Iterable[str]) -> str:
     near = difflib.get_close_matches(wrong, names, n=1)
     return f"; did you mean {near[0]!r}?" if near else ""
 
@@ -262,52 +274,63 @@ FIELDS: Final = {
 }
 
 
-def _value(row: Setting, raw: _Raw) -> Any:
+def _value(setting: Setting, raw: _RawValue) -> Any:
     """Parse a setting's text; None if the value is derived from other settings."""
-    if not raw.text and not row.default:
+    if not raw.text and not setting.default:
         return None
     try:
-        return _kind(row).parse(raw.text)
+        return _value_type(setting).parse(raw.text)
     except ValueError as error:
         raise ConfigError(f"{raw.origin}: {error}, not {raw.text!r}") from error
 
 
-def _build(raw: Mapping[str, _Raw]) -> Settings:
-    names = {row.name: FIELDS.get(row.name, row.name.replace("-", "_")) for row in SETTINGS}
-    its = SimpleNamespace(**{names[row.name]: _value(row, raw[row.name]) for row in SETTINGS})
-    its.peer_port = its.peer_port or its.port + PEER_PORT_OFFSET
-    its.advertise_port = its.advertise_port or its.port
-    its.advertise_peer_port = its.advertise_peer_port or its.peer_port
-    its.join_is_given = its.join is not None
-    finds_address = _choose_hosts(its)
-    here = Address(its.advertise_host, its.advertise_port)
-    join = its.join if its.join_is_given else [Address(here.host, port) for port in LOCAL_PORTS]
-    its.join = tuple(address for address in join if address != here)
-    home = MEMORY_DIR / f"kv-store-{its.port}" if its.in_memory else Path("data")
-    its.may_be_renamed = finds_address and its.node_id is None
-    if its.may_be_renamed:  # so the name can't lead to the data
-        its.data_dir = its.data_dir or home / f"learner-{its.port}"
+def _build(raw: Mapping[str, _RawValue]) -> Settings:
+    names = {
+        setting.name: FIELDS.get(setting.name, setting.name.replace("-", "_"))
+        for setting in SETTINGS
+    }
+    values = SimpleNamespace(
+        **{names[setting.name]: _value(setting, raw[setting.name]) for setting in SETTINGS}
+    )
+    values.peer_port = values.peer_port or values.port + PEER_PORT_OFFSET
+    values.advertise_port = values.advertise_port or values.port
+    values.advertise_peer_port = values.advertise_peer_port or values.peer_port
+    values.join_is_given = values.join is not None
+    finds_address = _choose_hosts(values)
+    here = Address(values.advertise_host, values.advertise_port)
+    join = (
+        values.join if values.join_is_given else [Address(here.host, port) for port in LOCAL_PORTS]
+    )
+    values.join = tuple(address for address in join if address != here)
+    home = MEMORY_DIR / f"kv-store-{values.port}" if values.in_memory else Path("data")
+    values.may_be_renamed = finds_address and values.node_id is None
+    if values.may_be_renamed:  # so the name can't lead to the data
+        values.data_dir = values.data_dir or home / f"learner-{values.port}"
     # All these nodes may have the same command line, so the name is the address.
-    is_named_by_address = its.bootstrap_expect or finds_address
-    usual_name = "witness" if its.witness else "node1"
-    its.node_id = its.node_id or (name_of_address(here) if is_named_by_address else usual_name)
-    its.bootstrap_expect = its.bootstrap_expect or 0
-    its.data_dir = its.data_dir or home / its.node_id
-    its.election_timeout_min_s, its.election_timeout_max_s = its.election_timeout
-    if its.log_bytes_max is None:
-        its.log_bytes_max = WITNESS_LOG_BYTES if its.witness and not its.in_memory else LOG_BYTES
-    if its.witness:  # it may share its settings with the others, but has nothing to back up
-        its.backup_every_s = its.backup_log_s = 0.0
-    its.backup_every_s = its.backup_every_s or 0.0
-    its.backup_to = its.backup_to or its.data_dir.parent / "backups"
-    if its.in_memory or not its.backup_every_s:
-        its.backup_log_s = its.backup_log_s or 0.0
-    its.notify_keyspace_events = its.notify_keyspace_events or ""
+    is_named_by_address = values.bootstrap_expect or finds_address
+    usual_name = "witness" if values.witness else "node1"
+    values.node_id = values.node_id or (
+        name_of_address(here) if is_named_by_address else usual_name
+    )
+    values.bootstrap_expect = values.bootstrap_expect or 0
+    values.data_dir = values.data_dir or home / values.node_id
+    values.election_timeout_min_s, values.election_timeout_max_s = values.election_timeout
+    if values.log_bytes_max is None:
+        values.log_bytes_max = (
+            WITNESS_LOG_BYTES if values.witness and not values.in_memory else LOG_BYTES
+        )
+    if values.witness:  # it may share its settings with the others, but has nothing to back up
+        values.backup_every_s = values.backup_log_s = 0.0
+    values.backup_every_s = values.backup_every_s or 0.0
+    values.backup_to = values.backup_to or values.data_dir.parent / "backups"
+    if values.in_memory or not values.backup_every_s:
+        values.backup_log_s = values.backup_log_s or 0.0
+    values.notify_keyspace_events = values.notify_keyspace_events or ""
     names_made = (field.name for field in fields(Settings) if field.name != "origins")
-    return Settings(**{name: getattr(its, name) for name in names_made})
+    return Settings(**{name: getattr(values, name) for name in names_made})
 
 
-def _choose_hosts(its: SimpleNamespace) -> bool:
+def _choose_hosts(values: SimpleNamespace) -> bool:
     """Set ``host`` and ``advertise_host``. Whether this is a learner that finds its own address.
 
     Applications on its machine use it at 127.0.0.1, and the other nodes have to reach it. So it
@@ -316,12 +339,12 @@ def _choose_hosts(its: SimpleNamespace) -> bool:
     refused.
     """
     own = ""
-    if its.learner and its.host is None and its.advertise_host is None:
-        own = _host_towards(its.join or ())
-    its.host = its.host or (_every_interface(own) if own else "127.0.0.1")
-    if its.advertise_host is None and its.host in EVERY_INTERFACE:
-        its.advertise_host = own or _own_host(its.join or (), its.advertise_port)
-    its.advertise_host = its.advertise_host or its.host
+    if values.learner and values.host is None and values.advertise_host is None:
+        own = _source_address_for(values.join or ())
+    values.host = values.host or (_every_interface(own) if own else "127.0.0.1")
+    if values.advertise_host is None and values.host in EVERY_INTERFACE:
+        values.advertise_host = own or _own_host(values.join or (), values.advertise_port)
+    values.advertise_host = values.advertise_host or values.host
     return bool(own)
 
 
@@ -330,14 +353,14 @@ def _every_interface(host: str) -> str:
     return "::" if ":" in host else "0.0.0.0"
 
 
-def _host_towards(addresses: Iterable[Address]) -> str:
+def _source_address_for(addresses: Iterable[Address]) -> str:
     """This machine's source address for reaching the first remote one of ``addresses``.
 
     "" if all are this machine's. Raises AddressNotHereError if that is not known yet, as while a
     machine
     boots: the node would take another name and directory.
     """
-    trouble = ""
+    error_text = ""
     for address in addresses:
         try:
             family, kind, _, _, there = socket.getaddrinfo(*address, type=socket.SOCK_DGRAM)[0]
@@ -345,21 +368,21 @@ def _host_towards(addresses: Iterable[Address]) -> str:
                 probe.connect(there)  # sends nothing: the system only chooses the route
                 own = str(probe.getsockname()[0])
         except OSError as error:
-            trouble = (
+            error_text = (
                 f"--join: there is no route to {address} yet: {error.strerror}. If it is gone permanently, "
                 "remove it from --join"
             )
             continue
         if own != there[0] and not ip_address(own).is_loopback:
             return own
-    if trouble:
-        raise AddressNotHereError(trouble)
+    if error_text:
+        raise AddressNotHereError(error_text)
     return ""
 
 
 def _own_host(addresses: Iterable[Address], port: int) -> str:
     """The host in the one address that is this machine's; "" if there is none, or several."""
-    own = [host for host, its_port in addresses if its_port == port and is_here(host)]
+    own = [host for host, its_port in addresses if its_port == port and is_local_address(host)]
     return own[0] if len(own) == 1 else ""
 
 
@@ -377,7 +400,7 @@ def parse_size(text: str) -> int:
     return int(match[1]) << (10 * power)
 
 
-def _addresses(text: str) -> tuple[Address, ...]:
+def _parse_addresses(text: str) -> tuple[Address, ...]:
     # In the order given, and each only once.
     parts = [part for part in text.split(",") if part.strip()]
     return tuple(dict.fromkeys(Address.parse(part) for part in parts))
@@ -392,19 +415,19 @@ def parse_node_id(text: str) -> str:
     return text
 
 
-def _path(text: str) -> Path:
+def _parse_path(text: str) -> Path:
     if "\0" in text:
         raise ValueError("expected a path")
     return Path(text)
 
 
-def _count(text: str) -> int:
+def _parse_count(text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text) or int(text) == 0:
         raise ValueError("expected a whole number from 1 to 999999999")
     return int(text)
 
 
-def _seconds(text: str) -> float:
+def _parse_seconds(text: str) -> float:
     message = "expected seconds from 0.01, such as 0.5 or 2"
     try:
         seconds = float(text)
@@ -423,55 +446,57 @@ def parse_duration(text: str) -> float:
     return int(match[1]) * {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}[match[2]]
 
 
-def _seconds_range(text: str) -> tuple[float, float]:
+def _parse_seconds_range(text: str) -> tuple[float, float]:
     match = re.fullmatch(r"\s*([0-9.]+)\s*-\s*([0-9.]+)\s*", text)
     if match is None:
         raise ValueError("expected MIN-MAX in seconds, such as 5.0-8.0")
-    return _seconds(match[1]), _seconds(match[2])
+    return _parse_seconds(match[1]), _parse_seconds(match[2])
 
 
-def _boolean(text: str) -> bool:
-    word = text.lower()
-    if word in ("true", "yes", "on", "1"):
+def _parse_boolean(text: str) -> bool:
+    arg = text.lower()
+    if arg in ("true", "yes", "on", "1"):
         return True
-    if word in ("false", "no", "off", "0"):
+    if arg in ("false", "no", "off", "0"):
         return False
     raise ValueError("expected true or false")
 
 
-def _word(words: Sequence[str], text: str) -> str:
-    if text.lower() not in words:
-        raise ValueError(f"expected {' or '.join(words)}")
+def _parse_choice(choices: Sequence[str], text: str) -> str:
+    if text.lower() not in choices:
+        raise ValueError(f"expected {' or '.join(choices)}")
     return text.lower()
 
 
-class _Kind(NamedTuple):
+class _ValueType(NamedTuple):
     """The parser and the TOML types for all settings with the same metavar."""
 
     parse: Callable[[str], Any]
     types: tuple[type, ...] = (str,)  # that it may have in the TOML file
 
 
-_KINDS: Final = {
-    "": _Kind(_boolean, (bool,)),
-    "yes|no": _Kind(_boolean, (str, bool)),
-    "NAME": _Kind(parse_node_id),
-    "HOST": _Kind(parse_host),
-    "PORT": _Kind(parse_port, (int,)),
-    "HOST:PORT,...": _Kind(_addresses, (str, list)),
-    "FILE": _Kind(_path),
-    "DIR": _Kind(_path),
-    "PATH": _Kind(_path),
-    "COUNT": _Kind(_count, (int,)),
-    "SIZE": _Kind(parse_size, (int, str)),
-    "SECONDS": _Kind(_seconds, (float, int)),
-    "MIN-MAX": _Kind(_seconds_range),
-    "TIME": _Kind(parse_duration),
-    "TIME|no": _Kind(lambda text: 0.0 if text == "no" else parse_duration(text)),
-    "LETTERS": _Kind(parse_classes),
-    "POLICY": _Kind(partial(_word, MEMORY_POLICIES)),
+_VALUE_TYPES: Final = {
+    "": _ValueType(_parse_boolean, (bool,)),
+    "yes|no": _ValueType(_parse_boolean, (str, bool)),
+    "NAME": _ValueType(parse_node_id),
+    "HOST": _ValueType(parse_host),
+    "PORT": _ValueType(parse_port, (int,)),
+    "HOST:PORT,...": _ValueType(_parse_addresses, (str, list)),
+    "FILE": _ValueType(_parse_path),
+    "DIR": _ValueType(_parse_path),
+    "PATH": _ValueType(_parse_path),
+    "COUNT": _ValueType(_parse_count, (int,)),
+    "SIZE": _ValueType(parse_size, (int, str)),
+    "SECONDS": _ValueType(_parse_seconds, (float, int)),
+    "MIN-MAX": _ValueType(_parse_seconds_range),
+    "TIME": _ValueType(parse_duration),
+    "TIME|no": _ValueType(lambda text: 0.0 if text == "no" else parse_duration(text)),
+    "LETTERS": _ValueType(parse_classes),
+    "POLICY": _ValueType(partial(_parse_choice, MEMORY_POLICIES)),
 }
 
 
-def _kind(row: Setting) -> _Kind:
-    return _KINDS.get(row.metavar) or _Kind(partial(_word, row.metavar.split("|")))
+def _value_type(setting: Setting) -> _ValueType:
+    return _VALUE_TYPES.get(setting.metavar) or _ValueType(
+        partial(_parse_choice, setting.metavar.split("|"))
+    )

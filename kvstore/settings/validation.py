@@ -40,7 +40,9 @@ def check_relations(settings: Settings) -> None:
     if settings.http_port in (settings.port, settings.peer_port):
         raise ConfigError(f"--http-port {settings.http_port} is another port of this node already")
     if settings.advertise_host in EVERY_INTERFACE:
-        may_come = settings.join_is_given and not any(is_here(host) for host, _ in settings.join)
+        may_come = settings.join_is_given and not any(
+            is_local_address(host) for host, _ in settings.join
+        )
         hint = (
             ". A learner finds that address by itself if you leave --host out"
             if settings.learner
@@ -130,7 +132,7 @@ def _check_tls(settings: Settings) -> None:
         raise ConfigError("--tls-auth-clients needs --tls-cert")
 
 
-def is_here(host: str) -> bool:
+def is_local_address(host: str) -> bool:
     """Whether this address is one of this machine's. No packet is sent.
 
     A successful bind proves nothing under ``ip_nonlocal_bind=1``, which users of keepalived set. But
@@ -153,10 +155,10 @@ def check_files(settings: Settings) -> None:
     """Raises ConfigError if a file that a server needs at each start can't be used."""
     if settings.in_memory and not MEMORY_DIR.exists():
         raise ConfigError(f"--in-memory needs {MEMORY_DIR}, which only Linux has")
-    for row in SETTINGS:
-        path = getattr(settings, row.name.replace("-", "_"), None)
-        if row.metavar == "FILE" and path is not None and row.name != "restore-from":
-            check_file(row.flag, path)
+    for setting in SETTINGS:
+        path = getattr(settings, setting.name.replace("-", "_"), None)
+        if setting.metavar == "FILE" and path is not None and setting.name != "restore-from":
+            check_file(setting.flag, path)
     try:
         if settings.password_file is not None:
             read_passwords(settings.password_file)

@@ -11,14 +11,14 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Protocol
 
-from kvstore.data.engine.dirty_rows import Touched
-from kvstore.protocol.fast_path import PlainSets
+from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 
 log = logging.getLogger(__name__)
 
 
-class Follower(Protocol):
+class ApplyObserver(Protocol):
     """Receives the changes that log entries make to keys.
 
     All methods but ``on_applied`` are called by the applying thread with the store lock held. They
@@ -26,11 +26,11 @@ class Follower(Protocol):
     arguments, except ``touched``, which is reused.
     """
 
-    def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
+    def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         """Entry ``index`` set these keys of database 0. The last of them has this revision."""
 
     def on_command(
-        self, index: int, database: int, argv: Argv, reply: Reply, touched: Touched
+        self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
         """A command in entry ``index`` changed something. It may be an internal command.
 
@@ -40,7 +40,7 @@ class Follower(Protocol):
     def on_transaction(self, *, begins: bool) -> None:
         """Marks the beginning or end of a transaction. Transactions may be nested."""
 
-    def on_other_state(self) -> None:
+    def on_state_replaced(self) -> None:
         """The observer must start over: a snapshot was installed, a backup restored, or it failed.
 
         After a snapshot from another node, entries may have been skipped. After a restore,
@@ -48,21 +48,23 @@ class Follower(Protocol):
         missed some notifications.
         """
 
-    def applied(self, index: int) -> None:
+    def on_applied(self, index: int) -> None:
         """The entries up to this one were applied, and the store lock is free again."""
 
 
-def tell(followers: Iterable[Follower], say: Callable[[Follower], None]) -> None:
+def notify_observers(
+    observers: Iterable[ApplyObserver], notify: Callable[[ApplyObserver], None]
+) -> None:
     """Call ``notify`` on each observer. One that raises is reset: it must not stop the log.
 
     Else all nodes would die of the same entry, and again after each restart.
     """
-    for follower in followers:
+    for observer in observers:
         try:
-            say(follower)
+            notify(observer)
         except Exception:  # a bug, which only costs this observer its state
             log.exception(
-                "%s failed at an entry of the log, and starts again", type(follower).__name__
+                "%s failed at an entry of the log, and starts again", type(observer).__name__
             )
             with suppress(Exception):
-                follower.on_other_state()
+                observer.on_state_replaced()

@@ -24,40 +24,40 @@ from itertools import accumulate, chain, pairwise, repeat
 from typing import Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX
-from kvstore.protocol.fast_path import CRLF, SET_WORDS, PlainSets, plain_sets
+from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_path_sets
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import SESSION_WORDS
+from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS
 from kvstore.version import ENVELOPES_LEVEL
 
 # The session, the serial of a command in it, and the first serial whose answer the client has not
 # seen yet.
-Once = tuple[int, int, int]
+SessionTag = tuple[int, int, int]
 
 
 class Envelope(NamedTuple):
     """A logged command's database and session tag."""
 
     database: int = 0
-    once: Once | None = None  # None: it belongs to no session
+    session_tag: SessionTag | None = None  # None: it belongs to no session
 
 
 Write = tuple[Envelope, Argv]
 
 # The envelopes that have nothing but a database. Most writes have the first one.
 IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
-PLAIN: Final = IN_DATABASE[0]
+NO_ENVELOPE: Final = IN_DATABASE[0]
 
 # Commands are gathered into one entry up to this size. Longer entries are applied by another thread
 # (``raft/apply/applier.py``), which takes time to wake.
 BATCH_BYTES_MAX: Final = 48 * 1024
 
-_ONE: Final = 1
+_FORMAT_SINGLE: Final = 1
 _HEADER = struct.Struct(">BQI")  # format, now_ms, argc; the length of each arg; the args
-_STAMP = struct.Struct(">Q")  # follows the format in all but the next one
-_ONE_OF_SESSION: Final = 2
+_TIMESTAMP = struct.Struct(">Q")  # follows the format in all but the next one
+_FORMAT_SINGLE_IN_SESSION: Final = 2
 _SESSION_HEADER = struct.Struct(">BQQQBQI")  # format and a SessionTag; then a payload of format 1
-_BATCH: Final = 3
-_ENVELOPES: Final = 4
+_FORMAT_BATCH: Final = 3
+_FORMAT_ENVELOPES: Final = 4
 # Format, now_ms, the number of commands, the total number of args. Then each command's argc, the
 # length of each arg, and the args.
 _BATCH_HEADER = struct.Struct(">BQII")
@@ -65,30 +65,30 @@ _BATCH_HEADER = struct.Struct(">BQII")
 _DATABASES, _SESSIONS = 1, 2  # a byte for each command; a SessionTag for each, 0 0 0 for none
 # Instead of columns: all commands are SETs without an envelope, and the rest is RESP.
 _SETS: Final = 4
-_ONCE = struct.Struct(">QQQ")
-_NO_ONCE: Final = (0, 0, 0)
+_SESSION_TAG = struct.Struct(">QQQ")
+_NO_SESSION_TAG: Final = (0, 0, 0)
 
 
 # ---- Envelopes as args - ------------------------------------------------------------------------
 
 
-def enclosed(argv: Argv, database: int = 0) -> Write:
+def split_envelope(argv: Argv, database: int = 0) -> Write:
     """Split the IN and SESSION DO prefixes off a command, as its envelope. Raises ValueError."""
     if argv[0] == b"IN":
         database, argv = int(argv[1]), argv[2:]
         if not 0 <= database < DATABASES_MAX:
             raise ValueError(f"there is no database {database}")
-    if len(argv) > SESSION_WORDS and argv[0].upper() == b"SESSION":
-        once = int(argv[2]), int(argv[3]), int(argv[4])
-        return Envelope(database, once), argv[SESSION_WORDS:]
+    if len(argv) > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION":
+        session_tag = int(argv[2]), int(argv[3]), int(argv[4])
+        return Envelope(database, session_tag), argv[SESSION_PREFIX_ARGS:]
     return IN_DATABASE[database], argv
 
 
-def in_words(write: Write) -> Argv:
+def inline_envelope(write: Write) -> Argv:
     """The command with its envelope as prefix args: the inverse of ``split_envelope``."""
-    (database, once), argv = write
-    if once is not None:
-        argv = [b"SESSION", b"DO", *(b"%d" % number for number in once), *argv]
+    (database, session_tag), argv = write
+    if session_tag is not None:
+        argv = [b"SESSION", b"DO", *(b"%d" % number for number in session_tag), *argv]
     return [b"IN", b"%d" % database, *argv] if database else argv
 
 
@@ -98,37 +98,39 @@ def in_words(write: Write) -> Argv:
 def encode_payload(now_ms: int, argv: Argv) -> bytes:
     """Encode one validated command, envelope inline, and its timestamp as ``Entry.data``."""
     argc = len(argv)
-    if argc > SESSION_WORDS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
-        (_, once), argv = enclosed(argv)
-        assert once is not None
+    if argc > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
+        (_, session_tag), argv = split_envelope(argv)
+        assert session_tag is not None
         argc = len(argv)
-        header = _SESSION_HEADER.pack(_ONE_OF_SESSION, *once, _ONE, now_ms, argc)
+        header = _SESSION_HEADER.pack(
+            _FORMAT_SINGLE_IN_SESSION, *session_tag, _FORMAT_SINGLE, now_ms, argc
+        )
     else:
-        header = _HEADER.pack(_ONE, now_ms, argc)
+        header = _HEADER.pack(_FORMAT_SINGLE, now_ms, argc)
     return b"".join((header, struct.pack(f">{argc}I", *map(len, argv)), *argv))
 
 
-def encode_words(now_ms: int, commands: Sequence[Argv]) -> bytes:
+def encode_argvs(now_ms: int, commands: Sequence[Argv]) -> bytes:
     """Encode argument lists and their timestamp, in format 3."""
-    return _encode(_BATCH, now_ms, commands)
+    return _encode(_FORMAT_BATCH, now_ms, commands)
 
 
 def _encode(
     payload_format: int, now_ms: int, commands: Sequence[Argv], columns: bytes = b""
 ) -> bytes:
-    words = [*chain.from_iterable(commands)]
-    sizes = [*map(len, commands), *map(len, words)]
-    header = _BATCH_HEADER.pack(payload_format, now_ms, len(commands), len(words))
-    return b"".join((header, columns, struct.pack(f">{len(sizes)}I", *sizes), *words))
+    args = [*chain.from_iterable(commands)]
+    sizes = [*map(len, commands), *map(len, args)]
+    header = _BATCH_HEADER.pack(payload_format, now_ms, len(commands), len(args))
+    return b"".join((header, columns, struct.pack(f">{len(sizes)}I", *sizes), *args))
 
 
 def encode_batch(now_ms: int, writes: Sequence[Write], level: int) -> bytes:
     """Encode validated commands that are proposed together, and a timestamp, as ``Entry.data``."""
     if level < ENVELOPES_LEVEL:
-        return encode_words(now_ms, [*map(in_words, writes)])
+        return encode_argvs(now_ms, [*map(inline_envelope, writes)])
     envelopes, commands = zip(*writes, strict=True)
-    columns = b"\0" if envelopes.count(PLAIN) == len(writes) else _encode_columns(envelopes)
-    return _encode(_ENVELOPES, now_ms, commands, columns)
+    columns = b"\0" if envelopes.count(NO_ENVELOPE) == len(writes) else _encode_columns(envelopes)
+    return _encode(_FORMAT_ENVELOPES, now_ms, commands, columns)
 
 
 def _encode_columns(envelopes: Sequence[Envelope]) -> bytes:
@@ -138,7 +140,7 @@ def _encode_columns(envelopes: Sequence[Envelope]) -> bytes:
     if which & _DATABASES:
         columns.append(bytes(databases))
     if which & _SESSIONS:
-        numbers = chain.from_iterable(once or _NO_ONCE for once in sessions)
+        numbers = chain.from_iterable(session_tag or _NO_SESSION_TAG for session_tag in sessions)
         columns.append(struct.pack(f">{3 * len(sessions)}Q", *numbers))
     return b"".join(columns)
 
@@ -152,7 +154,7 @@ def encode_batches(
     each command is an entry.
     """
     if level == 1:
-        yield from ((encode_payload(now_ms, in_words(write)), [write]) for write in writes)
+        yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
         return
     payload = encode_batch(now_ms, writes, level)
     if len(payload) <= BATCH_BYTES_MAX or len(writes) == 1:  # the common case
@@ -169,47 +171,49 @@ def encode_batches(
     yield encode_batch(now_ms, rest, level), rest
 
 
-def grouped_sets(runs: Sequence[PlainSets]) -> Iterator[PlainSets]:
+def group_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
     """Merge fast-path SETs that are proposed together into one group per entry.
 
     Needs ENVELOPES_LEVEL. An entry has BATCH_BYTES_MAX at most, unless it is a single input group.
     """
     begin = size_bytes = 0
-    for end, run in enumerate(runs):
-        size_bytes += len(run.data)
+    for end, group in enumerate(groups):
+        size_bytes += len(group.data)
         if size_bytes > BATCH_BYTES_MAX and end > begin:
-            yield PlainSets.joined(runs[begin:end])
-            begin, size_bytes = end, len(run.data)
-    if runs:
-        yield PlainSets.joined(runs[begin:])
+            yield FastPathSets.concat(groups[begin:end])
+            begin, size_bytes = end, len(group.data)
+    if groups:
+        yield FastPathSets.concat(groups[begin:])
 
 
-def encode_sets(now_ms: int, sets: PlainSets) -> bytes:
+def encode_sets(now_ms: int, sets: FastPathSets) -> bytes:
     """Encode a group of fast-path SETs as ``Entry.data``."""
     count = len(sets.keys)
-    return _BATCH_HEADER.pack(_ENVELOPES, now_ms, count, SET_WORDS * count) + b"\x04" + sets.data
+    return (
+        _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count) + b"\x04" + sets.data
+    )
 
 
-def restamped(data: bytes, now_ms: int) -> bytes:
+def with_timestamp(data: bytes, now_ms: int) -> bytes:
     """Replace a payload's timestamp. Not for format 2 (a client session at level 1)."""
-    return b"".join((data[:1], _STAMP.pack(now_ms), data[1 + _STAMP.size :]))
+    return b"".join((data[:1], _TIMESTAMP.pack(now_ms), data[1 + _TIMESTAMP.size :]))
 
 
 # ---- Decoding ----------------------------------------------------------------------------------
 
 
-def stamp_of(data: bytes) -> int:
+def payload_timestamp(data: bytes) -> int:
     """Decode only the timestamp. Raises ValueError if there is none."""
     at = _SESSION_HEADER.size - _HEADER.size + 1 if data[:1] == b"\x02" else 1
-    if len(data) < at + _STAMP.size:
+    if len(data) < at + _TIMESTAMP.size:
         raise ValueError("a payload's header is cut short")
-    (now_ms,) = _STAMP.unpack_from(data, at)
+    (now_ms,) = _TIMESTAMP.unpack_from(data, at)
     return int(now_ms)
 
 
 def decode_sets(
-    data: bytes, known: dict[bytes, PlainSets] | None = None
-) -> tuple[int, PlainSets] | None:
+    data: bytes, known: dict[bytes, FastPathSets] | None = None
+) -> tuple[int, FastPathSets] | None:
     """The inverse of ``encode_sets``; None for any other payload.
 
     ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from
@@ -218,12 +222,12 @@ def decode_sets(
     at = _BATCH_HEADER.size
     if data[:1] != b"\x04" or data[at : at + 1] != b"\x04":
         return None
-    now_ms, count, words_count = _batch_header(data)
+    now_ms, count, args_count = _batch_header(data)
     body = data[at + 1 :]
     sets = known.pop(body, None) if known else None
     if sets is None:
-        sets = plain_sets(body, body.split(CRLF))
-    if sets is None or not 0 < len(sets.keys) == count or words_count != SET_WORDS * count:
+        sets = parse_fast_path_sets(body, body.split(CRLF))
+    if sets is None or not 0 < len(sets.keys) == count or args_count != SET_ARGC * count:
         return None
     return now_ms, sets
 
@@ -234,85 +238,85 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
     Raises ValueError for bytes that no function here makes.
     """
     if sets := decode_sets(data):
-        return sets[0], [*zip(repeat(PLAIN), sets[1])]
+        return sets[0], [*zip(repeat(NO_ENVELOPE), sets[1])]
     if data[:1] == b"\x04":
         return _decode_envelopes(data)
-    now_ms, commands = decode_words(data)
-    return now_ms, [*map(enclosed, commands)]
+    now_ms, commands = decode_argvs(data)
+    return now_ms, [*map(split_envelope, commands)]
 
 
-def decode_words(data: bytes) -> tuple[int, Sequence[Argv]]:
+def decode_argvs(data: bytes) -> tuple[int, Sequence[Argv]]:
     """Decode a payload of formats 1 to 3 into timestamp and argument lists. Raises ValueError."""
     if data[:1] == b"\x03":
-        now_ms, count, words_count = _batch_header(data)
-        return now_ms, _commands(data, _BATCH_HEADER.size, count, words_count)
+        now_ms, count, args_count = _batch_header(data)
+        return now_ms, _decode_commands(data, _BATCH_HEADER.size, count, args_count)
     session: list[bytes] = []
     start = _HEADER.size
     if len(data) < start:
         raise ValueError("a payload's header is cut short")
     payload_format, now_ms, argc = _HEADER.unpack_from(data)
-    if payload_format == _ONE_OF_SESSION:
+    if payload_format == _FORMAT_SINGLE_IN_SESSION:
         start = _SESSION_HEADER.size
         if len(data) < start:
             raise ValueError("a payload's header is cut short")
-        _, *once, payload_format, now_ms, argc = _SESSION_HEADER.unpack_from(data)
-        session = [b"SESSION", b"DO", *(b"%d" % number for number in once)]
-    if payload_format != _ONE:
+        _, *session_tag, payload_format, now_ms, argc = _SESSION_HEADER.unpack_from(data)
+        session = [b"SESSION", b"DO", *(b"%d" % number for number in session_tag)]
+    if payload_format != _FORMAT_SINGLE:
         raise ValueError(f"unknown payload format {payload_format}")
     if not argc:
         raise ValueError("a command without arguments")
-    return now_ms, [session + _words(data, start, argc)]
+    return now_ms, [session + _decode_args(data, start, argc)]
 
 
 def _batch_header(data: bytes) -> tuple[int, int, int]:
     if len(data) <= _BATCH_HEADER.size:
         raise ValueError("a payload's header is cut short")
-    _, now_ms, count, words_count = _BATCH_HEADER.unpack_from(data)
-    return now_ms, count, words_count
+    _, now_ms, count, args_count = _BATCH_HEADER.unpack_from(data)
+    return now_ms, count, args_count
 
 
 def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
-    now_ms, count, words_count = _batch_header(data)
+    now_ms, count, args_count = _batch_header(data)
     at = _BATCH_HEADER.size
     which = data[at]
     at += 1
     if not which:
-        return now_ms, [*zip(repeat(PLAIN), _commands(data, at, count, words_count))]
+        return now_ms, [*zip(repeat(NO_ENVELOPE), _decode_commands(data, at, count, args_count))]
     if which & ~(_DATABASES | _SESSIONS):
         raise ValueError(f"columns {which:#b} of a payload are unknown")
     if len(data) < count:
         raise ValueError("a payload's columns are cut short")
     databases = bytes(count)
-    sessions = [_NO_ONCE] * count
+    sessions = [_NO_SESSION_TAG] * count
     if which & _DATABASES:
         databases = data[at : at + count]
         at += count
     if which & _SESSIONS:
-        end = at + _ONCE.size * count
+        end = at + _SESSION_TAG.size * count
         if len(data) < end:
             raise ValueError("a payload's columns are cut short")
-        sessions = [*_ONCE.iter_unpack(data[at:end])]
+        sessions = [*_SESSION_TAG.iter_unpack(data[at:end])]
         at = end
-    commands = _commands(data, at, count, words_count)
+    commands = _decode_commands(data, at, count, args_count)
     return now_ms, [
-        (Envelope(database, once) if once[1] else IN_DATABASE[database], argv)
-        for database, once, argv in zip(databases, sessions, commands, strict=True)
+        (Envelope(database, session_tag) if session_tag[1] else IN_DATABASE[database], argv)
+        for database, session_tag, argv in zip(databases, sessions, commands, strict=True)
     ]
 
 
-def _commands(data: bytes, at: int, count: int, words_count: int) -> list[list[bytes]]:
+def _decode_commands(data: bytes, at: int, count: int, args_count: int) -> list[list[bytes]]:
     """Decode ``count`` commands, whose argument counts begin at ``at``."""
     lengths_at = at + 4 * count
     if len(data) < lengths_at:
         raise ValueError("a payload's header is cut short")
     argcs = struct.unpack_from(f">{count}I", data, at)
-    if not count or 0 in argcs or sum(argcs) != words_count:
-        raise ValueError(f"{count} commands of {words_count} arguments do not fit together")
-    words = _words(data, lengths_at, words_count)
-    return [words[begin:end] for begin, end in pairwise(accumulate(argcs, initial=0))]
+    if not count or 0 in argcs or sum(argcs) != args_count:
+        raise ValueError(f"{count} commands of {args_count} arguments do not fit together")
+    args = _decode_args(data, lengths_at, args_count)
+    return [args[begin:end] for begin, end in pairwise(accumulate(argcs, initial=0))]
 
 
-def _words(data: bytes, at: int, count: int) -> list[bytes]:
+def _decode_args(data: bytes, at: int, count: int) -> list[bytes]:
     """Decode ``count`` args, whose lengths begin at ``at``. They fill the rest of ``data``."""
     start = at + 4 * count
     if len(data) < start:

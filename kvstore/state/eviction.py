@@ -20,7 +20,7 @@ from operator import itemgetter
 from random import Random
 from typing import Final
 
-from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import IN_DATABASE, Write
@@ -40,15 +40,15 @@ def has_candidates(policy: MemoryPolicy, databases: Iterable[Keyspace]) -> bool:
 class Evictor:
     """Chooses the keys to evict under one policy."""
 
-    def __init__(self, policy: MemoryPolicy, random: Random, uses: KeyUses) -> None:
+    def __init__(self, policy: MemoryPolicy, random: Random, key_access: KeyAccessTracker) -> None:
         """``key_access`` has the LRU or LFU data, if the policy needs it."""
         self.policy = policy
-        self._uses = uses
+        self._key_access = key_access
         self._random = random
         self._is_volatile = policy.startswith("volatile")
         self._kind = policy.partition("-")[2]
         # By the number of the database: keys to draw from, and how many there were at first.
-        self._lists: dict[int, tuple[list[bytes], int]] = {}
+        self._candidates: dict[int, tuple[list[bytes], int]] = {}
 
     def choose(self, databases: Iterable[Keyspace], wanted_bytes: int) -> Iterator[Write]:
         """EVICT commands that free about this much, or as much as there is."""
@@ -57,58 +57,58 @@ class Evictor:
         chosen = defaultdict[int, set[bytes]](set)  # by the number of the database
         while wanted_bytes > 0:
             drawn = [
-                (self._worth(keys, key), keys, key)
+                (self._eviction_rank(keys, key), keys, key)
                 for keys in populated
-                for key in islice(self._draw(keys, chosen[keys.number]), samples)
+                for key in islice(self._sample(keys, chosen[keys.number]), samples)
             ]
             if not drawn:
                 return
             _, keys, key = least = min(drawn, key=itemgetter(0))
             for one in drawn:
                 if one is not least:
-                    self._lists[one[1].number][0].append(one[2])  # back to the list
+                    self._candidates[one[1].number][0].append(one[2])  # back to the list
             chosen[keys.number].add(key)
             wanted_bytes -= keys.memory_usage(key)
             yield IN_DATABASE[keys.number], [b"EVICT", key, b"%d" % keys.version(key)]
 
-    def _list(self, keys: Keyspace, chosen: Set[bytes]) -> list[bytes]:
-        names, count = self._lists.get(keys.number, ([], 0))
+    def _candidate_list(self, keys: Keyspace, chosen: Set[bytes]) -> list[bytes]:
+        names, count = self._candidates.get(keys.number, ([], 0))
         if 2 * len(names) <= count:
-            names = list(keys.expiring() if self._is_volatile else keys)
+            names = list(keys.keys_with_expiry() if self._is_volatile else keys)
             if chosen:  # and not deleted yet
                 names = [key for key in names if key not in chosen]
-            self._lists[keys.number] = names, len(names)
+            self._candidates[keys.number] = names, len(names)
         return names
 
-    def _draw(self, keys: Keyspace, chosen: Set[bytes]) -> Iterator[bytes]:
+    def _sample(self, keys: Keyspace, chosen: Set[bytes]) -> Iterator[bytes]:
         """Remove and yield random keys from the candidate list that can still be evicted.
 
         If most of the list's keys are gone, as after FLUSHALL, the rest are a biased sample: they
         are the ones that clients use. So the list is rebuilt at once.
         """
         gone_count = 0
-        while names := self._list(keys, chosen):
+        while names := self._candidate_list(keys, chosen):
             at = int(self._random.random() * len(names))
             names[at], names[-1] = names[-1], names[at]
             key = names.pop()
             if (
                 key in keys
                 and key not in chosen
-                and not (self._is_volatile and keys.deadline(key) is None)
+                and not (self._is_volatile and keys.expiry_of(key) is None)
             ):
                 yield key
             elif (gone_count := gone_count + 1) > SAMPLES:
-                del self._lists[keys.number]
+                del self._candidates[keys.number]
                 gone_count = 0
 
-    def _worth(self, keys: Keyspace, key: bytes) -> tuple[int, ...]:
+    def _eviction_rank(self, keys: Keyspace, key: bytes) -> tuple[int, ...]:
         """The sort key for eviction, lowest first. Ties go to the key that was changed longest ago."""
         if not keys.is_alive(key):
             return -1, 0  # it has expired, and is about to go in any case
         version = keys.version(key)
         match self._kind:
             case "ttl":
-                return keys.deadline_ms(key) or 0, version
+                return keys.expiry_ms(key) or 0, version
             case "random":
                 return 0, self._random.getrandbits(32)
-        return *self._uses.worth(keys.number, key, version), version
+        return *self._key_access.eviction_rank(keys.number, key, version), version

@@ -18,7 +18,7 @@ from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import encode_exec
 
 
-class JobAnswer(NamedTuple):
+class ScriptResult(NamedTuple):
     """The outcome of a forwarded script request."""
 
     name: bytes
@@ -28,7 +28,7 @@ class JobAnswer(NamedTuple):
     calls: bytes = b""  # as ``kvstore/scripts/call_observer.py`` encodes them
 
 
-def answer_request(name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()) -> Argv:
+def encode_answer(name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()) -> Argv:
     """Build the ANSWER command for a script request."""
     done = encode_exec(writes) if writes else ()
     return [b"ANSWER", name, b"%d" % len(replies), *replies, *done]

@@ -16,11 +16,11 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvstore.data.dump import with_trailer, without_trailer
-from kvstore.data.rdb.serialization import Reader, write_string
+from kvstore.data.rdb.serialization import RdbReader, write_string
 from kvstore.errors import BadRequestError, ProtocolError, TooLargeError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.resp import split_inline
-from kvstore.state.entry_payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 # Each change writes all of them into the log.
 LIBRARIES_BYTES_MAX: Final = 8 * 1024 * 1024
@@ -50,17 +50,17 @@ def encode_libraries(libraries: Iterable[Library]) -> bytes:
     rows: list[Sequence[bytes]] = []
     for name, code, functions in libraries:
         rows.append((name, code, b"%d" % len(functions)))
-        rows += map(_words, functions)
-    text = encode_words(0, rows) if rows else b""
+        rows += map(_function_to_args, functions)
+    text = encode_argvs(0, rows) if rows else b""
     if len(text) > LIBRARIES_BYTES_MAX:
         raise TooLargeError(f"all libraries may have {LIBRARIES_BYTES_MAX} bytes at most")
     return text
 
 
 def decode_libraries(text: bytes) -> list[Library]:
-    rows = iter(decode_words(text)[1] if text else ())
+    rows = iter(decode_argvs(text)[1] if text else ())
     return [
-        Library(name, code, [_function(next(rows)) for _ in range(int(count))])
+        Library(name, code, [_function_from_args(next(rows)) for _ in range(int(count))])
         for name, code, count in rows
     ]
 
@@ -71,20 +71,20 @@ def find_function(text: bytes, name: bytes) -> Function | None:
     return next((each for each in functions if each.name.lower() == name.lower()), None)
 
 
-def _words(function: Function) -> Sequence[bytes]:
-    words = function.name, b" ".join(function.flags)
-    return words if function.description is None else (*words, function.description)
+def _function_to_args(function: Function) -> Sequence[bytes]:
+    args = function.name, b" ".join(function.flags)
+    return args if function.description is None else (*args, function.description)
 
 
-def _function(words: Sequence[bytes]) -> Function:
-    name, flags, *description = words
+def _function_from_args(args: Sequence[bytes]) -> Function:
+    name, flags, *description = args
     return Function(name, flags.split(), description[0] if description else None)
 
 
 # ---- Loading: the script worker runs a library, and reports its functions ------------- ------------
 
 
-def name_of(code: bytes) -> bytes:
+def library_name(code: bytes) -> bytes:
     """Parse the library's name from its shebang line. Raises BadRequestError."""
     line, newline, _ = code.partition(b"\n")
     if not line.startswith(b"#!"):
@@ -115,17 +115,17 @@ def name_of(code: bytes) -> bytes:
     return names[0]
 
 
-def body_of(code: bytes) -> bytes:
+def library_body(code: bytes) -> bytes:
     """The code without its first line, whose newline stays: so errors name the right lines."""
     return code[code.index(b"\n") :]
 
 
-def describe(functions: Iterable[Function]) -> bytes:
+def encode_functions(functions: Iterable[Function]) -> bytes:
     """Encode the script worker's report of the functions that a library registered."""
-    return encode_words(0, [*map(_words, functions)])
+    return encode_argvs(0, [*map(_function_to_args, functions)])
 
 
-def library_of(code: bytes, description: bytes) -> Library:
+def library_from_report(code: bytes, description: bytes) -> Library:
     """Build a library from the script worker's report. Raises BadRequestError if it is empty.
 
     A script may have escaped the Lua sandbox there, so this accepts only what a library can
@@ -133,12 +133,12 @@ def library_of(code: bytes, description: bytes) -> Library:
     """
     functions = []
     with suppress(ValueError):
-        functions = [_function(words) for words in decode_words(description)[1]]
+        functions = [_function_from_args(args) for args in decode_argvs(description)[1]]
     if not functions:
         raise BadRequestError("No functions registered")
     if not all(_NAME.fullmatch(name) and {*flags} <= {*FLAGS} for name, flags, _ in functions):
         raise BadRequestError("the script worker reported invalid functions")
-    return Library(name_of(code), code, functions)
+    return Library(library_name(code), code, functions)
 
 
 # ---- Scripts that stand alone: their first line may have the flags of a function -----------------
@@ -175,7 +175,7 @@ def split_shebang(code: bytes) -> tuple[frozenset[bytes] | None, bytes]:
 # ---- Changes -------------------------------------------------------------------------------------
 
 
-def joined(old: Sequence[Library], new: Sequence[Library]) -> list[Library]:
+def merge_libraries(old: Sequence[Library], new: Sequence[Library]) -> list[Library]:
     """Merge ``new`` into ``old``, replacing by name. Raises BadRequestError if functions collide."""
     names = {library.name for library in new}
     libraries = [*(library for library in old if library.name not in names), *new]
@@ -191,7 +191,7 @@ def joined(old: Sequence[Library], new: Sequence[Library]) -> list[Library]:
 # ---- Dumps ---------------------------------------------------------------------------------------
 
 
-def dump(libraries: Iterable[Library]) -> bytes:
+def dump_libraries(libraries: Iterable[Library]) -> bytes:
     """The payload of FUNCTION DUMP, in Redis' format."""
     return with_trailer(rdb_records(libraries))
 
@@ -201,15 +201,15 @@ def rdb_records(libraries: Iterable[Library]) -> bytes:
     return b"".join(_MARK + write_string(library.code) for library in libraries)
 
 
-def codes_in(data: bytes) -> list[bytes]:
+def library_codes_in_dump(data: bytes) -> list[bytes]:
     """The code of each library in a dump. Raises BadRequestError."""
-    reader = Reader(without_trailer(data), room_bytes=LIBRARIES_BYTES_MAX)
+    reader = RdbReader(without_trailer(data), decompress_budget=LIBRARIES_BYTES_MAX)
     codes = []
     try:
         while not reader.is_at_end:
             if reader.take(1) != _MARK:
                 raise BadRequestError("given type is not a function")
-            codes.append(reader.string())
+            codes.append(reader.read_string())
     except (IndexError, ValueError):
         raise BadRequestError("failed loading the given functions payload") from None
     return codes

@@ -12,25 +12,31 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from kvstore.protocol.arguments import DATABASES
-from kvstore.state.entry_payload import IN_DATABASE, Write, encode_batches, encode_payload, in_words
-from kvstore.state.node_numbers import decode_places, encode_places, with_newcomers
-from kvstore.state.store import CLIENT_PLACES, DATABASES_AGREED, PROOFS_NEEDED, KeyValueStore
-from kvstore.version import CLIENT_PLACES_LEVEL, PROGRAM
+from kvstore.state.entry_payload import (
+    IN_DATABASE,
+    Write,
+    encode_batches,
+    encode_payload,
+    inline_envelope,
+)
+from kvstore.state.node_numbers import assign_node_numbers, decode_node_numbers, encode_node_numbers
+from kvstore.state.store import DATABASE_COUNT, NODE_NUMBERS, PEER_AUTH_REQUIRED, KeyValueStore
+from kvstore.version import NODE_NUMBERS_LEVEL, PROGRAM
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import MemberId, Membership
-from raft.core.messages import Program
+from raft.core.messages import PeerVersion
 
 PURGE_KEYS_MAX: Final = 500  # by one PURGE, which takes some ms: all clients wait meanwhile
 # A system key: the member id of the advertised master (``kvstore/handlers/advertised_master.py``).
-ANNOUNCED_MASTER: Final = b"announced master"
+ADVERTISED_MASTER: Final = b"announced master"
 
 
 class Peers(Protocol):
     """The part of ``raft.driver.peers.Peers`` that is needed here."""
 
-    def programs(self) -> Sequence[Program]: ...
+    def versions(self) -> Sequence[PeerVersion]: ...
 
-    def unproved(self) -> Sequence[str]: ...
+    def unauthenticated_members(self) -> Sequence[str]: ...
 
 
 class Node(Protocol):
@@ -59,21 +65,21 @@ def due_payloads(
 
     ``new_master`` is to be advertised. At most ``keys_max`` keys of each database are deleted.
     """
-    if not node.cluster_clock.is_sure:
+    if not node.cluster_clock.is_synchronized:
         return ()  # the clock is synchronized as soon as this node has applied its log
     now_ms = node.cluster_clock.now_ms()
     payloads = [
-        *level_due(node, store),
-        *clock_due(node, store),
-        *proofs_due(node, store),
-        *places_due(node, store),
+        *due_level_entry(node, store),
+        *due_clock_entry(node, store),
+        *due_peer_auth_entry(node, store),
+        *due_node_numbers_entry(node, store),
     ]
     if new_master is not None:
-        payloads.append(encode_payload(now_ms, announcement(store, new_master)))
+        payloads.append(encode_payload(now_ms, advertise_master_request(store, new_master)))
     payloads += (
-        encode_payload(now_ms, in_words((IN_DATABASE[keys.number], purge_request(some))))
+        encode_payload(now_ms, inline_envelope((IN_DATABASE[keys.number], purge_request(some))))
         for keys in store.databases
-        for some in _parts(store.due(now_ms, keys_max, keys.number))
+        for some in _purge_batches(store.expired_keys(now_ms, keys_max, keys.number))
     )
     if evictions:
         batches = encode_batches(now_ms, evictions, store.agreement.level)
@@ -81,37 +87,37 @@ def due_payloads(
     return payloads
 
 
-def _parts(pairs: Sequence[tuple[bytes, int]]) -> Iterable[Sequence[tuple[bytes, int]]]:
+def _purge_batches(pairs: Sequence[tuple[bytes, int]]) -> Iterable[Sequence[tuple[bytes, int]]]:
     """Split the expired keys into batches, one for each PURGE."""
     return (pairs[at : at + PURGE_KEYS_MAX] for at in range(0, len(pairs), PURGE_KEYS_MAX))
 
 
-def announcement(store: KeyValueStore, master: MemberId) -> list[bytes]:
+def advertise_master_request(store: KeyValueStore, master: MemberId) -> list[bytes]:
     """The command that advertises ``master``, unless another one is advertised first."""
-    version = store.system_version(ANNOUNCED_MASTER)
-    return [b"SYSTEM", ANNOUNCED_MASTER, b"%d" % version, master.encode()]
+    version = store.system_version(ADVERTISED_MASTER)
+    return [b"SYSTEM", ADVERTISED_MASTER, b"%d" % version, master.encode()]
 
 
 def purge_request(pairs: Iterable[tuple[bytes, int]]) -> list[bytes]:
     """The PURGE command for these keys and their expiries."""
     request = [b"PURGE"]
-    for key, deadline in pairs:
-        request += (key, b"%d" % deadline)
+    for key, expiry in pairs:
+        request += (key, b"%d" % expiry)
     return request
 
 
-def level_due(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_level_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """A LEVEL entry, if all members support a higher level than the cluster level."""
     if store.agreement.level == PROGRAM.level:
         return []
-    lowest = min((PROGRAM, *node.peers.programs()))
+    lowest = min((PROGRAM, *node.peers.versions()))
     if lowest.level <= store.agreement.level:
         return []
     argv = [b"LEVEL", b"%d" % lowest.level, lowest.version.encode()]
     return [encode_payload(node.cluster_clock.now_ms(), argv)]
 
 
-def clock_due(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_clock_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """A CLOCK entry, if the members' wall clocks have moved away from what was agreed."""
     if store.agreement.level == 1:
         return []
@@ -121,48 +127,50 @@ def clock_due(node: Node, store: KeyValueStore) -> list[bytes]:
     return [encode_payload(node.cluster_clock.now_ms(), [b"CLOCK", b"%d" % offset_ms])]
 
 
-def proofs_due(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_peer_auth_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """The entry that makes peer authentication mandatory, once all members have authenticated."""
-    if store.agreement.level == 1 or store.system_text(PROOFS_NEEDED):
+    if store.agreement.level == 1 or store.system_value(PEER_AUTH_REQUIRED):
         return []
-    if node.peers.unproved():
+    if node.peers.unauthenticated_members():
         return []
-    return [encode_payload(node.cluster_clock.now_ms(), _PROOFS_REQUEST)]
+    return [encode_payload(node.cluster_clock.now_ms(), _PEER_AUTH_REQUEST)]
 
 
-_PROOFS_REQUEST: Final = (b"SYSTEM", PROOFS_NEEDED, b"0", b"yes")
+_PEER_AUTH_REQUEST: Final = (b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
 
 
-def places_due(node: Node, store: KeyValueStore) -> list[bytes]:
+def due_node_numbers_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """The entry that assigns a node number to each member that has none."""
-    if store.agreement.level < CLIENT_PLACES_LEVEL:
+    if store.agreement.level < NODE_NUMBERS_LEVEL:
         return []
-    places = decode_places(store.system_text(CLIENT_PLACES))
-    changed = with_newcomers(places, {each.member_id for each in node.membership.members})
-    if changed == places:
+    numbers = decode_node_numbers(store.system_value(NODE_NUMBERS))
+    changed = assign_node_numbers(numbers, {each.member_id for each in node.membership.members})
+    if changed == numbers:
         return []
-    version = store.system_version(CLIENT_PLACES)
-    request = [b"SYSTEM", CLIENT_PLACES, b"%d" % version, encode_places(changed)]
+    version = store.system_version(NODE_NUMBERS)
+    request = [b"SYSTEM", NODE_NUMBERS, b"%d" % version, encode_node_numbers(changed)]
     return [encode_payload(node.cluster_clock.now_ms(), request)]
 
 
-def first_payloads(now_ns: int, *, is_restored: bool, databases: int = DATABASES) -> list[bytes]:
+def bootstrap_payloads(
+    now_ns: int, *, is_restored: bool, databases: int = DATABASES
+) -> list[bytes]:
     """The first entries of a cluster that is bootstrapped at this Unix time.
 
     Its revisions begin at Unix time in microseconds. If the clock is right, no earlier cluster with
     the same data can have come that far, and JavaScript still holds such numbers exactly.
     """
     # Timestamp 0 leaves a restored state at the time when it was saved.
-    stamp_ms = 0 if is_restored else now_ns // 1_000_000
+    timestamp_ms = 0 if is_restored else now_ns // 1_000_000
     level, version, _ = PROGRAM
     payloads = [
-        encode_payload(stamp_ms, [b"LEVEL", b"%d" % level, version.encode()]),
-        encode_payload(stamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
-        encode_payload(stamp_ms, _PROOFS_REQUEST),
+        encode_payload(timestamp_ms, [b"LEVEL", b"%d" % level, version.encode()]),
+        encode_payload(timestamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
+        encode_payload(timestamp_ms, _PEER_AUTH_REQUEST),
     ]
     if (
         databases > DATABASES
     ):  # a restored state may know how many there are, and then goes on with that
-        request = [b"SYSTEM", DATABASES_AGREED, b"0", b"%d" % databases]
-        payloads.append(encode_payload(stamp_ms, request))
+        request = [b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % databases]
+        payloads.append(encode_payload(timestamp_ms, request))
     return payloads

@@ -17,12 +17,12 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from kvstore.state.entry_payload import restamped
+from kvstore.state.entry_payload import with_timestamp
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import Entry, EntryKind, decode_entries
-from raft.storage.disk import create, sync
+from raft.storage.disk import create_private, sync
 
 # Changes a state, and returns the header of the result.
 StateChange = Callable[[StateHeader, KeyValueStore], StateHeader]
@@ -41,24 +41,24 @@ def apply_log(backup: Path, batches: Iterable[bytes]) -> None:
                 header = apply_entry(header, store, entry)
         return header
 
-    write_changed(backup, backup, apply_all)
+    transform_backup(backup, backup, apply_all)
 
 
-def write_changed(backup: Path | None, to: Path, change: StateChange) -> None:
+def transform_backup(backup: Path | None, to: Path, change: StateChange) -> None:
     """Apply ``change`` to a backup, or to the empty state, and write the result to ``to``."""
     with (
         TemporaryDirectory(dir=to.parent, prefix=f"{to.name}.") as directory,
         closing(StateDb(Path(directory), fsync=False)) as state,
     ):
-        header, store = state.take_over(backup) if backup else state.load()
+        header, store = state.install_backup(backup) if backup else state.load()
         header = change(header, store)
         flush = store.begin_flush()
         header = StateHeader.of(
             flush, header.applied_term, header.membership, header.membership_index
         )
-        state.save(header, flush.slices(nullcontext()), flush.parts)
+        state.save(header, flush.slices(nullcontext()), flush.chunks)
         store.end_flush(saved=True)
-        with closing(state.open_snapshot()) as reader, create(to) as file:
+        with closing(state.open_snapshot()) as reader, create_private(to) as file:
             file.writelines(reader.chunks())
             file.flush()
             sync(file.fileno())
@@ -68,7 +68,7 @@ def apply_entry(header: StateHeader, store: KeyValueStore, entry: Entry) -> Stat
     """Apply ``entry`` to ``store``, and return the updated header."""
     if entry.index != store.applied_index + 1 or entry.term < header.applied_term:
         raise ValueError(f"the log has changed at entry {entry.index} while it was read")
-    store.parts.apply([entry], partial(_apply, store), restamped)
+    store.parts.apply([entry], partial(_apply, store), with_timestamp)
     header = header._replace(applied_term=entry.term)
     if entry.kind is EntryKind.MEMBERSHIP:
         header = header._replace(membership=entry.data, membership_index=entry.index)

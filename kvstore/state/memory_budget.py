@@ -40,24 +40,24 @@ def recent_bytes_max(memory_bytes_max: int) -> int:
     return min(RECENT_BYTES_MAX, memory_bytes_max // _RECENT_SHARE or RECENT_BYTES_MAX)
 
 
-def _beside_data_bytes(memory_bytes_max: int) -> int:
+def _overhead_bytes(memory_bytes_max: int) -> int:
     return PROCESS_BYTES + WINDOW_BYTES_MAX + cache_bytes(memory_bytes_max)
 
 
 def data_bytes_max(memory_bytes_max: int) -> int:
     """What ``--max-memory`` leaves for the data; all of it if it is too small for a node."""
-    left_bytes = memory_bytes_max - _beside_data_bytes(memory_bytes_max)
+    left_bytes = memory_bytes_max - _overhead_bytes(memory_bytes_max)
     return left_bytes if left_bytes >= memory_bytes_max // _DATA_SHARE_MIN else memory_bytes_max
 
 
-def needed_bytes(memory_bytes_max: int) -> int:
+def peak_bytes(memory_bytes_max: int) -> int:
     """The most memory that the process may use.
 
     While another node sends its state, the data is there twice. So it may be while the state is
     saved, if clients change all of it meanwhile. The state file may be copied then, with a second
     cache.
     """
-    beside = _beside_data_bytes(memory_bytes_max) + cache_bytes(memory_bytes_max)
+    beside = _overhead_bytes(memory_bytes_max) + cache_bytes(memory_bytes_max)
     return beside + 2 * data_bytes_max(memory_bytes_max)
 
 
@@ -68,9 +68,9 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
     if data_bytes_max(memory_bytes_max) == memory_bytes_max:
         yield (
             f"--max-memory {_mib(memory_bytes_max)} limits only the data: the process needs about "
-            f"{_mib(_beside_data_bytes(memory_bytes_max))} more"
+            f"{_mib(_overhead_bytes(memory_bytes_max))} more"
         )
-    if (needed := needed_bytes(memory_bytes_max)) > host_bytes:
+    if (needed := peak_bytes(memory_bytes_max)) > host_bytes:
         yield (
             f"with --max-memory {_mib(memory_bytes_max)}, a node can need up to {_mib(needed)} while "
             f"it saves or receives its state. The system allows only {_mib(host_bytes)}, and may then "
@@ -100,7 +100,7 @@ def memory_of_host(
     """How much memory this process may take: the host's, or less in a container or a service."""
     limits = (
         cgroups.read_number(directory / name)
-        for directory in cgroups.directories("memory", own_groups, groups)
+        for directory in cgroups.cgroup_directories("memory", own_groups, groups)
         for name in ("memory.max", "memory.limit_in_bytes")  # cgroup v2, v1
     )
     return min([physical_bytes(), *(limit for limit in limits if limit is not None)])

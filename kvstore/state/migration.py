@@ -14,24 +14,24 @@ from typing import Final, NamedTuple
 from kvstore.errors import KVError, MovedAwayError, NoPrimaryError
 from kvstore.shards import Shard, parse_shards
 
-HANDOVER: Final = b"handover"  # the name of the system key
+MIGRATION_KEY: Final = b"handover"  # the name of the system key
 
 
-class StoppedError(NoPrimaryError):
+class WritesPausedError(NoPrimaryError):
     """Writes are paused for a migration. Not executed; clients see it only if the pause lasts."""
 
     def __init__(self) -> None:
         super().__init__("writes stop for a moment, while all keys move to another store")
 
 
-class Handover(NamedTuple):
+class MigrationState(NamedTuple):
     """The decoded system key: either a write pause, or the shards that now have the keys."""
 
     ends_ms: int = 0  # in cluster time: until then there are no writes. 0: the keys are elsewhere
     shards: Sequence[Shard] = ()  # that have the keys
 
     @classmethod
-    def decode(cls, text: bytes | None) -> Handover | None:
+    def decode(cls, text: bytes | None) -> MigrationState | None:
         if not text:
             return None
         return cls(int(text)) if text.isdigit() else cls(shards=parse_shards(text))
@@ -39,7 +39,7 @@ class Handover(NamedTuple):
     def encode(self) -> bytes:
         return b"%d" % self.ends_ms if self.ends_ms else json.dumps(self.shards).encode()
 
-    def has_ended(self, now_ms: int) -> bool:
+    def is_pause_over(self, now_ms: int) -> bool:
         """Whether the write pause has timed out."""
         return 0 < self.ends_ms <= now_ms
 
@@ -49,8 +49,8 @@ class Handover(NamedTuple):
         return not self.ends_ms
 
     @property
-    def refusal(self) -> KVError:
+    def error(self) -> KVError:
         """The error for a write, and also for a read if the migration ``is_done``."""
         if not self.is_done:
-            return StoppedError()
+            return WritesPausedError()
         return MovedAwayError([(shard.last, str(shard.master)) for shard in self.shards])

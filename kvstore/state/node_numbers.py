@@ -17,35 +17,35 @@ from typing import Final
 from raft.core.membership import MemberId
 from raft.util.json_input import parse_json
 
-PLACES: Final = 256
+NODE_NUMBERS_MAX: Final = 256
 
 
 @lru_cache(maxsize=1)  # each new connection asks
-def decode_places(text: bytes | None) -> Mapping[MemberId, int]:
+def decode_node_numbers(text: bytes | None) -> Mapping[MemberId, int]:
     """The node numbers by member, with former members first."""
-    places: Mapping[MemberId, int] = parse_json(text or b"{}")
-    return places
+    numbers: Mapping[MemberId, int] = parse_json(text or b"{}")
+    return numbers
 
 
-def encode_places(places: Mapping[MemberId, int]) -> bytes:
-    return json.dumps(places).encode()
+def encode_node_numbers(numbers: Mapping[MemberId, int]) -> bytes:
+    return json.dumps(numbers).encode()
 
 
-def with_newcomers(
-    places: Mapping[MemberId, int], members: Set[MemberId]
+def assign_node_numbers(
+    numbers: Mapping[MemberId, int], members: Set[MemberId]
 ) -> Mapping[MemberId, int]:
     """Add a number for each member that has none. If they run out, some members get none."""
-    newcomers = sorted(members - places.keys())
+    newcomers = sorted(members - numbers.keys())
     if not newcomers:
-        return places
+        return numbers
     # Who left before an earlier call stays in front of those that have left since.
-    changed = dict(sorted(places.items(), key=lambda each: each[0] in members))
+    changed = dict(sorted(numbers.items(), key=lambda each: each[0] in members))
     for newcomer in newcomers:
-        place = len(changed)
-        if place == PLACES:
+        number = len(changed)
+        if number == NODE_NUMBERS_MAX:
             longest_gone = next(iter(changed))
             if longest_gone in members:
                 break
-            place = changed.pop(longest_gone)
-        changed[newcomer] = place
+            number = changed.pop(longest_gone)
+        changed[newcomer] = number
     return changed

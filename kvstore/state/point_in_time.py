@@ -17,22 +17,22 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvstore.commands.registry import INTERNAL
-from kvstore.state.entry_payload import decode_payload, restamped, stamp_of
+from kvstore.state.entry_payload import decode_payload, payload_timestamp, with_timestamp
 from kvstore.state.forwarded_scripts import decode_answer
 from kvstore.state.log_replay import apply_entry
 from kvstore.state.snapshots import find_header, load_copy, read_header
 from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec
-from raft.core.chunks import Parts
+from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import MemberId, Membership
 from raft.storage.log_archive import (
     MemberLog,
-    committed,
-    member_log,
-    read_stretch,
-    stretches_after,
+    committed_prefix,
+    ranges_after,
+    read_range,
+    scan_member_log,
     term_at,
 )
 from raft.storage.wal_format import DataDirError, decode_identity
@@ -40,12 +40,12 @@ from raft.storage.wal_format import DataDirError, decode_identity
 # A deletion is reported if it removed at least this share of all keys, and this many.
 _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
-HAND_MADE_SHOWN: Final = 3
+MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
-_NOT_OF_CLIENTS: Final = {*INTERNAL, b"SESSION"}
+_NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION"}
 
 
-class Base(NamedTuple):
+class BaseBackup(NamedTuple):
     """A state from which a restore can start."""
 
     applied_index: int  # of its last entry
@@ -53,7 +53,7 @@ class Base(NamedTuple):
     path: Path | None = None  # of the backup; None: the state before the first entry
 
     @classmethod
-    def of(cls, path: Path, header: StateHeader) -> Base:
+    def of(cls, path: Path, header: StateHeader) -> BaseBackup:
         """The base for the backup at ``path`` with this header."""
         unix_ms = header.last_stamp_ms + header.agreement.clock_offset_ms
         return cls(header.applied_index, unix_ms, path)
@@ -63,7 +63,7 @@ class Base(NamedTuple):
         return load_copy(self.path) if self.path else (StateHeader(), KeyValueStore())
 
 
-class Span(NamedTuple):
+class TimeSpan(NamedTuple):
     """A range of restorable times, both ends included."""
 
     begin_ms: int
@@ -78,7 +78,7 @@ class UnconfirmedError(GapError):
     """The available logs are a minority's, and can't show which writes were committed."""
 
 
-class PastWrite(NamedTuple):
+class WriteSummary(NamedTuple):
     """A logged write, summarized for an operator who is choosing a restore time."""
 
     unix_ms: int
@@ -87,12 +87,12 @@ class PastWrite(NamedTuple):
     keys_before: int = 0
 
 
-class Past(NamedTuple):
+class ClusterHistory(NamedTuple):
     """The logs and backups that were found for one cluster."""
 
     cluster_id: str
     logs: Sequence[MemberLog]  # the best first
-    bases: Sequence[Base]  # the oldest first
+    bases: Sequence[BaseBackup]  # the oldest first
     end_ms: int  # the latest time that the end of the log covers
     members: Collection[MemberId]  # that have these logs
     committed_index: int  # what the best log has up to there was committed for sure
@@ -103,8 +103,8 @@ class Past(NamedTuple):
 
     def last_membership(self) -> Membership:
         """The members at the end of the log. Raises DataDirError, ValueError or OSError."""
-        for stretch in reversed([*stretches_after(self.logs, self.saved.applied_index)]):
-            for entry in reversed(read_stretch(stretch)):
+        for segment_range in reversed([*ranges_after(self.logs, self.saved.applied_index)]):
+            for entry in reversed(read_range(segment_range)):
                 if entry.kind is EntryKind.MEMBERSHIP:
                     return Membership.decode(entry.data)
         return Membership.decode(self.saved.membership) if self.saved.membership else Membership()
@@ -118,24 +118,24 @@ class Past(NamedTuple):
         """Whether the log has this committed entry. Raises DataDirError or OSError."""
         return index <= self.committed_index or term_at(self.logs, index) == term
 
-    def spans(self) -> list[Span]:
+    def spans(self) -> list[TimeSpan]:
         """The time ranges that can be restored. Raises OSError."""
-        spans: list[Span] = []
+        spans: list[TimeSpan] = []
         reached = -1
         last_index = self.logs[0].last[1]
         for index, unix_ms, _ in self.bases:
             if index <= reached:
                 continue  # it is within the last span
-            reached, stretch = index, None
-            for stretch in stretches_after(self.logs, index):
-                reached = stretch.end - 1
+            reached, segment_range = index, None
+            for segment_range in ranges_after(self.logs, index):
+                reached = segment_range.end - 1
             if reached == last_index:
-                spans.append(Span(unix_ms, self.end_ms))
-            elif stretch is not None:
-                spans.append(Span(unix_ms, stretch.written_ms()))
+                spans.append(TimeSpan(unix_ms, self.end_ms))
+            elif segment_range is not None:
+                spans.append(TimeSpan(unix_ms, segment_range.written_ms()))
         return spans
 
-    def base_of(self, unix_ms: int) -> Base | None:
+    def base_for(self, unix_ms: int) -> BaseBackup | None:
         """The base from which a restore to this time starts; None if the time is not covered."""
         if not any(begin <= unix_ms <= end for begin, end in self.spans()):
             return None
@@ -146,73 +146,77 @@ class Replay:
     """Replays the log on a base up to a target time, and records notable writes on the way."""
 
     def __init__(
-        self, past: Past, base: Base, unix_ms: int, progress: Callable[[int], object]
+        self,
+        history: ClusterHistory,
+        base: BaseBackup,
+        unix_ms: int,
+        progress: Callable[[int], object],
     ) -> None:
         """``progress`` is called periodically with the time reached."""
-        self._past, self._base, self._unix_ms = past, base, unix_ms
+        self._history, self._base, self._unix_ms = history, base, unix_ms
         self._progress = progress
-        self.largest: PastWrite | None = None  # that the restored state includes
-        self.next: PastWrite | None = None
+        self.last_large_deletion: WriteSummary | None = None  # that the restored state includes
+        self.first_excluded_write: WriteSummary | None = None
         self.certain_ms = 0  # the latest time seen that needs no confirmation; 0: none
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
         """Apply the log to the base. Raises GapError, ValueError, NewerProgramNeededError, OSError."""
-        for stretch in stretches_after(self._past.logs, self._base.applied_index):
-            entries = read_stretch(stretch)
+        for segment_range in ranges_after(self._history.logs, self._base.applied_index):
+            entries = read_range(segment_range)
             for at, entry in enumerate(entries):
-                joined = store.parts.joined(entry, restamped)
-                moment_ms = _moment_of(joined, store)
-                if store.applied_index <= self._past.committed_index:
-                    self.certain_ms = moment_ms - 1
-                if moment_ms > self._unix_ms:
+                joined = store.parts.reassemble(entry, with_timestamp)
+                entry_ms = _entry_unix_ms(joined, store)
+                if store.applied_index <= self._history.committed_index:
+                    self.certain_ms = entry_ms - 1
+                if entry_ms > self._unix_ms:
                     self._check_committed(header, store.applied_index)
-                    self._note_next(entries[at:], store)
+                    self._record_first_excluded(entries[at:], store)
                     return header
                 keys_before = len(store)
                 header = apply_entry(header, store, entry)
                 if (gone := keys_before - len(store)) >= _LARGE_KEYS:
-                    self._note_deletion(joined, moment_ms, gone, keys_before)
-            self._progress(moment_ms)
-        if store.applied_index < self._past.logs[0].last[1]:
+                    self._record_deletion(joined, entry_ms, gone, keys_before)
+            self._progress(entry_ms)
+        if store.applied_index < self._history.logs[0].last[1]:
             raise GapError("a part of the log before that moment is missing")
-        if not (self._past.is_confirmed or self._has_quorum(header)):
+        if not (self._history.is_confirmed or self._has_quorum(header)):
             raise UnconfirmedError("other nodes may have later writes from before that moment")
         self._check_committed(header, store.applied_index)
         return header
 
     def _has_quorum(self, header: StateHeader) -> bool:
         """Whether nothing was committed that is not in one of the logs."""
-        return Membership.decode(header.membership).has_quorum(self._past.members)
+        return Membership.decode(header.membership).has_quorum(self._history.members)
 
     def _check_committed(self, header: StateHeader, index: int) -> None:
         # One node alone may have entries that the others have replaced. It knows only when it has
         # saved its state, or the cluster has confirmed them.
-        if index > self._past.committed_index and not self._has_quorum(header):
+        if index > self._history.committed_index and not self._has_quorum(header):
             raise UnconfirmedError(
                 "it is not sure yet that the last writes before that moment were committed"
             )
 
-    def _note_next(self, entries: Sequence[Entry], store: KeyValueStore) -> None:
-        parts = Parts(store.parts.saved())  # a copy, which goes on
+    def _record_first_excluded(self, entries: Sequence[Entry], store: KeyValueStore) -> None:
+        chunks = ChunkAssembler(store.parts.saved())  # a copy, which goes on
         for entry in entries:
-            joined = parts.joined(entry, restamped)
-            if commands := _commands_of(joined):
-                self.next = PastWrite(_moment_of(joined, store), commands)
+            joined = chunks.reassemble(entry, with_timestamp)
+            if commands := _client_command_names(joined):
+                self.first_excluded_write = WriteSummary(_entry_unix_ms(joined, store), commands)
                 return
-            parts.apply([entry], lambda _: [None], restamped)
+            chunks.apply([entry], lambda _: [None], with_timestamp)
 
-    def _note_deletion(self, entry: Entry, moment_ms: int, gone: int, keys_before: int) -> None:
-        if gone >= _LARGE_SHARE * keys_before and (commands := _commands_of(entry)):
-            self.largest = PastWrite(moment_ms, commands, gone, keys_before)
+    def _record_deletion(self, entry: Entry, entry_ms: int, gone: int, keys_before: int) -> None:
+        if gone >= _LARGE_SHARE * keys_before and (commands := _client_command_names(entry)):
+            self.last_large_deletion = WriteSummary(entry_ms, commands, gone, keys_before)
 
 
-def _moment_of(entry: Entry, store: KeyValueStore) -> int:
+def _entry_unix_ms(entry: Entry, store: KeyValueStore) -> int:
     """The Unix time of ``entry``, which must be the next one for ``store``."""
-    stamp_ms = stamp_of(entry.data) if entry.kind is EntryKind.COMMAND else 0
-    return max(stamp_ms, store.last_stamp_ms) + store.agreement.clock_offset_ms
+    timestamp_ms = payload_timestamp(entry.data) if entry.kind is EntryKind.COMMAND else 0
+    return max(timestamp_ms, store.last_stamp_ms) + store.agreement.clock_offset_ms
 
 
-def _commands_of(entry: Entry) -> str:
+def _client_command_names(entry: Entry) -> str:
     """The names of the client commands in ``entry``; "" if it has none."""
     if entry.kind is not EntryKind.COMMAND:
         return ""
@@ -226,26 +230,26 @@ def _commands_of(entry: Entry) -> str:
         if argv and argv[0] == b"EXEC":
             commands = [command for _, command in decode_exec(argv).commands]
         names |= dict.fromkeys(command[0].upper() for command in commands if command)
-    return ", ".join(name.decode() for name in names if name not in _NOT_OF_CLIENTS)
+    return ", ".join(name.decode() for name in names if name not in _NON_CLIENT_COMMANDS)
 
 
 # ---- Finding logs and backups----------------------------------------------------------------------
 
 
-def _files(places: Iterable[Path], pattern: str) -> Iterator[Path]:
+def _files(directories: Iterable[Path], pattern: str) -> Iterator[Path]:
     """The files of this name in these directories, and in those up to two levels below."""
     found = (
         path.resolve()
-        for place in places
+        for directory in directories
         for above in ("", "*/", "*/*/")
-        for path in place.glob(above + pattern)
+        for path in directory.glob(above + pattern)
     )
     yield from dict.fromkeys(found)
 
 
-def find_pasts(
-    places: Sequence[Path], now_ms: int, complain: Callable[[str], object]
-) -> list[Past]:
+def find_histories(
+    directories: Sequence[Path], now_ms: int, warn: Callable[[str], object]
+) -> list[ClusterHistory]:
     """The histories of all clusters with node data in these directories, oldest first.
 
     ``warn`` is called for each directory that can't be used.
@@ -253,15 +257,17 @@ def find_pasts(
     members: defaultdict[str, dict[MemberId, MemberLog]] = defaultdict(dict)
     written_ms: defaultdict[str, int] = defaultdict(int)
     saved: dict[MemberId, StateHeader] = {}
-    for path in _files(places, "identity.json"):
+    for path in _files(directories, "identity.json"):
         try:
             identity = decode_identity(path, path.read_bytes())
-            log = member_log(path.parent)
+            log = scan_member_log(path.parent)
             if log is None or not identity.cluster_id:
                 continue
-            its_end_ms = max((stretch.written_ms() for stretch in log.stretches[-1:]), default=0)
+            its_end_ms = max(
+                (segment_range.written_ms() for segment_range in log.ranges[-1:]), default=0
+            )
         except (DataDirError, OSError) as error:
-            complain(f"{path.parent} is left out: {getattr(error, 'reason', None) or error}")
+            warn(f"{path.parent} is left out: {getattr(error, 'reason', None) or error}")
             continue
         cluster_id = identity.cluster_id
         written_ms[cluster_id] = max(written_ms[cluster_id], its_end_ms)
@@ -269,25 +275,27 @@ def find_pasts(
         if copy is None or copy.last < log.last:
             members[cluster_id][identity.member_id] = log
             saved[identity.member_id] = _saved_header(path.with_name("state.db"))
-    bases = _bases(places, members)
-    by_hand = [
-        (_owner(header, members), Base.of(path, header), header)
-        for path, header in hand_made(places).headers.items()
+    bases = _scheduled_backups(directories, members)
+    manual = [
+        (_owning_cluster(header, members), BaseBackup.of(path, header), header)
+        for path, header in find_manual_backups(directories).headers.items()
     ]
     saved_index = {member_id: header.applied_index for member_id, header in saved.items()}
     in_order = sorted(members, key=lambda cluster_id: written_ms[cluster_id])
-    pasts = []
+    histories = []
     for cluster_id in in_order:
         its = members[cluster_id]
         best_first = sorted(its, key=lambda member_id: its[member_id].last, reverse=True)
         best, *others = best_first
-        logs = [its[best], *(committed(its[other], saved_index[other]) for other in others)]
-        more = (b for owner, b, h in by_hand if owner == cluster_id and _is_part_of(h, logs))
-        its_bases = sorted(
-            [*_founding(logs), *more, *bases[cluster_id]], key=lambda base: base.applied_index
+        logs = [its[best], *(committed_prefix(its[other], saved_index[other]) for other in others)]
+        more = (
+            b for owner, b, h in manual if owner == cluster_id and _is_committed_prefix(h, logs)
         )
-        pasts.append(
-            Past(
+        its_bases = sorted(
+            [*_empty_base(logs), *more, *bases[cluster_id]], key=lambda base: base.applied_index
+        )
+        histories.append(
+            ClusterHistory(
                 cluster_id,
                 logs,
                 its_bases,
@@ -298,7 +306,7 @@ def find_pasts(
                 saved[best],
             )
         )
-    return pasts
+    return histories
 
 
 def _saved_header(path: Path) -> StateHeader:
@@ -309,12 +317,12 @@ def _saved_header(path: Path) -> StateHeader:
         return StateHeader()
 
 
-def _bases(
-    places: Sequence[Path], members: Mapping[str, Mapping[MemberId, MemberLog]]
-) -> defaultdict[str, list[Base]]:
+def _scheduled_backups(
+    directories: Sequence[Path], members: Mapping[str, Mapping[MemberId, MemberLog]]
+) -> defaultdict[str, list[BaseBackup]]:
     """The scheduled backups by cluster."""
-    found: defaultdict[str, list[Base]] = defaultdict(list)
-    for path in _files(places, _SCHEDULED):
+    found: defaultdict[str, list[BaseBackup]] = defaultdict(list)
+    for path in _files(directories, _SCHEDULED):
         owner = path.stem.removeprefix("kv-").partition("-")[2]
         if owner and owner not in members:
             continue
@@ -323,11 +331,13 @@ def _bases(
         except (StateDbError, OSError):
             continue  # another user's, or it was removed just now
         # An older version wrote it if it has no owner.
-        found[owner or _owner(header, members)].append(Base.of(path, header))
+        found[owner or _owning_cluster(header, members)].append(BaseBackup.of(path, header))
     return found
 
 
-def _owner(header: StateHeader, members: Mapping[str, Mapping[MemberId, MemberLog]]) -> str:
+def _owning_cluster(
+    header: StateHeader, members: Mapping[str, Mapping[MemberId, MemberLog]]
+) -> str:
     """The cluster of a backup, by its members; "" if it is none of these."""
     with suppress(ValueError):
         theirs = {member.member_id for member in Membership.decode(header.membership).members}
@@ -335,19 +345,19 @@ def _owner(header: StateHeader, members: Mapping[str, Mapping[MemberId, MemberLo
     return ""
 
 
-class HandMade(NamedTuple):
+class ManualBackups(NamedTuple):
     """The backups that were made manually, under any name."""
 
     headers: Mapping[Path, StateHeader]
     damaged: Sequence[Path]  # and those that can't be read
 
 
-def hand_made(places: Sequence[Path]) -> HandMade:
+def find_manual_backups(directories: Sequence[Path]) -> ManualBackups:
     """Find the manual backups in these directories, and up to two levels below."""
-    of_nodes = {path.parent for path in _files(places, "identity.json")}
+    of_nodes = {path.parent for path in _files(directories, "identity.json")}
     headers: dict[Path, StateHeader] = {}
     damaged: list[Path] = []
-    for path in _files(places, "*"):
+    for path in _files(directories, "*"):
         if path.parent in of_nodes or path.match(_SCHEDULED):
             continue
         try:
@@ -355,10 +365,10 @@ def hand_made(places: Sequence[Path]) -> HandMade:
                 headers[path] = header
         except (StateDbError, OSError):
             damaged.append(path)
-    return HandMade(headers, damaged)
+    return ManualBackups(headers, damaged)
 
 
-def _is_part_of(header: StateHeader, logs: Sequence[MemberLog]) -> bool:
+def _is_committed_prefix(header: StateHeader, logs: Sequence[MemberLog]) -> bool:
     """Whether all that a backup has was committed, as far as the logs know.
 
     One that was saved from a single node may have entries that the others have replaced.
@@ -371,22 +381,25 @@ def _is_part_of(header: StateHeader, logs: Sequence[MemberLog]) -> bool:
         return False
 
 
-def last_backups(places: Sequence[Path], unix_ms: int) -> list[Path]:
+def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
     """The last backups before ``unix_ms``. Scheduled ones are chosen by their names alone."""
-    moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
-    end = f"kv-{moment:%Y%m%dT%H%M%SZ}"
-    found = sorted(_files(places, _SCHEDULED), key=lambda path: path.name)
+    target = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    end = f"kv-{target:%Y%m%dT%H%M%SZ}"
+    found = sorted(_files(directories, _SCHEDULED), key=lambda path: path.name)
     scheduled = {path.name[len(end) :]: path for path in found if path.name < end}
-    bases = [Base.of(path, header) for path, header in hand_made(places).headers.items()]
+    bases = [
+        BaseBackup.of(path, header)
+        for path, header in find_manual_backups(directories).headers.items()
+    ]
     before = [base for base in bases if base.unix_ms <= unix_ms and base.path]
-    newest = sorted(before, key=lambda base: base.unix_ms)[-HAND_MADE_SHOWN:]
+    newest = sorted(before, key=lambda base: base.unix_ms)[-MANUAL_BACKUPS_SHOWN:]
     return [*scheduled.values(), *(base.path for base in newest if base.path)]
 
 
-def _founding(logs: Sequence[MemberLog]) -> Iterator[Base]:
+def _empty_base(logs: Sequence[MemberLog]) -> Iterator[BaseBackup]:
     """The state before the first entry, if some log still begins there."""
-    for stretch in stretches_after(logs, 0):
-        for entry in read_stretch(stretch):
+    for segment_range in ranges_after(logs, 0):
+        for entry in read_range(segment_range):
             if entry.kind is EntryKind.COMMAND:
-                yield Base(0, stamp_of(entry.data))
+                yield BaseBackup(0, payload_timestamp(entry.data))
                 return

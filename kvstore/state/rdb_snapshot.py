@@ -26,22 +26,22 @@ from typing import BinaryIO, Final
 
 from kvstore.client.rdb_file import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
 from kvstore.data.dump import VERSION
-from kvstore.data.engine.blocks import Blocks, is_pointer, keys_behind
-from kvstore.data.engine.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
+from kvstore.data.engine.blocks import Blocks, block_key_range, is_pointer
+from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
 from kvstore.data.engine.dirty_rows import KeyRow
-from kvstore.data.engine.execution_context import Deadline, Moment
+from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import unpack
 from kvstore.data.rdb.serialization import (
-    Content,
     ExpiringHashValue,
+    RdbValue,
     for_redis_7,
     write_length,
     write_string,
     write_value,
     write_value_for_valkey,
 )
-from kvstore.data.value_export import read_content
+from kvstore.data.value_export import export_value
 from kvstore.state import state_schema
 from kvstore.state.function_libraries import decode_libraries, rdb_records
 from kvstore.state.snapshots import SnapshotReader
@@ -49,7 +49,7 @@ from kvstore.state.store import LIBRARIES
 
 _NO_CHECKSUM: Final = bytes(8)
 _NICENESS: Final = 10
-_LOOK_S: Final = 1.0  # how often the process checks whether its node still runs
+_PARENT_CHECK_S: Final = 1.0  # how often the process checks whether its node still runs
 _BUFFER_BYTES: Final = 1 << 20
 _ROOT: Final = Path(__file__).resolve().parents[2]
 
@@ -63,11 +63,11 @@ class Dialect(StrEnum):
 
 
 # How a file begins, and how it does if it has fields that expire. All have the same length.
-_PLAIN_HEADER: Final = MAGIC + b"%03d" % VERSION
+_DEFAULT_HEADER: Final = MAGIC + b"%03d" % VERSION
 _EXPIRY_HEADERS: Final = {Dialect.REDIS_7_4: MAGIC + b"012", Dialect.VALKEY_9: b"VALKEY080"}
 
 
-def start(
+def start_rdb_writer(
     snapshot: SnapshotReader, path: Path, dialect: Dialect = Dialect.REDIS_7_0
 ) -> subprocess.Popen[bytes]:
     """Start a process that writes the keys of a saved state to ``path``.
@@ -86,17 +86,17 @@ def start(
     )
 
 
-def write_file(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
+def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
     """Write the keys of a database that no node uses. Raises StateDbError or OSError."""
     with (
-        state_schema.sqlite_errors_told(state, state_schema.TAKE_ANOTHER),
+        state_schema.translate_sqlite_errors(state, state_schema.DAMAGED_COPY_ADVICE),
         closing(state_schema.connect(state, "mode=ro&immutable=1")) as connection,
     ):
-        state_schema.check_format(connection, state, state_schema.TAKE_ANOTHER)
-        saved = _Saved(connection, state, dialect)
-        file.write(_PLAIN_HEADER)
+        state_schema.check_format(connection, state, state_schema.DAMAGED_COPY_ADVICE)
+        saved = _RecordEncoder(connection, state, dialect)
+        file.write(_DEFAULT_HEADER)
         databases = state_schema.key_rows(connection)
-        for name, _, _, text in databases.get(SYSTEM_ROWS, ()):  # the system keys
+        for name, _, _, text in databases.get(SYSTEM_TABLE, ()):  # the system keys
             if name == LIBRARIES:
                 assert isinstance(text, bytes)
                 file.write(rdb_records(decode_libraries(text)))
@@ -111,31 +111,31 @@ def write_file(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0
             file.write(_EXPIRY_HEADERS[dialect])
 
 
-class _Saved:
+class _RecordEncoder:
     """Encodes a saved state's rows as RDB records, as of its last entry's time."""
 
     def __init__(self, connection: sqlite3.Connection, path: Path, dialect: Dialect) -> None:
         self.has_field_expiry = False  # in one of the records so far
         self._dialect = dialect
-        header = state_schema.read_header(connection, path, state_schema.TAKE_ANOTHER)
+        header = state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
         connection.text_factory = state_schema.VALUES_AS_TEXT
         self._connection = connection
-        self._moment = Moment()
-        self._moment.now_ms = header.last_stamp_ms
-        self._moment.agree(header.agreement.level, header.agreement.clock_offset_ms)
+        self._context = ExecutionContext()
+        self._context.now_ms = header.last_stamp_ms
+        self._context.set_cluster_settings(header.agreement.level, header.agreement.clock_offset_ms)
         self._keys = Databases(self._new_database)[0]
 
     def _new_database(self, number: int) -> Keyspace:
-        return Keyspace(self._moment, number, Databases(self._new_database), Blocks(BLOCK_ROWS))
+        return Keyspace(self._context, number, Databases(self._new_database), Blocks(BLOCK_TABLE))
 
     def record(self, row: KeyRow) -> Sequence[bytes | memoryview]:
         """The RDB record of a key, as a list of buffers; empty if the key has expired."""
         key, _, number, value = row
-        expiry, deadline = b"", Deadline(number)
-        if deadline:
-            if self._moment.has_passed(deadline):
+        expiry, key_expiry = b"", ExpiryTime(number)
+        if key_expiry:
+            if self._context.has_passed(key_expiry):
                 return ()
-            unix_ms = self._moment.deadline_ms(deadline) + self._moment.clock_offset_ms
+            unix_ms = self._context.to_cluster_ms(key_expiry) + self._context.clock_offset_ms
             expiry = bytes((EXPIRES_MS,)) + unix_ms.to_bytes(8, "little")
         content = value if isinstance(value, bytes) else self._content(value)
         if isinstance(content, list) and not content:  # all fields of a hash have expired
@@ -148,18 +148,18 @@ class _Saved:
         data = write_value_for_valkey(content) if is_valkey else write_value(content)
         return expiry, data[:1], write_string(key), memoryview(data)[1:]
 
-    def _content(self, value: str) -> Content:
+    def _content(self, value: str) -> RdbValue:
         """All elements of a value. Only its own blocks are in memory."""
         if pointers := [*filter(is_pointer, unpack(value))]:
-            self._keys.blocks = Blocks(BLOCK_ROWS)
+            self._keys.blocks = Blocks(BLOCK_TABLE)
             self._keys.blocks.load(
                 row
                 for pointer in pointers
                 for row in state_schema.rows_between(
-                    self._connection, BLOCK_ROWS, *keys_behind(pointer)
+                    self._connection, BLOCK_TABLE, *block_key_range(pointer)
                 )
             )
-        return read_content(self._keys, value)
+        return export_value(self._keys, value)
 
 
 def _copy(source: int, path: Path) -> None:
@@ -170,20 +170,20 @@ def _copy(source: int, path: Path) -> None:
             at += file.write(data)
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     """Exit soon after the node that started this process, which may be killed."""
 
-    def look(*_: object) -> None:
+    def check_parent(*_: object) -> None:
         if os.getppid() != parent:
             sys.exit("the node has exited")
 
-    signal.signal(signal.SIGALRM, look)
-    signal.setitimer(signal.ITIMER_REAL, _LOOK_S, _LOOK_S)
+    signal.signal(signal.SIGALRM, check_parent)
+    signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_S, _PARENT_CHECK_S)
 
 
 def main() -> None:
     """Write the state that is open as stdin to the file that the first argument names."""
-    _end_with(int(sys.argv[2]))
+    _exit_with_parent(int(sys.argv[2]))
     os.nice(_NICENESS)
     path = Path(sys.argv[1])
     # An upgrade replaces this file under a running node, and before 0.7.0 nodes named no dialect.
@@ -192,7 +192,7 @@ def main() -> None:
     try:
         _copy(sys.stdin.fileno(), state)
         with partial.open("wb", _BUFFER_BYTES) as file:
-            write_file(state, file, dialect)
+            write_rdb(state, file, dialect)
         partial.replace(path)
     except (OSError, state_schema.StateDbError) as error:
         sys.exit(f"the state was not written for replicas: {error}")

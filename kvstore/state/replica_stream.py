@@ -24,12 +24,12 @@ REPLICA_STREAM: Final = b"replica stream"
 PING: Final = b"*1\r\n$4\r\nPING\r\n"
 BLOCK_BYTES: Final = 64 * 1024
 # The backlog for replicas that reconnect, and the limit for attached ones. The second is Redis'.
-KEPT_BYTES_MAX: Final = 64 * 1024 * 1024
-AWAITED_BYTES_MAX: Final = 256 * 1024 * 1024
+BACKLOG_BYTES_MAX: Final = 64 * 1024 * 1024
+PENDING_BYTES_MAX: Final = 256 * 1024 * 1024
 SAVED_BYTES_MAX: Final = 1024 * 1024
 # With a small --max-memory, this share of it at most.
-_KEPT_SHARE: Final = 16
-_AWAITED_SHARE: Final = 4
+_BACKLOG_SHARE: Final = 16
+_PENDING_SHARE: Final = 4
 
 
 class StreamMark(NamedTuple):
@@ -53,9 +53,9 @@ class ReplicaStream:
 
     def __init__(self, stream_id: bytes) -> None:
         self.id = stream_id
-        self.has_fault = False  # another node's stream has other bytes, or nobody could write it
-        self.kept_bytes_max = KEPT_BYTES_MAX  # if no replica is behind
-        self._awaited_bytes_max = AWAITED_BYTES_MAX
+        self.is_invalid = False  # another node's stream has other bytes, or nobody could write it
+        self.backlog_bytes_max = BACKLOG_BYTES_MAX  # if no replica is behind
+        self._pending_bytes_max = PENDING_BYTES_MAX
         # Guards all that follows. Held for work in memory only.
         self._lock = threading.Lock()
         self._end = self._beat = StreamMark()
@@ -64,7 +64,9 @@ class ReplicaStream:
         self._starts: list[int] = []
         self._open: list[bytes] = []
         self._open_start = 0
-        self._awaited: dict[object, int] = {}  # the next offset that each attached replica needs
+        self._replica_offsets: dict[
+            object, int
+        ] = {}  # the next offset that each attached replica needs
 
     @classmethod
     def load(cls, saved: SavedStream) -> ReplicaStream:
@@ -83,11 +85,11 @@ class ReplicaStream:
             start = max(self._end.offset - SAVED_BYTES_MAX, self._first)
             return SavedStream(self.id, self._end, self._beat, self._read(start, SAVED_BYTES_MAX))
 
-    def keep_within(self, memory_bytes_max: int) -> None:
+    def limit_memory(self, memory_bytes_max: int) -> None:
         """Shrink the backlog to fit this ``--max-memory``; 0: no limit."""
         limit = memory_bytes_max or sys.maxsize
-        self.kept_bytes_max = min(KEPT_BYTES_MAX, limit // _KEPT_SHARE)
-        self._awaited_bytes_max = min(AWAITED_BYTES_MAX, limit // _AWAITED_SHARE)
+        self.backlog_bytes_max = min(BACKLOG_BYTES_MAX, limit // _BACKLOG_SHARE)
+        self._pending_bytes_max = min(PENDING_BYTES_MAX, limit // _PENDING_SHARE)
 
     @property
     def offset(self) -> int:
@@ -95,13 +97,13 @@ class ReplicaStream:
         return self._end.offset
 
     @property
-    def kept_bytes(self) -> int:
+    def backlog_bytes(self) -> int:
         """The size of the backlog: a replica that lacks no more than this can resume."""
         with self._lock:
             return self._end.offset - self._first
 
     @property
-    def last_beat(self) -> StreamMark:
+    def last_heartbeat(self) -> StreamMark:
         """The mark just before the last heartbeat. A new object for each heartbeat."""
         return self._beat
 
@@ -116,9 +118,9 @@ class ReplicaStream:
             if self._end.offset - self._open_start >= BLOCK_BYTES:
                 self._close_block()
 
-    def beat(self, mark: StreamMark | None) -> None:
+    def append_heartbeat(self, mark: StreamMark | None) -> None:
         """Append a PING. ``mark`` is the proposing node's mark of the last one, to compare with."""
-        self.has_fault |= mark is not None and mark != self._beat
+        self.is_invalid |= mark is not None and mark != self._beat
         self._beat = self._end
         self.append(PING)
 
@@ -126,25 +128,25 @@ class ReplicaStream:
         self._blocks.append(b"".join(self._open))
         self._starts.append(self._open_start)
         self._open, self._open_start = [], self._end.offset
-        awaited = min(self._awaited.values(), default=self._end.offset)
+        awaited = min(self._replica_offsets.values(), default=self._end.offset)
         least = max(
-            min(awaited, self._end.offset - self.kept_bytes_max),
-            self._end.offset - self._awaited_bytes_max,
+            min(awaited, self._end.offset - self.backlog_bytes_max),
+            self._end.offset - self._pending_bytes_max,
         )
         while len(self._starts) > 1 and self._starts[1] <= least:
             del self._blocks[0], self._starts[0]
 
     # ---- Threads that serve replicas ----
 
-    def await_from(self, whose: object, offset: int | None) -> None:
+    def set_replica_offset(self, replica: object, offset: int | None) -> None:
         """Retain the stream from ``offset`` on for ``replica``; None releases it."""
         with self._lock:
             if offset is None:
-                self._awaited.pop(whose, None)
+                self._replica_offsets.pop(replica, None)
             else:
-                self._awaited[whose] = offset
+                self._replica_offsets[replica] = offset
 
-    def has(self, offset: int) -> bool:
+    def can_resume_at(self, offset: int) -> bool:
         """Whether the backlog covers ``offset``."""
         with self._lock:
             return self._first <= offset <= self._end.offset

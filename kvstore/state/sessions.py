@@ -28,7 +28,7 @@ from operator import attrgetter
 from typing import Final
 from zlib import crc32
 
-from kvstore.data.engine.dirty_rows import Changes, SessionRow, Table, TableFlush
+from kvstore.data.engine.dirty_rows import DirtyTracker, SessionRow, Table, TableFlush
 from kvstore.errors import (
     AnswerForgottenError,
     BusyError,
@@ -38,15 +38,15 @@ from kvstore.errors import (
 from kvstore.protocol.replies import (
     OK,
     Argv,
+    ChunkedBytes,
     MapReply,
     Pairs,
-    Pieces,
     RepeatedReply,
     Reply,
     reply_size_bytes,
 )
 from kvstore.protocol.resp import ReplyParser, encode_reply
-from kvstore.state.entry_payload import Once
+from kvstore.state.entry_payload import SessionTag
 
 # A session expires this long after its last new write. Its client then opens another one.
 SESSION_TTL_MS: Final = 3_600_000
@@ -68,9 +68,9 @@ _NEVER_MS: Final = 2**63
 # the answer's share of the state hash. It detects bugs and bad disks in a quarter of the time of a
 # cryptographic hash, and every write in a session needs one.
 _ANSWER_HEADER = struct.Struct(">QQQQQ")
-_WHAT_WAS_DONE = struct.Struct(">QI")
+_REVISION_AND_DIGEST = struct.Struct(">QI")
 _pack_answer = _ANSWER_HEADER.pack
-_pack_what_was_done = _WHAT_WAS_DONE.pack
+_pack_revision_and_digest = _REVISION_AND_DIGEST.pack
 _pack_session = struct.Struct(">QQ").pack
 # A session as a row: the timestamp of the entry that opened it, from level 4 on also its log
 # position, and then the answers in order, each after its length.
@@ -89,17 +89,17 @@ class ClientSession:
     __slots__ = (
         *("answers", "answers_bytes", "answers_hash"),
         *("first_unanswered", "hash", "id", "keeps_digests", "last_serial"),
-        *("opened_place", "opened_ms", "used_ms"),
+        *("opened_position", "opened_ms", "used_ms"),
     )
 
     def __init__(
-        self, session_id: int, opened_place: int, opened_ms: int, *, keeps_digests: bool
+        self, session_id: int, opened_position: int, opened_ms: int, *, keeps_digests: bool
     ) -> None:
         self.id = session_id
         # Not at level 1: there the id is the log position at which the session was opened.
         self.keeps_digests = keeps_digests
         self.hash = crc32(_pack_session(session_id, opened_ms))
-        self.opened_place = opened_place  # in the log: it grows with each command
+        self.opened_position = opened_position  # in the log: it grows with each command
         self.opened_ms = opened_ms
         self.used_ms = opened_ms  # timestamp of the last answer
         self.first_unanswered = 1
@@ -116,20 +116,20 @@ class ClientSession:
         Raises ValueError or struct.error for other bytes.
         """
         if keeps_digests:
-            opened_ms, opened_place = _OPENED_AT.unpack_from(data)
+            opened_ms, opened_position = _OPENED_AT.unpack_from(data)
             start = _OPENED_AT.size
         else:
-            (opened_ms,), opened_place = _OPENED.unpack_from(data), session_id
+            (opened_ms,), opened_position = _OPENED.unpack_from(data), session_id
             start = _OPENED.size
-        session = cls(session_id, opened_place, opened_ms, keeps_digests=keeps_digests)
+        session = cls(session_id, opened_position, opened_ms, keeps_digests=keeps_digests)
         while start < len(data):
             (size,) = _LENGTH.unpack_from(data, start)
             start += _LENGTH.size
             answer = data[start : start + size]
             start += size
-            _, serial, first_unanswered, _, stamp_ms = _ANSWER_HEADER.unpack_from(answer)
+            _, serial, first_unanswered, _, timestamp_ms = _ANSWER_HEADER.unpack_from(answer)
             session.add(serial, answer)
-            session.first_unanswered, session.used_ms = first_unanswered, stamp_ms
+            session.first_unanswered, session.used_ms = first_unanswered, timestamp_ms
         if start != len(data):
             raise ValueError(f"the last answer of session {session_id} is cut short")
         return session
@@ -137,7 +137,7 @@ class ClientSession:
     def to_row(self) -> bytes:
         """Serialize everything but the id."""
         if self.keeps_digests:
-            parts = [_OPENED_AT.pack(self.opened_ms, self.opened_place)]
+            parts = [_OPENED_AT.pack(self.opened_ms, self.opened_position)]
         else:
             parts = [_OPENED.pack(self.opened_ms)]
         for answer in self.answers.values():
@@ -145,12 +145,12 @@ class ClientSession:
         return b"".join(parts)
 
     @property
-    def used_place(self) -> int:
+    def last_used_position(self) -> int:
         """The log position of the session's last write."""
         if not self.answers:
-            return self.opened_place
-        place: int = _ANSWER_HEADER.unpack_from(next(reversed(self.answers.values())))[3]
-        return place
+            return self.opened_position
+        log_position: int = _ANSWER_HEADER.unpack_from(next(reversed(self.answers.values())))[3]
+        return log_position
 
     def add(self, serial: int, answer: bytes) -> None:
         """Keep one more answer."""
@@ -170,7 +170,9 @@ class ClientSession:
                 self.answers_hash -= crc32(answer)
         self.first_unanswered = first_unanswered
 
-    def first_answer(self, serial: int, first_unanswered: int, digest: int) -> RepeatedReply | None:
+    def cached_answer(
+        self, serial: int, first_unanswered: int, digest: int
+    ) -> RepeatedReply | None:
         """The answer to ``serial`` if it was done before, else None.
 
         Raises AnswerForgottenError or SerialReusedError, or BusyError if it may be sent again
@@ -181,8 +183,8 @@ class ClientSession:
             start = _ANSWER_HEADER.size
             revision: int = _ANSWER_HEADER.unpack_from(answer)[3]
             if self.keeps_digests:
-                revision, first_digest = _WHAT_WAS_DONE.unpack_from(answer, start)
-                start += _WHAT_WAS_DONE.size
+                revision, first_digest = _REVISION_AND_DIGEST.unpack_from(answer, start)
+                start += _REVISION_AND_DIGEST.size
                 if digest != first_digest:
                     raise SerialReusedError(
                         f"serial {serial} stood for another command before: two clients use one "
@@ -205,7 +207,7 @@ class ClientSession:
         return None
 
 
-def _in_plain_lists(reply: Reply) -> Reply:
+def _as_resp2_lists(reply: Reply) -> Reply:
     """Convert pairs and maps to RESP2's lists, so that a reply cached in RESP3 decodes as those.
 
     The client library speaks RESP2, where pairs are one flat list, and a reply by key is a list of
@@ -215,7 +217,7 @@ def _in_plain_lists(reply: Reply) -> Reply:
         return reply.flat()
     if isinstance(reply, MapReply):
         return [*reply]
-    return [*map(_in_plain_lists, reply)] if type(reply) is list else reply
+    return [*map(_as_resp2_lists, reply)] if type(reply) is list else reply
 
 
 class ClientSessions:
@@ -227,7 +229,7 @@ class ClientSessions:
         self.hash = 0  # the sum of all sessions' hashes, which is part of the state's hash
         self.memory_bytes = 0
         self.expires_ms = _NEVER_MS  # no session expires before this timestamp
-        self.changes: Changes[int] = Changes(Table.SESSION)
+        self.dirty: DirtyTracker[int] = DirtyTracker(Table.SESSION)
         self._sessions: OrderedDict[int, ClientSession] = OrderedDict()
 
     def __len__(self) -> int:
@@ -236,24 +238,24 @@ class ClientSessions:
     def __iter__(self) -> Iterator[int]:
         return iter(self._sessions)
 
-    def open(self, session_id: int, place: int, now_ms: int) -> None:
+    def open(self, session_id: int, log_position: int, now_ms: int) -> None:
         """Open a session at this log position. Raises BusyError if the id is taken."""
         if session_id in self._sessions:
             raise BusyError("the id of the session is taken; try again")
         if not self._sessions:
             self.expires_ms = now_ms + SESSION_TTL_MS
-        self.changes.touch(session_id)
+        self.dirty.touch(session_id)
         session = self._sessions[session_id] = ClientSession(
-            session_id, place, now_ms, keeps_digests=self.keep_digests
+            session_id, log_position, now_ms, keeps_digests=self.keep_digests
         )
         self.hash += session.hash
         self.memory_bytes += SESSION_OVERHEAD_BYTES
-        self._make_room()
+        self._evict_oldest()
 
     def close(self, session_id: int) -> None:
         """Forget a session and all its answers. Raises NoSessionError."""
         session = self._find(session_id)
-        self.changes.touch(session_id)
+        self.dirty.touch(session_id)
         del self._sessions[session_id]
         self.hash -= session.hash + session.answers_hash
         self.memory_bytes -= SESSION_OVERHEAD_BYTES + session.answers_bytes
@@ -273,24 +275,31 @@ class ClientSessions:
             self.close(oldest.id)
         self.expires_ms = _NEVER_MS
 
-    def first_answer(self, once: Once, argv: Argv) -> RepeatedReply | None:
+    def cached_answer(self, session_tag: SessionTag, argv: Argv) -> RepeatedReply | None:
         """The cached answer if this write is a duplicate; None: execute it, then ``cache_answer``.
 
         Raises NoSessionError, AnswerForgottenError, SerialReusedError or BusyError: do not do it.
         """
-        session_id, serial, first_unanswered = once
+        session_id, serial, first_unanswered = session_tag
         session = self._find(session_id)
         if serial in session.answers or not 0 <= serial - session.first_unanswered < SERIALS_MAX:
-            return session.first_answer(serial, first_unanswered, _digest(argv))
+            return session.cached_answer(serial, first_unanswered, _digest(argv))
         return None
 
-    def keep_answer(
-        self, once: Once, argv: Argv, reply: Reply, *, place: int, revision: int, now_ms: int
+    def cache_answer(
+        self,
+        session_tag: SessionTag,
+        argv: Argv,
+        reply: Reply,
+        *,
+        log_position: int,
+        revision: int,
+        now_ms: int,
     ) -> None:
         """Cache the reply to a write that was just executed at this log position."""
-        session_id, serial, first_unanswered = once
+        session_id, serial, first_unanswered = session_tag
         session = self._sessions[session_id]
-        self.changes.touch(session_id)
+        self.dirty.touch(session_id)
         old_bytes, old_hash = session.answers_bytes, session.answers_hash
         if first_unanswered > session.last_serial:  # the usual case: the client has all answers
             session.answers.clear()
@@ -300,22 +309,22 @@ class ClientSessions:
             session.forget_before(first_unanswered)
         else:
             first_unanswered = session.first_unanswered
-        answer = _pack_answer(session_id, serial, first_unanswered, place, now_ms)
+        answer = _pack_answer(session_id, serial, first_unanswered, log_position, now_ms)
         if session.keeps_digests:
-            answer += _pack_what_was_done(revision, _digest(argv))
+            answer += _pack_revision_and_digest(revision, _digest(argv))
         if reply is OK:  # the common case
             answer += encode_reply(reply)
-        elif not isinstance(reply, bytes | Pieces if self.keep_long_lists else bytes | list) or (
-            session.answers_bytes + reply_size_bytes(reply) <= ANSWERS_BYTES_MAX
-        ):
-            answer += encode_reply(_in_plain_lists(reply), 3)
+        elif not isinstance(
+            reply, bytes | ChunkedBytes if self.keep_long_lists else bytes | list
+        ) or (session.answers_bytes + reply_size_bytes(reply) <= ANSWERS_BYTES_MAX):
+            answer += encode_reply(_as_resp2_lists(reply), 3)
         session.add(serial, answer)
         session.used_ms = now_ms
         self._sessions.move_to_end(session_id)
         self.hash += session.answers_hash - old_hash
         self.memory_bytes += session.answers_bytes - old_bytes
         if self.memory_bytes > SESSIONS_BYTES_MAX:
-            self._make_room()
+            self._evict_oldest()
 
     def _find(self, session_id: int) -> ClientSession:
         session = self._sessions.get(session_id)
@@ -323,7 +332,7 @@ class ClientSessions:
             raise NoSessionError(f"there is no session {session_id} (any more): open another")
         return session
 
-    def _make_room(self) -> None:
+    def _evict_oldest(self) -> None:
         # The session in use is the last one. Alone it is far below the limits, so it stays.
         while len(self._sessions) > SESSIONS_MAX or self.memory_bytes > SESSIONS_BYTES_MAX:
             self.close(self._oldest().id)
@@ -340,7 +349,7 @@ class ClientSessions:
 
     def begin_flush(self) -> TableFlush[int]:
         """See ``kvstore/data/engine/dirty_rows.py``."""
-        return self.changes.begin_flush(self.row)
+        return self.dirty.begin_flush(self.row)
 
     def load(self, rows: Iterable[SessionRow]) -> None:
         """Fill an empty table with the rows that ``row`` returned.
@@ -348,7 +357,7 @@ class ClientSessions:
         Raises ValueError or struct.error for other bytes.
         """
         found = [ClientSession.from_row(*row, keeps_digests=self.keep_digests) for row in rows]
-        for session in sorted(found, key=attrgetter("used_place")):
+        for session in sorted(found, key=attrgetter("last_used_position")):
             self._sessions[session.id] = session
             self.hash += session.hash + session.answers_hash
             self.memory_bytes += SESSION_OVERHEAD_BYTES + session.answers_bytes

@@ -31,8 +31,8 @@ def failpoint(name: str) -> None:
     """Marks a step at which the process may die without any loss. Tests let it die there."""
 
 
-_SEAL = struct.Struct(">4sIQ16s")  # magic, format version, bytes before it, BLAKE2b of those
-_SEAL_MAGIC: Final = b"KVSS"
+_TRAILER = struct.Struct(">4sIQ16s")  # magic, format version, bytes before it, BLAKE2b of those
+_TRAILER_MAGIC: Final = b"KVSS"
 _NO_STATE: Final = "it holds no state of this store, or was cut short"
 
 
@@ -46,38 +46,38 @@ def _digest(fd: int, size_bytes: int) -> bytes:
     return digest.digest()
 
 
-def _check_seal(fd: int, path: Path) -> int:
+def _check_trailer(fd: int, path: Path) -> int:
     """Verify a snapshot's trailer, and return the size of its database. Raises StateDbError."""
-    size_bytes = os.fstat(fd).st_size - _SEAL.size
+    size_bytes = os.fstat(fd).st_size - _TRAILER.size
     if size_bytes < 0:
-        raise StateDbError(path, _NO_STATE, state_schema.TAKE_ANOTHER)
-    magic, version, sealed_bytes, digest = _SEAL.unpack(os.pread(fd, _SEAL.size, size_bytes))
-    if magic != _SEAL_MAGIC:
-        raise StateDbError(path, _NO_STATE, state_schema.TAKE_ANOTHER)
+        raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
+    magic, version, sealed_bytes, digest = _TRAILER.unpack(os.pread(fd, _TRAILER.size, size_bytes))
+    if magic != _TRAILER_MAGIC:
+        raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
     if version not in state_schema.FORMATS:
         raise UnknownStateVersionError(path, version)
     if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):
-        raise StateDbError(path, "its checksum is wrong", state_schema.TAKE_ANOTHER)
+        raise StateDbError(path, "its checksum is wrong", state_schema.DAMAGED_COPY_ADVICE)
     return size_bytes
 
 
 def load_copy(path: Path) -> tuple[StateHeader, KeyValueStore]:
     """Load the state from a database that no node uses. The file is not changed."""
     with (
-        state_schema.sqlite_errors_told(path, state_schema.TAKE_ANOTHER),
+        state_schema.translate_sqlite_errors(path, state_schema.DAMAGED_COPY_ADVICE),
         closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
     ):
-        return state_schema.load(connection, path, state_schema.TAKE_ANOTHER)
+        return state_schema.load(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
 def read_header(path: Path) -> StateHeader:
     """Read only the header of a database that no node uses."""
     with (
-        state_schema.sqlite_errors_told(path, state_schema.TAKE_ANOTHER),
+        state_schema.translate_sqlite_errors(path, state_schema.DAMAGED_COPY_ADVICE),
         closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
     ):
-        state_schema.check_format(connection, path, state_schema.TAKE_ANOTHER)
-        return state_schema.read_header(connection, path, state_schema.TAKE_ANOTHER)
+        state_schema.check_format(connection, path, state_schema.DAMAGED_COPY_ADVICE)
+        return state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
 def find_header(path: Path) -> StateHeader | None:
@@ -88,21 +88,21 @@ def find_header(path: Path) -> StateHeader | None:
     if not path.is_file():  # a pipe could keep its reader waiting for ever
         return None
     with path.open("rb") as file:
-        if not state_schema.is_database(file.read(state_schema.BEGINNING_BYTES)):
+        if not state_schema.is_database(file.read(state_schema.FILE_HEADER_BYTES)):
             return None
-        file.seek(-_SEAL.size, os.SEEK_END)
-        if not file.read().startswith(_SEAL_MAGIC):
-            raise StateDbError(path, _NO_STATE, state_schema.TAKE_ANOTHER)
+        file.seek(-_TRAILER.size, os.SEEK_END)
+        if not file.read().startswith(_TRAILER_MAGIC):
+            raise StateDbError(path, _NO_STATE, state_schema.DAMAGED_COPY_ADVICE)
     return read_header(path)
 
 
-def verify_stream(path: Path) -> StateHeader:
+def verify_backup(path: Path) -> StateHeader:
     """Check a backup to its last byte, and return its header.
 
     Raises StateDbError or OSError. Takes seconds, and as much memory as the state.
     """
     with path.open("rb") as file:
-        _check_seal(file.fileno(), path)
+        _check_trailer(file.fileno(), path)
     return load_copy(path)[0]
 
 
@@ -118,9 +118,11 @@ class SnapshotReader:
         self._fd = fd
         database_bytes = os.fstat(fd).st_size
         digest = _digest(fd, database_bytes)
-        seal = _SEAL.pack(_SEAL_MAGIC, state_schema.format_of(header), database_bytes, digest)
-        os.pwrite(fd, seal, database_bytes)
-        self.size_bytes = database_bytes + len(seal)
+        trailer = _TRAILER.pack(
+            _TRAILER_MAGIC, state_schema.format_of(header), database_bytes, digest
+        )
+        os.pwrite(fd, trailer, database_bytes)
+        self.size_bytes = database_bytes + len(trailer)
 
     def read(self, offset: int, bytes_max: int) -> bytes:
         """Bytes from ``offset`` on; none at the end. Raises OSError, also after ``close``."""
@@ -180,7 +182,7 @@ class SnapshotWriter:
         """
         with self._file as file:
             failpoint("snapshot-received")
-            file.truncate(_check_seal(file.fileno(), self._path))
+            file.truncate(_check_trailer(file.fileno(), self._path))
             self._sync(file.fileno())
         failpoint("snapshot-synced")
         return load_copy(self._path)

@@ -33,7 +33,7 @@ from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.data.engine.dirty_rows import Slice
+from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.state import snapshots, state_schema
 from kvstore.state.memory_budget import CACHE_BYTES_MAX, return_freed_memory
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
@@ -42,10 +42,10 @@ from kvstore.state.store import KeyValueStore
 from raft.storage.disk import OpenDirectory, file_bytes_max, is_gone, sync
 
 # A state file is compacted when changes have made it this many times larger, and larger than this.
-_UNFOLDED_FACTOR: Final = 1.5
-_UNFOLDED_BYTES_MAX: Final = 4 << 20
+_COMPACT_FACTOR: Final = 1.5
+_COMPACT_BYTES_MIN: Final = 4 << 20
 # Changes are appended only while the disk has space for this many copies of the state.
-_COPIES_ROOM: Final = 2
+_FREE_COPIES_MIN: Final = 2
 
 
 class StateDb:
@@ -64,7 +64,7 @@ class StateDb:
         self._fsync = fsync
         self.cache_bytes = cache_bytes  # a new value counts from the next save on
         self.used_bytes = 0  # of the file, without the pages that are free
-        self._folded_bytes = 0  # the same without the changes
+        self._compacted_bytes = 0  # the same without the changes
         self._synchronous = f"PRAGMA synchronous = {'NORMAL' if fsync else 'OFF'}"
         # Guards the connection. It is held for seconds, while the disk works. ``save`` also takes
         # the store's lock meanwhile, to get rows. So never call this class with the store's lock
@@ -79,7 +79,7 @@ class StateDb:
         self._connection: sqlite3.Connection
         # False: no file could be opened when the state was replaced, so the next use tries again.
         self._is_open = False
-        with state_schema.sqlite_errors_told(self._path):
+        with state_schema.translate_sqlite_errors(self._path):
             self._open()
 
     # ---- Any thread; one works, the others wait ----
@@ -114,11 +114,11 @@ class StateDb:
         """The log index of the saved state. Raises StateDbError or OSError."""
         with self._locked() as connection:
             return state_schema.read_header(
-                connection, self._path, state_schema.WHAT_TO_DO
+                connection, self._path, state_schema.DAMAGED_STATE_ADVICE
             ).applied_index
 
     def save(
-        self, header: StateHeader, slices: Iterable[Slice], parts: Iterable[bytes] = ()
+        self, header: StateHeader, slices: Iterable[RowBatch], chunks: Iterable[bytes] = ()
     ) -> None:
         """Save these rows, and all ``chunks`` of long commands, in one transaction.
 
@@ -129,7 +129,7 @@ class StateDb:
         """
         with self._locked() as connection:
             saved = state_schema.read_header(
-                connection, self._path, state_schema.WHAT_TO_DO
+                connection, self._path, state_schema.DAMAGED_STATE_ADVICE
             ).applied_index
             assert header.applied_index >= saved, (header.applied_index, saved)
             self._limit_cache(connection)
@@ -137,13 +137,13 @@ class StateDb:
             snapshots.failpoint("save-begun")
             connection.execute("BEGIN IMMEDIATE")
             try:
-                state_schema.raise_format(connection, state_schema.format_of(header))
-                for part in state_schema.gathered(slices):
-                    state_schema.write_slice(connection, part)
+                state_schema.upgrade_format(connection, state_schema.format_of(header))
+                for row_slice in state_schema.coalesce_slices(slices):
+                    state_schema.write_slice(connection, row_slice)
                     snapshots.failpoint("save-rows-written")
                 if in_place:
-                    state_schema.fold(connection, "main")
-                state_schema.write_parts(connection, parts)
+                    state_schema.compact(connection, "main")
+                state_schema.write_chunks(connection, chunks)
                 state_schema.write_header(connection, header)
                 snapshots.failpoint("save-header-written")
                 connection.execute("COMMIT")
@@ -157,10 +157,10 @@ class StateDb:
             snapshots.failpoint("save-committed")
             self._checkpoint()
             snapshots.failpoint("save-synced")
-            if in_place or self.used_bytes < self._folded_bytes:  # after a FLUSHALL
-                self._folded_bytes = self.used_bytes
-            elif self.used_bytes > max(_UNFOLDED_FACTOR * self._folded_bytes, _UNFOLDED_BYTES_MAX):
-                self._install_folded()
+            if in_place or self.used_bytes < self._compacted_bytes:  # after a FLUSHALL
+                self._compacted_bytes = self.used_bytes
+            elif self.used_bytes > max(_COMPACT_FACTOR * self._compacted_bytes, _COMPACT_BYTES_MIN):
+                self._install_compacted()
 
     def open_snapshot(self) -> SnapshotReader:
         """A copy of the saved state. Raises OSError or StateDbError.
@@ -170,7 +170,9 @@ class StateDb:
         """
         path = self._directory / "outgoing.db"
         with self._locked() as connection:
-            header = state_schema.read_header(connection, self._path, state_schema.WHAT_TO_DO)
+            header = state_schema.read_header(
+                connection, self._path, state_schema.DAMAGED_STATE_ADVICE
+            )
             fd = self._open_copy(path)
             snapshots.failpoint("snapshot-copied")
         try:
@@ -183,7 +185,7 @@ class StateDb:
         """Start receiving a snapshot, one at a time. Raises OSError."""
         return SnapshotWriter(self._directory / "incoming.db", self._sync, self._install)
 
-    def take_over(self, backup: Path) -> tuple[StateHeader, KeyValueStore]:
+    def install_backup(self, backup: Path) -> tuple[StateHeader, KeyValueStore]:
         """Make a backup the saved state, and return it. Raises StateDbError or OSError."""
         writer = self.receive_snapshot()
         try:
@@ -235,11 +237,11 @@ class StateDb:
         """
         free_bytes = min(self.bytes_free(), shutil.disk_usage(self._directory).free)
         return (
-            not state_schema.has_changes(self._connection)
-            or free_bytes < _COPIES_ROOM * self.used_bytes
+            not state_schema.has_change_table(self._connection)
+            or free_bytes < _FREE_COPIES_MIN * self.used_bytes
         )
 
-    def _install_folded(self) -> None:
+    def _install_compacted(self) -> None:
         """Replace the state file by a compacted copy."""
         path = self._directory / "new.db"
         with os.fdopen(self._open_copy(self._directory / "outgoing.db"), "rb") as copy:
@@ -253,7 +255,7 @@ class StateDb:
 
     @contextmanager
     def _locked(self) -> Iterator[sqlite3.Connection]:
-        with self._lock, state_schema.sqlite_errors_told(self._path):
+        with self._lock, state_schema.translate_sqlite_errors(self._path):
             if not self._is_open:
                 self._open()
             yield self._connection
@@ -273,7 +275,7 @@ class StateDb:
             connection.execute("PRAGMA cell_size_check = ON")
             self._limit_cache(connection)
             connection.execute("PRAGMA secure_delete = OFF")
-            state_schema.check_format(connection, self._path, state_schema.WHAT_TO_DO)
+            state_schema.check_format(connection, self._path, state_schema.DAMAGED_STATE_ADVICE)
             if connection.execute("PRAGMA journal_mode = WAL").fetchone() != (b"wal",):
                 raise OSError(errno.ENOTSUP, "sqlite can't use a -wal here", str(self._path))
             # NORMAL syncs the -wal before a checkpoint, and the database after it. Every save ends
@@ -283,8 +285,8 @@ class StateDb:
                 "PRAGMA fullfsync = ON"
             )  # on macOS, as ``sync`` of ``raft/storage/disk.py``
             connection.execute("PRAGMA wal_autocheckpoint = 0")
-            self._measure(connection)
-            self._folded_bytes = self.used_bytes - state_schema.changes_bytes(connection)
+            self._update_used_bytes(connection)
+            self._compacted_bytes = self.used_bytes - state_schema.changes_bytes(connection)
         except BaseException:
             connection.close()
             raise
@@ -297,9 +299,9 @@ class StateDb:
         ).fetchone()
         if busy:
             raise OSError(errno.EBUSY, "the -wal could not be moved to the state", str(self._path))
-        self._measure(self._connection)
+        self._update_used_bytes(self._connection)
 
-    def _measure(self, connection: sqlite3.Connection) -> None:
+    def _update_used_bytes(self, connection: sqlite3.Connection) -> None:
         """Measure how much of the file the state takes. Deleted keys leave free pages in it."""
         pages = "(SELECT * FROM pragma_page_count) - (SELECT * FROM pragma_freelist_count)"
         (self.used_bytes,) = connection.execute(

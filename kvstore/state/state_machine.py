@@ -17,33 +17,33 @@ from pathlib import Path
 from typing import Final
 from weakref import finalize
 
-from kvstore.data.engine.execution_context import Event
-from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.execution_context import KeyspaceEvent
+from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.errors import from_raft
 from kvstore.protocol.replies import OK, Argv
-from kvstore.state.apply_observers import Follower, tell
-from kvstore.state.entry_payload import decode_payload, encode_payload, restamped
-from kvstore.state.forwarded_scripts import JobAnswer
+from kvstore.state.apply_observers import ApplyObserver, notify_observers
+from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
+from kvstore.state.forwarded_scripts import ScriptResult
 from kvstore.state.internal_entries import purge_request
-from kvstore.state.migration import HANDOVER, StoppedError
+from kvstore.state.migration import MIGRATION_KEY, WritesPausedError
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
-from kvstore.version import PARTS_LEVEL
+from kvstore.version import CHUNKS_LEVEL
 from raft.core import state_machine
-from raft.core.chunks import Parts
+from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
 from raft.core.membership import Membership, Snapshot
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 log = logging.getLogger(__name__)
 
 SORTED_KEYS_MAX: Final = 5000  # under one hold of the store lock: about 5 ms worth
-STOP_BYTES_MAX: Final = 256  # of an entry that pauses all writes
+PAUSE_ENTRY_BYTES_MAX: Final = 256  # of an entry that pauses all writes
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:
@@ -51,7 +51,7 @@ def commands_in(data: bytes) -> Sequence[Argv]:
     return [argv for _, argv in decode_payload(data)[1]]
 
 
-class _Begun:
+class _EntryInProgress:
     """An entry that is being applied, possibly over several calls."""
 
     def __init__(self, index: int, data: bytes, steps: Iterator[Result]) -> None:
@@ -64,20 +64,20 @@ class _Begun:
     def _commands(self) -> Sequence[Argv]:
         return commands_in(self._data)
 
-    def go_on(self, until_s: float, slow_log: SlowLog) -> bool:
+    def resume(self, until_s: float, slow_log: SlowLog) -> bool:
         """Execute at least one more command. False if ``until_s`` passed, and more may be left."""
         now_s, slow_s = time.monotonic(), slow_log.slower_than_s
-        look_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
+        next_check_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
         for result in self._steps:
             self.results.append(result)
             before_s, now_s = now_s, time.monotonic()
-            if now_s >= look_s:
+            if now_s >= next_check_s:
                 if now_s - before_s >= slow_s:
                     command = self._commands[len(self.results) - 1]
-                    slow_log.note(now_s - before_s, [command], index=self._index)
+                    slow_log.record(now_s - before_s, [command], index=self._index)
                 if now_s > until_s:
                     return False
-                look_s = min(until_s, now_s + slow_s)
+                next_check_s = min(until_s, now_s + slow_s)
         return True
 
 
@@ -90,29 +90,31 @@ class StoreMachine(state_machine.StateMachine):
         # Guards ``store``: what it holds, and which one it is.
         self.lock = threading.Lock()
         header, self.store = file.load()  # replaced when the state of another node is installed
-        self.position = position_of(header)
+        self.position = snapshot_position(header)
         self.slow_log = SlowLog()
         self.store.slow_log = self.slow_log
-        self.uses = self.store.moment.uses  # LRU/LFU data, from the clients of all nodes
-        self._begun: _Begun | None = None
+        self.key_access = (
+            self.store.moment.key_access
+        )  # LRU/LFU data, from the clients of all nodes
+        self._in_progress: _EntryInProgress | None = None
         # Called with the keyspace events, after they are applied and before the writes are
         # answered. It must not block. None: nobody subscribes.
-        self.on_events: Callable[[Sequence[Event]], None] | None = None
+        self.on_events: Callable[[Sequence[KeyspaceEvent]], None] | None = None
         # Called in the same way when users have changed.
         self.on_users: Callable[[], None] | None = None
         self.users_index = (
             self.store.applied_index
         )  # ``on_users`` has been called for all changes up to here
-        self.told_users = (
+        self.notified_users_revision = (
             self.store.users_revision
         )  # the last change that ``on_users`` was called for
         # Called when the system key SETTINGS has changed, before another entry is applied.
         self.on_settings: Callable[[], None] = lambda: None
         # Called when keys have changed that clients are blocked on.
-        self.on_awaited: Callable[[], None] = lambda: None
+        self.on_keys_ready: Callable[[], None] = lambda: None
         # Called with the results of forwarded script requests, or with none if only the pending
         # ones changed.
-        self.on_jobs: Callable[[Sequence[JobAnswer]], None] | None = None
+        self.on_script_requests: Callable[[Sequence[ScriptResult]], None] | None = None
         # Called when a snapshot has replaced the store.
         self.on_replaced: Callable[[], None] = lambda: None
 
@@ -121,24 +123,26 @@ class StoreMachine(state_machine.StateMachine):
     def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         """Implements ``StateMachine.apply``. Each entry's result is a list, one for each command."""
         on_events = self.on_events
-        events: list[Event] | None = None if on_events is None else []
+        events: list[KeyspaceEvent] | None = None if on_events is None else []
         with self.lock:
             self.store.moment.events = events
             users_revision = self.store.users_revision
             settings_revision = self.store.settings_revision
             applied = self._apply_locked(entries)
-            job_news = self.store.take_job_news()
-        tell(self.store.followers, lambda each: each.applied(self.store.applied_index))
-        if self.store.databases[0].changes.woken:  # all databases have the same
-            self.on_awaited()
+            script_results = self.store.take_script_results()
+        notify_observers(
+            self.store.followers, lambda each: each.on_applied(self.store.applied_index)
+        )
+        if self.store.databases[0].dirty.woken:  # all databases have the same
+            self.on_keys_ready()
         if self.store.settings_revision != settings_revision:
             self.on_settings()
         if self.store.users_revision != users_revision and self.on_users is not None:
             self.on_users()
-        self.told_users = self.store.users_revision
+        self.notified_users_revision = self.store.users_revision
         self.users_index = self.store.applied_index
-        if job_news is not None and self.on_jobs is not None:
-            self.on_jobs(job_news)
+        if script_results is not None and self.on_script_requests is not None:
+            self.on_script_requests(script_results)
         if on_events is not None and events:
             on_events(events)
         return applied
@@ -152,33 +156,35 @@ class StoreMachine(state_machine.StateMachine):
                 self.store.skip(index)
                 applied.append(())
                 continue
-            if self._begun is None:
+            if self._in_progress is None:
                 began_s = time.monotonic()
-                if results := self.store.set_together(index, data):
+                if results := self.store.apply_fast_path_sets(index, data):
                     applied.append(results)
                     busy_s = time.monotonic() - began_s
                     if busy_s >= self.slow_log.slower_than_s * len(results):
-                        self.slow_log.note(busy_s, commands_in(data), index=index)
+                        self.slow_log.record(busy_s, commands_in(data), index=index)
                     continue
-                self._begun = _Begun(index, data, self.store.begin(index, data))
+                self._in_progress = _EntryInProgress(
+                    index, data, self.store.apply_steps(index, data)
+                )
             try:
-                if not self._begun.go_on(until_s, self.slow_log):
+                if not self._in_progress.resume(until_s, self.slow_log):
                     break
             except NewerProgramNeededError as error:
-                if self._begun.results:
+                if self._in_progress.results:
                     raise StateError(f"half of entry {index} was applied: {error}") from error
-                self._begun = None
+                self._in_progress = None
                 if applied:
                     break  # it is passed again, as the first
                 raise
-            applied.append(self._begun.results)
-            self._begun = None
+            applied.append(self._in_progress.results)
+            self._in_progress = None
             if self.store.settings_revision != settings_revision:
                 break  # the next entries may cause the first events that somebody subscribes to
         return applied
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
-        assert self._begun is None, "half of an entry must not be saved"
+        assert self._in_progress is None, "half of an entry must not be saved"
         with self.lock:
             flush = self.store.begin_flush()
         membership = position.membership.encode()
@@ -188,38 +194,38 @@ class StoreMachine(state_machine.StateMachine):
     def _save(self, store: KeyValueStore, header: StateHeader, flush: Flush) -> None:
         saved = False
         try:
-            self._file.save(header, flush.slices(self.lock), flush.parts)
+            self._file.save(header, flush.slices(self.lock), flush.chunks)
             saved = True
         finally:
             with self.lock:
                 store.end_flush(saved=saved)
 
-    def replace(self, store: KeyValueStore) -> None:
+    def replace_store(self, store: KeyValueStore) -> None:
         """Switch to ``store``, whose state the file already has."""
-        assert self._begun is None, "the rest of an entry would be lost"
+        assert self._in_progress is None, "the rest of an entry would be lost"
         # The databases refer to each other, and the garbage collector ignores those that were
         # frozen at startup. So break the cycle when the last reader releases their store.
         finalize(self.store, self.store.databases.clear)
         with self.lock:
             for keys in self.store.databases:
                 keys.touch_all_watches()
-            store.follow(self.store.followers)
+            store.set_observers(self.store.followers)
             store.on_stream = self.store.on_stream
             store.slow_log = self.slow_log
-            store.moment.uses = self.uses
+            store.moment.key_access = self.key_access
             if self.store.change_keeper is not None:
-                store.let_keep_changes(self.store.change_keeper)
+                store.set_change_keeper(self.store.change_keeper)
             self.store = store
-            tell(store.followers, lambda each: each.on_other_state())
+            notify_observers(store.followers, lambda each: each.on_state_replaced())
             store.on_stream()
         self.on_settings()
-        self.on_awaited()
+        self.on_keys_ready()
         if self.on_users is not None:
             self.on_users()
-        self.told_users = store.users_revision
+        self.notified_users_revision = store.users_revision
         self.users_index = store.applied_index
-        if self.on_jobs is not None:
-            self.on_jobs(())
+        if self.on_script_requests is not None:
+            self.on_script_requests(())
         self.on_replaced()
 
     # ---- Any thread ----
@@ -232,11 +238,11 @@ class StoreMachine(state_machine.StateMachine):
         return encode_payload(now_ms, purge_request(()))
 
     def stamped(self, command: bytes, now_ms: int) -> bytes:
-        return restamped(command, now_ms)
+        return with_timestamp(command, now_ms)
 
     def may_refuse_others(self, command: bytes) -> bool:
         # The entry that pauses all writes is short. A false positive does no harm.
-        return len(command) < STOP_BYTES_MAX and HANDOVER in command
+        return len(command) < PAUSE_ENTRY_BYTES_MAX and MIGRATION_KEY in command
 
     @property
     def refuses(self) -> bool:
@@ -252,10 +258,10 @@ class StoreMachine(state_machine.StateMachine):
 
     @property
     def protocol(self) -> int:
-        return min(self.level, PARTS_LEVEL)  # up to there, each level added its protocol
+        return min(self.level, CHUNKS_LEVEL)  # up to there, each level added its protocol
 
     @property
-    def parts(self) -> Parts:
+    def parts(self) -> ChunkAssembler:
         return self.store.parts
 
     def is_busy(self, wait_s: float) -> bool:
@@ -268,14 +274,14 @@ class StoreMachine(state_machine.StateMachine):
         with self.lock:
             return self.store.hash_at(index)
 
-    def follow(self, follower: Follower) -> None:
+    def add_observer(self, observer: ApplyObserver) -> None:
         """Notify ``observer`` of what is applied from now on."""
         with self.lock:
-            self.store.add_follower(follower)
+            self.store.add_observer(observer)
 
-    def unfollow(self, follower: Follower) -> None:
+    def remove_observer(self, observer: ApplyObserver) -> None:
         with self.lock:
-            self.store.drop_follower(follower)
+            self.store.remove_observer(observer)
 
     def watch(self, watched: WatchedKeys) -> None:
         """Register a client's WATCH, so that changes of its keys mark it as touched."""
@@ -297,24 +303,26 @@ class StoreMachine(state_machine.StateMachine):
                 if not watches.get(key):
                     watches.pop(key, None)
 
-    def note_uses(self, *, counts: bool) -> None:
+    def set_access_tracking(self, *, counts: bool) -> None:
         """Track key access frequency (LFU) if ``counts``, otherwise recency (LRU)."""
         with self.lock:
-            if counts != self.uses.counts:
-                self.uses = KeyUses(counts=counts, changes=self.uses.changes)
-                self.store.moment.uses = self.uses
+            if counts != self.key_access.is_lfu:
+                self.key_access = KeyAccessTracker(
+                    is_lfu=counts, revision_times=self.key_access.revision_times
+                )
+                self.store.moment.key_access = self.key_access
 
     def sort_keys(self, database: int) -> None:
         """Build the key order that a scan needs, without holding the lock for long."""
         while True:
             with self.lock:
-                if self.store.databases[database].order().sort(SORTED_KEYS_MAX):
+                if self.store.databases[database].scan_order().sort_pending(SORTED_KEYS_MAX):
                     return
             # Retaking the lock at once would starve other threads.
             time.sleep(0.001)
 
     def require_program(self) -> None:
-        self.store.require_program()
+        self.store.check_version_supported()
 
     @property
     def refused_when_short(self) -> str:
@@ -323,7 +331,7 @@ class StoreMachine(state_machine.StateMachine):
     def bytes_free(self) -> int:
         return self._file.bytes_free()
 
-    def keep_cached(self, cache_bytes: int) -> None:
+    def set_cache_bytes(self, cache_bytes: int) -> None:
         """Keep at most so much of the saved state in memory, from the next save on."""
         self._file.cache_bytes = cache_bytes
 
@@ -334,11 +342,11 @@ class StoreMachine(state_machine.StateMachine):
     def open_snapshot(self) -> SnapshotReader:
         return self._file.open_snapshot()
 
-    def receive_snapshot(self) -> _Received:
-        return _Received(self, self._file.receive_snapshot())
+    def receive_snapshot(self) -> _IncomingSnapshot:
+        return _IncomingSnapshot(self, self._file.receive_snapshot())
 
 
-class _Received:
+class _IncomingSnapshot:
     """A snapshot being received from another node."""
 
     def __init__(self, to: StoreMachine, file: SnapshotWriter) -> None:
@@ -354,17 +362,17 @@ class _Received:
 
     def finish(self) -> Snapshot:
         header, self._store = self._file.finish()
-        return position_of(header)
+        return snapshot_position(header)
 
     def install(self) -> None:
         self._file.install()
-        self._machine.replace(self._store)
+        self._machine.replace_store(self._store)
 
     def abort(self) -> None:
         self._file.abort()
 
 
-def results_of(pending: Pending, count: int) -> Sequence[Result]:
+def write_results(pending: PendingRequest, count: int) -> Sequence[Result]:
     """The results of ``count`` writes that were proposed together."""
     if pending.error is not None:
         return [(from_raft(pending.error), 0)] * count
@@ -374,12 +382,12 @@ def results_of(pending: Pending, count: int) -> Sequence[Result]:
     return list(itertools.chain.from_iterable(pending.results))[:count]
 
 
-def were_stopped(results: Sequence[Result]) -> bool:
+def were_paused(results: Sequence[Result]) -> bool:
     """Whether none of these writes was executed, because writes are paused for a migration."""
-    return type(results[0][0]) is StoppedError and type(results[-1][0]) is StoppedError
+    return type(results[0][0]) is WritesPausedError and type(results[-1][0]) is WritesPausedError
 
 
-def position_of(header: StateHeader) -> Snapshot:
+def snapshot_position(header: StateHeader) -> Snapshot:
     """The log position and membership of a saved state."""
     membership = Membership.decode(header.membership) if header.membership else Membership()
     return Snapshot(header.applied_index, header.applied_term, membership, header.membership_index)
@@ -390,7 +398,7 @@ def restore_backup(path: Path, file: StateDb) -> StateHeader:
 
     Raises StateDbError or OSError.
     """
-    header, _ = file.take_over(path)
+    header, _ = file.install_backup(path)
     # Its members are those of the old cluster. A follower that gets this state would dial them. And
     # replicas follow that cluster, which may have gone on.
     header = header._replace(membership=b"", membership_index=0, stream=None)

@@ -25,16 +25,16 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore import manual
-from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, Table
+from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
 from kvstore.state.replica_stream import SavedStream, StreamMark
-from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
-from kvstore.version import BLOCKS_LEVEL, PARTS_LEVEL, PROGRAM
-from raft.core.chunks import NAME_BYTES
+from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
+from kvstore.version import BLOCKS_LEVEL, CHUNKS_LEVEL, PROGRAM
+from raft.core.chunks import CHUNK_KEY_BYTES
 from raft.core.errors import StateError
 
 FORMATS: Final = (1, 4, 5, 6)
 _APPLICATION_ID: Final = 0x4B565354  # "KVST", which file(1) can show
-BEGINNING_BYTES: Final = 72  # up to the end of the application id
+FILE_HEADER_BYTES: Final = 72  # up to the end of the application id
 
 # A statement gets about this much. Some builds of sqlite allow only 999 variables, and a row has
 # five.
@@ -44,14 +44,14 @@ _STATEMENT_BYTES_MAX: Final = 1 << 20
 # million new keys in random order take half the time. The sort itself takes 3 ms.
 _SORT_ROWS: Final = 10_000
 
-WHAT_TO_DO: Final = (
+DAMAGED_STATE_ADVICE: Final = (
     "This node does not start with a damaged state. While the other nodes are a majority, "
     "move its data directory away and start it again with the same command: it rejoins as a "
     "new member and copies the data from them. If there are no others, restore a backup. "
     "Never delete single files: the node would forget its promises. "
     f"See {manual.REBUILD}"
 )
-TAKE_ANOTHER: Final = (
+DAMAGED_COPY_ADVICE: Final = (
     "This copy is refused, and nothing was changed. Make it again, or use another one."
 )
 
@@ -100,7 +100,7 @@ CREATE TABLE stream(
     6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
 }
 # In ``change``, the version of a deleted key. No write has it.
-_GONE: Final = 0
+_TOMBSTONE: Final = 0
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
 _OTHER_COLUMNS: Final = {Table.KEY: ("version", "deadline_ms", "value"), Table.SESSION: ("data",)}
 
@@ -111,8 +111,8 @@ _OTHER_COLUMNS: Final = {Table.KEY: ("version", "deadline_ms", "value"), Table.S
 class StateDbError(StateError):
     """The state can't be used. The message says why, and what to do."""
 
-    def __init__(self, path: Path, reason: str, what_to_do: str = WHAT_TO_DO) -> None:
-        super().__init__(f"{path}: {reason}. {what_to_do}")
+    def __init__(self, path: Path, reason: str, advice: str = DAMAGED_STATE_ADVICE) -> None:
+        super().__init__(f"{path}: {reason}. {advice}")
         self.path = path
         self.reason = reason
 
@@ -139,12 +139,12 @@ _ERRNO_OF: Final = {
 
 
 @contextmanager
-def sqlite_errors_told(path: Path, what_to_do: str = WHAT_TO_DO) -> Iterator[None]:
+def translate_sqlite_errors(path: Path, advice: str = DAMAGED_STATE_ADVICE) -> Iterator[None]:
     """Turns sqlite's errors into OSError or StateDbError."""
     try:
         yield
     except UnicodeDecodeError as error:  # in sqlite's message, which quotes what is damaged
-        raise StateDbError(path, f"sqlite: {error.object!r}", what_to_do) from error
+        raise StateDbError(path, f"sqlite: {error.object!r}", advice) from error
     except sqlite3.Error as error:
         code = getattr(error, "sqlite_errorcode", None)
         if code is None:  # not sqlite's own but of the module around it: a fault of ours
@@ -155,7 +155,7 @@ def sqlite_errors_told(path: Path, what_to_do: str = WHAT_TO_DO) -> Iterator[Non
             raise OSError(errno.EBUSY, text, str(path)) from error
         if code in _ERRNO_OF:
             raise OSError(_ERRNO_OF[code], f"sqlite: {error}", str(path)) from error
-        raise StateDbError(path, f"sqlite: {error}", what_to_do) from error
+        raise StateDbError(path, f"sqlite: {error}", advice) from error
 
 
 # ---- The header --------------------------------------------------------------------------------
@@ -171,7 +171,7 @@ class StateHeader(NamedTuple):
     state_hash: int = 0
     last_stamp_ms: int = 0
     keys: int = 0
-    agreement: Agreement = LEVEL_1
+    agreement: ClusterLevel = LEVEL_1
     revision: int = 0
     stream: SavedStream | None = None  # see ``kvstore/state/replica_stream.py``
 
@@ -204,7 +204,7 @@ def _checksum(header: StateHeader) -> bytes:
     return blake2b(packed + membership, digest_size=8).digest()
 
 
-def _checksum_of_agreement(agreement: Agreement, revision: int) -> bytes:
+def _cluster_level_checksum(agreement: ClusterLevel, revision: int) -> bytes:
     return blake2b(repr((*agreement, revision)).encode(), digest_size=8).digest()
 
 
@@ -228,7 +228,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
             "INSERT OR REPLACE INTO agreement VALUES (1, ?, ?, ?, ?, ?)",
             (
                 *(*header.agreement, header.revision),
-                _checksum_of_agreement(header.agreement, header.revision),
+                _cluster_level_checksum(header.agreement, header.revision),
             ),
         )
     if format_of(header) >= 5:
@@ -242,10 +242,10 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
 def format_of(header: StateHeader) -> int:
     """The format that all members can read."""
     level = header.agreement.level
-    return 1 if level == 1 else 4 if level < BLOCKS_LEVEL else 5 if level < PARTS_LEVEL else 6
+    return 1 if level == 1 else 4 if level < BLOCKS_LEVEL else 5 if level < CHUNKS_LEVEL else 6
 
 
-def raise_format(connection: sqlite3.Connection, to: int) -> None:
+def upgrade_format(connection: sqlite3.Connection, to: int) -> None:
     for version, schema in _LATER_SCHEMA.items():
         if _format_version(connection) < version <= to:
             for statement in schema.split(";"):
@@ -253,7 +253,7 @@ def raise_format(connection: sqlite3.Connection, to: int) -> None:
             connection.execute(f"PRAGMA user_version = {version}")
 
 
-def has_changes(connection: sqlite3.Connection) -> bool:
+def has_change_table(connection: sqlite3.Connection) -> bool:
     """Whether the format has the table ``change``, and more than one database."""
     return _format_version(connection) >= 4
 
@@ -263,7 +263,7 @@ def _format_version(connection: sqlite3.Connection) -> int:
     return int(version)
 
 
-def read_header(connection: sqlite3.Connection, path: Path, what_to_do: str) -> StateHeader:
+def read_header(connection: sqlite3.Connection, path: Path, advice: str) -> StateHeader:
     """Raises StateDbError if the header is damaged."""
     found = connection.execute("SELECT * FROM header").fetchall()
     try:
@@ -276,20 +276,20 @@ def read_header(connection: sqlite3.Connection, path: Path, what_to_do: str) -> 
         if checksum != _checksum(header):
             raise ValueError("a wrong checksum")
         if _format_version(connection) > 1:
-            header = header._replace(**_read_agreement(connection))
+            header = header._replace(**_read_cluster_level(connection))
         if _format_version(connection) >= 5:
             header = header._replace(stream=_read_stream(connection))
     except (ValueError, TypeError, struct.error) as error:
-        raise StateDbError(path, f"the header is damaged ({error})", what_to_do) from error
+        raise StateDbError(path, f"the header is damaged ({error})", advice) from error
     return header
 
 
-def _read_agreement(connection: sqlite3.Connection) -> dict[str, Any]:
+def _read_cluster_level(connection: sqlite3.Connection) -> dict[str, Any]:
     """Fields of the header. Raises ValueError or TypeError if they are damaged."""
     found = connection.execute("SELECT * FROM agreement").fetchall()
     ((_only, level, version, clock_offset_ms, revision, checksum),) = found
-    agreement = Agreement(level, str(version, "utf-8"), clock_offset_ms)
-    if checksum != _checksum_of_agreement(agreement, revision):
+    agreement = ClusterLevel(level, str(version, "utf-8"), clock_offset_ms)
+    if checksum != _cluster_level_checksum(agreement, revision):
         raise ValueError("a wrong checksum")
     return {"agreement": agreement, "revision": revision}
 
@@ -310,30 +310,30 @@ def _read_stream(connection: sqlite3.Connection) -> SavedStream | None:
 # ---- Chunks of long commands (``raft/core/chunks.py``) -----------------------------------------
 
 
-def write_parts(connection: sqlite3.Connection, parts: Iterable[bytes]) -> None:
+def write_chunks(connection: sqlite3.Connection, chunks: Iterable[bytes]) -> None:
     """Make ``chunks`` the database's only chunks. Those that it has are not written again."""
     if _format_version(connection) < 6:
         return
-    new = {data[:NAME_BYTES]: data for data in parts}
+    new = {data[:CHUNK_KEY_BYTES]: data for data in chunks}
     saved = connection.execute("SELECT name FROM part").fetchall()
     gone = [(name,) for (name,) in saved if new.pop(name, None) is None]
     connection.executemany("DELETE FROM part WHERE name = ?", gone)
-    rows = ((name, _digest_of_part(data), data) for name, data in new.items())
+    rows = ((name, _chunk_digest(data), data) for name, data in new.items())
     connection.executemany("INSERT INTO part VALUES (?, ?, ?)", rows)
 
 
-def _read_parts(connection: sqlite3.Connection) -> Iterator[bytes]:
+def _read_chunks(connection: sqlite3.Connection) -> Iterator[bytes]:
     """Yield the saved chunks. Raises ValueError or TypeError if one is damaged: the state hash does
     not cover them.
     """
     if _format_version(connection) >= 6:
         for digest, data in connection.execute("SELECT digest, data FROM part ORDER BY name"):
-            if digest != _digest_of_part(data):
+            if digest != _chunk_digest(data):
                 raise ValueError("a chunk of a long command has a wrong checksum")
             yield data
 
 
-def _digest_of_part(data: bytes) -> bytes:
+def _chunk_digest(data: bytes) -> bytes:
     return blake2b(data, digest_size=8).digest()
 
 
@@ -362,19 +362,19 @@ def is_database(beginning: bytes) -> bool:
     Source: sqlite.org/fileformat.html, 1.3.
     """
     return beginning.startswith(b"SQLite format 3\0") and beginning[
-        68:BEGINNING_BYTES
+        68:FILE_HEADER_BYTES
     ] == _APPLICATION_ID.to_bytes(4, "big")
 
 
-def check_format(connection: sqlite3.Connection, path: Path, what_to_do: str) -> None:
+def check_format(connection: sqlite3.Connection, path: Path, advice: str) -> None:
     """Raises StateDbError unless this program can read the database."""
     if connection.execute("PRAGMA application_id").fetchone() != (_APPLICATION_ID,):
-        raise StateDbError(path, "not a state of this program", what_to_do)
+        raise StateDbError(path, "not a state of this program", advice)
     version = _format_version(connection)
     if version not in FORMATS:
         raise UnknownStateVersionError(path, version)
     if _schema(connection) != _expected_schema(version):
-        raise StateDbError(path, "its tables are not those of a state", what_to_do)
+        raise StateDbError(path, "its tables are not those of a state", advice)
 
 
 def _schema(connection: sqlite3.Connection) -> list[object]:
@@ -387,7 +387,7 @@ def _expected_schema(version: int) -> list[object]:
         connection.text_factory = bytes
         connection.executescript(_SCHEMA)
         connection.execute("PRAGMA user_version = 1")
-        raise_format(connection, version)
+        upgrade_format(connection, version)
         return _schema(connection)
 
 
@@ -400,24 +400,24 @@ def initialise(connection: sqlite3.Connection) -> None:
 
 
 def load(
-    connection: sqlite3.Connection, path: Path, what_to_do: str = WHAT_TO_DO
+    connection: sqlite3.Connection, path: Path, advice: str = DAMAGED_STATE_ADVICE
 ) -> tuple[StateHeader, KeyValueStore]:
     """Load the state from a database. Raises StateDbError if it is not exactly what was saved.
 
     All of it has to be in the file at ``path``, and nothing in a -wal.
     """
-    check_format(connection, path, what_to_do)
-    header = read_header(connection, path, what_to_do)
+    check_format(connection, path, advice)
+    header = read_header(connection, path, advice)
     with ThreadPoolExecutor(1) as checker:
         (cache_size,) = connection.execute("PRAGMA cache_size").fetchone()
-        flaw = checker.submit(_first_flaw, path, cache_size)
-        store = _load_rows(connection, header, path, what_to_do)
-    if flaw.result() != b"ok":
-        raise StateDbError(path, f"sqlite finds {flaw.result()!r}", what_to_do)
+        problem = checker.submit(_integrity_check, path, cache_size)
+        store = _load_rows(connection, header, path, advice)
+    if problem.result() != b"ok":
+        raise StateDbError(path, f"sqlite finds {problem.result()!r}", advice)
     return header, store
 
 
-def _first_flaw(path: Path, cache_size: int) -> bytes:
+def _integrity_check(path: Path, cache_size: int) -> bytes:
     """Run sqlite's integrity check. Returns the first problem, or b"ok".
 
     The hash covers all rows, and this the rest, such as the index and the free pages. Damage there
@@ -428,8 +428,8 @@ def _first_flaw(path: Path, cache_size: int) -> bytes:
     """
     with closing(connect(path, "mode=ro&immutable=1")) as connection:
         connection.execute(f"PRAGMA cache_size = {cache_size}")
-        ((flaw,),) = connection.execute("PRAGMA integrity_check(1)")
-        return bytes(flaw)
+        ((problem,),) = connection.execute("PRAGMA integrity_check(1)")
+        return bytes(problem)
 
 
 # For values that are no strings. Python's own ``str`` would let sqlite raise for a damaged text.
@@ -437,7 +437,7 @@ VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
 
 
 def _load_rows(
-    connection: sqlite3.Connection, header: StateHeader, path: Path, what_to_do: str
+    connection: sqlite3.Connection, header: StateHeader, path: Path, advice: str
 ) -> KeyValueStore:
     connection.text_factory = VALUES_AS_TEXT
     sessions = connection.execute("SELECT id, data FROM session")
@@ -447,10 +447,10 @@ def _load_rows(
             agreement=header.agreement,
             revision=header.revision,
             stream=header.stream,
-            parts=_read_parts(connection),
+            parts=_read_chunks(connection),
         )
     except (TypeError, ValueError, struct.error) as error:
-        raise StateDbError(path, f"a row is damaged ({error})", what_to_do) from error
+        raise StateDbError(path, f"a row is damaged ({error})", advice) from error
     finally:
         connection.text_factory = bytes
     if (store.state_hash, len(store)) != (header.state_hash, header.keys):
@@ -458,13 +458,13 @@ def _load_rows(
             f"{len(store)} keys with the hash {store.state_hash:016x} were found, "
             f"where {header.keys} with {header.state_hash:016x} were saved"
         )
-        raise StateDbError(path, reason, what_to_do)
+        raise StateDbError(path, reason, advice)
     return store
 
 
 def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
     """The row of each key, by database."""
-    if not has_changes(connection):
+    if not has_change_table(connection):
         return {0: connection.execute("SELECT * FROM key")}
     databases = {
         int(number)
@@ -481,7 +481,7 @@ def _rows_of(connection: sqlite3.Connection, where: str) -> Iterator[KeyRow]:
     for row in connection.execute(f"{columns} change WHERE {where} ORDER BY rowid DESC"):
         if row[0] not in changed:
             changed.add(row[0])
-            if row[1] != _GONE:
+            if row[1] != _TOMBSTONE:
                 yield row
     # Through the index, each row would need a random read.
     for row in connection.execute(f"{columns} key NOT INDEXED WHERE {where}"):
@@ -503,51 +503,53 @@ def rows_between(
 # ---- Rows into the database --------------------------------------------------------------------
 
 
-def gathered(slices: Iterable[Slice]) -> Iterator[Slice]:
+def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
     """Merge ``slices`` into fewer and larger ones."""
     table, database = Table.KEY, 0
     rows: list[KeyRow | SessionRow] = []
     gone: list[bytes | int] = []
-    for part in slices:
+    for row_slice in slices:
         if (
-            (part.table, part.database) != (table, database)
-            or part.clear
+            (row_slice.table, row_slice.database) != (table, database)
+            or row_slice.clear
             or len(rows) + len(gone) >= _SORT_ROWS
         ):
-            yield Slice(table, rows, gone, database=database)
-            table, database, rows, gone = part.table, part.database, [], []
-        if part.clear:
-            yield part
+            yield RowBatch(table, rows, gone, database=database)
+            table, database, rows, gone = row_slice.table, row_slice.database, [], []
+        if row_slice.clear:
+            yield row_slice
         else:
-            rows += part.rows
-            gone += part.gone
-    yield Slice(table, rows, gone, database=database)
+            rows += row_slice.rows
+            gone += row_slice.gone
+    yield RowBatch(table, rows, gone, database=database)
 
 
-def write_slice(connection: sqlite3.Connection, part: Slice) -> None:
-    if part.table == Table.KEY and has_changes(connection):
-        _note_changes(connection, part)
+def write_slice(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
+    if row_slice.table == Table.KEY and has_change_table(connection):
+        _append_changes(connection, row_slice)
         return
-    if part.clear:
-        connection.execute(f"DELETE FROM {part.table}")
-    for rows in _statements(sorted(part.rows, key=itemgetter(0))):
-        connection.execute(_upsert(part.table, len(rows)), list(chain.from_iterable(rows)))
-    for start in range(0, len(part.gone), _STATEMENT_ROWS_MAX):
-        gone = part.gone[start : start + _STATEMENT_ROWS_MAX]
-        connection.execute(_delete(part.table, len(gone)), gone)
+    if row_slice.clear:
+        connection.execute(f"DELETE FROM {row_slice.table}")
+    for rows in _statement_batches(sorted(row_slice.rows, key=itemgetter(0))):
+        connection.execute(_upsert(row_slice.table, len(rows)), list(chain.from_iterable(rows)))
+    for start in range(0, len(row_slice.gone), _STATEMENT_ROWS_MAX):
+        gone = row_slice.gone[start : start + _STATEMENT_ROWS_MAX]
+        connection.execute(_delete(row_slice.table, len(gone)), gone)
 
 
-def _note_changes(connection: sqlite3.Connection, part: Slice) -> None:
-    if part.clear:
+def _append_changes(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
+    if row_slice.clear:
         for table in ("key", "change"):
-            connection.execute(f"DELETE FROM {table} WHERE database = ?", (part.database,))
-    removals: list[Any] = [(key, _GONE, 0, b"") for key in part.gone]
-    for changes in _statements([*part.rows, *removals]):
-        values = [value for change in changes for value in (part.database, *change)]
+            connection.execute(f"DELETE FROM {table} WHERE database = ?", (row_slice.database,))
+    removals: list[Any] = [(key, _TOMBSTONE, 0, b"") for key in row_slice.gone]
+    for changes in _statement_batches([*row_slice.rows, *removals]):
+        values = [value for change in changes for value in (row_slice.database, *change)]
         connection.execute(_insert_changes(len(changes)), values)
 
 
-def _statements(rows: Sequence[KeyRow | SessionRow]) -> Iterator[Sequence[KeyRow | SessionRow]]:
+def _statement_batches(
+    rows: Sequence[KeyRow | SessionRow],
+) -> Iterator[Sequence[KeyRow | SessionRow]]:
     """The rows in groups, one for each statement."""
     start = size_bytes = 0
     for end, row in enumerate(rows):
@@ -587,9 +589,9 @@ def _delete(table: Table, count: int) -> str:
 # ---- Compaction --------------- ----------------------------------------------------------------
 
 
-def fold(connection: sqlite3.Connection, schema: str) -> None:
+def compact(connection: sqlite3.Connection, schema: str) -> None:
     """Merge the table ``change`` into the rows of ``schema``, and empty its own ``change``."""
-    if not has_changes(connection):
+    if not has_change_table(connection):
         return
     connection.execute(
         f"INSERT INTO {schema}.key SELECT * FROM main.change WHERE true ORDER BY rowid "
@@ -597,15 +599,15 @@ def fold(connection: sqlite3.Connection, schema: str) -> None:
         "deadline_ms = excluded.deadline_ms, value = excluded.value"
     )
     connection.execute(
-        f"DELETE FROM {schema}.key WHERE version = {_GONE} "
-        f"AND (database, key) IN (SELECT database, key FROM main.change WHERE version = {_GONE})"
+        f"DELETE FROM {schema}.key WHERE version = {_TOMBSTONE} "
+        f"AND (database, key) IN (SELECT database, key FROM main.change WHERE version = {_TOMBSTONE})"
     )
     connection.execute(f"DELETE FROM {schema}.change")
 
 
 def changes_bytes(connection: sqlite3.Connection) -> int:
     """The approximate size of the table ``change``."""
-    if not has_changes(connection):
+    if not has_change_table(connection):
         return 0
     size = "length(key) + length(value) + 16"
     (size_bytes,) = connection.execute(f"SELECT ifnull(sum({size}), 0) FROM change").fetchone()
@@ -630,7 +632,7 @@ def write_copy(connection: sqlite3.Connection, path: Path) -> None:
             if name != "change":
                 # Of a table that is the same, sqlite copies the pages' content as it is.
                 connection.execute(f"INSERT INTO copy.{name} SELECT * FROM main.{name}")
-        fold(connection, "copy")
+        compact(connection, "copy")
         connection.execute("COMMIT")
     finally:
         if connection.in_transaction:

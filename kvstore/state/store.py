@@ -23,44 +23,44 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
-from kvstore.commands.dispatch import ENTRIES, check, function_of, require_known
+from kvstore.commands.dispatch import ENTRY_HANDLERS, find_handler, require_known_command, validate
 from kvstore.commands.registry import keys_of, lookup
-from kvstore.commands.requeue import opposite, put_back
+from kvstore.commands.requeue import requeue, undo_command
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
-from kvstore.data.engine.command_declaration import Function
-from kvstore.data.engine.databases import BLOCK_ROWS, SYSTEM_ROWS, Databases, database_of
-from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, TableFlush, Touched
-from kvstore.data.engine.execution_context import Deadline, Moment
-from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, HiddenKeyspace, Keyspace
+from kvstore.data.engine.command_declaration import CommandFunction
+from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
+from kvstore.data.engine.dirty_rows import KeyRow, ModifiedKeys, RowBatch, SessionRow, TableFlush
+from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
+from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, Keyspace, SystemKeyspace
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
-from kvstore.protocol.fast_path import PlainSets
-from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, Later, Reply, reply_size_bytes
+from kvstore.protocol.fast_path import FastPathSets
+from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, LazyReply, Reply, reply_size_bytes
 from kvstore.shards import Shard
-from kvstore.state.apply_observers import Follower, tell
+from kvstore.state.apply_observers import ApplyObserver, notify_observers
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
-    PLAIN,
+    NO_ENVELOPE,
     Envelope,
-    Once,
+    SessionTag,
     Write,
     decode_payload,
     decode_sets,
 )
-from kvstore.state.forwarded_scripts import JobAnswer, decode_answer
-from kvstore.state.migration import HANDOVER, Handover
+from kvstore.state.forwarded_scripts import ScriptResult, decode_answer
+from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, SavedStream, StreamMark
 from kvstore.state.sessions import ClientSessions
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
 from kvstore.state.unacked_pops import decode_undo, encode_undo
-from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_PLACES_LEVEL
-from raft.core.chunks import Parts
+from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_ORDER_LEVEL
+from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
-from raft.core.messages import FIRST_PROGRAM
+from raft.core.messages import FIRST_VERSION
 
 # The number of entries that are cached in decoded form: more than are ever in flight.
-EXPECTED_MAX: Final = 256
+DECODE_CACHE_MAX: Final = 256
 
 # The number of entries for which ``hash_at`` knows the hash: a follower that is compared lags less.
 HISTORY_ENTRIES: Final = 8192
@@ -68,7 +68,7 @@ HISTORY_ENTRIES: Final = 8192
 # The elements that a read may take from a collection under the store lock: a few ms worth.
 READ_MAX: Final = 10_000
 # A request on these types with more arguments is slow as well.
-READ_WORDS_MAX: Final = 1000
+READ_ARGS_MAX: Final = 1000
 _COLLECTIONS: Final = frozenset(
     ("hash", "list", "set", "sorted-set", "geo", "stream", "hyperloglog")
 )
@@ -81,14 +81,14 @@ FLUSH_SESSIONS_MAX: Final = 20
 _HASH_MASK: Final = 2**64 - 1
 
 # Keys of each database that are examined to estimate the memory of expired keys.
-DUE_KEYS_COUNTED: Final = 500
+EXPIRED_KEYS_COUNTED: Final = 500
 # A command's log position is the index of its entry, with its number in the entry in these bits.
-_PLACE_BITS: Final = 20
+_POSITION_BITS: Final = 20
 
 # The names of the system keys. The prefix of a user's ACL rules (``kvstore/access/users.py``).
 USER: Final = b"user "
 # Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).
-PROOFS_NEEDED: Final = b"proofs needed"
+PEER_AUTH_REQUIRED: Final = b"proofs needed"
 # All function libraries (``kvstore/state/function_libraries.py``).
 LIBRARIES: Final = b"libraries"
 # The prefix of a loaded script, followed by its SHA-1 (``kvstore/scripts/script_cache.py``).
@@ -98,13 +98,13 @@ SCRIPTS_FLUSHED: Final = b"scripts flushed"
 # Set once clients have watched keys: from then on all nodes keep the recent changes.
 CHANGES_KEPT: Final = b"changes kept"
 # The number of databases, if more than DATABASES. It never decreases.
-DATABASES_AGREED: Final = b"databases"
+DATABASE_COUNT: Final = b"databases"
 # The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
-CLIENT_PLACES: Final = b"client places"
+NODE_NUMBERS: Final = b"client places"
 # What CONFIG SET has set for all nodes (``kvstore/handlers/cluster_config.py``).
 SETTINGS: Final = b"settings"
 # The prefix of a script request that another node has forwarded to the primary.
-JOB: Final = b"job "
+SCRIPT_REQUEST: Final = b"job "
 # The prefix of an unacknowledged pop (``kvstore/state/unacked_pops.py``).
 DELIVERY: Final = b"delivery "
 
@@ -113,7 +113,7 @@ Result = tuple[Reply, int]
 _Decoded = TypeVar("_Decoded")
 
 
-class Agreement(NamedTuple):
+class ClusterLevel(NamedTuple):
     """The cluster level and clock offset that the members have agreed on: part of the state."""
 
     level: int  # see kvstore/version.py
@@ -128,7 +128,7 @@ class Agreement(NamedTuple):
 
 
 # Where every state begins.
-LEVEL_1: Final = Agreement(FIRST_PROGRAM.level, FIRST_PROGRAM.version, 0)
+LEVEL_1: Final = ClusterLevel(FIRST_VERSION.level, FIRST_VERSION.version, 0)
 
 
 class Flush:
@@ -145,38 +145,38 @@ class Flush:
         self.revision = store.revision if store.agreement.level > 1 else 0
         self.key_count = len(store)
         stream = store.stream
-        self.stream = None if stream is None or stream.has_fault else stream.save()
-        self.parts = store.parts.saved()
+        self.stream = None if stream is None or stream.is_invalid else stream.save()
+        self.chunks = store.parts.saved()
         self.keys = keys
         self.sessions = sessions
 
     def slices(
         self, lock: AbstractContextManager[object], rows_max: int = FLUSH_ROWS_MAX
-    ) -> Iterator[Slice]:
+    ) -> Iterator[RowBatch]:
         """All rows, one table after the other. Takes each slice under ``lock``, the store lock."""
         for database in self.keys:
-            yield from database.slices(lock, rows_max)
-        yield from self.sessions.slices(lock, min(rows_max, FLUSH_SESSIONS_MAX))
+            yield from database.batches(lock, rows_max)
+        yield from self.sessions.batches(lock, min(rows_max, FLUSH_SESSIONS_MAX))
 
 
 class KeyValueStore:
     """The replicated state: databases, system keys, client sessions and the cluster level."""
 
     def __init__(self) -> None:
-        self.moment = Moment()
+        self.moment = ExecutionContext()
         self.agreement = LEVEL_1
-        self._agreement_hash = LEVEL_1.hash
-        self.followers: Sequence[Follower] = ()
-        self._touched = Touched()  # by the current command, if there are observers
+        self._cluster_level_hash = LEVEL_1.hash
+        self.followers: Sequence[ApplyObserver] = ()
+        self._touched = ModifiedKeys()  # by the current command, if there are observers
         self.databases = Databases(self._new_database)
-        self._blocks = Blocks(BLOCK_ROWS)
-        self._blocks.opened = {}
+        self._blocks = Blocks(BLOCK_TABLE)
+        self._blocks.open_collections = {}
         # All tables, each with its weight in the state hash, so that the hash depends on a key's
         # table.
         self._tables: Sequence[tuple[int, Keyspace | Blocks]] = ()
         self.keys = self.databases[0]
         # The system keys: cluster metadata. Clients can't select this keyspace.
-        self._system = HiddenKeyspace(self.moment, self.databases, self._blocks)
+        self._system = SystemKeyspace(self.moment, self.databases, self._blocks)
         self._tables = (*self._tables, _weighted(self._system), _weighted(self._blocks))
         self.users_revision = 0  # of the last change of what a user may do
         self.settings_revision = 0  # of the last change of SETTINGS
@@ -184,39 +184,39 @@ class KeyValueStore:
         self.jobs: dict[
             bytes, bytes
         ] = {}  # forwarded script requests that wait for the primary, by name
-        self.job_answers: list[JobAnswer] = []  # since ``take_script_results``
-        self._job_calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
-        self._has_new_jobs = False
+        self.job_answers: list[ScriptResult] = []  # since ``take_script_results``
+        self._script_calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
+        self._has_new_script_requests = False
         self.deliveries: dict[bytes, None] = {}  # the names of the unacknowledged pops
-        self.handover: Handover | None = None  # None: this cluster serves its keys
+        self.handover: MigrationState | None = None  # None: this cluster serves its keys
         self.sessions = ClientSessions()
-        self.parts = Parts()  # chunks of incomplete long commands: Raft updates them
+        self.parts = ChunkAssembler()  # chunks of incomplete long commands: Raft updates them
         self.applied_index = 0
         self.last_stamp_ms = 0  # the latest timestamp that was applied, in cluster time
-        self._place = 0  # of the current command
+        self._log_position = 0  # of the current command
         # The state's hash after the entry ``index``, in slot index % HISTORY_ENTRIES.
         self._history = [0] * HISTORY_ENTRIES
         self._history_first = 0  # the first index whose hash is known
         self._flush: Flush | None = None
         self._flushed: Sequence[Keyspace | Blocks] = ()  # those that it saves
         # The result of ``decode_payload`` for entries that this node has proposed.
-        self._expected: dict[bytes, tuple[int, Sequence[Write]]] = {}
-        self._expected_sets: dict[bytes, PlainSets] = {}  # and ``decode_sets``, by their bytes
+        self._decode_cache: dict[bytes, tuple[int, Sequence[Write]]] = {}
+        self._sets_cache: dict[bytes, FastPathSets] = {}  # and ``decode_sets``, by their bytes
         # The stream for Redis replicas, if any. The callback runs when a new one begins, or it
         # ends.
         self.stream: ReplicaStream | None = None
         self.on_stream: Callable[[], None] = lambda: None
         # Gets the times of the commands within transactions. No reply depends on them.
         self.slow_log = SlowLog()
-        self.change_keeper: Follower | None = None  # see ``set_change_keeper``
+        self.change_keeper: ApplyObserver | None = None  # see ``set_change_keeper``
 
     def _new_database(self, number: int) -> Keyspace:
         keys = Keyspace(self.moment, number, self.databases, self._blocks)
         if self.agreement.level > 1:
-            keys.hash_cheaply()
+            keys.enable_crc_hash()
         if self.agreement.level >= BLOCKS_LEVEL:
-            keys.keep_in_blocks()
-        keys.changes.touched = self._touched if self.followers else None
+            keys.enable_string_blocks()
+        keys.dirty.modified = self._touched if self.followers else None
         self._tables = (*self._tables, _weighted(keys))
         return keys
 
@@ -229,19 +229,19 @@ class KeyValueStore:
         return self.moment.revision
 
     @property
-    def other_shards(self) -> Sequence[Shard]:
+    def migrated_shards(self) -> Sequence[Shard]:
         """The shards of the store to which all keys were migrated; empty if they are here."""
         return self.handover.shards if self.handover else ()
 
     @property
-    def moved_away(self) -> KVError | None:
+    def migrated_error(self) -> KVError | None:
         """The error for any request about keys once they have been migrated; else None."""
-        return self.handover.refusal if self.handover and self.handover.is_done else None
+        return self.handover.error if self.handover and self.handover.is_done else None
 
     @property
     def has_blocked_clients(self) -> bool:
         """Whether a client of this node is blocked on a key. Any thread may ask."""
-        return any(keys.changes.awaited for keys in self.databases)
+        return any(keys.dirty.awaited for keys in self.databases)
 
     @property
     def memory_bytes(self) -> int:
@@ -250,16 +250,16 @@ class KeyValueStore:
 
     # ---- Entries of the log --------------------------------------------------------------------
 
-    def expect(self, data: bytes, now_ms: int, writes: Sequence[Write]) -> None:
+    def cache_decoded(self, data: bytes, now_ms: int, writes: Sequence[Write]) -> None:
         """Cache ``writes``, about to be proposed as ``data``, to avoid decoding them again.
 
         From any thread, without the store lock.
         """
-        _keep(self._expected, data, (now_ms, writes))
+        _cache_put(self._decode_cache, data, (now_ms, writes))
 
-    def expect_sets(self, sets: PlainSets) -> None:
+    def cache_decoded_sets(self, sets: FastPathSets) -> None:
         """Like ``cache_decoded`` for fast-path SETs, whatever timestamp the primary gives them."""
-        _keep(self._expected_sets, sets.data, sets)
+        _cache_put(self._sets_cache, sets.data, sets)
 
     def apply(self, index: int, data: bytes) -> list[Result]:
         """Execute the commands in ``data``, the log entry ``index``, and return a result for each.
@@ -267,177 +267,183 @@ class KeyValueStore:
         A KVError is returned as the reply. Raises NewerProgramNeededError for what this version
         does not know. The entry then counts as not applied.
         """
-        return self.set_together(index, data) or list(self.begin(index, data))
+        return self.apply_fast_path_sets(index, data) or list(self.apply_steps(index, data))
 
-    def set_together(self, index: int, data: bytes) -> list[Result]:
+    def apply_fast_path_sets(self, index: int, data: bytes) -> list[Result]:
         """Apply an entry of fast-path SETs in one step. Returns no results for any other entry."""
-        found = decode_sets(data, self._expected_sets)
+        found = decode_sets(data, self._sets_cache)
         if found is None:
             return []
         now_ms, sets = found
-        self.moment.now_ms = self._reach(now_ms)
+        self.moment.now_ms = self._advance_time(now_ms)
         if self.handover is not None:
             return []  # ``apply_steps`` refuses them one by one
         self.keys.put_all(sets.keys, sets.values)
         if self.followers:
-            tell(self.followers, lambda each: each.on_sets(index, sets, self.revision))
+            notify_observers(self.followers, lambda each: each.on_sets(index, sets, self.revision))
             self._touched.clear()
         self.skip(index)
         return [(OK, self.revision)] * len(sets)
 
-    def begin(self, index: int, data: bytes) -> Iterator[Result]:
+    def apply_steps(self, index: int, data: bytes) -> Iterator[Result]:
         """``apply`` as a generator: executes one command for each result that is taken.
 
         The entry is applied when all are taken. Until then, call nothing here but reads.
         """
         assert index == self.applied_index + 1, (index, self.applied_index)
         try:
-            expected = self._expected.pop(data, None)
+            expected = self._decode_cache.pop(data, None)
             now_ms, writes = expected or decode_payload(data)
-            functions = [function_of(argv, ENTRIES) for _, argv in writes]
+            functions = [find_handler(argv, ENTRY_HANDLERS) for _, argv in writes]
         except (ValueError, BadRequestError) as error:
             raise NewerProgramNeededError(
                 f"version {PROGRAM.version} does not know what entry {index} of the log says "
                 f"({error!s:.80}): start the version that the primary runs"
             ) from None
-        now_ms = self._reach(now_ms)
-        keys, moment = self.keys, self.moment
+        now_ms = self._advance_time(now_ms)
+        keys, context = self.keys, self.moment
         # A command that changes the level is an entry of its own.
         is_level_1 = self.agreement.level == 1
-        self._place = index if is_level_1 else index << _PLACE_BITS
+        self._log_position = index if is_level_1 else index << _POSITION_BITS
         for (envelope, argv), function in zip(writes, functions, strict=True):
-            moment.now_ms = now_ms  # a read may have come between two steps
-            moment.next_revision = index if is_level_1 else moment.revision + 1
+            context.now_ms = now_ms  # a read may have come between two steps
+            context.next_revision = index if is_level_1 else context.revision + 1
             reply: Reply
             try:
                 if self.handover is not None and _changes_keys(argv, function):
-                    reply = _refused(argv, self.handover)
-                elif envelope is PLAIN and function is not None:
+                    reply = _reply_during_migration(argv, self.handover)
+                elif envelope is NO_ENVELOPE and function is not None:
                     reply = function(keys, argv)
                 else:
-                    reply = self._do(envelope, argv, function)
+                    reply = self._execute_command(envelope, argv, function)
             except KVError as error:
-                require_known(argv, error)
+                require_known_command(argv, error)
                 reply = error
             if self.followers and self._touched:
-                self._tell_followers(envelope.database, argv, reply)
-            yield reply, moment.revision
-            self._place += 1
+                self._notify_command(envelope.database, argv, reply)
+            yield reply, context.revision
+            self._log_position += 1
         self._history[index % HISTORY_ENTRIES] = self.state_hash
         self.applied_index = index
 
-    def follow(self, followers: Sequence[Follower]) -> None:
+    def set_observers(self, observers: Sequence[ApplyObserver]) -> None:
         """Replace the observers that are notified of applied commands."""
-        self.followers = followers
+        self.followers = observers
         self._touched.clear()
         for keys in self.databases:
-            keys.changes.touched = self._touched if followers else None
+            keys.dirty.modified = self._touched if observers else None
 
-    def add_follower(self, follower: Follower) -> None:
-        self.follow([*self.followers, follower])
+    def add_observer(self, observer: ApplyObserver) -> None:
+        self.set_observers([*self.followers, observer])
 
-    def drop_follower(self, follower: Follower) -> None:
-        self.follow([each for each in self.followers if each is not follower])
+    def remove_observer(self, observer: ApplyObserver) -> None:
+        self.set_observers([each for each in self.followers if each is not observer])
 
-    def let_keep_changes(self, keeper: Follower) -> None:
+    def set_change_keeper(self, keeper: ApplyObserver) -> None:
         """Make ``keeper`` an observer once CHANGES_KEPT is set, so all nodes start at one command."""
         self.change_keeper = keeper
-        if self.system_text(CHANGES_KEPT) and keeper not in self.followers:
-            self.add_follower(keeper)
+        if self.system_value(CHANGES_KEPT) and keeper not in self.followers:
+            self.add_observer(keeper)
 
-    def _tell_followers(self, database: int, argv: Argv, reply: Reply) -> None:
+    def _notify_command(self, database: int, argv: Argv, reply: Reply) -> None:
         index, touched = self.applied_index + 1, self._touched
-        tell(self.followers, lambda each: each.on_command(index, database, argv, reply, touched))
+        notify_observers(
+            self.followers, lambda each: each.on_command(index, database, argv, reply, touched)
+        )
         self._touched.clear()
 
-    def _tell_transaction(self, *, begins: bool) -> None:
-        tell(self.followers, lambda each: each.on_transaction(begins=begins))
+    def _notify_transaction(self, *, begins: bool) -> None:
+        notify_observers(self.followers, lambda each: each.on_transaction(begins=begins))
 
-    def _reach(self, stamp_ms: int) -> int:
+    def _advance_time(self, timestamp_ms: int) -> int:
         """Advance to an entry's timestamp, expire sessions and a write pause, and return the time."""
-        now_ms = self.last_stamp_ms = max(self.last_stamp_ms, stamp_ms)
+        now_ms = self.last_stamp_ms = max(self.last_stamp_ms, timestamp_ms)
         if now_ms >= self.sessions.expires_ms:
             self.sessions.expire(now_ms)
-        if self.handover is not None and self.handover.has_ended(now_ms):
-            self._set_aside(HANDOVER, b"")
+        if self.handover is not None and self.handover.is_pause_over(now_ms):
+            self._set_system_keeping_revision(MIGRATION_KEY, b"")
             self.handover = None
         return now_ms
 
-    def _do(self, envelope: Envelope, argv: Argv, function: Function | None) -> Reply:
+    def _execute_command(
+        self, envelope: Envelope, argv: Argv, function: CommandFunction | None
+    ) -> Reply:
         """Execute a command that has an envelope, or is nested in another. Raises KVError."""
         keys = self.databases[envelope.database]
         if function is None:
-            function = partial(_WRITES[argv[0].upper()], self)
-        if envelope.once is not None:
-            return self._write_once(keys, envelope.once, argv, function)
+            function = partial(_STORE_COMMANDS[argv[0].upper()], self)
+        if envelope.session_tag is not None:
+            return self._execute_in_session(keys, envelope.session_tag, argv, function)
         return function(keys, argv)
 
-    def _exec(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _execute_transaction(self, keys: Keyspace, argv: Argv) -> Reply:
         """Execute an EXEC and return its replies; None if a watched key or the read version changed.
 
         A command that fails does not abort the others (as in Redis).
         """
-        transaction, moment = decode_exec(argv), self.moment
-        if transaction.basis not in (None, (moment.revision, moment.now_ms)):
+        transaction, context = decode_exec(argv), self.moment
+        if transaction.read_version not in (None, (context.revision, context.now_ms)):
             return None
         answered = [argv[1] for _, argv in transaction.commands if argv[0] == b"ANSWER"]
         if len(self.jobs.keys() & answered) < len(answered):
             return None  # one was executed before: the scripts after it have seen its effects twice
         # Each transaction within another one is a write of its own.
-        moment.next_revision = moment.revision + 1
+        context.next_revision = context.revision + 1
         for number, key, version in transaction.watched:
             database = self.databases[number]
             if version != (0 if database.get(key) is None else database.version(key)):
                 return None
         replies: list[Reply] = []
-        self._tell_transaction(begins=True)
+        self._notify_transaction(begins=True)
         clock = self.slow_log.clock
         times_s = [clock()]
         for envelope, command in transaction.commands:
             try:
-                replies.append(self._do(envelope, command, function_of(command)))
+                replies.append(self._execute_command(envelope, command, find_handler(command)))
             except KVError as error:
-                require_known(command, error)
+                require_known_command(command, error)
                 replies.append(error)
             times_s.append(clock())
             if self._touched:
-                self._tell_followers(envelope.database, command, replies[-1])
-        self._tell_transaction(begins=False)
-        is_in_log = moment.if_expired == "delete"
+                self._notify_command(envelope.database, command, replies[-1])
+        self._notify_transaction(begins=False)
+        is_in_log = context.if_expired == "delete"
         index = self.applied_index + 1 if is_in_log else 0
-        self.slow_log.note_transaction(transaction.commands, times_s, index)
+        self.slow_log.record_transaction(transaction.commands, times_s, index)
         return replies
 
-    def _write_once(self, keys: Keyspace, once: Once, argv: Argv, function: Function) -> Reply:
+    def _execute_in_session(
+        self, keys: Keyspace, session_tag: SessionTag, argv: Argv, function: CommandFunction
+    ) -> Reply:
         """Execute a session's write, or return its cached reply. Raises KVError if it must not run."""
-        first_answer = self.sessions.first_answer(once, argv)
-        if first_answer is not None:
-            return first_answer
-        moment = self.moment
+        cached_answer = self.sessions.cached_answer(session_tag, argv)
+        if cached_answer is not None:
+            return cached_answer
+        context = self.moment
         reply: Reply
         try:
             reply = function(keys, argv)
         except KVError as error:  # cached too: a duplicate gets the same error
-            require_known(argv, error)
+            require_known_command(argv, error)
             reply = error
-        self.sessions.keep_answer(
-            *(once, argv, reply),
-            place=self._take_place(),
-            revision=moment.next_revision,
-            now_ms=moment.now_ms,
+        self.sessions.cache_answer(
+            *(session_tag, argv, reply),
+            log_position=self._next_session_position(),
+            revision=context.next_revision,
+            now_ms=context.now_ms,
         )
         return reply
 
-    def _take_place(self) -> int:
+    def _next_session_position(self) -> int:
         """A unique log position for this use of a session.
 
         After a restart the positions show which session was least recently used. A transaction may
         use several.
         """
         # The position is in the state hash, so it must match that of members with an older version.
-        if self.agreement.level >= SESSION_PLACES_LEVEL:
-            self._place += 1
-        return self._place
+        if self.agreement.level >= SESSION_ORDER_LEVEL:
+            self._log_position += 1
+        return self._log_position
 
     def skip(self, index: int) -> None:
         """Count entry ``index``, which is not a command, as applied."""
@@ -447,17 +453,17 @@ class KeyValueStore:
 
     # ---- Reads ---------------------------------------------------------------------------------
 
-    def strings(
+    def get_strings(
         self, database: int, names: Sequence[bytes], now_ms: int
     ) -> Sequence[bytes | None] | None:
         """The fast path for GET: the value of each key. None: use ``read_commands`` instead."""
         if self.handover is not None and self.handover.is_done:
             return None
-        return self.databases[database].strings(names, max(self.last_stamp_ms, now_ms))
+        return self.databases[database].get_strings(names, max(self.last_stamp_ms, now_ms))
 
-    def read_run(
+    def read_commands(
         self,
-        run: Iterable[Argv],
+        commands: Iterable[Argv],
         now_ms: int,
         results: list[Result],
         *,
@@ -466,36 +472,36 @@ class KeyValueStore:
     ) -> None:
         """Execute read commands and append their results, until those exceed REPLIES_BYTES_MAX.
 
-        All have passed ``kvstore.commands.dispatch.check``, or are transactions without a write.
+        All have passed ``kvstore.commands.dispatch.validate``, or are transactions without a write.
         ``now_ms`` is the reader's clock; the latest timestamp counts if it is later. Raises
         ExpiredKeysError at a read that meets an expired key. A ``stale`` read hides expired keys
         instead: a secondary can't purge them, and its reader accepts even a key that reappears.
         """
-        keys, moment = self.databases[database], self.moment
-        if error := self.moved_away:
-            results += ((error, 0) for _ in run)
+        keys, context = self.databases[database], self.moment
+        if error := self.migrated_error:
+            results += ((error, 0) for _ in commands)
             return
-        moment.stamp_ms = self.last_stamp_ms
-        moment.now_ms = max(moment.stamp_ms, now_ms)
-        moment.if_expired = "hide" if stale else "report"
+        context.log_timestamp_ms = self.last_stamp_ms
+        context.now_ms = max(context.log_timestamp_ms, now_ms)
+        context.if_expired = "hide" if stale else "report"
         size_bytes = 0
         try:
-            for argv in run:
-                read = function_of(argv)
-                self._blocks.read_max = NO_LIMIT if read is None else READ_MAX
+            for argv in commands:
+                read = find_handler(argv)
+                self._blocks.read_budget = NO_LIMIT if read is None else READ_MAX
                 reply: Reply
                 try:
                     if read is None:  # a transaction, which sees one state
-                        reply = self._exec(keys, argv)
-                    elif len(argv) > READ_WORDS_MAX and lookup(argv).group in _COLLECTIONS:
+                        reply = self._execute_transaction(keys, argv)
+                    elif len(argv) > READ_ARGS_MAX and lookup(argv).group in _COLLECTIONS:
                         raise LongReadError
                     else:
                         reply = read(keys, argv)
-                        if type(reply) is Later:
-                            reply = self._timed(argv, reply.make)
+                        if type(reply) is LazyReply:
+                            reply = self._timed_lazy_reply(argv, reply.make)
                 except LongReadError:
                     assert read is not None
-                    reply = self._read_later(keys, argv, read)
+                    reply = self._lazy_read(keys, argv, read)
                 except KVError as error:
                     reply = error
                 results.append((reply, 0))
@@ -503,35 +509,35 @@ class KeyValueStore:
                 if size_bytes > REPLIES_BYTES_MAX:
                     return
         finally:
-            moment.if_expired = "delete"
-            self._blocks.read_max = NO_LIMIT
+            context.if_expired = "delete"
+            self._blocks.read_budget = NO_LIMIT
 
     @contextmanager
-    def looking(self, now_ms: int) -> Iterator[None]:
+    def viewed_at(self, now_ms: int) -> Iterator[None]:
         """A context in which ``databases`` appear as of ``now_ms``, with expired keys hidden."""
-        moment = self.moment
-        moment.stamp_ms = self.last_stamp_ms
-        moment.now_ms = max(moment.stamp_ms, now_ms)
-        moment.if_expired = "hide"
+        context = self.moment
+        context.log_timestamp_ms = self.last_stamp_ms
+        context.now_ms = max(context.log_timestamp_ms, now_ms)
+        context.if_expired = "hide"
         try:
             yield
         finally:
-            moment.if_expired = "delete"
+            context.if_expired = "delete"
 
-    def _read_later(self, keys: Keyspace, argv: Argv, read: Function) -> Reply:
+    def _lazy_read(self, keys: Keyspace, argv: Argv, read: CommandFunction) -> Reply:
         """A lazy reply for a slow read, computed from frozen keys without the store lock."""
-        frozen = keys.frozen(dict.fromkeys(keys_of(lookup(argv), argv)))
+        frozen = keys.snapshot(dict.fromkeys(keys_of(lookup(argv), argv)))
 
         def make() -> Reply:
             try:
                 return read(frozen, argv)
             finally:
-                self.moment.hits += frozen.moment.hits
-                self.moment.misses += frozen.moment.misses
+                self.moment.hits += frozen.context.hits
+                self.moment.misses += frozen.context.misses
 
-        return self._timed(argv, make)
+        return self._timed_lazy_reply(argv, make)
 
-    def _timed(self, argv: Argv, make: Callable[[], Reply]) -> Later:
+    def _timed_lazy_reply(self, argv: Argv, make: Callable[[], Reply]) -> LazyReply:
         """A lazy reply that reports its time to the slow log, and returns any KVError as the reply."""
 
         def timed() -> Reply:
@@ -543,29 +549,31 @@ class KeyValueStore:
             finally:
                 busy_s = self.slow_log.busy_clock() - began_s
                 if busy_s >= self.slow_log.slower_than_s:
-                    self.slow_log.note(busy_s, [argv])
+                    self.slow_log.record(busy_s, [argv])
 
-        return Later(timed)
+        return LazyReply(timed)
 
-    def due(self, now_ms: int, limit: int, database: int = 0) -> list[tuple[bytes, Deadline]]:
+    def expired_keys(
+        self, now_ms: int, limit: int, database: int = 0
+    ) -> list[tuple[bytes, ExpiryTime]]:
         """Up to ``limit`` keys of a database that have expired by ``now_ms``, with their expiries."""
-        return self.databases[database].due(max(now_ms, self.last_stamp_ms), limit)
+        return self.databases[database].expired_keys(max(now_ms, self.last_stamp_ms), limit)
 
-    def has_due(self, now_ms: int) -> bool:
+    def has_expired_keys(self, now_ms: int) -> bool:
         """Whether any key has expired by ``now_ms`` and is not purged yet."""
-        return any(self.due(now_ms, 1, keys.number) for keys in self.databases)
+        return any(self.expired_keys(now_ms, 1, keys.number) for keys in self.databases)
 
-    def due_bytes(self, now_ms: int, wanted_bytes: int) -> int:
+    def expired_bytes(self, now_ms: int, wanted_bytes: int) -> int:
         """The memory of the keys that have expired by ``now_ms``, if less than ``wanted_bytes``.
 
         Otherwise at least as much, unless it takes very many keys.
         """
-        limit = min(wanted_bytes // RECORD_OVERHEAD_BYTES + 1, DUE_KEYS_COUNTED)
+        limit = min(wanted_bytes // RECORD_OVERHEAD_BYTES + 1, EXPIRED_KEYS_COUNTED)
         return sum(
             keys.memory_usage(key)
             for keys in self.databases
-            for key, deadline in self.due(now_ms, limit, keys.number)
-            if keys.deadline(key) == deadline  # else only some fields of a hash go
+            for key, expiry in self.expired_keys(now_ms, limit, keys.number)
+            if keys.expiry_of(key) == expiry  # else only some fields of a hash go
         )
 
     # ---- The state's hash, by which members compare their states --------------------------------
@@ -574,7 +582,7 @@ class KeyValueStore:
     def state_hash(self) -> int:
         """The weighted sum of the hashes of all tables, the sessions and the level, modulo 2^64."""
         parts = [keys.hash * weight for weight, keys in self._tables]
-        return (sum(parts) + self.sessions.hash + self._agreement_hash) & _HASH_MASK
+        return (sum(parts) + self.sessions.hash + self._cluster_level_hash) & _HASH_MASK
 
     def hash_at(self, index: int) -> int | None:
         """``state_hash`` after entry ``index``; None if not applied yet, or too long ago."""
@@ -608,8 +616,8 @@ class KeyValueStore:
         """End the flush. If it was not saved, the next one includes its changes."""
         assert self._flush is not None
         for each, flush in zip(self._flushed, self._flush.keys, strict=True):
-            each.changes.end_flush(flush, saved=saved)
-        self.sessions.changes.end_flush(self._flush.sessions, saved=saved)
+            each.dirty.end_flush(flush, saved=saved)
+        self.sessions.dirty.end_flush(self._flush.sessions, saved=saved)
         self._flush = None
 
     @classmethod
@@ -620,7 +628,7 @@ class KeyValueStore:
         keys: Mapping[int, Iterable[KeyRow]],
         sessions: Iterable[SessionRow] = (),
         *,
-        agreement: Agreement = LEVEL_1,
+        agreement: ClusterLevel = LEVEL_1,
         revision: int = 0,
         stream: SavedStream | None = None,
         parts: Iterable[bytes] = (),
@@ -633,30 +641,30 @@ class KeyValueStore:
         store = cls()
         store.applied_index = store._history_first = applied_index
         store.last_stamp_ms = last_stamp_ms
-        store._agree(agreement)
-        store._system.load(keys.get(SYSTEM_ROWS, ()))
-        store._blocks.load(keys.get(BLOCK_ROWS, ()))
-        store._note_databases()
+        store._set_cluster_level(agreement)
+        store._system.load(keys.get(SYSTEM_TABLE, ()))
+        store._blocks.load(keys.get(BLOCK_TABLE, ()))
+        store._load_database_count()
         for sha in sorted(
-            store._names_after(SCRIPT), key=lambda sha: store.system_version(SCRIPT + sha)
+            store._system_key_suffixes(SCRIPT), key=lambda sha: store.system_version(SCRIPT + sha)
         ):
-            store._note_script(sha, store.system_text(SCRIPT + sha) or b"")
+            store._index_script(sha, store.system_value(SCRIPT + sha) or b"")
         for number, rows in keys.items():
             if (database := database_of(number)) is not None:
                 if not 0 <= database < store.databases.count:
                     raise ValueError(f"there is no database {database}")
                 store.databases[database].load(rows)
         store.jobs = {
-            name.removeprefix(JOB): text
+            name.removeprefix(SCRIPT_REQUEST): text
             for name in store._system
-            if name.startswith(JOB) and (text := store.system_text(name))
+            if name.startswith(SCRIPT_REQUEST) and (text := store.system_value(name))
         }
-        store.handover = Handover.decode(store.system_text(HANDOVER))
+        store.handover = MigrationState.decode(store.system_value(MIGRATION_KEY))
         store.deliveries = {
             name.removeprefix(DELIVERY): None for name in store._system if name.startswith(DELIVERY)
         }
         store.moment.revision = revision
-        store.parts = Parts(parts)
+        store.parts = ChunkAssembler(parts)
         store.stream = None if stream is None else ReplicaStream.load(stream)
         store.sessions.keep_digests = agreement.level > 1
         store.sessions.load(sessions)
@@ -667,13 +675,13 @@ class KeyValueStore:
 
     def user_names(self) -> list[bytes]:
         """The names of all ACL users that were set and not deleted."""
-        return self._names_after(USER)
+        return self._system_key_suffixes(USER)
 
-    def _names_after(self, prefix: bytes) -> list[bytes]:
+    def _system_key_suffixes(self, prefix: bytes) -> list[bytes]:
         """The rest of the name of each system key that starts with ``prefix``."""
         return [name.removeprefix(prefix) for name in self._system if name.startswith(prefix)]
 
-    def system_text(self, name: bytes) -> bytes | None:
+    def system_value(self, name: bytes) -> bytes | None:
         """The value of a system key; None if it is not set. See USER and the names after it."""
         text = self._system.get(name)
         assert not isinstance(text, str), "none is so long that it has blocks"
@@ -684,7 +692,7 @@ class KeyValueStore:
         row = self._system.row(name)
         return 0 if row is None else row[1]
 
-    def _set_system(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_system(self, keys: Keyspace, argv: Argv) -> Reply:
         """SYSTEM: compare-and-set a system key by its version. An empty value deletes it."""
         name, version, text = argv[1], int(argv[2]), argv[3]
         if self.system_version(name) != version:
@@ -693,66 +701,66 @@ class KeyValueStore:
             self._system.put(name, text)
         elif version:
             self._system.delete(name)
-        if name == HANDOVER:
-            self.handover = Handover.decode(text)
-        if name.startswith(USER) or name == HANDOVER:
+        if name == MIGRATION_KEY:
+            self.handover = MigrationState.decode(text)
+        if name.startswith(USER) or name == MIGRATION_KEY:
             self.users_revision = self.moment.revision
         if name == SETTINGS:
             self.settings_revision = self.moment.revision
         if name.startswith(SCRIPT):
-            self._note_script(name.removeprefix(SCRIPT), text)
-        if name == DATABASES_AGREED:
-            self._note_databases()
+            self._index_script(name.removeprefix(SCRIPT), text)
+        if name == DATABASE_COUNT:
+            self._load_database_count()
         if name == REPLICA_STREAM:
-            self._follow_stream(text)
+            self._update_replica_stream(text)
         if name == LIBRARIES and self.followers:  # replicas have them too
-            self._tell_followers(keys.number, argv, 1)
+            self._notify_command(keys.number, argv, 1)
         if name == CHANGES_KEPT and self.change_keeper is not None:
-            self.let_keep_changes(self.change_keeper)
-            tell([self.change_keeper], lambda each: each.on_other_state())
+            self.set_change_keeper(self.change_keeper)
+            notify_observers([self.change_keeper], lambda each: each.on_state_replaced())
         return 1
 
-    def _note_script(self, sha: bytes, text: bytes) -> None:
+    def _index_script(self, sha: bytes, text: bytes) -> None:
         self.scripts.pop(sha, None)
         if text:
             self.scripts[sha] = len(text)
 
-    def _note_databases(self) -> None:
-        self.databases.count = int(self.system_text(DATABASES_AGREED) or DATABASES)
+    def _load_database_count(self) -> None:
+        self.databases.count = int(self.system_value(DATABASE_COUNT) or DATABASES)
 
-    def _follow_stream(self, text: bytes) -> None:
+    def _update_replica_stream(self, text: bytes) -> None:
         """Start, end or add a heartbeat to the replica stream, after its system key has changed."""
         stream_id, *mark = text.split() or [b""]
         if mark and self.stream is not None:
-            self.stream.beat(StreamMark(*map(int, mark)))
+            self.stream.append_heartbeat(StreamMark(*map(int, mark)))
         elif not mark:  # a heartbeat begins none: this node does not know the offset
             self.stream = ReplicaStream(stream_id) if stream_id else None
             self.on_stream()
 
     # ---- Forwarded script requests (``kvstore/state/forwarded_scripts.py``) -------------------
 
-    def take_job_news(self) -> Sequence[JobAnswer] | None:
+    def take_script_results(self) -> Sequence[ScriptResult] | None:
         """The script results since the last call; None if there are no new results or requests."""
-        if not (self._has_new_jobs or self.job_answers):
+        if not (self._has_new_script_requests or self.job_answers):
             return None
-        answers, self.job_answers, self._has_new_jobs = self.job_answers, [], False
+        answers, self.job_answers, self._has_new_script_requests = self.job_answers, [], False
         return answers
 
-    def _job(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_script_request(self, keys: Keyspace, argv: Argv) -> Reply:
         _, name, text = argv
-        self._note_job(name, text)
+        self._set_script_request(name, text)
         return OK
 
-    def _note_job(self, name: bytes, text: bytes) -> None:
+    def _set_script_request(self, name: bytes, text: bytes) -> None:
         """Store a forwarded script request, or delete it if ``text`` is empty."""
-        self._set_aside(JOB + name, text)
+        self._set_system_keeping_revision(SCRIPT_REQUEST + name, text)
         if text:
             self.jobs[name] = text
-            self._has_new_jobs = True
+            self._has_new_script_requests = True
         else:
             del self.jobs[name]
 
-    def _set_aside(self, name: bytes, text: bytes) -> None:
+    def _set_system_keeping_revision(self, name: bytes, text: bytes) -> None:
         """Set a system key, or delete it if ``text`` is empty, without advancing the revision.
 
         A script that runs meanwhile has seen all keys as they still are, so it must not conflict.
@@ -764,138 +772,138 @@ class KeyValueStore:
             self._system.delete(name)
         self.moment.revision = revision
 
-    def _called(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_script_calls(self, keys: Keyspace, argv: Argv) -> Reply:
         """CALLED: record the calls of a script request whose ANSWER comes next."""
         if argv[1] in self.jobs:
-            self._job_calls[argv[1]] = argv[2]
+            self._script_calls[argv[1]] = argv[2]
         return OK
 
-    def _answer(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_script_answer(self, keys: Keyspace, argv: Argv) -> Reply:
         """ANSWER: complete a script request and execute its writes. A duplicate does nothing."""
         name = argv[1]
         if name not in self.jobs:
             return 0
         replies, written = decode_answer(argv)
-        calls = self._job_calls.pop(name, b"")
-        self._note_job(name, b"")
-        answer = JobAnswer(name, replies, self.applied_index + 1, bool(written), calls)
+        calls = self._script_calls.pop(name, b"")
+        self._set_script_request(name, b"")
+        answer = ScriptResult(name, replies, self.applied_index + 1, bool(written), calls)
         self.job_answers.append(answer)
         if written:
-            self._exec(keys, written)
+            self._execute_transaction(keys, written)
         return 1
 
     # ---- Unacknowledged pops (``kvstore/state/unacked_pops.py``) --------------- ------------------
 
-    def _deliver(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_deliver(self, keys: Keyspace, argv: Argv) -> Reply:
         name, request = argv[1], argv[2:]
-        function = function_of(request)
+        function = find_handler(request)
         assert function is not None
         reply = function(keys, request)
-        if reply is not None and (undo := opposite(request, reply)):
-            self._unread(keys, [b"UNREAD", name, *undo])
+        if reply is not None and (undo := undo_command(request, reply)):
+            self._record_unacked_pop(keys, [b"UNREAD", name, *undo])
         return reply
 
-    def _unread(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _record_unacked_pop(self, keys: Keyspace, argv: Argv) -> Reply:
         name, undo = argv[1], argv[2:]
-        self._set_aside(DELIVERY + name, encode_undo(keys.number, undo))
+        self._set_system_keeping_revision(DELIVERY + name, encode_undo(keys.number, undo))
         self.deliveries[name] = None
         return OK
 
-    def _delivered(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_delivered(self, keys: Keyspace, argv: Argv) -> Reply:
         for name in argv[1:]:
             if name in self.deliveries:
                 del self.deliveries[name]
-                self._set_aside(DELIVERY + name, b"")
+                self._set_system_keeping_revision(DELIVERY + name, b"")
         return OK
 
-    def _requeue(self, keys: Keyspace, argv: Argv) -> Reply:
-        text = self.system_text(DELIVERY + argv[1])
+    def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
+        text = self.system_value(DELIVERY + argv[1])
         if text is None:
             return 0
-        self._delivered(keys, argv)
+        self._apply_delivered(keys, argv)
         number, undo = decode_undo(text)
-        self._tell_transaction(begins=True)
-        for command, reply in put_back(self.databases[number], undo):
+        self._notify_transaction(begins=True)
+        for command, reply in requeue(self.databases[number], undo):
             if self._touched:
-                self._tell_followers(number, command, reply)
-        self._tell_transaction(begins=False)
+                self._notify_command(number, command, reply)
+        self._notify_transaction(begins=False)
         return 1
 
     # ---- Cluster level and clock - -------------------------------------------------------------
 
-    def require_program(self) -> None:
+    def check_version_supported(self) -> None:
         """Raise NewerProgramNeededError if the cluster level is above this version's.
 
         For a state that was loaded. Entries of the log are checked when they are applied.
         """
-        _require_program(self.agreement.level, self.agreement.version)
+        _check_level_supported(self.agreement.level, self.agreement.version)
 
-    def _agree(self, agreement: Agreement) -> None:
+    def _set_cluster_level(self, agreement: ClusterLevel) -> None:
         before, self.agreement = self.agreement, agreement
-        self._agreement_hash = agreement.hash
-        self.moment.agree(agreement.level, agreement.clock_offset_ms)
+        self._cluster_level_hash = agreement.hash
+        self.moment.set_cluster_settings(agreement.level, agreement.clock_offset_ms)
         self.sessions.keep_long_lists = agreement.level < BLOCKS_LEVEL
         if agreement.level > before.level == 1:
             for keys in (*self.databases, self._system):
-                keys.hash_cheaply()
+                keys.enable_crc_hash()
         if agreement.level >= BLOCKS_LEVEL > before.level:
             for keys in self.databases:
-                keys.keep_in_blocks()
+                keys.enable_string_blocks()
 
-    def _clock(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_clock(self, keys: Keyspace, argv: Argv) -> Reply:
         offset_ms = int(argv[1])
         if offset_ms < self.agreement.clock_offset_ms:
             for database in self.databases:
-                database.end_moments()  # by the new time they could be alive again
-        self._agree(self.agreement._replace(clock_offset_ms=offset_ms))
+                database.purge_unix_expiries()  # by the new time they could be alive again
+        self._set_cluster_level(self.agreement._replace(clock_offset_ms=offset_ms))
         return OK
 
-    def _level(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_level(self, keys: Keyspace, argv: Argv) -> Reply:
         level, version = int(argv[1]), argv[2].decode()
-        _require_program(level, version)
+        _check_level_supported(level, version)
         if level > self.agreement.level:
             if self.agreement.level == 1:
                 # At level 1 log indexes served as revisions and as ids of sessions. Another cluster
                 # may have the same ones.
-                self._end_sessions()
+                self._close_sessions()
                 self.moment.revision = self.moment.next_revision
             if level >= DRAWS_LEVEL:
                 # A script that ran at the old level has drawn other members: it must run again.
                 self.moment.revision = self.moment.next_revision
-            self._agree(self.agreement._replace(level=level, version=version))
+            self._set_cluster_level(self.agreement._replace(level=level, version=version))
         return OK
 
-    def _renew(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_renew(self, keys: Keyspace, argv: Argv) -> Reply:
         """RENEW: reset sessions, script requests and streams, as an earlier cluster's clients may live."""
-        self._end_sessions()
+        self._close_sessions()
         for name in [*self.jobs]:
-            self._note_job(name, b"")
+            self._set_script_request(name, b"")
         if self.handover is not None:  # these keys are here, wherever others have gone
-            self._set_aside(HANDOVER, b"")
+            self._set_system_keeping_revision(MIGRATION_KEY, b"")
             self.handover = None
         if self.system_version(REPLICA_STREAM):
             self._system.delete(REPLICA_STREAM)
-            self._follow_stream(b"")
+            self._update_replica_stream(b"")
         self.moment.revision = max(self.moment.revision, int(argv[1]))
-        tell(self.followers, lambda each: each.on_other_state())
+        notify_observers(self.followers, lambda each: each.on_state_replaced())
         return OK
 
-    def _end_sessions(self) -> None:
+    def _close_sessions(self) -> None:
         self.sessions.close_all()
         self.sessions.keep_digests = True
 
-    def _session(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_session(self, keys: Keyspace, argv: Argv) -> Reply:
         if argv[1].upper() == b"OPEN":
             if len(argv) > 2:
                 session_id = parse_int(argv[2])
             elif self.agreement.level == 1:
-                session_id = self._place
+                session_id = self._log_position
             else:
                 # The primary had just started, and did not know yet that the level is higher.
                 raise BusyError("the session has no id; try again")
-            self.sessions.open(session_id, self._take_place(), self.moment.now_ms)
+            self.sessions.open(session_id, self._next_session_position(), self.moment.now_ms)
             return session_id
-        check(argv)
+        validate(argv)
         try:
             self.sessions.close(parse_int(argv[2]))
         except NoSessionError:
@@ -903,49 +911,49 @@ class KeyValueStore:
         return 1
 
 
-def _keep(expected: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
-    if len(expected) >= EXPECTED_MAX:
+def _cache_put(expected: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
+    if len(expected) >= DECODE_CACHE_MAX:
         expected.clear()  # some were never committed, or their bytes have come twice
     if len(data) <= BATCH_BYTES_MAX:
         expected[data] = decoded
 
 
 def _weighted(keys: Keyspace | Blocks) -> tuple[int, Keyspace | Blocks]:
-    return 2 * keys.changes.rows_number + 1, keys
+    return 2 * keys.dirty.table_number + 1, keys
 
 
-def _changes_keys(argv: Argv, function: Function | None) -> bool:
+def _changes_keys(argv: Argv, function: CommandFunction | None) -> bool:
     """Whether a logged command changes data that is migrated. Expired keys are purged anyway."""
     if function is None:
         return argv[0] in (b"EXEC", b"DELIVER") or argv[:2] == [b"SYSTEM", LIBRARIES]
     return argv[0] != b"PURGE"
 
 
-def _refused(argv: Argv, handover: Handover) -> Reply:
+def _reply_during_migration(argv: Argv, migration: MigrationState) -> Reply:
     """The reply to a write that a migration forbids. Scripts run again, and then learn why."""
-    of_scripts = argv[0] == b"EXEC" and decode_exec(argv).basis is not None
-    return None if of_scripts else handover.refusal
+    of_scripts = argv[0] == b"EXEC" and decode_exec(argv).read_version is not None
+    return None if of_scripts else migration.error
 
 
 # The commands that concern more than the keys of one database.
-_WRITES: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], Reply]]] = {
-    b"EXEC": KeyValueStore._exec,
-    b"SESSION": KeyValueStore._session,
-    b"SYSTEM": KeyValueStore._set_system,
-    b"JOB": KeyValueStore._job,
-    b"CALLED": KeyValueStore._called,
-    b"ANSWER": KeyValueStore._answer,
-    b"DELIVER": KeyValueStore._deliver,
-    b"DELIVERED": KeyValueStore._delivered,
-    b"UNREAD": KeyValueStore._unread,
-    b"REQUEUE": KeyValueStore._requeue,
-    b"CLOCK": KeyValueStore._clock,
-    b"LEVEL": KeyValueStore._level,
-    b"RENEW": KeyValueStore._renew,
+_STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], Reply]]] = {
+    b"EXEC": KeyValueStore._execute_transaction,
+    b"SESSION": KeyValueStore._apply_session,
+    b"SYSTEM": KeyValueStore._apply_system,
+    b"JOB": KeyValueStore._apply_script_request,
+    b"CALLED": KeyValueStore._apply_script_calls,
+    b"ANSWER": KeyValueStore._apply_script_answer,
+    b"DELIVER": KeyValueStore._apply_deliver,
+    b"DELIVERED": KeyValueStore._apply_delivered,
+    b"UNREAD": KeyValueStore._record_unacked_pop,
+    b"REQUEUE": KeyValueStore._apply_requeue,
+    b"CLOCK": KeyValueStore._apply_clock,
+    b"LEVEL": KeyValueStore._apply_level,
+    b"RENEW": KeyValueStore._apply_renew,
 }
 
 
-def _require_program(level: int, version: str) -> None:
+def _check_level_supported(level: int, version: str) -> None:
     if level > PROGRAM.level:
         raise NewerProgramNeededError(
             f"the members have agreed on what version {version} knows, and this is version "

@@ -20,9 +20,15 @@ from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.protocol.arguments import parse_database
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import PLAIN, Envelope, Write, enclosed, in_words
+from kvstore.state.entry_payload import (
+    NO_ENVELOPE,
+    Envelope,
+    Write,
+    inline_envelope,
+    split_envelope,
+)
 from raft.core.entries import DATA_BYTES_MAX
 
 # Size limits of an EXEC. It must fit into one log entry, with a margin for the framing.
@@ -33,10 +39,10 @@ COMMANDS_BYTES_MAX: Final = DATA_BYTES_MAX - 2 * WATCHED_BYTES_MAX
 Watched = Mapping[tuple[int, bytes], int]
 
 
-class Queued(NamedTuple):
+class QueuedCommand(NamedTuple):
     """A command that waits for EXEC."""
 
-    command: Command
+    command: CommandSpec
     envelope: Envelope
     argv: Argv
 
@@ -53,20 +59,20 @@ class CommandQueue:
         """``check`` validates a database number; it comes from ``Databases``."""
         # An error stands for a command with invalid arguments: EXEC returns it as that command's
         # reply.
-        self.commands: list[Queued | KVError] = []
-        self.is_broken = False  # a command was refused
+        self.commands: list[QueuedCommand | KVError] = []
+        self.is_aborted = False  # a command was refused
         self._database = database  # selected for the next command
         self._check = check
         self.size_bytes = 0
 
-    def break_off(self) -> None:
+    def abort(self) -> None:
         """Make EXEC fail, and free the queued commands."""
-        self.is_broken = True
+        self.is_aborted = True
         self.commands.clear()
 
-    def add(self, command: Command | KVError, argv: Argv) -> None:
+    def add(self, command: CommandSpec | KVError, argv: Argv) -> None:
         """Queue a checked command, or the error for its arguments. Raises TooLargeError."""
-        if self.is_broken:
+        if self.is_aborted:
             return
         self.size_bytes += exec_bytes(argv)
         if self.size_bytes > COMMANDS_BYTES_MAX:
@@ -82,19 +88,21 @@ class CommandQueue:
             except BadRequestError as error:  # by EXEC there may be more databases
                 self.commands.append(error)
                 return
-        envelope = PLAIN
+        envelope = NO_ENVELOPE
         if command.is_for_store:
-            envelope, argv = enclosed(argv, self._database)
-        self.commands.append(Queued(command, envelope, argv))
+            envelope, argv = split_envelope(argv, self._database)
+        self.commands.append(QueuedCommand(command, envelope, argv))
 
-    def for_store(self) -> list[Queued]:
+    def store_commands(self) -> list[QueuedCommand]:
         """The commands that the store executes atomically. The rest concern the connection."""
         return [
-            each for each in self.commands if isinstance(each, Queued) and each.command.is_for_store
+            each
+            for each in self.commands
+            if isinstance(each, QueuedCommand) and each.command.is_for_store
         ]
 
 
-class Basis(NamedTuple):
+class ReadVersion(NamedTuple):
     """The version of the state that a script read. Its writes are valid only on that state."""
 
     revision: int
@@ -104,7 +112,7 @@ class Basis(NamedTuple):
 class LoggedExec(NamedTuple):
     """A decoded EXEC from the log."""
 
-    basis: Basis | None  # that the state must have; None: any
+    read_version: ReadVersion | None  # that the state must have; None: any
     watched: Sequence[tuple[int, bytes, int]]  # database, key, version
     commands: Sequence[Write]
 
@@ -120,13 +128,15 @@ def watched_bytes(watched: Iterable[tuple[int, bytes]]) -> int:
 
 
 def encode_exec(
-    commands: Iterable[Write], watched: Watched | None = None, basis: Basis | None = None
+    commands: Iterable[Write],
+    watched: Watched | None = None,
+    read_version: ReadVersion | None = None,
 ) -> list[bytes]:
     """Encode an EXEC that runs ``commands`` atomically unless a watched key has changed."""
-    argv = [b"EXEC", b"%d %d" % basis if basis else b"", b"%d" % len(watched or ())]
+    argv = [b"EXEC", b"%d %d" % read_version if read_version else b"", b"%d" % len(watched or ())]
     for (database, key), version in (watched or {}).items():
         argv += (b"%d" % database, key, b"%d" % version)
-    for command in map(in_words, commands):
+    for command in map(inline_envelope, commands):
         argv += (b"%d" % len(command), *command)
     return argv
 
@@ -134,12 +144,12 @@ def encode_exec(
 def decode_exec(argv: Argv) -> LoggedExec:
     """The inverse of ``encode_exec``."""
     count = int(argv[2])
-    basis = Basis(*map(int, argv[1].split())) if argv[1] else None
+    read_version = ReadVersion(*map(int, argv[1].split())) if argv[1] else None
     at = 3 + 3 * count
     watched = [(int(argv[i]), argv[i + 1], int(argv[i + 2])) for i in range(3, at, 3)]
     commands = []
     while at < len(argv):
         end = at + 1 + int(argv[at])
-        commands.append(enclosed(argv[at + 1 : end]))
+        commands.append(split_envelope(argv[at + 1 : end]))
         at = end
-    return LoggedExec(basis, watched, commands)
+    return LoggedExec(read_version, watched, commands)

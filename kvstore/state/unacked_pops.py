@@ -14,31 +14,31 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import decode_words, encode_words
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 
-class Courier(NamedTuple):
+class DeliveryOwner(NamedTuple):
     """The node process that is responsible for delivering an element to a client."""
 
     member_id: str
     boot_id: str
 
 
-def name_of(courier: Courier, number: int) -> bytes:
-    return b"%s %s %d" % (courier.member_id.encode(), courier.boot_id.encode(), number)
+def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
+    return b"%s %s %d" % (owner.member_id.encode(), owner.boot_id.encode(), number)
 
 
-def courier_of(name: bytes) -> Courier:
+def delivery_owner(name: bytes) -> DeliveryOwner:
     """Parse the owner from a delivery's name."""
-    return Courier(*name.decode().rsplit(" ", 2)[:2])
+    return DeliveryOwner(*name.decode().rsplit(" ", 2)[:2])
 
 
 def encode_undo(database: int, undo: Argv) -> bytes:
     """Encode the undo record that the state keeps for a delivery."""
-    return encode_words(0, [[b"%d" % database, *undo]])
+    return encode_argvs(0, [[b"%d" % database, *undo]])
 
 
 def decode_undo(text: bytes) -> tuple[int, Argv]:
     """The inverse of ``encode_undo``."""
-    _, [(database, *undo)] = decode_words(text)
+    _, [(database, *undo)] = decode_argvs(text)
     return int(database), undo

@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import Final
 
 from raft.apply.cluster_clock import ClusterClock
-from raft.apply.write_latency import Milestones
+from raft.apply.write_latency import LatencyTrace
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
@@ -59,8 +59,8 @@ class Applier:
         self._on_restored = on_restored
         self._on_halt = on_halt
         self.applied_index = machine.position.index
-        self.milestones = Milestones()
-        self.halt = ""  # why no more entries can be applied; "" while they can
+        self.latency_trace = LatencyTrace()
+        self.halt_reason = ""  # why no more entries can be applied; "" while they can
         self._stopping = self.is_aborted = False
         # Whether a thread owns the state machine, and whether another one is waiting for it.
         self._is_taken = False
@@ -71,7 +71,7 @@ class Applier:
         self._unfinished: Sequence[Entry] = ()
         # Notified when raft-applier has work; when the state machine goes to the thread that wants
         # it.
-        self._due = threading.Condition(lock)
+        self._work_available = threading.Condition(lock)
         self._handed_over = threading.Condition(lock)
 
     # ---- Threads raft-loop and raft-applier ----------------------------------------------------
@@ -79,7 +79,7 @@ class Applier:
     @property
     def has_work(self) -> bool:
         """Whether there are entries to apply and no thread is applying them."""
-        is_free = not (self._is_taken or self._is_slow or self.halt)
+        is_free = not (self._is_taken or self._is_slow or self.halt_reason)
         return is_free and self.applied_index < self._core.log.commit_index
 
     def apply_committed(self, *, may_take_long: bool = False) -> None:
@@ -91,7 +91,7 @@ class Applier:
         bytes_max = APPLY_BYTES_MAX if may_take_long else QUICK_BYTES_MAX
         while True:
             with self._lock:
-                if self._is_taken or self._stopping or self.halt:
+                if self._is_taken or self._stopping or self.halt_reason:
                     return
                 first = self.applied_index + 1
                 if first > self._core.log.commit_index:
@@ -102,10 +102,10 @@ class Applier:
                 entries = self._core.entries_to_apply(first, bytes_max)
                 is_slow = self._is_slow or (entries and len(entries[0].data) > bytes_max)
                 if not entries or (is_slow and not may_take_long):
-                    self._due.notify()
+                    self._work_available.notify()
                     return
                 self._is_taken = True
-            self.milestones.committed(entries[-1].index)
+            self.latency_trace.record_committed(entries[-1].index)
             self._apply(entries)
 
     def _apply(self, entries: Sequence[Entry]) -> None:
@@ -114,7 +114,7 @@ class Applier:
         machine, halt = self._machine, ""
         until_s = time.monotonic() + APPLY_S_MAX
         try:
-            if EntryKind.PART in map(_kind, entries):
+            if EntryKind.CHUNK in map(_kind, entries):
                 results = machine.parts.apply(entries, machine.apply, machine.stamped)
             else:
                 results = machine.apply(entries)
@@ -126,36 +126,36 @@ class Applier:
             self._unfinished = () if halt else entries[len(results) :][:1]
             entries = entries[: len(results)]
             if self._unfinished:
-                self._due.notify()
+                self._work_available.notify()
             elif self._is_wanted:
                 # Otherwise this thread would take it again first: under load, always.
                 self._is_wanted = False
                 self._handed_over.notify()
             else:
                 self._is_taken = False
-            self._follow_time_locked()
+            self._sync_clock_locked()
             if entries:
-                if self._core.leads and entries[-1].term == self._core.term:
-                    self._cluster_clock.lead(self._core.membership.full.voters)
+                if self._core.is_serving_leader and entries[-1].term == self._core.term:
+                    self._cluster_clock.become_authoritative(self._core.membership.full.voters)
                 self.applied_index = entries[-1].index
                 self._core.applied_to(self.applied_index)
                 self._on_applied(entries, results)
             if halt:
                 self._halt_locked(halt)
 
-    def _follow_time_locked(self) -> None:
+    def _sync_clock_locked(self) -> None:
         """Update the cluster clock from the timestamps of the applied entries."""
-        self._cluster_clock.reach(self._machine.last_stamp_ms)
+        self._cluster_clock.advance_to(self._machine.last_stamp_ms)
         self._cluster_clock.agreed_offset_ms = self._machine.clock_offset_ms
 
     def _halt_locked(self, why: str) -> None:
-        self.halt = why
+        self.halt_reason = why
         self._on_halt(why)
 
     def stop_locked(self) -> None:
         """Stop applying, and make ``run`` return."""
         self._stopping = True
-        self._due.notify_all()
+        self._work_available.notify_all()
 
     def abort_locked(self) -> None:
         """Block all further use of the state machine: a thread has failed, perhaps inside it."""
@@ -165,7 +165,7 @@ class Applier:
     # ---- Exclusive access to the state machine, to save or to replace its state ----- -----------
 
     @contextmanager
-    def alone(self) -> Iterator[None]:
+    def exclusive(self) -> Iterator[None]:
         """Acquire the state machine: no thread applies within this context. Raises StateError."""
         with self._lock:
             if self._is_taken:
@@ -180,7 +180,7 @@ class Applier:
         finally:
             with self._lock:
                 self._is_taken = False
-                self._due.notify()  # entries may have been committed meanwhile
+                self._work_available.notify()  # entries may have been committed meanwhile
 
     def restored_locked(self, index: int) -> None:
         """Record that the state machine has installed or loaded a snapshot at ``index``.
@@ -188,7 +188,7 @@ class Applier:
         Like an entry, a snapshot may require a newer version. The applier then halts.
         """
         self.applied_index = index
-        self._follow_time_locked()
+        self._sync_clock_locked()
         try:
             self._machine.require_program()
         except NewerProgramNeededError as error:
@@ -198,12 +198,12 @@ class Applier:
 
     # ---- Thread raft-applier -------------------------------------------------------------------
 
-    def run(self, upkeep: Callable[[], float]) -> None:
+    def run(self, cron: Callable[[], float]) -> None:
         """Apply the entries that other threads leave to this one, until stopped.
 
         Also calls ``cron`` periodically, which returns the seconds until it is due again.
         """
-        next_upkeep_s = 0.0
+        next_cron_s = 0.0
         # Another thread may still leave an unfinished entry to this one.
         while not (self.is_aborted or (self._stopping and not self._is_taken)):
             if self._unfinished:
@@ -214,15 +214,15 @@ class Applier:
                 first = self.applied_index + 1
                 # Beyond stable_index the disk may still hold entries that were replaced in memory.
                 last = min(self._core.log.commit_index, self._core.log.stable_index)
-                on_disk = not (self._is_taken or self.halt) and first <= last
+                on_disk = not (self._is_taken or self.halt_reason) and first <= last
                 if on_disk:
                     self._is_taken = True
                 else:
                     self._is_slow = False
                     if not self._unfinished:
-                        self._due.wait(max(0.0, next_upkeep_s - time.monotonic()))
+                        self._work_available.wait(max(0.0, next_cron_s - time.monotonic()))
             if on_disk:
                 self._apply(self._disk.read(first, last, APPLY_BYTES_MAX))
-            if time.monotonic() >= next_upkeep_s:
-                wait_s = upkeep()
-                next_upkeep_s = time.monotonic() + wait_s
+            if time.monotonic() >= next_cron_s:
+                wait_s = cron()
+                next_cron_s = time.monotonic() + wait_s

@@ -29,7 +29,7 @@ from raft.core.messages import ClockReport
 # A smaller step of a wall clock causes neither a log entry nor a message.
 STEP_MS: Final = 250
 # Clock skew that triggers a warning. It does no harm here, but may elsewhere.
-FAR_OFF_S: Final = 5
+SKEW_WARNING_S: Final = 5
 # A monotonic clock that keeps running during suspend. The second name is for macOS.
 _STEADY: Final = getattr(time, "CLOCK_BOOTTIME", None) or time.CLOCK_MONOTONIC_RAW
 
@@ -48,7 +48,7 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-class _Heard(NamedTuple):
+class _PeerClock(NamedTuple):
     """The latest report of a member."""
 
     wall_ms: float  # its wall clock minus our steady clock
@@ -75,9 +75,9 @@ class ClusterClock:
         self.agreed_offset_ms = offset_ms  # by the entries that have been applied
         # Cluster time minus the steady clock. While ``is_synchronized``, it only grows.
         self._ahead_ms = self._guess_ms()
-        self.is_sure = False
-        self._heard: dict[MemberId, _Heard] = {}
-        self._told_wall_ms = 0.0  # minus the steady clock, at the last report to the peers
+        self.is_synchronized = False
+        self._peer_clocks: dict[MemberId, _PeerClock] = {}
+        self._reported_wall_ms = 0.0  # minus the steady clock, at the last report to the peers
 
     def _guess_ms(self) -> float:
         return max(self._last_stamp_ms, self._wall() - self.agreed_offset_ms) - self._steady()
@@ -86,50 +86,50 @@ class ClusterClock:
         """The cluster time now. From any thread, without the lock."""
         return int(self._steady() + self._ahead_ms)
 
-    def reach(self, stamp_ms: int) -> None:
+    def advance_to(self, timestamp_ms: int) -> None:
         """Advance the clock to at least the timestamp of an applied entry."""
-        self._last_stamp_ms = max(self._last_stamp_ms, stamp_ms)
-        self._ahead_ms = max(self._ahead_ms, stamp_ms - self._steady())
+        self._last_stamp_ms = max(self._last_stamp_ms, timestamp_ms)
+        self._ahead_ms = max(self._ahead_ms, timestamp_ms - self._steady())
 
-    def hear(self, report: ClockReport) -> None:
+    def on_report(self, report: ClockReport) -> None:
         """Handle a peer's clock report."""
         steady = self._steady()
         # The sender read both clocks at one moment, so it does not matter how long the message
         # took.
-        offset_ms = report.wall_ms - report.cluster_ms if report.is_sure else None
-        self._heard[report.sender] = _Heard(report.wall_ms - steady, offset_ms)
-        if report.is_sure:
+        offset_ms = report.wall_ms - report.cluster_ms if report.is_synchronized else None
+        self._peer_clocks[report.sender] = _PeerClock(report.wall_ms - steady, offset_ms)
+        if report.is_synchronized:
             # If ours was a guess, it may have been ahead.
-            known = self._ahead_ms if self.is_sure else self._last_stamp_ms - steady
+            known = self._ahead_ms if self.is_synchronized else self._last_stamp_ms - steady
             self._ahead_ms = max(known, report.cluster_ms - steady)
-            self.is_sure = True
+            self.is_synchronized = True
 
-    def lead(self, voters: Iterable[MemberId]) -> None:
+    def become_authoritative(self, voters: Iterable[MemberId]) -> None:
         """Make this server's time the reference for the others.
 
         Call this only after the leader has applied its log: it depends on the timestamps and on
         ``agreed_offset_ms``.
         """
-        if not self.is_sure:
+        if not self.is_synchronized:
             steady = self._steady()
-            walls_ms = [self._heard[v].wall_ms for v in voters if v in self._heard]
+            walls_ms = [self._peer_clocks[v].wall_ms for v in voters if v in self._peer_clocks]
             guess_ms = median_low([self._wall() - steady, *walls_ms]) - self.agreed_offset_ms
             self._ahead_ms = max(self._last_stamp_ms - steady, guess_ms)
-            self.is_sure = True
+            self.is_synchronized = True
 
     def report(self, to: MemberId, term: int) -> ClockReport:
         """The report for another member."""
-        if not self.is_sure:
+        if not self.is_synchronized:
             self._ahead_ms = self._guess_ms()  # the wall clock may have been set since
         now_ms, wall = self.now_ms(), self._wall()
-        return ClockReport(self._member_id, to, term, now_ms, wall, self.is_sure)
+        return ClockReport(self._member_id, to, term, now_ms, wall, self.is_synchronized)
 
     def has_jumped(self) -> bool:
         """Whether the wall clock was stepped since this last returned True."""
         ahead_ms = self._wall() - self._steady()
-        if abs(ahead_ms - self._told_wall_ms) < STEP_MS:
+        if abs(ahead_ms - self._reported_wall_ms) < STEP_MS:
             return False
-        self._told_wall_ms = ahead_ms
+        self._reported_wall_ms = ahead_ms
         return True
 
     # ---- Unix time ----
@@ -140,27 +140,29 @@ class ClusterClock:
 
     def offsets_ms(self, members: Iterable[MemberId]) -> Mapping[MemberId, int]:
         """How far these members' wall clocks are ahead of cluster time, if that is known."""
-        found = {m: self._offset_of(self._heard[m]) for m in members if m in self._heard}
+        found = {
+            m: self._offset_of(self._peer_clocks[m]) for m in members if m in self._peer_clocks
+        }
         found[self._member_id] = self._wall() - self.now_ms()
         return found
 
-    def _offset_of(self, heard: _Heard) -> int:
-        if heard.offset_ms is not None:
-            return heard.offset_ms
+    def _offset_of(self, peer_clock: _PeerClock) -> int:
+        if peer_clock.offset_ms is not None:
+            return peer_clock.offset_ms
         # The peer only estimated cluster time, so use ours: its current value, because ours may
         # have been an estimate when the report arrived.
-        return round(heard.wall_ms - self._ahead_ms)
+        return round(peer_clock.wall_ms - self._ahead_ms)
 
-    def ahead_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
+    def skews_ms(self, members: Iterable[MemberId]) -> dict[MemberId, int]:
         """How far these members' wall clocks are ahead of the agreed Unix time, where known."""
         offsets_ms = self.offsets_ms(members)
         return {member_id: ms - self.agreed_offset_ms for member_id, ms in offsets_ms.items()}
 
     @property
-    def trouble(self) -> str:
+    def alarm(self) -> str:
         """A warning if this machine's wall clock is skewed; otherwise ""."""
-        ahead_s = self.ahead_ms([])[self._member_id] / 1000
-        if not self.is_sure or abs(ahead_s) < FAR_OFF_S:
+        ahead_s = self.skews_ms([])[self._member_id] / 1000
+        if not self.is_synchronized or abs(ahead_s) < SKEW_WARNING_S:
             return ""
         where = "ahead of" if ahead_s > 0 else "behind"
         return f"this machine's clock is {abs(ahead_s):.0f} s {where} the other members': set it"

@@ -30,13 +30,13 @@ from io import BytesIO
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
-from raft.core.chunks import Parts
+from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import APPLY_S_MAX, StateMachine
 from raft.core.version import PROTOCOL, VERSION
-from raft.storage.disk import sync_directory, write_new
+from raft.storage.disk import sync_directory, write_new_file
 
 log = logging.getLogger(__name__)
 
@@ -79,12 +79,12 @@ class Failure:
         self.error = error
 
 
-class _Saved(NamedTuple):
+class _SavedState(NamedTuple):
     """The content of the file."""
 
     position: Snapshot
     protocol: int
-    parts: Parts
+    chunks: ChunkAssembler
     data: bytes
 
 
@@ -98,18 +98,18 @@ class StateFile(StateMachine):
         self._lock = threading.Lock()
         self._holder: int | None = None  # the thread that has the lock
         self.position = Snapshot(0, 0, Membership(), 0)
-        self._protocol, self._parts = 1, Parts()
+        self._protocol, self._chunks = 1, ChunkAssembler()
         if self._path.exists():
             saved = _decode(self._path.read_bytes())
             self.position = saved.position
             self._load(saved)
         else:
             state.load(
-                self._saved()
+                self._serialize_state()
             )  # or a bug in these methods would crash all nodes at their first save
 
     @contextmanager
-    def held(self) -> Iterator[None]:
+    def locked(self) -> Iterator[None]:
         """Hold the lock for reading or changing the state."""
         with self._lock:
             self._holder = threading.get_ident()
@@ -123,29 +123,29 @@ class StateFile(StateMachine):
         if self._holder == threading.get_ident():
             raise RuntimeError("a Replica can't be called from its State, or from within read")
 
-    def _saved(self) -> bytes:
-        with self.held():
+    def _serialize_state(self) -> bytes:
+        with self.locked():
             data = self._state.save()
         if not isinstance(data, bytes | bytearray):
             raise TypeError(f"State.save has to return bytes, not {type(data).__name__}")
         return bytes(data)
 
-    def _load(self, saved: _Saved) -> None:
+    def _load(self, saved: _SavedState) -> None:
         self._state.load(saved.data)
-        self._protocol, self._parts = saved.protocol, saved.parts
+        self._protocol, self._chunks = saved.protocol, saved.chunks
 
     @property
     def protocol(self) -> int:
         return self._protocol
 
     @property
-    def parts(self) -> Parts:
-        return self._parts
+    def parts(self) -> ChunkAssembler:
+        return self._chunks
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         results: list[object] = []
         until_s = time.monotonic() + APPLY_S_MAX
-        with self.held():
+        with self.locked():
             for entry in entries:
                 if results and time.monotonic() > until_s:
                     break
@@ -160,17 +160,17 @@ class StateFile(StateMachine):
                     if int(entry.data) > PROTOCOL:
                         if results:
                             break  # it comes again, as the first
-                        raise NewerProgramNeededError(_too_new(int(entry.data)))
+                        raise NewerProgramNeededError(_protocol_too_new_message(int(entry.data)))
                     self._protocol = max(self._protocol, int(entry.data))
                 results.append(result)
         return results
 
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
-        data, protocol, parts = self._saved(), self._protocol, self._parts.saved()
+        data, protocol, chunks = self._serialize_state(), self._protocol, self._chunks.saved()
 
         def save() -> None:
             new = self._path.with_suffix(".new")
-            write_new(new, _encode(position, protocol, parts, data))
+            write_new_file(new, _encode(position, protocol, chunks, data))
             self._replace_with(new)
 
         return save
@@ -193,7 +193,7 @@ class StateFile(StateMachine):
     def install(self, data: bytes) -> None:
         """Install the received snapshot: rename its file into place, and load ``data``."""
         self._replace_with(self.received_path)
-        with self.held():
+        with self.locked():
             self._load(_decode(data))
 
 
@@ -232,7 +232,7 @@ class FileWriter:
         data = self._file.getvalue()
         position = _decode(data).position
         # Here, where a full disk only means that the state has to be sent again.
-        write_new(self._machine.received_path, [data])
+        write_new_file(self._machine.received_path, [data])
         return position
 
     def install(self) -> None:
@@ -242,22 +242,22 @@ class FileWriter:
         self._machine.received_path.unlink(missing_ok=True)
 
 
-def without_state(position: Snapshot) -> bytes:
+def encode_position_only(position: Snapshot) -> bytes:
     """Encode a state file that has a position but no data."""
     return b"".join(_encode(position, 1, (), b""))
 
 
-def _too_new(protocol: int) -> str:
+def _protocol_too_new_message(protocol: int) -> str:
     return (
         f"the members have agreed on protocol {protocol}, and version {VERSION} of raft speaks only "
         f"{PROTOCOL}: start the version that the others run"
     )
 
 
-def _encode(position: Snapshot, protocol: int, parts: Sequence[bytes], data: bytes) -> list[bytes]:
-    content = [] if protocol == 1 else [_PROTOCOL.pack(_MAGIC, protocol, len(parts))]
-    for part in parts:
-        content += _LENGTH.pack(len(part)), part
+def _encode(position: Snapshot, protocol: int, chunks: Sequence[bytes], data: bytes) -> list[bytes]:
+    content = [] if protocol == 1 else [_PROTOCOL.pack(_MAGIC, protocol, len(chunks))]
+    for chunk in chunks:
+        content += _LENGTH.pack(len(chunk)), chunk
     members = position.membership.encode()
     numbers = (position.index, position.term, position.membership_index, len(members))
     content += _POSITION.pack(*numbers), members, data
@@ -267,7 +267,7 @@ def _encode(position: Snapshot, protocol: int, parts: Sequence[bytes], data: byt
     return [checksum.digest(), *content]
 
 
-def _decode(file: bytes) -> _Saved:
+def _decode(file: bytes) -> _SavedState:
     """Raises StateError."""
     at = CHECKSUM_BYTES
     if file[:at] != blake2b(memoryview(file)[at:], digest_size=CHECKSUM_BYTES).digest():
@@ -277,13 +277,13 @@ def _decode(file: bytes) -> _Saved:
         _, protocol, count = _PROTOCOL.unpack_from(file, at)
         at += _PROTOCOL.size
     if protocol > PROTOCOL:
-        raise StateError(_too_new(protocol))
-    parts = []
+        raise StateError(_protocol_too_new_message(protocol))
+    chunks = []
     for _ in range(count):
         (length,) = _LENGTH.unpack_from(file, at)
         at += _LENGTH.size + length
-        parts.append(file[at - length : at])
+        chunks.append(file[at - length : at])
     index, term, membership_index, length = _POSITION.unpack_from(file, at)
     at += _POSITION.size + length
     position = Snapshot(index, term, Membership.decode(file[at - length : at]), membership_index)
-    return _Saved(position, protocol, Parts(parts), file[at:])
+    return _SavedState(position, protocol, ChunkAssembler(chunks), file[at:])

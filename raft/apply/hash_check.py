@@ -17,24 +17,24 @@ from raft.core.membership import MemberId, Membership
 from raft.core.messages import HashReport
 
 
-class StateAudit:
+class HashCheck:
     """One node's side of the state hash comparison."""
 
     def __init__(self, me: MemberId) -> None:
         self._me = me
-        self.trouble = ""  # why this node must not serve; set once
-        self.finding = ""  # on the leader: whose states differ
-        self.question: HashReport | None = None  # the leader's latest, not answered yet
+        self.halt_reason = ""  # why this node must not serve; set once
+        self.mismatch = ""  # on the leader: whose states differ
+        self.request: HashReport | None = None  # the leader's latest, not answered yet
         self._own = (0, 0)  # (index, hash) of this node's last request or reply
         self._answers: dict[
             MemberId, int
         ] = {}  # on the leader: hashes received for its last request
 
-    def ask(
+    def start_check(
         self, term: int, peers: Iterable[MemberId], index: int, state_hash: int
     ) -> list[HashReport]:
         """On the leader: start a check, and return the request for each peer."""
-        self.question = None
+        self.request = None
         self._own = (index, state_hash)
         self._answers = {self._me: state_hash}
         return [HashReport(self._me, peer, term, index, state_hash, False) for peer in peers]
@@ -44,15 +44,15 @@ class StateAudit:
 
         ``hash_there`` is None if it does not know the hash there any more.
         """
-        question = self.question
-        if question is None or question.applied_index > applied_index:
+        request = self.request
+        if request is None or request.applied_index > applied_index:
             return []
-        self.question = None
+        self.request = None
         if hash_there is None:
             return []
-        index = question.applied_index
+        index = request.applied_index
         self._own = (index, hash_there)
-        return [HashReport(self._me, question.sender, question.term, index, hash_there, False)]
+        return [HashReport(self._me, request.sender, request.term, index, hash_there, False)]
 
     def on_report(
         self, report: HashReport, membership: Membership, *, leads: bool
@@ -61,9 +61,9 @@ class StateAudit:
         if leads:
             return self._on_answer(report, membership.full)
         if report.is_verdict:
-            self._judge(report.applied_index, report.state_hash)
+            self._check_against_majority(report.applied_index, report.state_hash)
         else:
-            self.question = report
+            self.request = report
         return []
 
     def _on_answer(self, report: HashReport, membership: Membership) -> list[HashReport]:
@@ -73,17 +73,17 @@ class StateAudit:
         self._answers[report.sender] = report.state_hash
         if len(set(self._answers.values())) == 1:
             if len(self._answers) == len(membership.members):
-                self.finding = ""
+                self.mismatch = ""
             return []
         for value in set(self._answers.values()):
             if membership.has_quorum(m for m, answer in self._answers.items() if answer == value):
-                self._judge(index, value)
+                self._check_against_majority(index, value)
                 names = ", ".join(
                     member.node_id
                     for member in membership.members
                     if self._answers.get(member.member_id, value) != value
                 )
-                self.finding = f"the state of {names} differs from the majority's"
+                self.mismatch = f"the state of {names} differs from the majority's"
                 return [
                     HashReport(self._me, member.member_id, report.term, index, value, True)
                     for member in membership.members
@@ -96,7 +96,7 @@ class StateAudit:
             )
         return []
 
-    def _judge(self, index: int, state_hash: int) -> None:
+    def _check_against_majority(self, index: int, state_hash: int) -> None:
         if self._own[0] == index and self._own[1] != state_hash:
             self._stop_serving(
                 f"this node's state differs from the majority's at index {index}",
@@ -104,4 +104,4 @@ class StateAudit:
             )
 
     def _stop_serving(self, why: str, advice: str) -> None:
-        self.trouble = self.trouble or f"{why}: it no longer serves; {advice}"
+        self.halt_reason = self.halt_reason or f"{why}: it no longer serves; {advice}"

@@ -33,8 +33,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from raft.apply.file_state import FileReader, FileWriter, State, StateFile, without_state
-from raft.core.chunks import Parts
+from raft.apply.file_state import FileReader, FileWriter, State, StateFile, encode_position_only
+from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry
 from raft.core.membership import Snapshot
 
@@ -46,7 +46,7 @@ TAIL_ENTRIES_MAX: Final = 1_000_000
 POSITION_BYTES_MAX: Final = 1024 * 1024  # nearly all of it is the membership
 
 
-class _Nothing(State):
+class _EmptyState(State):
     """The state of a witness."""
 
     def apply(self, command: bytes) -> None:
@@ -61,14 +61,14 @@ class WitnessMachine(StateFile):
 
     def __init__(self, directory: Path) -> None:
         """Raises StateError or OSError."""
-        super().__init__(directory, _Nothing())
+        super().__init__(directory, _EmptyState())
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         return [None] * len(entries)
 
     @property
-    def parts(self) -> Parts:
-        return Parts()
+    def parts(self) -> ChunkAssembler:
+        return ChunkAssembler()
 
     def receive_snapshot(self) -> FileWriter:
         return _PositionWriter(self)
@@ -85,4 +85,4 @@ class _PositionWriter(FileWriter):
 
 def position_reader(position: Snapshot) -> FileReader:
     """The snapshot for a witness: the position without the state."""
-    return FileReader(without_state(position))
+    return FileReader(encode_position_only(position))

@@ -33,19 +33,19 @@ from enum import Enum, auto
 from itertools import takewhile
 from typing import Final
 
-from raft.core.entries import Entry, EntryKind, Part
+from raft.core.entries import Entry, EntryChunk, EntryKind
 
 # Total size of all incomplete writes. A write that would exceed it is refused. Part of the
 # protocol.
-BEGUN_BYTES_MAX: Final = 256 << 20
+INCOMPLETE_BYTES_MAX: Final = 256 << 20
 
 _HEADER: Final = struct.Struct(">BQII")
 _TIME: Final = struct.Struct(">Q")
 _DATA, _END, _DROP = range(3)
-NAME_BYTES: Final = _HEADER.size  # a prefix of this length is unique among buffered chunks
+CHUNK_KEY_BYTES: Final = _HEADER.size  # a prefix of this length is unique among buffered chunks
 
 
-class Outcome(Enum):
+class ChunkOutcome(Enum):
     """The result of applying a CHUNK entry that executes no command."""
 
     KEPT = auto()  # the chunk is buffered, or already was
@@ -56,39 +56,43 @@ class Outcome(Enum):
 # ---- Splitting ---------------------------------------------------------------------------------
 
 
-def cut(
-    write_id: int, commands: Sequence[bytes], long_bytes: int, part_bytes: int
-) -> tuple[Iterator[Part], list[bytes]]:
-    """Return the chunks of commands over ``long_bytes``, and the commands with end markers."""
+def split_commands(
+    write_id: int, commands: Sequence[bytes], long_bytes: int, chunk_bytes: int
+) -> tuple[Iterator[EntryChunk], list[bytes]]:
+    """Return the chunks of commands over ``chunk_threshold_bytes``, and the commands with end markers."""
     rest: list[bytes] = []
-    row: list[tuple[int, memoryview]] = []  # (offset, bytes) of each long command
+    stream: list[tuple[int, memoryview]] = []  # (offset, bytes) of each long command
     size_bytes = 0
     for command in commands:
         if len(command) <= long_bytes:
             rest.append(command)
             continue
-        rest.append(Part(_HEADER.pack(_END, write_id, size_bytes, len(command)) + _TIME.pack(0)))
-        row.append((size_bytes, memoryview(command)))
+        rest.append(
+            EntryChunk(_HEADER.pack(_END, write_id, size_bytes, len(command)) + _TIME.pack(0))
+        )
+        stream.append((size_bytes, memoryview(command)))
         size_bytes += len(command)
-    parts = (
-        Part(_HEADER.pack(_DATA, write_id, offset + at, size_bytes) + data[at : at + part_bytes])
-        for offset, data in row
-        for at in range(0, len(data), part_bytes)
+    chunks = (
+        EntryChunk(
+            _HEADER.pack(_DATA, write_id, offset + at, size_bytes) + data[at : at + chunk_bytes]
+        )
+        for offset, data in stream
+        for at in range(0, len(data), chunk_bytes)
     )
-    return parts, rest
+    return chunks, rest
 
 
-def with_time(part: Part, now_ms: int) -> Part:
+def with_timestamp(chunk: EntryChunk, now_ms: int) -> EntryChunk:
     """Set the timestamp of an end marker's command. Other chunks are returned unchanged."""
-    return Part(part[: _HEADER.size] + _TIME.pack(now_ms)) if part[0] == _END else part
+    return EntryChunk(chunk[: _HEADER.size] + _TIME.pack(now_ms)) if chunk[0] == _END else chunk
 
 
-def drop(write_id: int) -> Part:
+def drop_marker(write_id: int) -> EntryChunk:
     """The entry that frees the chunks of this write."""
-    return Part(_HEADER.pack(_DROP, write_id, 0, 0))
+    return EntryChunk(_HEADER.pack(_DROP, write_id, 0, 0))
 
 
-def check(data: bytes) -> None:
+def validate_chunk(data: bytes) -> None:
     """Raise ValueError unless ``data`` is valid for a CHUNK entry."""
     more_bytes = len(data) - _HEADER.size
     if more_bytes < 0:
@@ -103,102 +107,104 @@ def check(data: bytes) -> None:
 
 
 @dataclass(slots=True)
-class _Begun:
+class _IncompleteWrite:
     """A write of which some chunks have been applied."""
 
     size_bytes: int
     received_bytes: int = 0
-    parts: list[bytes] = field(default_factory=list)  # with their headers, as the log has them
+    chunks: list[bytes] = field(default_factory=list)  # with their headers, as the log has them
 
 
-class Parts:
+class ChunkAssembler:
     """Buffers chunks until their end marker. One thread applies; any may call ``progress``."""
 
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
         """Resume from the result of ``saved``. Raises ValueError if that is malformed."""
-        self._begun: dict[int, _Begun] = {}
+        self._incomplete: dict[int, _IncompleteWrite] = {}
         self._joined: Entry | None = (
             None  # cached while the state machine applies it in several calls
         )
         for data in saved:
-            check(data)
-            if data[0] != _DATA or self._take(data, None) is not Outcome.KEPT:
+            validate_chunk(data)
+            if data[0] != _DATA or self._on_applied(data, None) is not ChunkOutcome.KEPT:
                 raise ValueError("a chunk does not follow the one before it")
 
     def saved(self) -> list[bytes]:
         """All buffered chunks, to be saved with the state. Not copied. They may be sorted."""
-        return [data for begun in self._begun.values() for data in begun.parts]
+        return [data for write in self._incomplete.values() for data in write.chunks]
 
     def progress(self) -> dict[int, int]:
         """How many bytes of each write have come, by its id."""
-        return {each: begun.received_bytes for each, begun in self._begun.copy().items()}
+        return {each: write.received_bytes for each, write in self._incomplete.copy().items()}
 
     def apply(
         self,
         entries: Sequence[Entry],
         apply: Callable[[Sequence[Entry]], Sequence[object]],
-        stamped: Callable[[bytes, int], bytes],
+        set_timestamp: Callable[[bytes, int], bytes],
     ) -> Sequence[object]:
         """Apply a prefix of ``entries`` and return its results, using ``StateMachine``'s methods."""
         # An end needs all entries before it, so it is the first of a call (rule 3).
         others = takewhile(lambda entry: not _is_end(entry), entries[1:])
-        results = [*apply([self.joined(entries[0], stamped), *others])]
+        results = [*apply([self.reassemble(entries[0], set_timestamp), *others])]
         for at, (_, _, kind, data) in enumerate(entries[: len(results)]):
-            if kind is EntryKind.PART:
-                results[at] = self._take(data, results[at])
+            if kind is EntryKind.CHUNK:
+                results[at] = self._on_applied(data, results[at])
         return results
 
-    def joined(self, entry: Entry, stamped: Callable[[bytes, int], bytes]) -> Entry:
+    def reassemble(self, entry: Entry, set_timestamp: Callable[[bytes, int], bytes]) -> Entry:
         """The next entry as the state machine sees it: a complete end marker becomes its command."""
         if not _is_end(entry):
             return entry
         if self._joined is None:
             _, write_id, offset, size_bytes = _HEADER.unpack_from(entry.data)
-            if not self._is_whole(write_id):
+            if not self._is_complete(write_id):
                 return entry
             command = b"".join(
                 memoryview(data)[_HEADER.size :]
-                for data in self._begun[write_id].parts
+                for data in self._incomplete[write_id].chunks
                 if offset <= _HEADER.unpack_from(data)[2] < offset + size_bytes
             )
             if now_ms := _TIME.unpack_from(entry.data, _HEADER.size)[0]:
-                command = stamped(command, now_ms)
+                command = set_timestamp(command, now_ms)
             self._joined = entry._replace(kind=EntryKind.COMMAND, data=command)
         assert self._joined.index == entry.index
         return self._joined
 
-    def _is_whole(self, write_id: int) -> bool:
-        begun = self._begun.get(write_id)
-        return begun is not None and begun.received_bytes == begun.size_bytes
+    def _is_complete(self, write_id: int) -> bool:
+        write = self._incomplete.get(write_id)
+        return write is not None and write.received_bytes == write.size_bytes
 
-    def _take(self, data: bytes, result: object) -> object:
+    def _on_applied(self, data: bytes, result: object) -> object:
         """Update the buffers after an entry was applied, and return the proposer's result."""
         kind, write_id, offset, size_bytes = _HEADER.unpack_from(data)
         if kind == _DATA:
-            return self._keep(data, write_id, offset, size_bytes)
+            return self._buffer_chunk(data, write_id, offset, size_bytes)
         if kind == _END:
             self._joined = None
-            if not self._is_whole(write_id):
-                return Outcome.MISSING
-            if offset + size_bytes < self._begun[write_id].size_bytes:
+            if not self._is_complete(write_id):
+                return ChunkOutcome.MISSING
+            if offset + size_bytes < self._incomplete[write_id].size_bytes:
                 return result  # more of its commands follow
-        self._begun.pop(write_id, None)
+        self._incomplete.pop(write_id, None)
         return result
 
-    def _keep(self, data: bytes, write_id: int, offset: int, size_bytes: int) -> Outcome:
-        begun = self._begun.get(write_id)
-        if begun is None:
-            taken_bytes = sum(each.size_bytes for each in self._begun.values())
-            if offset or taken_bytes + size_bytes > BEGUN_BYTES_MAX:
-                return Outcome.REFUSED
-            begun = self._begun[write_id] = _Begun(size_bytes)
-        if offset > begun.received_bytes or size_bytes != begun.size_bytes:
-            return Outcome.REFUSED
-        if offset == begun.received_bytes:
-            begun.parts.append(data)
-            begun.received_bytes += len(data) - _HEADER.size
-        return Outcome.KEPT
+    def _buffer_chunk(
+        self, data: bytes, write_id: int, offset: int, size_bytes: int
+    ) -> ChunkOutcome:
+        write = self._incomplete.get(write_id)
+        if write is None:
+            taken_bytes = sum(each.size_bytes for each in self._incomplete.values())
+            if offset or taken_bytes + size_bytes > INCOMPLETE_BYTES_MAX:
+                return ChunkOutcome.REFUSED
+            write = self._incomplete[write_id] = _IncompleteWrite(size_bytes)
+        if offset > write.received_bytes or size_bytes != write.size_bytes:
+            return ChunkOutcome.REFUSED
+        if offset == write.received_bytes:
+            write.chunks.append(data)
+            write.received_bytes += len(data) - _HEADER.size
+        return ChunkOutcome.KEPT
 
 
 def _is_end(entry: Entry) -> bool:
-    return entry.kind is EntryKind.PART and entry.data[0] == _END
+    return entry.kind is EntryKind.CHUNK and entry.data[0] == _END

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Final
 
-from raft.core.messages import ANY_PROGRAM, Program
+from raft.core.messages import DEFAULT_VERSION, PeerVersion
 from raft.core.ready import RaftConfig
 
 TICK_S: Final = 0.01
@@ -42,7 +42,7 @@ class NodeConfig:
     async_replication: bool = False
     lease_reads: bool = False
     log_bytes_max: int = 64 * 1024 * 1024
-    program: Program = ANY_PROGRAM
+    program: PeerVersion = DEFAULT_VERSION
 
     def in_ticks(self) -> RaftConfig:
         """Convert to the core's config. Raises ValueError if the timeouts are inconsistent."""

@@ -36,17 +36,17 @@ from raft.core.election_timer import ElectionTimer
 from raft.core.entries import Entry, EntryKind, HardState, kind_of
 from raft.core.errors import BusyError, NoLeaderError, NotLeaderError
 from raft.core.leadership import Leadership, ProgressState
-from raft.core.learners import due_change
+from raft.core.learners import next_learner_change
 from raft.core.log import RaftLog
 from raft.core.membership import Member, MemberId, Membership, MembershipLog, Snapshot
 from raft.core.messages import (
     AppendEntries,
     AppendReply,
+    DiskSpace,
     ImpossibleMessageError,
+    LegacyChunk,
+    LegacyChunkReply,
     Message,
-    PayloadPiece,
-    PayloadReply,
-    Room,
     SnapshotChunk,
     SnapshotOutcome,
     SnapshotReply,
@@ -86,7 +86,7 @@ class RaftCore:
         self.role = Role.FOLLOWER
         self.leader_id: MemberId | None = None
         self._votes: dict[MemberId, bool] = {}  # of the present campaign
-        self._needs_all = False  # every voter has to grant its pre-vote, not just a majority
+        self._needs_unanimous = False  # every voter has to grant its pre-vote, not just a majority
         self._memberships = MembershipLog(member_id, memberships)
         self.membership = self._memberships.latest
         self._has_vote = self.membership.is_voter(member_id)
@@ -95,11 +95,11 @@ class RaftCore:
             self._timer.timeout_ticks = 1  # no other leader can be alive: work at once
         # The driver sets these two: whether this server is fit to lead, and what its disk has left.
         self.may_campaign = True
-        self.room = Room.PLENTY
-        self._notices: list[str] = []
-        self.leadership = Leadership(member_id, config, log, self._notices)
+        self.disk_space = DiskSpace.PLENTY
+        self._log_events: list[str] = []
+        self.leadership = Leadership(member_id, config, log, self._log_events)
         self.leaders_commit_index = 0  # as last received by this follower
-        self.has_refused = False  # its log does not match the leader's yet
+        self.rejected_last_append = False  # its log does not match the leader's yet
         # Left from earlier leaderships: how far the last one had committed, and its term. A
         # server that voted for itself before it was started may have led.
         self.led_commit_index = 0
@@ -119,36 +119,38 @@ class RaftCore:
         elif self._timer.tick():
             # Even if no campaign follows: a silent leader no longer blocks votes (thesis 4.2.3).
             self.leader_id = None
-            if not self._memberships.may_stand(self.log.commit_index):
+            if not self._memberships.may_campaign(self.log.commit_index):
                 if not self.is_removed:
-                    self._ask_voters(pre_vote=True)  # for a sign of life; the answer elects no one
+                    self._request_votes(
+                        pre_vote=True
+                    )  # for a sign of life; the answer elects no one
             elif self.may_campaign:
                 self._campaign(pre_vote=True)
-        elif self._timer.asks_all() and self.may_campaign and self._has_vote:
-            self._campaign(pre_vote=True, needs_all=True)
+        elif self._timer.tick_startup() and self.may_campaign and self._has_vote:
+            self._campaign(pre_vote=True, unanimous=True)
 
     def _tick_leader(self) -> None:
         self.leadership.tick()
-        if not self.membership.has_quorum(self.leadership.answering):
+        if not self.membership.has_quorum(self.leadership.active_members):
             # Check-quorum: clients must not wait for a leader that is cut off (thesis 6.2).
             self._become_follower(self.term, None)
             return
         if self.is_witness:
-            self._go_on_with_transfer()
+            self._continue_transfer()
         elif self._may_change_membership:
-            self.leadership.forget_outsiders(self._memberships.latest_index)
-            if (changed := due_change(self.leadership)) is not None:
+            self.leadership.expire_non_members(self._memberships.latest_index)
+            if (changed := next_learner_change(self.leadership)) is not None:
                 self._propose_membership(changed)
 
-    def hear_bytes(self, member_id: MemberId) -> bool:
+    def on_partial_message(self, member_id: MemberId) -> bool:
         """Count a partly received message as a sign of life. True if it is from the leader."""
-        self.leadership.hear(member_id)
+        self.leadership.mark_active(member_id)
         if self.role is not Role.FOLLOWER or self.leader_id != member_id:
             return False
-        self._timer.put_off()
+        self._timer.reset_elapsed()
         return True
 
-    def leader_died(self, member_id: MemberId) -> None:
+    def on_leader_died(self, member_id: MemberId) -> None:
         """Handle evidence that this member's process is dead, not merely silent.
 
         If it was the leader, this server campaigns soon, and grants votes to others again. Wrong
@@ -159,7 +161,7 @@ class RaftCore:
             others = set(self.membership.full.voters) - {member_id}
             # A witness comes last: it could only hand the leadership on.
             rank = sum(self.is_witness or other < self.member_id for other in others)
-            self._timer.leader_died(rank)
+            self._timer.on_leader_died(rank)
 
     # ---- Messages ------------------------------------------------------------------------------
 
@@ -180,10 +182,10 @@ class RaftCore:
                 self._on_vote_request(message)
             case VoteReply():
                 self._on_vote_reply(message)
-            case SnapshotChunk() | PayloadPiece():
-                self._hear_leader(message.sender)
-            case SnapshotReply() | PayloadReply():
-                self.leadership.hear(message.sender)
+            case SnapshotChunk() | LegacyChunk():
+                self._on_leader_contact(message.sender)
+            case SnapshotReply() | LegacyChunkReply():
+                self.leadership.mark_active(message.sender)
             case TimeoutNow():
                 self._on_timeout_now()
             case _:
@@ -192,14 +194,14 @@ class RaftCore:
     def _accept_newer_term(self, message: Message) -> bool:
         """Adopt the message's newer term where the rules allow. False: ignore the message."""
         match message:
-            case VoteRequest() if self._hears_leader and not message.transfer:
+            case VoteRequest() if self._has_live_leader and not message.transfer:
                 # A leader that works must not be disturbed (thesis 4.2.3). The server that asks may
                 # have been removed without knowing it.
-                self.leadership.tell_outsider(message.sender)
+                self.leadership.replicate_to_non_member(message.sender)
                 return False
             case VoteRequest(pre_vote=True) | VoteReply(pre_vote=True, granted=True):
                 return True  # a pre-vote's term is hypothetical; ours stays
-            case AppendEntries() | SnapshotChunk() | PayloadPiece():
+            case AppendEntries() | SnapshotChunk() | LegacyChunk():
                 self._become_follower(message.term, message.sender)
             case _:
                 self._become_follower(message.term, None)
@@ -213,7 +215,7 @@ class RaftCore:
         return self._timer.elapsed_ticks if member_id == self.leader_id else None
 
     @property
-    def _hears_leader(self) -> bool:
+    def _has_live_leader(self) -> bool:
         if self.role is Role.LEADER:
             return True
         return (
@@ -227,7 +229,7 @@ class RaftCore:
         Answers from an older term are ignored: what they say may no longer be true of this term.
         """
         match message:
-            case AppendEntries() | SnapshotChunk() | PayloadPiece():
+            case AppendEntries() | SnapshotChunk() | LegacyChunk():
                 # Only the term, not the round. By now the sender may lead our term, and would take
                 # a round of its earlier leadership for one of this (thesis 6.4).
                 self._messages.append(
@@ -247,19 +249,19 @@ class RaftCore:
             self._timer.restart()
             self.led_commit_index = self.log.commit_index
             # The driver fails the pending writes and reads.
-            self.leadership = Leadership(self.member_id, self.config, self.log, self._notices)
+            self.leadership = Leadership(self.member_id, self.config, self.log, self._log_events)
         self.role = Role.FOLLOWER
         self.leader_id = leader_id
         self._votes = {}
 
-    def _campaign(self, *, pre_vote: bool, transfer: bool = False, needs_all: bool = False) -> None:
+    def _campaign(self, *, pre_vote: bool, transfer: bool = False, unanimous: bool = False) -> None:
         """Ask for votes. With ``pre_vote`` only ask whether an election could be won (thesis 9.6).
 
         Without pre-vote, a partitioned server would come back with a higher term and depose a
         healthy leader. With ``unanimous``, a single voter can prevent the election.
         """
         self._votes = {}
-        self._needs_all = needs_all
+        self._needs_unanimous = unanimous
         self.leader_id = None
         if pre_vote:
             self.role = Role.PRE_CANDIDATE
@@ -274,10 +276,10 @@ class RaftCore:
             # Unlike a vote for another server, this does not reset the timer. If messages are slow
             # and bursty, two candidates would restart their timers together, again and again, and
             # split the vote.
-            self._timer.voted()
-        self._ask_voters(pre_vote=pre_vote, transfer=transfer)
+            self._timer.on_voted()
+        self._request_votes(pre_vote=pre_vote, transfer=transfer)
 
-    def _ask_voters(self, *, pre_vote: bool, transfer: bool = False) -> None:
+    def _request_votes(self, *, pre_vote: bool, transfer: bool = False) -> None:
         for voter in self.membership.voters:
             if voter != self.member_id:
                 self._messages.append(
@@ -296,14 +298,14 @@ class RaftCore:
         up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)
         if message.pre_vote:
             # The answer changes nothing here: not the term, the vote or the timer.
-            granted = up_to_date and message.term > self.term and not self._hears_leader
+            granted = up_to_date and message.term > self.term and not self._has_live_leader
         else:
             granted = up_to_date and self.voted_for in (None, message.sender)
             granted = granted and self.leader_id is None
             if granted:
                 self.voted_for = message.sender
-                self._timer.put_off()
-                self._timer.voted()
+                self._timer.reset_elapsed()
+                self._timer.on_voted()
         self._answer_vote(message, granted=granted)
 
     def _answer_vote(self, request: VoteRequest, *, granted: bool) -> None:
@@ -324,7 +326,7 @@ class RaftCore:
 
     def _count_vote(self, voter: MemberId, granted: bool) -> None:
         self._votes[voter] = granted  # by voter, so that a repeated answer counts once
-        if self._needs_all and not all(map(self._votes.get, self.membership.voters)):
+        if self._needs_unanimous and not all(map(self._votes.get, self.membership.voters)):
             return  # a leader may live; all are asked again soon
         if self.membership.has_quorum(m for m, yes in self._votes.items() if yes):
             if self.role is Role.PRE_CANDIDATE:
@@ -340,16 +342,16 @@ class RaftCore:
         self.role = Role.LEADER
         self._led_term = self.term
         self.leader_id = self.member_id
-        self._timer.election_won()
+        self._timer.on_election_won()
         self.leadership = Leadership(
             self.member_id,
             self.config,
             self.log,
-            self._notices,
+            self._log_events,
             self.term,
             is_witness=self.is_witness,
         )
-        self.leadership.follow(self.membership)
+        self.leadership.set_membership(self.membership)
         # A leader can only commit earlier entries together with one of its own term (paper 5.4.2),
         # and reads wait for that too (thesis 6.4). So append one now.
         self._append(EntryKind.NOOP, [b""])
@@ -367,23 +369,23 @@ class RaftCore:
         return None if serving_id is None else self.membership.get(serving_id)
 
     @property
-    def leads(self) -> bool:
+    def is_serving_leader(self) -> bool:
         """Whether this server is the leader and serves requests, which a witness does not."""
         return self.role is Role.LEADER and not self.is_witness
 
-    def not_leader(self) -> NotLeaderError | NoLeaderError:
+    def not_leader_error(self) -> NotLeaderError | NoLeaderError:
         """The error for callers that take this server for the leader."""
         leader = self.leader
         if leader is None or leader.member_id == self.member_id:
             return NoLeaderError()
         return NotLeaderError(leader)
 
-    def give_way(self) -> None:
+    def step_down_temporarily(self) -> None:
         """Stop leading. This server may be elected again."""
         if self.role is Role.LEADER:
             self._become_follower(self.term, None)
 
-    def step_down(self) -> None:
+    def step_down_permanently(self) -> None:
         """Stop leading, and do not stand again: this server's state machine can't be trusted."""
         self.may_campaign = False
         if self.role is not Role.FOLLOWER:
@@ -391,26 +393,26 @@ class RaftCore:
 
     # ---- Replication, the follower's side (paper 5.3) ------------------------------------------
 
-    def _hear_leader(self, sender: MemberId) -> None:
+    def _on_leader_contact(self, sender: MemberId) -> None:
         if self.leader_id not in (None, sender):
             raise ImpossibleMessageError(f"two leaders in term {self.term}")
         if self.role is not Role.FOLLOWER or self.leader_id is None:
             self._become_follower(self.term, sender)
-        self._timer.leader_lives()
+        self._timer.on_leader_contact()
 
     def _on_append(self, message: AppendEntries) -> None:
-        self._hear_leader(message.sender)
+        self._on_leader_contact(message.sender)
         self.leaders_commit_index = max(self.leaders_commit_index, message.commit_index)
         log = self.log
         base = log.first_index - 1
         if message.prev_index >= base and message.prev_term < log.term_at(base):
             raise ImpossibleMessageError(f"a leader whose log differs at {base}, a committed entry")
-        self.has_refused = not log.matches(message.prev_index, message.prev_term)
-        if self.has_refused:
+        self.rejected_last_append = not log.matches(message.prev_index, message.prev_term)
+        if self.rejected_last_append:
             index = log.last_index_up_to_term(message.prev_index, message.prev_term)
-            self._refuse_append(message, index, log.term_at(index))
+            self._reject_append(message, index, log.term_at(index))
             return
-        self._merge(message.entries)
+        self._merge_entries(message.entries)
         # The logs are known to match up to here. Our later entries may differ from the leader's, so
         # they are not committed, whatever the leader's commit index says (paper figure 2).
         last_verified = message.prev_index + len(message.entries)
@@ -424,11 +426,11 @@ class RaftCore:
                     success=True,
                     match_index=last_verified,
                     round=message.round,
-                    room=self.room,
+                    disk_space=self.disk_space,
                 )
             )
 
-    def _merge(self, entries: Sequence[Entry]) -> None:
+    def _merge_entries(self, entries: Sequence[Entry]) -> None:
         """Add what is new, and truncate only if an entry conflicts.
 
         An old message may arrive late. To truncate after its entries would take back newer ones,
@@ -449,12 +451,12 @@ class RaftCore:
     def _truncate_from(self, index: int) -> None:
         count = self.log.last_index - index + 1
         self.truncated_count += count
-        self._notices.append(f"rolled back entries={count}")
+        self._log_events.append(f"rolled back entries={count}")
         self.log.truncate_from(index)
         self._memberships.truncate_from(index)
         self._use_latest_membership()
 
-    def _refuse_append(self, request: AppendEntries, hint_index: int, hint_term: int) -> None:
+    def _reject_append(self, request: AppendEntries, hint_index: int, hint_term: int) -> None:
         self._messages.append(
             AppendReply(
                 sender=self.member_id,
@@ -466,7 +468,7 @@ class RaftCore:
                 prev_index=request.prev_index,
                 hint_index=hint_index,
                 hint_term=hint_term,
-                room=self.room,
+                disk_space=self.disk_space,
             )
         )
 
@@ -477,9 +479,9 @@ class RaftCore:
 
         Raises NotLeaderError, NoLeaderError or BusyError; then nothing was appended.
         """
-        if not self.leads:
-            raise self.not_leader()
-        if self.leadership.heir is not None:
+        if not self.is_serving_leader:
+            raise self.not_leader_error()
+        if self.leadership.transferee is not None:
             raise NoLeaderError("the leadership is being handed over; try again")
         if self.leadership.is_full:
             raise BusyError("too many writes wait for a majority; try again")
@@ -493,7 +495,7 @@ class RaftCore:
             Entry(index, term, kind_of(data, kind), data)
             for index, data in enumerate(payloads, first)
         ]
-        self.leadership.appended(entries)
+        self.leadership.record_appended(entries)
         self._append_entries(entries)
         return first
 
@@ -507,7 +509,7 @@ class RaftCore:
     def _on_append_reply(self, message: AppendReply) -> None:
         if self.leadership.on_reply(message):
             self._advance_commit()
-            self._go_on_with_transfer()
+            self._continue_transfer()
 
     def _advance_commit(self) -> None:
         """Commit what a majority has on disk."""
@@ -520,14 +522,14 @@ class RaftCore:
             if not self._has_vote and self.membership_is_settled:
                 # This leader has removed itself, and was needed until that was committed (thesis
                 # 4.2.2). Another one need not wait for the election timeout.
-                if (heir := self.leadership.able_heir(None, ())) is not None:
-                    self._messages.append(TimeoutNow(self.member_id, heir, self.term))
+                if (transferee := self.leadership.pick_transferee(None, ())) is not None:
+                    self._messages.append(TimeoutNow(self.member_id, transferee, self.term))
                 self._become_follower(self.term, None)
 
     def _commit_to(self, index: int) -> None:
         if index > self.log.commit_index:
             self.log.commit_to(index)
-            self.leadership.committed(index)
+            self.leadership.record_committed(index)
 
     # ---- Reads (thesis 6.4) --------------------------------------------------------------------
 
@@ -536,8 +538,8 @@ class RaftCore:
 
         The read must also know that no other leader was elected by now: see ``raft/requests/read_index.py``.
         """
-        if not self.leads:
-            raise self.not_leader()
+        if not self.is_serving_leader:
+            raise self.not_leader_error()
         # A new leader's commit index may be behind the cluster's. But all that others have committed
         # stands before its own first entry.
         return max(self.log.commit_index, self.leadership.first_index)
@@ -569,19 +571,21 @@ class RaftCore:
         return self._propose_membership(changed)
 
     def _propose_membership(self, changed: Membership) -> int:
-        if not self.leads:
-            raise self.not_leader()
+        if not self.is_serving_leader:
+            raise self.not_leader_error()
         if not self._may_change_membership:
             raise BusyError("another change is in progress; try again")
         # Without a majority the change could neither be committed nor taken back.
-        answering = self.leadership.answering
+        answering = self.leadership.active_members
         if not changed.has_quorum(answering):
             count = len(set(answering).intersection(changed.voters))
             raise BusyError(
                 f"of the {len(changed.voters)} voters after this change only {count} answer now, "
                 f"and {changed.quorum} are needed; bring the others back first"
             )
-        if changed.witness_id is not None and not self.leadership.keeps_state(changed):
+        if changed.witness_id is not None and not self.leadership.has_up_to_date_full_voter(
+            changed
+        ):
             raise BusyError("no voter that would be left has all the data yet; wait until one has")
         return self._append(EntryKind.MEMBERSHIP, [changed.encode()])
 
@@ -596,7 +600,7 @@ class RaftCore:
         # leader may have begun a change of its own, and the majorities of the two need not meet
         # (thesis 4.1).
         may_change = self.committed_in_own_term and self.membership_is_settled
-        return may_change and self.leadership.heir is None
+        return may_change and self.leadership.transferee is None
 
     @property
     def is_removed(self) -> bool:
@@ -617,7 +621,7 @@ class RaftCore:
         self.membership = self._memberships.latest
         self._has_vote = self.membership.is_voter(self.member_id)
         if self.role is Role.LEADER:
-            self.leadership.follow(self.membership)
+            self.leadership.set_membership(self.membership)
 
     # ---- Leadership transfer (thesis 3.10) -----------------------------------------------------
 
@@ -630,23 +634,26 @@ class RaftCore:
         The driver knows which servers are ``unfit``: they would not stand. Raises NotLeaderError,
         NoLeaderError or BusyError.
         """
-        if not self.leads:
-            raise self.not_leader()
-        if not self.committed_in_own_term or self.leadership.heir is not None:
+        if not self.is_serving_leader:
+            raise self.not_leader_error()
+        if not self.committed_in_own_term or self.leadership.transferee is not None:
             raise BusyError("a change of leadership is under way; try again")
-        heir = self.leadership.able_heir(target, unfit)
-        if heir is None:
+        transferee = self.leadership.pick_transferee(target, unfit)
+        if transferee is None:
             raise BusyError("no other voter can take over now, or not the one that is named")
-        self.leadership.heir, self.leadership.heir_since_ticks = heir, self.leadership.now_ticks
-        self._go_on_with_transfer()
+        self.leadership.transferee, self.leadership.transfer_started_ticks = (
+            transferee,
+            self.leadership.now_ticks,
+        )
+        self._continue_transfer()
 
-    def _go_on_with_transfer(self) -> None:
+    def _continue_transfer(self) -> None:
         """Send TimeoutNow once everything is committed and the transferee has the whole log."""
         if self.is_witness:
-            if (successor := self.leadership.successor()) is not None:
+            if (successor := self.leadership.pick_witness_successor()) is not None:
                 self._messages.append(TimeoutNow(self.member_id, successor, self.term))
             return
-        target = self.leadership.heir
+        target = self.leadership.transferee
         if target is None or self.log.commit_index < self.log.last_index:
             return
         if self.leadership.progress[target].match_index == self.log.last_index:
@@ -659,7 +666,7 @@ class RaftCore:
     # ---- Snapshots (paper section 7) -----------------------------------------------------------
 
     @property
-    def may_drop_log(self) -> bool:
+    def may_compact_log(self) -> bool:
         """False on a witness while no full server leads: the others may need its whole log."""
         return not self.is_witness or self.serving_id is not None
 
@@ -667,14 +674,14 @@ class RaftCore:
         """The log on disk now begins at ``first_index``: a durable state covers what was before."""
         self.log.compact(first_index)
         self._memberships.compact(first_index)
-        self.leadership.compacted()
+        self.leadership.on_compacted()
 
     def membership_at(self, index: int) -> tuple[int, Membership]:
         """Return (index of its entry, membership) as of the committed ``index``, for a snapshot."""
         assert self.log.first_index - 1 <= index <= self.log.commit_index
         return self._memberships.at(index)
 
-    def answer_chunk(
+    def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
         """Answer the leader with the next Ready, so that what the answer rests on is durable.
@@ -714,7 +721,7 @@ class RaftCore:
                 # It accepted these entries as leader, without reaching a majority. The next leader
                 # may have committed some of them, so they may be part of the snapshot.
                 uncommitted = self.log.last_index - commit_index
-                self._notices.append(f"rolled back entries={uncommitted} at most")
+                self._log_events.append(f"rolled back entries={uncommitted} at most")
             self.log.reset(index, term)
             self._log_base = (index, term)
             self._memberships.truncate_from(index + 1)
@@ -739,7 +746,7 @@ class RaftCore:
         return self._ready_out is not None
 
     @property
-    def may_answer_at_once(self) -> bool:
+    def is_term_durable(self) -> bool:
         """Whether the term is on disk, so that a message that claims nothing else may leave."""
         return self._saved_hard_state.term == self.term
 
@@ -767,10 +774,10 @@ class RaftCore:
             if self.role is Role.CANDIDATE and ready.hard_state == (self.term, self.member_id):
                 self._count_vote(self.member_id, True)
         if ready.entries:
-            self.log.written(ready.entries[-1])
+            self.log.stable_to(ready.entries[-1])
             if self.role is Role.LEADER:
                 self._advance_commit()
-                self._go_on_with_transfer()
+                self._continue_transfer()
 
     def entries_to_apply(self, first: int, bytes_max: int) -> tuple[Entry, ...] | None:
         """Committed entries from ``first`` on; None: read them from disk.
@@ -791,10 +798,10 @@ class RaftCore:
         assert index <= self.log.commit_index
         self.log.trim(index)
 
-    def take_notices(self) -> list[str]:
+    def take_log_events(self) -> list[str]:
         """Return and clear the messages for the operator's log."""
-        notices = self._notices[:]
-        self._notices.clear()
+        notices = self._log_events[:]
+        self._log_events.clear()
         return notices
 
     def check_invariants(self) -> None:

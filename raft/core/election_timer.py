@@ -55,7 +55,7 @@ class ElectionTimer:
         self.restart()
         return True
 
-    def asks_all(self) -> bool:
+    def tick_startup(self) -> bool:
         """Advance the startup phase by one tick. True if a unanimous pre-vote is due."""
         if self._start_ticks == 0:
             return False
@@ -67,7 +67,7 @@ class ElectionTimer:
         return True
 
     def _draw_pause(self) -> int:
-        shortest = self._config.ask_all_ticks
+        shortest = self._config.startup_prevote_ticks
         return self._rng.randint(shortest, 2 * shortest)
 
     def restart(self) -> None:
@@ -82,15 +82,15 @@ class ElectionTimer:
             low, high = min(low, wait + apart // 5), min(high, wait + apart // 2)
         self.timeout_ticks = self._rng.randint(low, high)
 
-    def put_off(self) -> None:
+    def reset_elapsed(self) -> None:
         """Restart the timer with the same timeout."""
         self.elapsed_ticks = 0
 
-    def voted(self) -> None:
+    def on_voted(self) -> None:
         """Delay the next startup pre-vote until the outcome of the vote just cast."""
         self._pause_ticks += self._config.vote_ticks
 
-    def leader_lives(self) -> None:
+    def on_leader_contact(self) -> None:
         self.elapsed_ticks = 0
         self._start_ticks = 0
         if self._attempts > 0:
@@ -98,13 +98,13 @@ class ElectionTimer:
             self._attempts = 0
             self.restart()
 
-    def leader_died(self, rank: int) -> None:
+    def on_leader_died(self, rank: int) -> None:
         """Shorten the timeout; ``rank`` other servers campaign before this one."""
         self._rank = rank
         self._attempts = DEAD_LEADER_ATTEMPTS_MAX
         self.restart()
 
-    def election_won(self) -> None:
+    def on_election_won(self) -> None:
         """Return to the usual timeout, for when this server stops leading."""
         self._attempts = 0
         self._start_ticks = 0

@@ -23,14 +23,14 @@ class EntryKind(IntEnum):
     NOOP = 1  # the first entry of each term (thesis 6.4, step 1)
     MEMBERSHIP = 2  # Membership.encode()
     MARK = 3  # identifies the origin of the next commands (``raft/requests/forwarding.py``)
-    PART = 4  # of a long command (``raft/core/chunks.py``)
+    CHUNK = 4  # of a long command (``raft/core/chunks.py``)
     PROTOCOL = 5  # in decimal digits: all members speak it (``raft/apply/file_state.py``)
 
 
-class Part(bytes):
+class EntryChunk(bytes):
     """The data of a CHUNK entry. Its type distinguishes it from commands in the same proposal."""
 
-    kind = EntryKind.PART
+    kind = EntryKind.CHUNK
 
 
 class AgreedProtocol(bytes):

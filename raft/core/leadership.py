@@ -41,7 +41,7 @@ from operator import attrgetter
 from raft.core.entries import Entry
 from raft.core.log import RaftLog, entry_bytes
 from raft.core.membership import Member, MemberId, Membership
-from raft.core.messages import AppendEntries, AppendReply, ImpossibleMessageError, Room
+from raft.core.messages import AppendEntries, AppendReply, DiskSpace, ImpossibleMessageError
 from raft.core.ready import EntriesOnDisk, RaftConfig, SnapshotDue
 
 # Appends with entries that may wait for their answer at one follower. While one waits, entries
@@ -87,13 +87,13 @@ class Progress:
         # starts no higher than match_index has lost data: an old copy of its directory was
         # restored, or its disk lied.
         self.matched_round = 0
-        self.has_lost = False
+        self.has_lost_entries = False
         # The newest round that it is asked to answer, that was sent, and that was answered.
         self.due_round = 0
         self.sent_round = 0
         self.acked_round = 0
         # Its free disk space, from its last reply.
-        self.room = Room.PLENTY
+        self.disk_space = DiskSpace.PLENTY
         # When it last answered, in ticks of this server.
         self.heard_ticks = now_ticks
         # For learners, see raft/core/learners.py: where the present round of catching up ends, when it
@@ -111,7 +111,7 @@ class Progress:
             return len(self._inflight) < INFLIGHT_MESSAGES_MAX
         return self.state is ProgressState.PROBE and not self.probe_sent
 
-    def may_send_news(self, commit_index: int) -> bool:
+    def needs_empty_append(self, commit_index: int) -> bool:
         """Whether an append without entries is due: for a new round, or a new commit index.
 
         A commit index counts only as far as the follower has the entries.
@@ -121,7 +121,7 @@ class Progress:
         known = self.next_index - 1
         return self.state is ProgressState.REPLICATE and min(commit_index, known) > self.sent_commit
 
-    def sent(self, prev_index: int, last_index: int, commit_index: int) -> None:
+    def record_sent(self, prev_index: int, last_index: int, commit_index: int) -> None:
         """Record that an append with the entries ``prev_index + 1 .. last_index`` is in flight."""
         self.sent_commit = max(self.sent_commit, min(commit_index, last_index))
         if self.state is ProgressState.PROBE:
@@ -130,7 +130,7 @@ class Progress:
             self.next_index = last_index + 1
             self._inflight.append(last_index)
 
-    def matched(self, index: int, present_round: int) -> bool:
+    def record_match(self, index: int, current_round: int) -> bool:
         """Record that the follower has everything up to ``index``. True if match_index advanced.
 
         Answers may arrive out of order, so an older one must not take match_index back.
@@ -139,7 +139,7 @@ class Progress:
             self._inflight.popleft()
         advanced = index > self.match_index
         if advanced:
-            self.matched_round = present_round
+            self.matched_round = current_round
         self.match_index = max(self.match_index, index)
         self.next_index = max(self.next_index, index + 1)
         if self.state is ProgressState.PROBE and index + 1 >= self.next_index:
@@ -161,7 +161,7 @@ class Progress:
         """Whether the driver is sending a snapshot to this follower."""
         return self.state is ProgressState.SNAPSHOT and not self.snapshot_due
 
-    def need_snapshot(self) -> None:
+    def become_snapshot(self) -> None:
         """Enter the SNAPSHOT state: our log no longer holds ``next_index``."""
         self.probe_from(self.next_index)
         self.state = ProgressState.SNAPSHOT
@@ -183,7 +183,7 @@ class Leadership:
         member_id: MemberId,
         config: RaftConfig,
         log: RaftLog,
-        notices: list[str],
+        log_events: list[str],
         term: int = 0,
         *,
         is_witness: bool = False,
@@ -193,7 +193,7 @@ class Leadership:
         self._is_witness = is_witness  # this server
         self.config = config
         self.log = log
-        self.notices = notices
+        self.log_events = log_events
         self.term = term
         self.first_index = log.last_index + 1  # of the first entry of this term
         self.membership = Membership()
@@ -209,24 +209,24 @@ class Leadership:
         self._read_round = self._wanted_round = 0
         # Followers that are no members: until when they get the log, and their match_index when
         # that was decided.
-        self._outsiders: dict[MemberId, tuple[int, int]] = {}
+        self._non_members: dict[MemberId, tuple[int, int]] = {}
         self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
         self._uncommitted_bytes = 0
-        self.heir: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
-        self.heir_since_ticks = 0
+        self.transferee: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
+        self.transfer_started_ticks = 0
         self._next_successor_ticks = 0  # when this witness may ask another server to take over
         # The commit index of one or two election timeouts ago, and the one that takes its place next.
         self._earlier_commits = log.commit_index, log.commit_index
 
     # ---- Uncommitted entries ----
 
-    def appended(self, entries: Sequence[Entry]) -> None:
+    def record_appended(self, entries: Sequence[Entry]) -> None:
         """Count newly appended entries as uncommitted."""
         size_bytes = sum(map(entry_bytes, entries))
         self._uncommitted.append((entries[-1].index, size_bytes))
         self._uncommitted_bytes += size_bytes
 
-    def committed(self, index: int) -> None:
+    def record_committed(self, index: int) -> None:
         """Stop counting the entries up to ``index`` as uncommitted."""
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
@@ -238,26 +238,26 @@ class Leadership:
 
     # ---- The set of followers ----
 
-    def follow(self, membership: Membership) -> None:
+    def set_membership(self, membership: Membership) -> None:
         """Replicate to these members from now on."""
         self.membership = membership
         for member in membership.members:
-            self._outsiders.pop(member.member_id, None)
+            self._non_members.pop(member.member_id, None)
             if member.member_id != self._member_id:
-                self._add(member.member_id)
+                self._add_follower(member.member_id)
         self._has_vote = membership.is_voter(self._member_id)
         self._voters = [self.progress[v] for v in membership.voters if v != self._member_id]
         for member_id in self.progress:
-            if membership.get(member_id) is None and member_id not in self._outsiders:
-                self._tell_longer(member_id)
+            if membership.get(member_id) is None and member_id not in self._non_members:
+                self._extend_non_member(member_id)
         self._start_read_round()  # the servers that have not answered may no longer be needed
 
-    def _add(self, member_id: MemberId) -> None:
+    def _add_follower(self, member_id: MemberId) -> None:
         if member_id not in self.progress:
             self.progress[member_id] = Progress(self.log.last_index + 1, self.now_ticks)
             self.progress[member_id].due_round = self.round
 
-    def tell_outsider(self, member_id: MemberId) -> None:
+    def replicate_to_non_member(self, member_id: MemberId) -> None:
         """Replicate to this server for a while, if it is not a member.
 
         It contacted us, so it either does not know that it was removed, or will be a member soon.
@@ -265,23 +265,23 @@ class Leadership:
         forever.
         """
         if self.term and self.membership.get(member_id) is None:
-            self._add(member_id)
-            self._tell_longer(member_id)
+            self._add_follower(member_id)
+            self._extend_non_member(member_id)
 
-    def _tell_longer(self, member_id: MemberId) -> None:
+    def _extend_non_member(self, member_id: MemberId) -> None:
         until_ticks = self.now_ticks + 2 * self.config.election_ticks_max
-        self._outsiders[member_id] = (until_ticks, self.progress[member_id].match_index)
+        self._non_members[member_id] = (until_ticks, self.progress[member_id].match_index)
 
-    def forget_outsiders(self, membership_index: int) -> None:
+    def expire_non_members(self, membership_index: int) -> None:
         """Stop replicating to non-members that had time to get the entry at ``membership_index``."""
-        for member_id, (until_ticks, match_before) in list(self._outsiders.items()):
+        for member_id, (until_ticks, match_before) in list(self._non_members.items()):
             progress = self.progress[member_id]
             if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
                 continue
             if match_before < progress.match_index < membership_index:
-                self._tell_longer(member_id)  # it is far behind, but gets closer
+                self._extend_non_member(member_id)  # it is far behind, but gets closer
             else:
-                del self._outsiders[member_id], self.progress[member_id]
+                del self._non_members[member_id], self.progress[member_id]
 
     # ---- Messages to a follower ----
 
@@ -289,7 +289,7 @@ class Leadership:
         """Begin the next round of heartbeats, for all followers."""
         self.round += 1
         self._round_began_ticks = self.now_ticks
-        self._ask_all()
+        self._include_all_in_round()
 
     def round_for_read(self) -> int:
         """The round that a read which arrives now has to wait for. It begins now, or soon."""
@@ -311,7 +311,7 @@ class Leadership:
         for progress in voters[: self.membership.quorum - self._has_vote]:
             progress.due_round = self.round
 
-    def _ask_all(self) -> None:
+    def _include_all_in_round(self) -> None:
         for progress in self.progress.values():
             progress.due_round = self.round
 
@@ -320,16 +320,16 @@ class Leadership:
         self.now_ticks += 1
         if not self.now_ticks % self.config.election_ticks_min:
             self._earlier_commits = self._earlier_commits[1], self.log.commit_index
-        if self.now_ticks - self.heir_since_ticks >= self.config.election_ticks_min:
-            self.heir = None  # the transfer timed out: resume (thesis 3.10)
+        if self.now_ticks - self.transfer_started_ticks >= self.config.election_ticks_min:
+            self.transferee = None  # the transfer timed out: resume (thesis 3.10)
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
         elif self.confirmed_round < self._round_at_tick:
-            self._ask_all()  # the ones that a read round has asked do not answer
+            self._include_all_in_round()  # the ones that a read round has asked do not answer
         self._round_at_tick = self.round
 
     def append_for(
-        self, member_id: MemberId, *, tells_commit: bool = True
+        self, member_id: MemberId, *, send_commit: bool = True
     ) -> AppendEntries | EntriesOnDisk | SnapshotDue | None:
         """The next append for this follower, with all entries accumulated for it.
 
@@ -346,7 +346,7 @@ class Leadership:
             if entries is None:
                 return EntriesOnDisk(progress.next_index, self.log.stable_index)
             return self._append(member_id, progress, entries)
-        if progress.may_send_news(self.log.commit_index if tells_commit else 0):
+        if progress.needs_empty_append(self.log.commit_index if send_commit else 0):
             return self._append(member_id, progress, ())
         if progress.snapshot_due:
             return SnapshotDue(progress.next_index)
@@ -378,7 +378,7 @@ class Leadership:
             return AppendEntries(self._member_id, member_id, self.term, 0, 0, (), 0, heartbeat)
         prev_index = progress.next_index - 1
         commit_index = self.log.commit_index
-        progress.sent(prev_index, prev_index + len(entries), commit_index)
+        progress.record_sent(prev_index, prev_index + len(entries), commit_index)
         return AppendEntries(
             sender=self._member_id,
             to=member_id,
@@ -390,9 +390,9 @@ class Leadership:
             round=heartbeat,
         )
 
-    def link_up(self, member_id: MemberId) -> None:
+    def on_connected(self, member_id: MemberId) -> None:
         """Handle a new connection to this follower: messages in flight on the old one are lost."""
-        self.tell_outsider(member_id)
+        self.replicate_to_non_member(member_id)
         progress = self.progress.get(member_id)
         if progress is None:
             return
@@ -405,25 +405,25 @@ class Leadership:
     def _probe_from(self, progress: Progress, next_index: int) -> None:
         progress.probe_from(next_index)
         if progress.next_index < self.log.first_index:
-            self._fall_short(progress)
+            self._on_entries_compacted(progress)
 
-    def _fall_short(self, progress: Progress) -> None:
+    def _on_entries_compacted(self, progress: Progress) -> None:
         """Handle a follower whose next entry is no longer in the log."""
         if self._is_witness:
             # It may yet install a state that the last leader has sent.
             progress.probe_from(self.log.first_index)
             progress.probe_sent = progress.is_stranded = True
         else:
-            progress.need_snapshot()
+            progress.become_snapshot()
 
     # ---- Snapshots (paper section 7) ----
 
-    def compacted(self) -> None:
+    def on_compacted(self) -> None:
         """After log compaction, schedule a snapshot for each follower that needs dropped entries."""
         first_index = self.log.first_index
         for progress in self.progress.values():
             if progress.next_index < first_index and progress.state is not ProgressState.SNAPSHOT:
-                self._fall_short(progress)
+                self._on_entries_compacted(progress)
 
     def snapshot_started(self, member_id: MemberId) -> None:
         """Record that a snapshot is being sent. Meanwhile ``append_for`` returns heartbeats."""
@@ -439,15 +439,15 @@ class Leadership:
             return
         if index is not None:
             assert index <= self.log.commit_index
-            progress.matched(index, self.round)
+            progress.record_match(index, self.round)
         if progress.state is ProgressState.SNAPSHOT:
             last = self.log.last_index if index is None else progress.match_index
             self._probe_from(progress, last + 1)
-        self.tell_outsider(member_id)
+        self.replicate_to_non_member(member_id)
 
     # ---- Answers of a follower ----
 
-    def hear(self, member_id: MemberId) -> None:
+    def mark_active(self, member_id: MemberId) -> None:
         """Record a sign of life from this follower."""
         if progress := self.progress.get(member_id):
             progress.heard_ticks = self.now_ticks
@@ -463,16 +463,16 @@ class Leadership:
         if reply.match_index > self.log.last_index or reply.round > self.round:
             raise ImpossibleMessageError("an answer to what was not sent")
         progress.heard_ticks = self.now_ticks
-        progress.room = reply.room
+        progress.disk_space = reply.disk_space
         progress.acked_round = max(progress.acked_round, reply.round)
         self._start_read_round()
         if reply.success:
-            return progress.matched(reply.match_index, self.round)
+            return progress.record_match(reply.match_index, self.round)
         if reply.prev_index <= progress.match_index:
             # The logs are known to agree there. Most often this refusal is older than that
             # knowledge.
             if reply.round > progress.matched_round:
-                self._note_loss(reply.sender, progress)
+                self._record_lost_entries(reply.sender, progress)
         elif progress.state is ProgressState.REPLICATE or (
             progress.state is ProgressState.PROBE and reply.prev_index == progress.next_index - 1
         ):
@@ -481,15 +481,15 @@ class Leadership:
             self._probe_from(progress, agreed + 1)
         return False
 
-    def _note_loss(self, member_id: MemberId, progress: Progress) -> None:
+    def _record_lost_entries(self, member_id: MemberId, progress: Progress) -> None:
         """Stop counting on a follower that has lost entries which it acknowledged.
 
         A server that forgets may vote for a leader that lacks committed entries. So this one gets
         no more entries in this leadership: its match_index stays, and every append is refused.
         """
-        if not progress.has_lost and (member := self.membership.get(member_id)) is not None:
-            progress.has_lost = True
-            self.notices.append(_loss(member))
+        if not progress.has_lost_entries and (member := self.membership.get(member_id)) is not None:
+            progress.has_lost_entries = True
+            self.log_events.append(_lost_entries_message(member))
 
     @property
     def majority_index(self) -> int:
@@ -514,7 +514,7 @@ class Leadership:
     # ---- Aggregates over all followers ----
 
     @property
-    def answering(self) -> list[MemberId]:
+    def active_members(self) -> list[MemberId]:
         """This leader, and the followers that it has heard within the minimum election timeout."""
         oldest = self.now_ticks - self.config.election_ticks_min
         heard = [m for m, progress in self.progress.items() if progress.heard_ticks > oldest]
@@ -525,9 +525,9 @@ class Leadership:
         """How many of the voters that answer may fail, with a majority left."""
         serving = [
             member_id
-            for member_id in self.answering
+            for member_id in self.active_members
             if self.membership.is_voter(member_id)
-            and (member_id == self._member_id or not self.progress[member_id].has_lost)
+            and (member_id == self._member_id or not self.progress[member_id].has_lost_entries)
         ]
         tolerated = len(serving) - self.membership.quorum
         if self.membership.witness_id is not None:
@@ -546,16 +546,16 @@ class Leadership:
     def _full_voters(self) -> list[MemberId]:
         """The other voters that answer, and have a state."""
         voters = self.membership.full.voters
-        return [each for each in self.answering if each != self._member_id and each in voters]
+        return [each for each in self.active_members if each != self._member_id and each in voters]
 
-    def keeps_state(self, changed: Membership) -> bool:
+    def has_up_to_date_full_voter(self, changed: Membership) -> bool:
         """Whether a full voter of ``changed`` has all committed entries. A witness drops them."""
         return any(
             each == self._member_id or self.progress[each].match_index >= self.log.commit_index
             for each in changed.full.voters
         )
 
-    def successor(self) -> MemberId | None:
+    def pick_witness_successor(self) -> MemberId | None:
         """On a witness: the voter to send TimeoutNow to, if one has the whole log.
 
         The log need not be committed: that may take a voter that needs a snapshot. If the transfer
@@ -570,7 +570,9 @@ class Leadership:
         self._next_successor_ticks = self.now_ticks + self.config.vote_ticks
         return chosen
 
-    def able_heir(self, target: MemberId | None, unfit: Container[MemberId]) -> MemberId | None:
+    def pick_transferee(
+        self, target: MemberId | None, unfit: Container[MemberId]
+    ) -> MemberId | None:
         """The voter to take over the leadership: ``target``, or (None) the most up-to-date one.
 
         None if it can't take over. Servers that are ``unfit`` would not stand for election.
@@ -580,38 +582,42 @@ class Leadership:
             return target if target in able else None
         return max(able, key=lambda member_id: self.progress[member_id].match_index, default=None)
 
-    def room(self, own: Room) -> Room:
+    def effective_disk_space(self, own: DiskSpace) -> DiskSpace:
         """The disk space available to writes: the worse of the leader's and the majority's."""
-        return max(own, self._majority_room(own))
+        return max(own, self._majority_disk_space(own))
 
-    def _majority_room(self, own: Room) -> Room:
-        left = {member: Room.NONE - progress.room for member, progress in self.progress.items()}
-        left[self._member_id] = Room.NONE - own
-        return Room(Room.NONE - self.membership.majority_index(left))
+    def _majority_disk_space(self, own: DiskSpace) -> DiskSpace:
+        left = {
+            member: DiskSpace.NONE - progress.disk_space
+            for member, progress in self.progress.items()
+        }
+        left[self._member_id] = DiskSpace.NONE - own
+        return DiskSpace(DiskSpace.NONE - self.membership.majority_index(left))
 
-    def heir_with_room(self, own: Room) -> MemberId | None:
+    def transferee_with_disk_space(self, own: DiskSpace) -> MemberId | None:
         """The most up-to-date voter under which more could be written than under this leader.
 
         None if there is none; also if a majority's disks are as full as the leader's ``own``.
         """
-        if not self.term or own is Room.PLENTY or self._majority_room(own) >= own:
+        if not self.term or own is DiskSpace.PLENTY or self._majority_disk_space(own) >= own:
             return None
         voters = [(self.progress[each].match_index, each) for each in self._full_voters]
         # A follower that has acknowledged nothing yet has not said either what its disk has left.
-        heirs = [(m, i) for m, i in voters if m and self.progress[i].room < own]
+        heirs = [(m, i) for m, i in voters if m and self.progress[i].disk_space < own]
         return max(heirs)[1] if heirs else None
 
     @property
-    def troubles(self) -> list[str]:
+    def alarms(self) -> list[str]:
         """Advice for an operator about members that have lost entries which they acknowledged."""
         return [
-            _loss(member)
+            _lost_entries_message(member)
             for member in self.membership.members
-            if (progress := self.progress.get(member.member_id)) is not None and progress.has_lost
+            if (progress := self.progress.get(member.member_id)) is not None
+            and progress.has_lost_entries
         ]
 
 
-def _loss(member: Member) -> str:
+def _lost_entries_message(member: Member) -> str:
     return (
         f"{member.node_id} has lost entries that it had acknowledged, so it gets no more data: "
         "rebuild it with an empty data directory"

@@ -18,7 +18,7 @@ from raft.core.leadership import Leadership, Progress
 from raft.core.membership import Member, Membership
 
 
-def due_change(leadership: Leadership) -> Membership | None:
+def next_learner_change(leadership: Leadership) -> Membership | None:
     """The membership with one learner promoted or dropped; None if no change is due."""
     membership = leadership.membership
     for member in membership.members:
@@ -27,8 +27,8 @@ def due_change(leadership: Leadership) -> Membership | None:
             continue
         if _has_caught_up(leadership, progress):
             return membership.with_member(member._replace(voter=True))
-        if why := _hopeless(leadership, member, progress):
-            leadership.notices.append(f"learner {member.node_id} is dropped: {why}")
+        if why := _reason_to_drop(leadership, member, progress):
+            leadership.log_events.append(f"learner {member.node_id} is dropped: {why}")
             return membership.without_member(member.member_id)
     return None
 
@@ -46,7 +46,7 @@ def _has_caught_up(leadership: Leadership, progress: Progress) -> bool:
     return False
 
 
-def _hopeless(leadership: Leadership, member: Member, progress: Progress) -> str:
+def _reason_to_drop(leadership: Leadership, member: Member, progress: Progress) -> str:
     """Why this learner should be dropped; "" if it still has time."""
     now_ticks, config = leadership.now_ticks, leadership.config
     if progress.heard_ticks <= now_ticks - config.learner_ticks_max:

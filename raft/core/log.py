@@ -61,7 +61,7 @@ class RaftLog:
         # Durable on this server's disk up to here; never above last_index.
         self.stable_index = last_index
         # Handed out in a Ready, so on its way to the disk. stable_index <= this <= last_index.
-        self._handed_index = last_index
+        self._submitted_index = last_index
         # (first index, term) of each run of equal terms, by ascending index. The first run begins
         # with the base.
         self._run_starts = [first_index - 1, *(start for start, _ in term_runs)]
@@ -136,7 +136,7 @@ class RaftLog:
         assert index <= self.last_index
         self.last_index = index - 1
         self.stable_index = min(self.stable_index, self.last_index)
-        self._handed_index = min(self._handed_index, self.last_index)
+        self._submitted_index = min(self._submitted_index, self.last_index)
         while self._run_starts[-1] >= index:
             self._run_starts.pop()
             self._run_terms.pop()
@@ -162,7 +162,7 @@ class RaftLog:
     def reset(self, index: int, term: int) -> None:
         """Empty the log. It goes on after ``index``, which a durable state covers."""
         self.first_index = self._window_first = index + 1
-        self.last_index = self.commit_index = self.stable_index = self._handed_index = index
+        self.last_index = self.commit_index = self.stable_index = self._submitted_index = index
         self._run_starts, self._run_terms = [index], [term]
         self._window, self._window_bytes = [], 0
 
@@ -185,15 +185,15 @@ class RaftLog:
     @property
     def has_unwritten(self) -> bool:
         """Whether there are entries that no Ready has carried yet."""
-        return self._handed_index < self.last_index
+        return self._submitted_index < self.last_index
 
     def take_unwritten(self) -> tuple[Entry, ...]:
         """The entries to write next. Each is handed out once."""
-        entries = tuple(self._window[self._handed_index + 1 - self._window_first :])
-        self._handed_index = self.last_index
+        entries = tuple(self._window[self._submitted_index + 1 - self._window_first :])
+        self._submitted_index = self.last_index
         return entries
 
-    def written(self, last: Entry) -> None:
+    def stable_to(self, last: Entry) -> None:
         """Mark everything up to ``last`` as durable, unless it was truncated meanwhile."""
         if self.matches(last.index, last.term):
             self.stable_index = max(self.stable_index, last.index)

@@ -84,7 +84,7 @@ class Membership:
         """The member of this id, or None."""
         return next((m for m in self.members if m.member_id == member_id), None)
 
-    def found_anew(self, former: Membership) -> list[Member]:
+    def added_or_moved(self, former: Membership) -> list[Member]:
         """The members that ``former`` lacks, or has at another peer address.
 
         A node may have discovered its peers at addresses that no membership lists. It keeps those
@@ -105,7 +105,7 @@ class Membership:
         reached = sorted([match.get(v, 0) for v in self.voters], reverse=True)
         return reached[self.quorum - 1] if reached else 0
 
-    def objection_to(self, newcomer: Member) -> str:
+    def reason_not_to_add(self, newcomer: Member) -> str:
         """Why this member can't be added or move to these addresses; "" if it can."""
         others = [m for m in self.members if m.member_id != newcomer.member_id]
         if sum(not m.stays_learner for m in others) >= VOTERS_MAX and not newcomer.stays_learner:
@@ -127,7 +127,7 @@ class Membership:
                 return f"the address {member.host}:{member.port} is taken by {member.node_id}"
         return ""
 
-    def objection_to_leaving(self, member_id: MemberId) -> str:
+    def reason_not_to_remove(self, member_id: MemberId) -> str:
         """Why this member can't be removed; "" if it can."""
         if self.get(member_id) is None:
             return f"there is no member {member_id}"
@@ -171,7 +171,7 @@ class Snapshot(NamedTuple):
     membership_index: int  # of the entry that brought the membership; at most ``index``
 
 
-_NOTHING = (0, Membership())  # before the first change
+_NO_MEMBERSHIP = (0, Membership())  # before the first change
 
 
 class MembershipLog:
@@ -190,7 +190,7 @@ class MembershipLog:
     @property
     def latest(self) -> Membership:
         """The membership in force; empty if the log has none."""
-        return self._changes[-1][1] if self._changes else _NOTHING[1]
+        return self._changes[-1][1] if self._changes else _NO_MEMBERSHIP[1]
 
     @property
     def latest_index(self) -> int:
@@ -199,7 +199,7 @@ class MembershipLog:
 
     def at(self, index: int) -> tuple[int, Membership]:
         """Return (index of its entry, membership) for the membership in force at ``index``."""
-        return next((c for c in reversed(self._changes) if c[0] <= index), _NOTHING)
+        return next((c for c in reversed(self._changes) if c[0] <= index), _NO_MEMBERSHIP)
 
     def is_removed(self, commit_index: int) -> bool:
         """Whether a committed change has taken this server out of the cluster.
@@ -209,12 +209,12 @@ class MembershipLog:
         """
         if self.latest.get(self._member_id) is not None:
             return False
-        self._remember(commit_index)
+        self._record_admission(commit_index)
         if self.admitted_index is None or self.admitted_index > commit_index:
             return False
         return self.at(commit_index)[1].get(self._member_id) is None
 
-    def may_stand(self, commit_index: int) -> bool:
+    def may_campaign(self, commit_index: int) -> bool:
         """Whether this server may campaign: it votes, or did so at the last commit it knows of.
 
         Until its removal is committed, it may be the only server that can win. Source: thesis
@@ -236,7 +236,7 @@ class MembershipLog:
     def compact(self, first_index: int) -> None:
         """Forget the memberships before ``first_index``, except the one in force there."""
         base_index, _ = self.at(first_index - 1)
-        self._remember(base_index)
+        self._record_admission(base_index)
         self._changes = [change for change in self._changes if change[0] >= base_index]
 
     def restore(self, snapshot: Snapshot, commit_index: int) -> None:
@@ -244,11 +244,11 @@ class MembershipLog:
 
         ``commit_index`` says how much of the replaced log was committed.
         """
-        self._remember(commit_index)
+        self._record_admission(commit_index)
         later = [change for change in self._changes if change[0] > snapshot.index]
         self._changes = [(snapshot.membership_index, snapshot.membership), *later]
 
-    def _remember(self, commit_index: int) -> None:
+    def _record_admission(self, commit_index: int) -> None:
         if self.admitted_index is None:
             mine = (i for i, m in self._changes if i <= commit_index and m.get(self._member_id))
             self.admitted_index = next(mine, None)

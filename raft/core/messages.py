@@ -23,7 +23,7 @@ class ImpossibleMessageError(Exception):
     """
 
 
-class Program(NamedTuple):
+class PeerVersion(NamedTuple):
     """The version of the application and of this library that a server runs."""
 
     level: int  # grows with each version whose state machine knows more commands
@@ -31,17 +31,17 @@ class Program(NamedTuple):
     protocol: int = PROTOCOL  # of its copy of this library: see ``raft/core/version.py``
 
     @property
-    def is_first(self) -> bool:
+    def is_protocol_1(self) -> bool:
         """Whether it speaks only protocol 1: no app messages, ReadIndex or clock reports."""
         return self.protocol == 1
 
-    def knows(self, message: Message) -> bool:
+    def supports(self, message: Message) -> bool:
         """Whether this version can decode ``message``."""
         return self.protocol >= _SINCE_PROTOCOL[type(message)]
 
 
-FIRST_PROGRAM: Final = Program(1, "0.1.0", 1)  # the only version that does not announce itself
-ANY_PROGRAM: Final = Program(1, VERSION)  # for applications whose commands never changed
+FIRST_VERSION: Final = PeerVersion(1, "0.1.0", 1)  # the only version that does not announce itself
+DEFAULT_VERSION: Final = PeerVersion(1, VERSION)  # for applications whose commands never changed
 
 
 class AppendEntries(NamedTuple):
@@ -61,11 +61,11 @@ class AppendEntries(NamedTuple):
     round: int
 
 
-class Room(IntEnum):
+class DiskSpace(IntEnum):
     """How much free disk space a server has. The number is the byte on the wire."""
 
     PLENTY = 0
-    SHORT = 1  # enough for writes that free space, and for those already accepted
+    LOW = 1  # enough for writes that free space, and for those already accepted
     NONE = 2
 
 
@@ -87,7 +87,7 @@ class AppendReply(NamedTuple):
     prev_index: int = 0
     hint_index: int = 0
     hint_term: int = 0
-    room: Room = Room.PLENTY
+    disk_space: DiskSpace = DiskSpace.PLENTY
 
 
 class VoteRequest(NamedTuple):
@@ -182,7 +182,7 @@ class ReadIndexRequest(NamedTuple):
     to: MemberId
     term: int
     number: int  # of the request
-    needs_stamp: bool  # the leader must log a timestamp first
+    needs_timestamp: bool  # the leader must log a timestamp first
 
 
 class ReadIndexReply(NamedTuple):
@@ -209,10 +209,10 @@ class Proposal(NamedTuple):
     stream: int
     number: int
     commands: tuple[bytes, ...]  # some may be of the type ``EntryChunk``
-    basis: int = 0  # the lowest of the callers': see ``RaftNode.reject_older_than``
+    acl_index: int = 0  # the lowest of the callers': see ``RaftNode.reject_older_than``
 
 
-class Refusal(IntEnum):
+class RejectReason(IntEnum):
     """Why a leader rejected the next proposal. The number is the byte on the wire."""
 
     NONE = 0  # not rejected, just not received
@@ -228,11 +228,11 @@ class ProposalReply(NamedTuple):
     term: int
     boot: int
     stream: int
-    taken: int  # a proposal's number
-    refusal: Refusal
+    last_accepted: int  # a proposal's number
+    reject_reason: RejectReason
 
 
-class RoomReport(NamedTuple):
+class DiskSpaceReport(NamedTuple):
     """Leader to follower: the disk space available to writes.
 
     Not part of Raft, see ``raft/driver/leader_eligibility.py``.
@@ -241,7 +241,7 @@ class RoomReport(NamedTuple):
     sender: MemberId
     to: MemberId
     term: int
-    room: Room
+    disk_space: DiskSpace
 
 
 class ClockReport(NamedTuple):
@@ -252,10 +252,10 @@ class ClockReport(NamedTuple):
     term: int
     cluster_ms: int
     wall_ms: int  # Unix time as the sender's machine has it
-    is_sure: bool
+    is_synchronized: bool
 
 
-class PayloadPiece(NamedTuple):
+class LegacyChunk(NamedTuple):
     """Leader to follower: a chunk of a large entry's data, sent ahead of the entry.
 
     See ``raft/driver/legacy_chunks.py``. The core only takes it as a sign of life, like a
@@ -271,7 +271,7 @@ class PayloadPiece(NamedTuple):
     data: bytes
 
 
-class PayloadReply(NamedTuple):
+class LegacyChunkReply(NamedTuple):
     """Follower to leader: how many contiguous bytes of that data it has; 0 asks to start over.
 
     With NO_PAYLOAD as the digest it is only a keepalive. A follower sends that while a long message
@@ -299,7 +299,7 @@ class AppendReference(NamedTuple):
     commit_index: int
     round: int
 
-    def resolved(self, data: bytes) -> AppendEntries:
+    def to_append(self, data: bytes) -> AppendEntries:
         """The AppendEntries that this refers to, given its data."""
         entry = Entry(self.prev_index + 1, self.entry_term, EntryKind.COMMAND, data)
         return AppendEntries(*self[:5], (entry,), self.commit_index, self.round)
@@ -309,7 +309,7 @@ class AppendReference(NamedTuple):
         return AppendEntries(self.sender, self.to, self.term, 0, 0, (), 0, self.round)
 
 
-class Notice(NamedTuple):
+class AppMessage(NamedTuple):
     """A best-effort message from the application on one server to another.
 
     Not part of Raft, and not seen by the core. See ``raft/driver/peers.py``.
@@ -338,24 +338,26 @@ Message = (
     | ReadIndexReply
     | Proposal
     | ProposalReply
-    | RoomReport
+    | DiskSpaceReport
     | ClockReport
-    | PayloadPiece
-    | PayloadReply
+    | LegacyChunk
+    | LegacyChunkReply
     | AppendReference
-    | Notice
+    | AppMessage
 )
 
 # Message types by the protocol that added them. A type that is not here can't be sent.
-BROUGHT_BY: Final[Mapping[int, Sequence[type[Message]]]] = {
+MESSAGES_BY_PROTOCOL: Final[Mapping[int, Sequence[type[Message]]]] = {
     1: (
         *(AppendEntries, AppendReply, VoteRequest, VoteReply, TimeoutNow),
         *(SnapshotChunk, SnapshotReply, HashReport),
     ),
     4: (
-        *(ReadIndexRequest, ReadIndexReply, ClockReport, Notice),
-        *(PayloadPiece, PayloadReply, AppendReference),
+        *(ReadIndexRequest, ReadIndexReply, ClockReport, AppMessage),
+        *(LegacyChunk, LegacyChunkReply, AppendReference),
     ),
-    6: (Proposal, ProposalReply, RoomReport),
+    6: (Proposal, ProposalReply, DiskSpaceReport),
 }
-_SINCE_PROTOCOL: Final = {kind: since for since, kinds in BROUGHT_BY.items() for kind in kinds}
+_SINCE_PROTOCOL: Final = {
+    kind: since for since, kinds in MESSAGES_BY_PROTOCOL.items() for kind in kinds
+}

@@ -21,15 +21,15 @@ class RaftConfig:
     # stand for election one after the other, this far apart.
     dead_leader_ticks: int = 10
     # A server that has just started repeats its pre-vote after pauses of one to two times this.
-    ask_all_ticks: int = 10
+    startup_prevote_ticks: int = 10
     # In both cases a server that has voted waits this long for the outcome.
     vote_ticks: int = 50
     # Entries in one message, unless a single one is larger.
     append_bytes_max: int = 1024 * 1024
     # A longer command is logged in chunks of the second size (raft/requests/chunked_writes.py). On
     # a link of 10 Mbit/s, other writes wait 0.2 s for a chunk.
-    long_bytes: int = 1024 * 1024
-    part_bytes: int = 256 * 1024
+    chunk_threshold_bytes: int = 1024 * 1024
+    chunk_bytes: int = 256 * 1024
     # The leader drops the chunks of a write that has made no progress for this long.
     stalled_ticks_max: int = 3000
     # While this much waits for a majority, new proposals are refused. So memory stays bounded.

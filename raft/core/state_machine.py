@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from raft.core.chunks import Parts
+from raft.core.chunks import ChunkAssembler
 from raft.core.entries import Entry
 from raft.core.membership import Snapshot
 
@@ -118,9 +118,9 @@ class StateMachine(Protocol):
         return 1
 
     @property
-    def parts(self) -> Parts:
+    def parts(self) -> ChunkAssembler:
         """The chunks of incomplete long commands. Raft updates them; the machine persists them."""
-        return Parts()
+        return ChunkAssembler()
 
     def require_program(self) -> None:
         """Raise NewerProgramNeededError if this version can't continue from the loaded state."""

@@ -22,6 +22,6 @@ VERSION: Final = "0.7.0"
 PROTOCOL: Final = 7
 
 FORWARDING_PROTOCOL: Final = 6
-PARTS_PROTOCOL: Final = 7
+CHUNKS_PROTOCOL: Final = 7
 # Up to this protocol, servers did not announce it: their level was their protocol too.
-UNTOLD_PROTOCOL_MAX: Final = 6
+IMPLICIT_PROTOCOL_MAX: Final = 6

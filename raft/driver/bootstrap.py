@@ -16,7 +16,7 @@ from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind, HardState, kind_of
 from raft.core.log import WINDOW_BYTES_MAX, RaftLog
 from raft.core.membership import Member, MemberId, Membership, Snapshot
-from raft.storage.wal import Recovered, ReplicationLog
+from raft.storage.wal import RecoveredLog, ReplicationLog
 from raft.storage.wal_format import DataDirError
 
 log = logging.getLogger(__name__)
@@ -49,14 +49,16 @@ def open_log(
     )
 
 
-def found_cluster(disk: ReplicationLog, founder: Member, commands: Sequence[bytes] = ()) -> None:
+def bootstrap_cluster(
+    disk: ReplicationLog, first_member: Member, commands: Sequence[bytes] = ()
+) -> None:
     """Make ``first_member`` the only member of a new cluster, whatever its state lists.
 
     ``commands`` are the first that the state machine applies there.
     """
     # A restore that was interrupted may have been of a later term.
     term = max(1, disk.hard_state.term)
-    membership = Membership((founder,)).encode()
+    membership = Membership((first_member,)).encode()
     contents = [(EntryKind.MEMBERSHIP, membership)]
     contents += [(kind_of(command), command) for command in commands]
     first = disk.last_index + 1
@@ -64,7 +66,7 @@ def found_cluster(disk: ReplicationLog, founder: Member, commands: Sequence[byte
     disk.append(HardState(term, None), entries)  # all or nothing
 
 
-def fit_log(disk: ReplicationLog, position: Snapshot) -> bool:
+def reconcile_log(disk: ReplicationLog, position: Snapshot) -> bool:
     """Make the log continue from the saved state. True if it had to be emptied.
 
     A crash while a snapshot was installed leaves the log from before, which ends too early or has
@@ -80,11 +82,11 @@ def fit_log(disk: ReplicationLog, position: Snapshot) -> bool:
     if index <= disk.last_index and disk.term_at(index) == position.term:
         return False
     log.warning("the log does not reach the saved state, so a new log begins index=%d", index)
-    begin_log_after(disk, index, position.term)
+    reset_log_after(disk, index, position.term)
     return True
 
 
-def begin_log_after(disk: ReplicationLog, index: int, term: int) -> None:
+def reset_log_after(disk: ReplicationLog, index: int, term: int) -> None:
     """Empty the log, to go on after the entry (index, term), which the saved state has reached."""
     # A state may have reached a term that this server's disk has not heard of: entries that others
     # hold on a majority are applied from memory. This server gave no vote in it.
@@ -93,10 +95,10 @@ def begin_log_after(disk: ReplicationLog, index: int, term: int) -> None:
     disk.reset(index, term)
 
 
-def recovered_core(
+def recover_core(
     member_id: MemberId,
     config: NodeConfig,
-    recovered: Recovered,
+    recovered: RecoveredLog,
     snapshot: Snapshot,
     *,
     is_witness: bool = False,

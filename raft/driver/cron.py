@@ -17,17 +17,17 @@ from contextlib import suppress
 from typing import Final
 
 from raft.core.errors import BusyError, NoLeaderError
-from raft.core.messages import HashReport, Room
+from raft.core.messages import DiskSpace, HashReport
 from raft.core.ready import Role
 from raft.driver.driver import Driver
 
 log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.1
-LOT_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
+BATCH_POLL_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
 
 
-class Upkeep:
+class Cron:
     """Proposes the state machine's periodic commands, and runs the hash check."""
 
     def __init__(
@@ -37,58 +37,60 @@ class Upkeep:
         self._driver = driver
         self._core = driver.core
         self._due_commands = due_commands
-        self._next_audit_s = 0.0
-        self._lots: Iterator[Sequence[bytes]] | None = None  # remaining; None: fetch new ones
+        self._next_hash_check_s = 0.0
+        self._batches: Iterator[Sequence[bytes]] | None = None  # remaining; None: fetch new ones
         # The term and index of the last entry of the batch proposed last.
         self._proposed = (0, 0)
 
     def __call__(self) -> float:
         """Run all tasks once. Returns the seconds until the next run is due."""
-        if not self._is_waiting():
-            self._propose_lot()
-        self._compare_states()
-        return INTERVAL_S if self._lots is None else LOT_INTERVAL_S
+        if not self._has_batch_in_flight():
+            self._propose_batch()
+        self._run_hash_check()
+        return INTERVAL_S if self._batches is None else BATCH_POLL_INTERVAL_S
 
-    def _is_waiting(self) -> bool:
+    def _has_batch_in_flight(self) -> bool:
         """Whether a batch is proposed but not applied. After losing leadership, it may be lost."""
         term, index = self._proposed
         leads_on = self._core.role is Role.LEADER and self._core.term == term
         return leads_on and self._driver.applied_index < index
 
-    def _propose_lot(self) -> None:
+    def _propose_batch(self) -> None:
         if self._core.role is not Role.LEADER:
-            self._lots = None
+            self._batches = None
             return
-        if self._lots is None:
-            self._lots = iter(self._due_commands())
-        commands = next(self._lots, ())
+        if self._batches is None:
+            self._batches = iter(self._due_commands())
+        commands = next(self._batches, ())
         if not (commands and self._propose(commands)):
-            self._lots = None
+            self._batches = None
 
     def _propose(self, commands: Sequence[bytes]) -> bool:
         core = self._core
-        with self._driver.changing:
-            if core.role is Role.LEADER and self._driver.callers.room is not Room.NONE:
+        with self._driver.core_lock:
+            if core.role is Role.LEADER and self._driver.tracker.disk_space is not DiskSpace.NONE:
                 with suppress(NoLeaderError, BusyError):  # due the next time, too
                     self._proposed = core.term, core.propose(commands) + len(commands) - 1
                     return True
         return False
 
-    def _compare_states(self) -> None:
+    def _run_hash_check(self) -> None:
         """Request the peers' state hashes, or reply to the leader's request."""
-        driver, audit = self._driver, self._driver.audit
+        driver, hash_check = self._driver, self._driver.hash_check
         # In this order: if the requested index was applied by then, its hash is known.
-        question, applied_index = audit.question, driver.applied_index
-        hash_there = driver.machine.hash_at(question.applied_index) if question else None
+        request, applied_index = hash_check.request, driver.applied_index
+        hash_there = driver.machine.hash_at(request.applied_index) if request else None
         hash_here = driver.machine.hash_at(applied_index)
         with driver.lock:
             reports: list[HashReport] = []
             if self._core.role is not Role.LEADER:
-                if question is audit.question:
-                    reports = audit.answer(applied_index, hash_there)
-            elif hash_here is not None and time.monotonic() >= self._next_audit_s:
-                self._next_audit_s = time.monotonic() + driver.config.heartbeat_interval_s
-                reports = audit.ask(self._core.term, driver.links, applied_index, hash_here)
+                if request is hash_check.request:
+                    reports = hash_check.answer(applied_index, hash_there)
+            elif hash_here is not None and time.monotonic() >= self._next_hash_check_s:
+                self._next_hash_check_s = time.monotonic() + driver.config.heartbeat_interval_s
+                reports = hash_check.start_check(
+                    self._core.term, driver.links, applied_index, hash_here
+                )
             driver.links.put(reports)
         if reports:
             driver.loop.wake()

@@ -29,33 +29,33 @@ from typing import Final
 
 from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock, steady_ms
-from raft.apply.hash_check import StateAudit
+from raft.apply.hash_check import HashCheck
 from raft.apply.witness import WitnessMachine
 from raft.core.config import NodeConfig
 from raft.core.membership import Identity, MemberId, Membership, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome
 from raft.core.ready import Ready, Role
 from raft.core.state_machine import StateMachine
-from raft.driver.bootstrap import recovered_core
-from raft.driver.legacy_chunks import Pieces
+from raft.driver.bootstrap import recover_core
+from raft.driver.legacy_chunks import LegacyChunkBuffer
 from raft.driver.log_writer import LogWriter
 from raft.driver.replicator import Replicator
-from raft.driver.snapshots import StateKeeper
+from raft.driver.snapshots import Snapshotter
 from raft.requests.read_index import Lease
-from raft.requests.tracker import Callers
+from raft.requests.tracker import RequestTracker
 from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
-from raft.transport.event_loop import Loop, soonest
+from raft.transport.event_loop import EventLoop, earliest_timeout
 from raft.transport.links import PeerLink, PeerLinks
 
 log = logging.getLogger(__name__)
 
 # Under load, followers learn a new commit index from the next entries. If none have carried it for
 # this long, it gets its own message.
-COMMIT_NEWS_S: Final = 0.003
+COMMIT_NOTIFY_DELAY_S: Final = 0.003
 
 
-class Changing:
+class CoreLock:
     """Context manager for changing the core: locks, then reacts to changes and wakes the loop."""
 
     def __init__(self, driver: Driver) -> None:
@@ -66,7 +66,7 @@ class Changing:
 
     def __exit__(self, *error: object) -> None:
         try:
-            self._driver.follow_locked()
+            self._driver.after_change_locked()
         finally:
             self._driver.lock.release()
         self._driver.loop.wake()
@@ -82,7 +82,7 @@ class Driver:
         disk: ReplicationLog,
         machine: StateMachine,
         links: PeerLinks,
-        loop: Loop,
+        loop: EventLoop,
         *,
         boot_id: str,
         on_step_down: Callable[[], None],
@@ -99,10 +99,10 @@ class Driver:
         # accumulated writes. Returns the most seconds until the next iteration, or None.
         self.on_propose: Callable[[], float | None] = lambda: None
         # Callbacks that raft-loop runs in order, without a lock. Any thread may append.
-        self.calls: deque[Callable[[], object]] = deque()
+        self.callbacks: deque[Callable[[], object]] = deque()
         self.lock = threading.Lock()  # guards all that follows
-        self.changing = Changing(self)
-        self.core = core = recovered_core(
+        self.core_lock = CoreLock(self)
+        self.core = core = recover_core(
             identity.member_id, config, disk.recovered, machine.position, is_witness=disk.is_witness
         )
         self.links = links
@@ -116,8 +116,8 @@ class Driver:
         self.lease = Lease(
             config.lease_reads, config.election_timeout_min_s, lambda: steady_ms() / 1000
         )
-        self.audit = StateAudit(identity.member_id)
-        self.pieces = Pieces()
+        self.hash_check = HashCheck(identity.member_id)
+        self.legacy_chunks = LegacyChunkBuffer()
         self.cluster_clock = ClusterClock(
             identity.member_id, machine.last_stamp_ms, machine.clock_offset_ms
         )
@@ -129,47 +129,49 @@ class Driver:
         self.disk_health = DiskHealth(disk, machine)
         self.applier = Applier(
             *(self.lock, core, disk, machine, self.cluster_clock),
-            on_applied=lambda entries, results: self.callers.applied(entries, results),
-            on_restored=lambda index: self.callers.restored(index),
+            on_applied=lambda entries, results: self.tracker.on_applied(entries, results),
+            on_restored=lambda index: self.tracker.on_snapshot_restored(index),
             on_halt=self._on_halt,
         )
-        self.callers = Callers(
+        self.tracker = RequestTracker(
             *(config, core, machine, links, self.applier, self.cluster_clock),
-            *(self.lease, self.audit, self.disk_health),
+            *(self.lease, self.hash_check, self.disk_health),
             boot_id=boot_id,
-            calls=self.calls,
+            callbacks=self.callbacks,
             wake=loop.wake,
         )
         self.writer = LogWriter(
-            *(self.lock, core, disk, self.disk_health, self.applier.milestones),
+            *(self.lock, core, disk, self.disk_health, self.applier.latency_trace),
             on_durable=self._on_durable,
         )
-        self.keeper = StateKeeper(identity.member_id, disk, machine, self, config.log_bytes_max)
+        self.snapshotter = Snapshotter(
+            identity.member_id, disk, machine, self, config.log_bytes_max
+        )
         self.replicator = Replicator(
-            *(self.changing, core, disk, links),
-            move=self.keeper.moves.put,
-            on_snapshot_due=self.keeper.want,
+            *(self.core_lock, core, disk, links),
+            submit_task=self.snapshotter.transfer_tasks.put,
+            on_snapshot_due=self.snapshotter.request_snapshot,
         )
 
     # ---- Thread raft-loop ----------------------------------------------------------------------
 
-    def turn(self) -> float | None:
+    def run_iteration(self) -> float | None:
         """Run one event loop iteration. Returns the seconds until more is due; None if idle."""
-        if self.callers.has_hurried:
-            self._tell_hurried()
-        lent_s = self.loop.lend()
-        if self._may_wait_for_disk:
-            self.writer.write_if_quick()
+        if self.tracker.has_commit_waiters:
+            self._send_commit_to_waiting_followers()
+        lent_s = self.loop.enter_blocking()
+        if self._may_write_log_inline:
+            self.writer.write_inline_if_fast()
         self.applier.apply_committed()
-        if not self.loop.take_back(lent_s):
+        if not self.loop.exit_blocking(lent_s):
             return None
-        if self._make_calls():  # which answer clients
+        if self._run_callbacks():  # which answer clients
             # Their next requests may be here by now, and can go with the others.
-            self.loop.look()
-        program_s = self.on_propose()
-        self._make_calls()
+            self.loop.poll_now()
+        application_s = self.on_propose()
+        self._run_callbacks()
         with self.lock:
-            self.callers.move_writes()
+            self.tracker.flush_writes()
             next_s = self._replicate_locked()
             ready = self.core.ready()
             links = self.links.take_due()
@@ -177,14 +179,14 @@ class Driver:
             link.send()
         # The writer comes last, because it competes for the interpreter lock.
         if ready is not None:
-            self.writer.hand_over(ready)
+            self.writer.submit(ready)
         # Polling the sockets may have advanced the commit index.
         if self.applier.has_work:
             return 0
-        return soonest(next_s, program_s)
+        return earliest_timeout(next_s, application_s)
 
     @property
-    def _may_wait_for_disk(self) -> bool:
+    def _may_write_log_inline(self) -> bool:
         """Whether the loop may write the log itself, which saves waking another thread.
 
         A leader must keep reading from its followers. A follower may if it has no clients, or if
@@ -192,10 +194,10 @@ class Driver:
         """
         if self.core.role is Role.LEADER:
             return False
-        only_write = self.callers.writes.handed_count and not self.callers.reads.waiting
+        only_write = self.tracker.writes.forwarded_count and not self.tracker.reads.waiting
         return bool(only_write) or not self.loop.has_clients
 
-    def _tell_hurried(self) -> None:
+    def _send_commit_to_waiting_followers(self) -> None:
         """Send the commit index to waiting followers first, so they apply in parallel with us."""
         with self.lock:
             self._replicate_locked()
@@ -203,16 +205,16 @@ class Driver:
         for link in links:
             link.send()
 
-    def last_turn(self) -> None:
+    def run_iteration_after_failure(self) -> None:
         """Replaces ``run_iteration`` once the core can't be trusted: only runs the callbacks."""
-        self._make_calls()
+        self._run_callbacks()
 
-    def _make_calls(self) -> bool:
+    def _run_callbacks(self) -> bool:
         """Run the queued callbacks. False if there were none."""
-        if not self.calls:
+        if not self.callbacks:
             return False
-        while self.calls:
-            self.calls.popleft()()
+        while self.callbacks:
+            self.callbacks.popleft()()
         return True
 
     # ---- Caller holds the lock -----------------------------------------------------------------
@@ -224,24 +226,26 @@ class Driver:
         now_s, commit_index = time.monotonic(), self.core.log.commit_index
         if commit_index != self._commit_index:
             self._commit_index, self._committed_s = commit_index, now_s
-        flows = now_s - self._committed_s < COMMIT_NEWS_S
-        hurried = self.callers.take_hurried()
-        self.replicator.queue_due_locked(tells_commit=not flows, hurried=hurried)
-        return COMMIT_NEWS_S if flows else None
+        is_under_load = now_s - self._committed_s < COMMIT_NOTIFY_DELAY_S
+        awaiting_commit = self.tracker.take_commit_waiters()
+        self.replicator.queue_due_locked(
+            send_commit=not is_under_load, awaiting_commit=awaiting_commit
+        )
+        return COMMIT_NOTIFY_DELAY_S if is_under_load else None
 
-    def follow_locked(self) -> None:
+    def after_change_locked(self) -> None:
         """React to a change of the core, before unlocking: lease, members, role and ready reads."""
         core = self.core
-        self.lease.follow(core.leadership)  # before the messages of a new round leave
+        self.lease.update(core.leadership)  # before the messages of a new round leave
         if core.membership is not self._seen_membership:
-            self._follow_membership_locked()
+            self._on_membership_change_locked()
         if (core.role, core.term, core.leader_id) != self._seen:
-            self._follow_role_locked()
-        self.callers.answer_reads()
-        if (question := self.callers.questions.next_question()) is not None:
-            self.links.put([question])
+            self._on_role_change_locked()
+        self.tracker.complete_ready_reads()
+        if (request := self.tracker.read_index_client.next_request()) is not None:
+            self.links.put([request])
 
-    def _follow_role_locked(self) -> None:
+    def _on_role_change_locked(self) -> None:
         """Handle a change of the role, the term or the leader."""
         core, (old_role, old_term, old_leader) = self.core, self._seen
         if core.leader_id is not None and (core.term, core.leader_id) != (old_term, old_leader):
@@ -251,41 +255,43 @@ class Driver:
         if core.leader_id is not None and core.term != self._led_term:
             # Not when the term begins: votes may be slow, and the last leader goes on meanwhile.
             self._led_term = core.term
-            self.lease.begin()
+            self.lease.on_new_leader()
         has_stepped_down = old_role is Role.LEADER and (
             core.role is not Role.LEADER or core.term != old_term
         )
-        self.callers.leader_changed(has_stepped_down=has_stepped_down)
+        self.tracker.on_leader_change(has_stepped_down=has_stepped_down)
         if has_stepped_down:
-            self.calls.append(self._on_step_down)
-        self.keeper.lead(core.term if core.role is Role.LEADER else 0)
+            self.callbacks.append(self._on_step_down)
+        self.snapshotter.set_leader_term(core.term if core.role is Role.LEADER else 0)
         leader = core.membership.get(core.leader_id or "")
         name = leader.node_id if leader else core.leader_id
         text = "role=%s term=%d leader=%s"
-        self.calls.append(partial(log.info, text, core.role, core.term, name))
+        self.callbacks.append(partial(log.info, text, core.role, core.term, name))
 
-    def _follow_membership_locked(self) -> None:
+    def _on_membership_change_locked(self) -> None:
         """Keep one link to each other member."""
         former, membership = self._seen_membership, self.core.membership
         self._seen_membership = membership
         voters = ",".join(m.node_id for m in membership.members if m.voter)
         learners = ",".join(m.node_id for m in membership.members if not m.voter)
-        self.calls.append(partial(log.info, "members voters=%s learners=%s", voters, learners))
-        news = (m for m in membership.found_anew(former) if m.member_id != self.identity.member_id)
-        self.calls.extend(map(self.links.to, news))
+        self.callbacks.append(partial(log.info, "members voters=%s learners=%s", voters, learners))
+        news = (
+            m for m in membership.added_or_moved(former) if m.member_id != self.identity.member_id
+        )
+        self.callbacks.extend(map(self.links.ensure_link, news))
         self.links.dead.intersection_update(self.links)
 
     def _on_durable(self, ready: Ready) -> Sequence[PeerLink]:
         """Advance the core past a durable Ready. Returns the links that have to send now."""
         core = self.core
         core.advance(ready)
-        self.follow_locked()
+        self.after_change_locked()
         self.links.put(ready.messages)
         if self.config.async_replication and core.role is Role.LEADER:
-            self.callers.finish(self.callers.writes.durable(core.log.stable_index))
-        if self.callers.has_hurried:
+            self.tracker.finish(self.tracker.writes.on_durable(core.log.stable_index))
+        if self.tracker.has_commit_waiters:
             self._replicate_locked()  # notify waiting followers now, before the loop wakes
-        if self.calls or core.log.commit_index > self.applier.applied_index:
+        if self.callbacks or core.log.commit_index > self.applier.applied_index:
             self.loop.wake()
         return self.links.take_due()
 
@@ -294,42 +300,42 @@ class Driver:
 
         The node still stores and acknowledges entries, which needs no understanding of them.
         """
-        self.core.step_down()
-        self.calls.append(partial(log.error, "%s", why))
-        self.follow_locked()
+        self.core.step_down_permanently()
+        self.callbacks.append(partial(log.error, "%s", why))
+        self.after_change_locked()
         # Committed writes too: they will be applied elsewhere, and nobody here learns their
         # results.
-        self.callers.end_all(why)
+        self.tracker.fail_all(why)
 
     # ---- Peer versions and cluster time --------------------------- ----------------------------
 
-    def outdated_locked(self) -> set[MemberId]:
+    def outdated_voters_locked(self) -> set[MemberId]:
         """The voters that can't lead, because their version is below the cluster level."""
         level = self.machine.level
         voters = self.core.membership.voters
-        return {voter for voter in voters if self.links.program_of(voter).level < level}
+        return {voter for voter in voters if self.links.version_of(voter).level < level}
 
     @property
-    def clock_trouble(self) -> str:
+    def clock_alarm(self) -> str:
         """A warning if this machine's wall clock is skewed and the clock is in use; otherwise ""."""
-        return self.cluster_clock.trouble if self.machine.level > 1 else ""
+        return self.cluster_clock.alarm if self.machine.level > 1 else ""
 
-    def tell_time_locked(self, members: Iterable[MemberId]) -> None:
+    def send_clock_reports_locked(self, members: Iterable[MemberId]) -> None:
         clock, term = self.cluster_clock, self.core.term
         self.links.put(clock.report(member_id, term) for member_id in members)
 
     # ---- For the Snapshotter: see ``raft.driver.snapshots.SnapshotHost`` -----------------------------
 
     @property
-    def is_suspect(self) -> bool:
-        return bool(self.audit.trouble) or self.applier.is_aborted
+    def is_state_corrupt(self) -> bool:
+        return bool(self.hash_check.halt_reason) or self.applier.is_aborted
 
     @property
     def applied_index(self) -> int:
         return self.applier.applied_index
 
     def begin_save(self) -> tuple[int, Callable[[], None]]:
-        with self.applier.alone():
+        with self.applier.exclusive():
             with self.lock:
                 position = self._position_locked(self.applier.applied_index)
             return position.index, self.machine.begin_save(position)
@@ -350,17 +356,18 @@ class Driver:
             return [
                 progress.match_index
                 for member_id, progress in leadership.progress.items()
-                if member_id in leadership.answering and self.links.is_alive(member_id, but_for="")
+                if member_id in leadership.active_members
+                and self.links.is_alive(member_id, except_boot_id="")
             ]
 
-    def drop_log(self, index: int) -> None:
+    def compact_log(self, index: int) -> None:
         with self.lock:
-            may_drop = self.core.may_drop_log
+            may_drop = self.core.may_compact_log
         if may_drop:
             self.writer.drop_before(index)
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
-        with self.changing:
+        with self.core_lock:
             self.core.leadership.snapshot_ended(member_id, index)
 
     def post(self, message: Message) -> None:
@@ -369,18 +376,18 @@ class Driver:
         if link is not None:
             link.post(message)
 
-    def answer_chunk(
+    def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
-        with self.changing:
-            self.core.answer_chunk(chunk, received_bytes, outcome)
+        with self.core_lock:
+            self.core.reply_to_snapshot_chunk(chunk, received_bytes, outcome)
 
     def install(self, snapshot: Snapshot, replace_state: Callable[[], None]) -> bool:
-        with self.applier.alone():
+        with self.applier.exclusive():
             if self.applier.applied_index >= snapshot.index:
                 return False
             replace_state()
-            with self.changing:
+            with self.core_lock:
                 self.core.restore(snapshot)
                 self.applier.restored_locked(snapshot.index)
         return True

@@ -24,17 +24,17 @@ from raft.requests.tracker import APPLY_LAG_MAX
 log = logging.getLogger(__name__)
 
 # A voter that did not take over is asked again only after this: writes are held up meanwhile.
-RELIEF_PAUSE_S: Final = 10.0
+TRANSFER_RETRY_S: Final = 10.0
 
 
-class Fitness:
+class LeaderEligibility:
     """Keeps a node with a bad disk or a lagging or corrupt state from leading."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._core = driver.core
         self._disk_health = driver.disk_health
-        self._relief_due_s = 0.0  # when another voter may be asked to lead again
+        self._next_transfer_s = 0.0  # when another voter may be asked to lead again
 
     def tick_locked(self, ticks: int) -> None:
         """Re-evaluate eligibility after ``ticks`` have passed."""
@@ -42,49 +42,62 @@ class Fitness:
         changed = disk_health.tick(
             ticks, core.config.election_ticks_min, is_writing=core.is_writing
         )
-        core.room = disk_health.room
-        self._relieve_locked()
-        self._follow_room_locked()
+        core.disk_space = disk_health.disk_space
+        self._transfer_if_disk_full_locked()
+        self._update_disk_space_locked()
         # A leader with much to apply would keep its clients waiting for that.
         is_behind = core.log.commit_index - applier.applied_index > APPLY_LAG_MAX
         core.may_campaign = not (
-            disk_health.hangs or is_behind or applier.halt or self._driver.audit.trouble
+            disk_health.is_hung
+            or is_behind
+            or applier.halt_reason
+            or self._driver.hash_check.halt_reason
         )
-        if changed and disk_health.hangs:
+        if changed and disk_health.is_hung:
             if core.membership.voters != (core.member_id,):  # else nobody could do better
-                core.give_way()
-            self._say(logging.ERROR, "the disk hangs: this node does not lead until it answers")
-        elif changed:
-            self._say(logging.WARNING, "the disk answers again")
-
-    def _say(self, level: int, text: str) -> None:
-        self._driver.calls.append(partial(log.log, level, "%s", text))
-
-    def _follow_room_locked(self) -> None:
-        core, callers = self._core, self._driver.callers
-        refused = callers.room_trouble
-        if core.leadership.heir is None:  # else writes are held, and the next leader has space
-            callers.room = (
-                core.leadership.room(core.room) if core.role is Role.LEADER else core.room
+                core.step_down_temporarily()
+            self._log_later(
+                logging.ERROR, "the disk hangs: this node does not lead until it answers"
             )
-        if (refuses := callers.room_trouble) != refused and core.role is Role.LEADER:
-            callers.tell_room()
-            self._say(
+        elif changed:
+            self._log_later(logging.WARNING, "the disk answers again")
+
+    def _log_later(self, level: int, text: str) -> None:
+        self._driver.callbacks.append(partial(log.log, level, "%s", text))
+
+    def _update_disk_space_locked(self) -> None:
+        core, tracker = self._core, self._driver.tracker
+        refused = tracker.disk_space_alarm
+        if (
+            core.leadership.transferee is None
+        ):  # else writes are held, and the next leader has space
+            tracker.disk_space = (
+                core.leadership.effective_disk_space(core.disk_space)
+                if core.role is Role.LEADER
+                else core.disk_space
+            )
+        if (refuses := tracker.disk_space_alarm) != refused and core.role is Role.LEADER:
+            tracker.broadcast_disk_space()
+            self._log_later(
                 logging.WARNING, refuses or "disk space is available again: writes are accepted"
             )
 
-    def _relieve_locked(self) -> None:
+    def _transfer_if_disk_full_locked(self) -> None:
         """If this leader's disk is almost full, transfer leadership to a voter with free space."""
         core = self._core
-        heir = core.leadership.heir_with_room(core.room)
-        if heir is None or core.leadership.heir or time.monotonic() < self._relief_due_s:
+        transferee = core.leadership.transferee_with_disk_space(core.disk_space)
+        if (
+            transferee is None
+            or core.leadership.transferee
+            or time.monotonic() < self._next_transfer_s
+        ):
             return
         try:
-            core.transfer_to(heir, unfit=self._driver.outdated_locked())
+            core.transfer_to(transferee, unfit=self._driver.outdated_voters_locked())
         except BusyError:
             return  # not yet, or not now
-        self._relief_due_s = time.monotonic() + RELIEF_PAUSE_S
-        member = core.membership.get(heir)
-        name = member.node_id if member else heir
+        self._next_transfer_s = time.monotonic() + TRANSFER_RETRY_S
+        member = core.membership.get(transferee)
+        name = member.node_id if member else transferee
         text = f"the disk is almost full: the leadership goes to node={name}, whose disk has room"
-        self._say(logging.WARNING, text)
+        self._log_later(logging.WARNING, text)

@@ -21,7 +21,7 @@ from hashlib import blake2b
 from io import BytesIO
 from typing import Final
 
-from raft.core.messages import DIGEST_BYTES, PayloadPiece
+from raft.core.messages import DIGEST_BYTES, LegacyChunk
 
 # The most that a follower holds. A leader sends less than that ahead at a time.
 HELD_BYTES_MAX: Final = 256 * 1024 * 1024
@@ -33,7 +33,7 @@ HELD_AFTER_S: Final = 3.0
 
 
 @dataclass(slots=True)
-class _Held:
+class _BufferedPayload:
     """The data of one large entry, partly or fully received."""
 
     size_bytes: int
@@ -43,23 +43,25 @@ class _Held:
     hash: blake2b = field(default_factory=lambda: blake2b(digest_size=DIGEST_BYTES))
 
 
-class Pieces:
+class LegacyChunkBuffer:
     """Buffers the data of large entries on a follower until their appends arrive."""
 
     def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._held: dict[bytes, _Held] = {}  # by digest; the one that grew last is at the end
+        self._held: dict[
+            bytes, _BufferedPayload
+        ] = {}  # by digest; the one that grew last is at the end
 
-    def take(self, piece: PayloadPiece, now_s: float) -> int:
+    def add(self, chunk: LegacyChunk, now_s: float) -> int:
         """Buffer ``chunk`` if it is the next one. Returns the count of contiguous bytes buffered."""
-        held = self._held.pop(piece.digest, None) or _Held(piece.size_bytes, 0.0)
-        if (piece.offset, piece.size_bytes) == (held.buffer.tell(), held.size_bytes):
-            held.buffer.write(piece.data)
-            held.hash.update(piece.data)
-            if held.buffer.tell() == held.size_bytes and held.hash.digest() != piece.digest:
+        held = self._held.pop(chunk.digest, None) or _BufferedPayload(chunk.size_bytes, 0.0)
+        if (chunk.offset, chunk.size_bytes) == (held.buffer.tell(), held.size_bytes):
+            held.buffer.write(chunk.data)
+            held.hash.update(chunk.data)
+            if held.buffer.tell() == held.size_bytes and held.hash.digest() != chunk.digest:
                 return 0
         held.until_s = now_s + HELD_S_MAX
-        self._held[piece.digest] = held
+        self._held[chunk.digest] = held
         while len(self._held) > 1 and self._held_bytes > self._bytes_max:
             del self._held[next(iter(self._held))]
         return held.buffer.tell()
@@ -76,6 +78,6 @@ class Pieces:
         held.until_s = now_s + HELD_AFTER_S
         return held.buffer.getvalue()
 
-    def forget_old(self, now_s: float) -> None:
+    def evict_expired(self, now_s: float) -> None:
         for digest in [d for d, held in self._held.items() if held.until_s < now_s]:
             del self._held[digest]

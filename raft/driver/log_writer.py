@@ -15,19 +15,19 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from raft.apply.write_latency import Milestones
+from raft.apply.write_latency import LatencyTrace
 from raft.core.consensus import RaftCore
 from raft.core.ready import Ready
-from raft.storage.disk import DiskRefusesError
+from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink
-from raft.util.histogram import Durations
+from raft.util.histogram import LatencyHistogram
 
 # How often free disk space is checked: during writes, and when idle.
-LOOK_INTERVAL_S: Final = 0.1
-IDLE_LOOK_S: Final = 1.0
-QUICK_S: Final = 0.001
+SPACE_CHECK_INTERVAL_S: Final = 0.1
+IDLE_SPACE_CHECK_INTERVAL_S: Final = 1.0
+FAST_WRITE_S: Final = 0.001
 RETRY_S: Final = 0.2  # after the disk has refused a write
 
 
@@ -40,7 +40,7 @@ class LogWriter:
         core: RaftCore,
         disk: ReplicationLog,
         disk_health: DiskHealth,
-        milestones: Milestones,
+        latency_trace: LatencyTrace,
         *,
         on_durable: Callable[[Ready], Iterable[PeerLink]],
     ) -> None:
@@ -54,43 +54,47 @@ class LogWriter:
         self._disk_health = disk_health
         self._on_durable = on_durable
         self._stopping = False
-        self._is_quick = True
-        self._flows = False  # since the last disk space check
-        self.writes = Durations()  # including the syncs
-        self._milestones = milestones
+        self._was_last_write_fast = True
+        self._has_recent_writes = False  # since the last disk space check
+        self.write_durations = LatencyHistogram()  # including the syncs
+        self._latency_trace = latency_trace
         # None only wakes the thread, to check whether to stop.
-        self._handed: SimpleQueue[Ready | None] = SimpleQueue()
+        self._queue: SimpleQueue[Ready | None] = SimpleQueue()
         # Held by the thread that changes the log on disk. It takes and waits for nothing else
         # meanwhile.
-        self._changing_disk = threading.Lock()
+        self._disk_lock = threading.Lock()
 
     # ---- Thread raft-log-writer ----------------------------------------------------------------
 
     def run(self) -> None:
         """Write queued Readys and check the free disk space, until stopped."""
-        next_look_s = 0.0
+        next_check_s = 0.0
         ready: Ready | None = None
         while not self._stopping:
             if ready is None:
-                timeout_s = LOOK_INTERVAL_S if self._flows else IDLE_LOOK_S
+                timeout_s = (
+                    SPACE_CHECK_INTERVAL_S
+                    if self._has_recent_writes
+                    else IDLE_SPACE_CHECK_INTERVAL_S
+                )
                 with suppress(Empty):
-                    ready = self._handed.get(timeout=timeout_s)
+                    ready = self._queue.get(timeout=timeout_s)
             if ready is not None:
                 ready = self._write(ready)
-            if time.monotonic() >= next_look_s:
-                next_look_s = time.monotonic() + LOOK_INTERVAL_S
-                self._flows = False
-                self._disk_health.look()
+            if time.monotonic() >= next_check_s:
+                next_check_s = time.monotonic() + SPACE_CHECK_INTERVAL_S
+                self._has_recent_writes = False
+                self._disk_health.check_disk_space()
 
     def _write(self, ready: Ready) -> Ready | None:
         """Write ``ready``, retrying while the disk refuses. Returns the next Ready, if any."""
-        while not self._is_written(ready):
+        while not self._try_write(ready):
             if self._stopping:
                 return None
             time.sleep(RETRY_S)
-        return self._let_go(ready)
+        return self._finish_ready(ready)
 
-    def _let_go(self, ready: Ready) -> Ready | None:
+    def _finish_ready(self, ready: Ready) -> Ready | None:
         """Advance the core and send the messages of a durable Ready. Returns the next, if any."""
         with self._lock:
             links = self._on_durable(ready)
@@ -99,11 +103,11 @@ class LogWriter:
             link.send()
         return gathered
 
-    def _is_written(self, ready: Ready) -> bool:
+    def _try_write(self, ready: Ready) -> bool:
         """Write ``ready``. False if the disk refused: nothing was changed, so try again."""
         began_s = time.monotonic()
         try:
-            with self._changing_disk:
+            with self._disk_lock:
                 hard_state = ready.hard_state
                 if ready.log_base is not None:
                     # The term first: a log can't begin in one that the disk has not heard of.
@@ -111,39 +115,39 @@ class LogWriter:
                     self._disk.reset(*ready.log_base)
                     hard_state = None
                 self._disk.append(hard_state, ready.entries)
-        except DiskRefusesError as error:
-            self._disk_health.refused(error)
+        except RecoverableDiskError as error:
+            self._disk_health.on_write_refused(error)
             return False
-        self._disk_health.written()
+        self._disk_health.on_write_succeeded()
         took_s = time.monotonic() - began_s
-        self.writes.note(took_s)
+        self.write_durations.record(took_s)
         if ready.entries:
-            self._is_quick, self._flows = took_s < QUICK_S, True
-            self._milestones.written(ready.entries[-1].index, began_s)
+            self._was_last_write_fast, self._has_recent_writes = took_s < FAST_WRITE_S, True
+            self._latency_trace.record_written(ready.entries[-1].index, began_s)
         return True
 
     # ---- Thread raft-loop ----------------------------------------------------------------------
 
-    def write_if_quick(self) -> None:
+    def write_inline_if_fast(self) -> None:
         """Write the pending Ready on this thread if the disk is fast and idle."""
-        if not self._is_quick or self._changing_disk.locked() or not self._core.has_ready:
+        if not self._was_last_write_fast or self._disk_lock.locked() or not self._core.has_ready:
             return
         with self._lock:
             ready = self._core.ready()
-        if ready is not None and self._is_written(ready):
-            ready = self._let_go(ready)
+        if ready is not None and self._try_write(ready):
+            ready = self._finish_ready(ready)
         if ready is not None:
-            self._handed.put(ready)
+            self._queue.put(ready)
 
-    def hand_over(self, ready: Ready) -> None:
+    def submit(self, ready: Ready) -> None:
         """Queue ``ready`` for raft-log-writer. The core issues no other until it is written."""
-        self._handed.put(ready)
+        self._queue.put(ready)
 
     # ---- Any thread ----------------------------------------------------------------------------
 
     def drop_before(self, index: int) -> None:
         """Compact the log before ``index``, which a durable state covers."""
-        with self._changing_disk:
+        with self._disk_lock:
             with self._lock:
                 # Entries that others hold may be applied, and saved, before this disk is known to
                 # have them.
@@ -155,4 +159,4 @@ class LogWriter:
     def stop_locked(self) -> None:
         """Make ``run`` return."""
         self._stopping = True
-        self._handed.put(None)
+        self._queue.put(None)

@@ -8,51 +8,51 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from raft.core.membership import Member, MemberId
-from raft.core.messages import FIRST_PROGRAM, Notice, Program
+from raft.core.messages import FIRST_VERSION, AppMessage, PeerVersion
 from raft.driver.driver import Driver
-from raft.transport.admin_requests import who_listens
+from raft.transport.admin_requests import probe_address
 from raft.transport.frames import Hello, Refused
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 
 
 class Peers:
     """Liveness queries and best-effort messaging over this node's peer links."""
 
-    def __init__(self, driver: Driver, boot_id: str, trust: Trust) -> None:
+    def __init__(self, driver: Driver, boot_id: str, auth: PeerAuth) -> None:
         self._lock, self._core, self._links = driver.lock, driver.core, driver.links
-        self._identity, self._program = driver.identity, driver.config.program
+        self._identity, self._version = driver.identity, driver.config.program
         self._me = driver.identity.member_id
         self._boot_id = boot_id
-        self._trust = trust
+        self._auth = auth
 
-    def is_alive(self, member_id: MemberId, *, but_for: str = "") -> bool:
+    def is_alive(self, member_id: MemberId, *, except_boot_id: str = "") -> bool:
         """Whether this member's process is known to run.
 
         A process with the boot id ``except_boot_id`` does not count.
         """
         if member_id == self._me:
-            return self._boot_id != but_for
+            return self._boot_id != except_boot_id
         with self._lock:
-            return self._links.is_alive(member_id, but_for=but_for)
+            return self._links.is_alive(member_id, except_boot_id=except_boot_id)
 
-    def runs(self, member_id: MemberId, boot_id: str) -> bool | None:
+    def is_process_running(self, member_id: MemberId, boot_id: str) -> bool | None:
         """Whether this process of a member still runs; None if that can't be known."""
         if member_id == self._me:
             return boot_id == self._boot_id
         with self._lock:
-            return self._links.runs(member_id, boot_id)
+            return self._links.is_process_running(member_id, boot_id)
 
-    def who_listens(self, there: Member) -> Hello | Refused | None:
+    def probe_address(self, there: Member) -> Hello | Refused | None:
         """Find out which node listens at this member's peer port; see ``raft.transport.admin_requests``."""
-        return who_listens(self._identity, self._boot_id, self._program, there, self._trust)
+        return probe_address(self._identity, self._boot_id, self._version, there, self._auth)
 
-    def meet(self, peer: Member) -> None:
+    def connect_to(self, peer: Member) -> None:
         """Dial this member at its discovered address, whatever the log says."""
         with self._lock:
-            dial = self._links.to(peer)
+            dial = self._links.ensure_link(peer)
         dial()
 
-    def tell_others(self, data: bytes, *, level: int = 0) -> None:
+    def broadcast(self, data: bytes, *, level: int = 0) -> None:
         """Send an app message to every linked node, in call order. It may be lost.
 
         Nodes below ``level`` do not get it, nor does the witness. Takes no lock, so it may be
@@ -61,15 +61,15 @@ class Peers:
         me, term = self._me, self._core.term
         witness_id = self._core.membership.witness_id
         for member_id, link in list(self._links.items()):
-            if link.program.level >= level and member_id != witness_id:
-                link.tell(Notice(me, member_id, term, data))
+            if link.peer_version.level >= level and member_id != witness_id:
+                link.post_app_message(AppMessage(me, member_id, term, data))
 
     @property
-    def notice_gaps(self) -> Mapping[MemberId, int]:
+    def message_gaps(self) -> Mapping[MemberId, int]:
         """For each node, how often it may have missed broadcasts. Grows when delivery resumes."""
         return {member_id: link.gaps_count for member_id, link in list(self._links.items())}
 
-    def others(self) -> dict[MemberId, str]:
+    def other_nodes(self) -> dict[MemberId, str]:
         """The other nodes' names by member id, except the witness and nodes known to be dead.
 
         A node that has just joined learns its fellow members with the log. By then they have
@@ -81,19 +81,19 @@ class Peers:
         return {
             each: name
             for each, name in known.items()
-            if each not in left_out and not self._links.is_gone(each)
+            if each not in left_out and not self._links.seems_dead(each)
         }
 
-    def tell(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
+    def send(self, member_id: MemberId, data: bytes, *, level: int) -> bool:
         """Send an app message to one node. False if it is not connected both ways, or below ``level``."""
         link = self._links.get(member_id)
         can_answer = link is not None and link.is_up and member_id in self._links.connected
-        if link is None or not can_answer or link.program.level < level:
+        if link is None or not can_answer or link.peer_version.level < level:
             return False
-        link.tell(Notice(self._me, member_id, self._core.term, data))
+        link.post_app_message(AppMessage(self._me, member_id, self._core.term, data))
         return True
 
-    def unproved(self) -> list[str]:
+    def unauthenticated_members(self) -> list[str]:
         """The other members that have not authenticated with our secret on a live link."""
         with self._lock:
             me = self._me
@@ -102,17 +102,19 @@ class Peers:
                 for member in self._core.membership.members
                 if member.member_id != me
                 and not (
-                    (link := self._links.get(member.member_id)) and link.is_up and link.is_proved
+                    (link := self._links.get(member.member_id))
+                    and link.is_up
+                    and link.is_authenticated
                 )
             ]
 
-    def programs(self) -> Sequence[Program]:
+    def versions(self) -> Sequence[PeerVersion]:
         """The versions of the other members; FIRST_VERSION for one that is not known to be alive."""
         with self._lock:
             return [
-                self._links.program_of(m.member_id)
-                if self._links.is_alive(m.member_id, but_for="")
-                else FIRST_PROGRAM
+                self._links.version_of(m.member_id)
+                if self._links.is_alive(m.member_id, except_boot_id="")
+                else FIRST_VERSION
                 for m in self._core.membership.members
                 if m.member_id != self._me
             ]

@@ -25,29 +25,31 @@ class Replicator:
 
     def __init__(
         self,
-        changing: AbstractContextManager[None],
+        core_lock: AbstractContextManager[None],
         core: RaftCore,
         disk: ReplicationLog,
         links: PeerLinks,
         *,
-        move: Callable[[Callable[[], None]], None],
+        submit_task: Callable[[Callable[[], None]], None],
         on_snapshot_due: Callable[[MemberId, int], None],
     ) -> None:
         """``submit_task(call)`` runs ``call`` on the thread ``state-mover``.
 
         ``on_snapshot_due(member_id, match_index)`` is called if the log lacks what one needs.
         """
-        self._changing = changing  # the driver's
+        self._core_lock = core_lock  # the driver's
         self._core = core
         self._disk = disk
         self._links = links
-        self._move = move
+        self._submit_task = submit_task
         self._on_snapshot_due = on_snapshot_due
-        self._moving: set[MemberId] = set()  # followers whose next entries are being read
+        self._reading_for: set[MemberId] = set()  # followers whose next entries are being read
 
     # ---- Caller holds the node's lock ----------------------------------------------------------
 
-    def queue_due_locked(self, *, tells_commit: bool, hurried: Container[MemberId] = ()) -> None:
+    def queue_due_locked(
+        self, *, send_commit: bool, awaiting_commit: Container[MemberId] = ()
+    ) -> None:
         """Queue the appends that are due.
 
         A new commit index gets its own message if ``send_commit``, and for followers in
@@ -56,25 +58,25 @@ class Replicator:
         for member_id, link in self._links.items():
             if not link.is_up:
                 continue
-            tells = tells_commit or member_id in hurried
-            due = self._core.leadership.append_for(member_id, tells_commit=tells)
+            with_commit = send_commit or member_id in awaiting_commit
+            due = self._core.leadership.append_for(member_id, send_commit=with_commit)
             if isinstance(due, AppendEntries):
                 self._links.put([due])
             elif isinstance(due, SnapshotDue):
                 self._core.leadership.snapshot_started(member_id)
                 match_index = self._core.leadership.progress[member_id].match_index
                 self._on_snapshot_due(member_id, match_index)
-            elif due is not None and member_id not in self._moving:
-                self._moving.add(member_id)
-                self._move(partial(self._send_old, member_id, due))
+            elif due is not None and member_id not in self._reading_for:
+                self._reading_for.add(member_id)
+                self._submit_task(partial(self._send_from_disk, member_id, due))
 
     # ---- Thread state-mover --------------------------------------------------------------------
 
-    def _send_old(self, member_id: MemberId, due: EntriesOnDisk) -> None:
+    def _send_from_disk(self, member_id: MemberId, due: EntriesOnDisk) -> None:
         """Send entries that are not in memory."""
         entries = self._read(due)
-        with self._changing:
-            self._moving.discard(member_id)
+        with self._core_lock:
+            self._reading_for.discard(member_id)
             # Nothing is sent if the follower needs other entries by now: the next iteration sends
             # those.
             if append := self._core.leadership.append_with(member_id, entries):

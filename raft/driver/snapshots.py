@@ -52,7 +52,7 @@ RESEND_S: Final = 3.0
 RETRY_S: Final = 5.0
 # After this much silence a transfer is given up. The leader frees its copy of the state and the log
 # behind it, the follower what it has received.
-SILENCE_S: Final = 120.0
+TRANSFER_TIMEOUT_S: Final = 120.0
 # The log retains what a live follower needs next, also while it receives a snapshot; otherwise it
 # would soon need another. For this the log may grow to this many times its usual size or, with
 # enough free disk, this many times the last snapshot or PINNED_BYTES_MIN: two large commands fill a
@@ -69,11 +69,11 @@ TAIL_ENTRIES_MAX: Final = 200_000
 BEHIND_S: Final = 60.0
 
 
-class Host(Protocol):
+class SnapshotHost(Protocol):
     """The driver's methods that ``Snapshotter`` calls. Each takes the locks that it needs."""
 
     @property
-    def is_suspect(self) -> bool:
+    def is_state_corrupt(self) -> bool:
         """Whether this node's state differs from the others': then it must not be saved."""
 
     @property
@@ -89,7 +89,7 @@ class Host(Protocol):
     def live_match_indexes(self) -> list[int]:
         """The match index of each follower that is connected and answers; none unless this node leads."""
 
-    def drop_log(self, index: int) -> None:
+    def compact_log(self, index: int) -> None:
         """Drop the entries before ``index``, on disk and in the core."""
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
@@ -98,7 +98,7 @@ class Host(Protocol):
     def post(self, message: Message) -> None:
         """Send this message. It may be lost."""
 
-    def answer_chunk(
+    def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
         """Send the leader the reply to ``chunk``."""
@@ -111,7 +111,7 @@ class Host(Protocol):
 
 
 @dataclass
-class _Outgoing:
+class _OutgoingTransfer:
     """A snapshot being sent to one follower."""
 
     member_id: MemberId
@@ -124,16 +124,16 @@ class _Outgoing:
 
 
 @dataclass
-class _Incoming:
+class _IncomingTransfer:
     """A snapshot being received by this node."""
 
     last_chunk: SnapshotChunk
     writer: SnapshotWriter
     heard_s: float = 0.0  # when the last chunk came
-    is_whole: bool = False
+    is_complete: bool = False
 
 
-class StateKeeper:
+class Snapshotter:
     """Saves this node's state, and sends and receives snapshots.
 
     The thread ``state-flusher`` saves, opens and installs. The thread ``state-mover`` reads and
@@ -146,7 +146,7 @@ class StateKeeper:
         member_id: MemberId,
         disk: ReplicationLog,
         machine: StateMachine,
-        host: Host,
+        host: SnapshotHost,
         log_bytes_max: int,
     ) -> None:
         self._member_id = member_id
@@ -161,16 +161,16 @@ class StateKeeper:
         self._term = 0  # of this node's leadership; 0: it does not lead
         self._wanted: set[MemberId] = set()  # followers that need a snapshot
         self._begun_s: dict[MemberId, float] = {}  # when they were last sent one
-        self._outgoing: dict[MemberId, _Outgoing] = {}
-        self._over: list[_Outgoing] = []  # whose files are to be closed
+        self._outgoing: dict[MemberId, _OutgoingTransfer] = {}
+        self._finished: list[_OutgoingTransfer] = []  # whose files are to be closed
         # The followers that have installed a state: its index, and when they did.
         self._installed: dict[MemberId, tuple[int, float]] = {}
         self._snapshot_bytes = 0  # the size of the last snapshot that was sent
         self._behind_s: dict[MemberId, float] = {}  # when it was last seen that they can't keep up
-        self._incoming: _Incoming | None = None
+        self._incoming: _IncomingTransfer | None = None
         self._stopping = False
         # Tasks that state-mover runs in order; None stops it.
-        self.moves: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self.transfer_tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # Held while the state is saved or replaced. Guards the following fields. Taken before any
         # other lock.
         self._saving = threading.Lock()
@@ -179,11 +179,11 @@ class StateKeeper:
         self._saved_log_bytes = 0  # the size of the log after the last save
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
         self._is_log_pinned = False  # entries that the last save covers are kept for a follower
-        self.trouble = ""  # why the state can't be saved; "" if it can
+        self.alarm = ""  # why the state can't be saved; "" if it can
 
     # ---- Any thread, any lock held -------------------------------------------------------------
 
-    def lead(self, term: int) -> None:
+    def set_leader_term(self, term: int) -> None:
         """Set the term in which this node leads; 0: none. A change cancels outgoing transfers."""
         with self._lock:
             if term != self._term:
@@ -191,11 +191,11 @@ class StateKeeper:
                 self._wanted.clear()
                 self._installed.clear()
                 self._behind_s.clear()
-                self._over += self._outgoing.values()
+                self._finished += self._outgoing.values()
                 self._outgoing.clear()
                 self._due.notify()
 
-    def want(self, member_id: MemberId, match_index: int) -> None:
+    def request_snapshot(self, member_id: MemberId, match_index: int) -> None:
         """Schedule a snapshot for this follower, whose log matches up to ``match_index``."""
         with self._lock:
             installed_index, _ = self._installed.get(member_id, (0, 0.0))
@@ -222,23 +222,23 @@ class StateKeeper:
 
     def resend(self, member_id: MemberId) -> None:
         """Send the last chunk to this follower again: it may have been lost with a connection."""
-        self.moves.put(partial(self._resend, member_id))
+        self.transfer_tasks.put(partial(self._resend, member_id))
 
     # ---- Thread state-mover --------------------------------------------------------------------
 
-    def run_moves(self) -> None:
+    def run_transfer_tasks(self) -> None:
         """The thread state-mover: run the queued tasks until ``stop``."""
-        while (move := self.moves.get()) is not None:
-            move()
+        while (task := self.transfer_tasks.get()) is not None:
+            task()
 
     def _resend(self, member_id: MemberId) -> None:
         with self._lock:
             outgoing = self._outgoing.get(member_id)
             term = self._term
         if outgoing is not None:
-            self._send(outgoing, term)
+            self._send_chunk(outgoing, term)
 
-    def _send(self, outgoing: _Outgoing, term: int) -> None:
+    def _send_chunk(self, outgoing: _OutgoingTransfer, term: int) -> None:
         outgoing.sent_s = time.monotonic()
         try:
             data = outgoing.reader.read(outgoing.offset, CHUNK_BYTES)
@@ -271,13 +271,13 @@ class StateKeeper:
                 index = outgoing.reader.index
                 self._installed[reply.sender] = (index, time.monotonic())
             if reply.outcome is not SnapshotOutcome.MORE:
-                self._over.append(self._outgoing.pop(reply.sender))
+                self._finished.append(self._outgoing.pop(reply.sender))
                 self._due.notify()
         if reply.outcome is SnapshotOutcome.MORE:
             # If the answer is an old one, its follower has been sent more already.
             if outgoing.offset < reply.received_bytes <= outgoing.reader.size_bytes:
                 outgoing.offset = reply.received_bytes
-                self._send(outgoing, reply.term)
+                self._send_chunk(outgoing, reply.term)
             return
         if index is not None:
             took_s = time.monotonic() - outgoing.began_s
@@ -303,26 +303,28 @@ class StateKeeper:
         """Handle a snapshot chunk from the leader of the current term."""
         with self._lock:
             incoming = self._incoming
-            is_installing = incoming is not None and incoming.is_whole
+            is_installing = incoming is not None and incoming.is_complete
         if incoming is not None and is_installing:
             # A chunk of another transfer gets no answer, so that it is sent again.
             if incoming.last_chunk.snapshot_id == chunk.snapshot_id:
-                self._host.answer_chunk(chunk, incoming.writer.received_bytes, SnapshotOutcome.MORE)
+                self._host.reply_to_snapshot_chunk(
+                    chunk, incoming.writer.received_bytes, SnapshotOutcome.MORE
+                )
             return
         if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:
             if chunk.offset:
-                self._host.answer_chunk(chunk, 0, SnapshotOutcome.REFUSED)
+                self._host.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.REFUSED)
                 return
             if incoming is not None:
                 incoming.writer.abort()
             log.info("receiving a snapshot from=%s", chunk.sender)
             try:
-                incoming = _Incoming(chunk, self._machine.receive_snapshot())
+                incoming = _IncomingTransfer(chunk, self._machine.receive_snapshot())
             except OSError as error:
                 log.error("a snapshot can't be received: %s", error)
                 with self._lock:
                     self._incoming = None
-                self._host.answer_chunk(chunk, 0, SnapshotOutcome.REFUSED)
+                self._host.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.REFUSED)
                 return
         incoming.last_chunk, incoming.heard_s = chunk, time.monotonic()
         is_whole = False
@@ -330,36 +332,40 @@ class StateKeeper:
             try:
                 incoming.writer.write(chunk.data)
             except OSError as error:
-                self._refuse(incoming, error)
+                self._reject_snapshot(incoming, error)
                 return
             is_whole = chunk.is_last
         with self._lock:
             self._incoming = incoming
             # Only now: state-flusher could otherwise install it before _incoming is set, and then
             # would find it here once more.
-            incoming.is_whole = is_whole
+            incoming.is_complete = is_whole
             if is_whole:
                 self._due.notify()
                 return
         received_bytes = incoming.writer.received_bytes
-        self._host.answer_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
+        self._host.reply_to_snapshot_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
 
-    def _drop_silent(self) -> None:
+    def _abort_stalled_incoming(self) -> None:
         """Drop a partial snapshot whose leader went silent. The next leader may not send one."""
         with self._lock:
             incoming = self._incoming
-            if not incoming or incoming.is_whole or time.monotonic() < incoming.heard_s + SILENCE_S:
+            if (
+                not incoming
+                or incoming.is_complete
+                or time.monotonic() < incoming.heard_s + TRANSFER_TIMEOUT_S
+            ):
                 return
             self._incoming = None
         log.warning("snapshot given up: no more comes from member=%s", incoming.last_chunk.sender)
         incoming.writer.abort()
 
-    def _refuse(self, incoming: _Incoming, error: Exception) -> None:
+    def _reject_snapshot(self, incoming: _IncomingTransfer, error: Exception) -> None:
         log.error("a snapshot can't be installed: %s", error)
         incoming.writer.abort()
         with self._lock:
             self._incoming = None
-        self._host.answer_chunk(incoming.last_chunk, 0, SnapshotOutcome.REFUSED)
+        self._host.reply_to_snapshot_chunk(incoming.last_chunk, 0, SnapshotOutcome.REFUSED)
 
     # ---- Thread state-flusher ------------------------------------------------------------------
 
@@ -368,11 +374,11 @@ class StateKeeper:
         while not self._stopping:
             self._check_files()
             with self._lock:
-                whole = self._incoming is not None and self._incoming.is_whole
-                if not (self._may_begin_locked() or self._over or whole):
+                whole = self._incoming is not None and self._incoming.is_complete
+                if not (self._startable_transfers_locked() or self._finished or whole):
                     self._due.wait(POLL_S)
-                over, self._over = self._over, []
-                wanted = self._may_begin_locked()
+                over, self._finished = self._finished, []
+                wanted = self._startable_transfers_locked()
                 self._wanted.difference_update(wanted)
             for outgoing in over:
                 outgoing.reader.close()
@@ -383,9 +389,9 @@ class StateKeeper:
                 self._drop_unpinned()
             for member_id in wanted:
                 self._begin_sending(member_id)
-            self._resend_late()
+            self._check_transfer_timeouts()
             if self.is_receiving:
-                self.moves.put(self._drop_silent)
+                self.transfer_tasks.put(self._abort_stalled_incoming)
         self.save()
 
     def _check_files(self) -> None:
@@ -393,7 +399,7 @@ class StateKeeper:
         if path := self._disk.missing_file():
             raise FilesGoneError(path)
 
-    def _may_begin_locked(self) -> list[MemberId]:
+    def _startable_transfers_locked(self) -> list[MemberId]:
         # If a follower refuses a snapshot, because its disk is full perhaps, the next one has to
         # wait: each takes a copy of the state.
         latest_s = time.monotonic() - RETRY_S
@@ -405,7 +411,7 @@ class StateKeeper:
         with self._lock:
             self._stopping = True
             self._due.notify()
-        self.moves.put(None)
+        self.transfer_tasks.put(None)
 
     def _is_save_due(self) -> bool:
         log_bytes = self._save_share * self._log_bytes_max / 2
@@ -418,7 +424,7 @@ class StateKeeper:
     def save(self) -> None:
         """Save the state and compact the log. Any thread. A failure sets ``alarm``."""
         with self._saving:
-            if not self._host.is_suspect:
+            if not self._host.is_state_corrupt:
                 self._save()
 
     def _save(self) -> None:
@@ -428,12 +434,12 @@ class StateKeeper:
                 save()
                 self._saved_index = index
         except (OSError, StateError) as error:
-            if not self.trouble:
+            if not self.alarm:
                 log.error("the state can't be saved, so the log grows: %s", error)
-            self.trouble = f"the state can't be saved: {error}"
+            self.alarm = f"the state can't be saved: {error}"
         else:
-            self.trouble = ""
-            self._drop_log()
+            self.alarm = ""
+            self._compact_log()
         self._saved_s = time.monotonic()
         self._saved_log_bytes = self._disk.size_bytes
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
@@ -442,10 +448,10 @@ class StateKeeper:
         """Drop the entries that followers have received since the last save."""
         with self._saving:
             size_bytes = self._disk.size_bytes
-            self._drop_log()
+            self._compact_log()
             self._saved_log_bytes -= max(0, size_bytes - self._disk.size_bytes)
 
-    def _drop_log(self) -> None:
+    def _compact_log(self) -> None:
         tail = self._disk.tail_start(self._log_bytes_max // 2)
         entries_max = witness.TAIL_ENTRIES_MAX if self._disk.is_witness else TAIL_ENTRIES_MAX
         tail = max(tail, self._disk.last_index - entries_max + 1)
@@ -455,13 +461,13 @@ class StateKeeper:
             pins += [i + 1 for m, (i, _) in self._installed.items() if self._is_pinned_locked(m)]
         first_index = self._disk.first_index
         pins += [match + 1 for match in self._host.live_match_indexes() if match + 1 >= first_index]
-        self._is_log_pinned = min(pins, default=keep) < keep and self._may_grow()
+        self._is_log_pinned = min(pins, default=keep) < keep and self._may_retain_log()
         if self._is_log_pinned:
             keep = min(pins)
         if keep > first_index:
-            self._host.drop_log(keep)
+            self._host.compact_log(keep)
 
-    def _may_grow(self) -> bool:
+    def _may_retain_log(self) -> bool:
         """Whether the log may stay as long as it is for the sake of a follower."""
         size_bytes = self._disk.size_bytes
         if size_bytes < PINNED_FACTOR * self._log_bytes_max:
@@ -487,25 +493,25 @@ class StateKeeper:
                 if self._term == term:
                     self._wanted.add(member_id)
             return
-        outgoing = _Outgoing(member_id, reader, secrets.randbits(63), now_s, now_s, now_s)
+        outgoing = _OutgoingTransfer(member_id, reader, secrets.randbits(63), now_s, now_s, now_s)
         with self._lock:
             if self._term != term or member_id in self._outgoing:
-                self._over.append(outgoing)
+                self._finished.append(outgoing)
                 return
             self._outgoing[member_id] = outgoing
             self._begun_s[member_id] = now_s
             self._snapshot_bytes = reader.size_bytes
         index = reader.index
         log.info("sending a snapshot to=%s index=%d bytes=%d", member_id, index, reader.size_bytes)
-        self._send(outgoing, term)
+        self._send_chunk(outgoing, term)
 
-    def _resend_late(self) -> None:
+    def _check_transfer_timeouts(self) -> None:
         now_s = time.monotonic()
         with self._lock:
             outgoing = list(self._outgoing.values())
-            silent = [o.member_id for o in outgoing if o.heard_s < now_s - SILENCE_S]
+            silent = [o.member_id for o in outgoing if o.heard_s < now_s - TRANSFER_TIMEOUT_S]
             late = [o.member_id for o in outgoing if o.sent_s < now_s - RESEND_S]
-            self._over += [self._outgoing.pop(member_id) for member_id in silent]
+            self._finished += [self._outgoing.pop(member_id) for member_id in silent]
         for member_id in silent:
             log.warning("snapshot given up: no answer comes from member=%s", member_id)
             self._host.snapshot_ended(member_id, None)
@@ -515,12 +521,12 @@ class StateKeeper:
     def _install_received(self) -> None:
         with self._lock:
             incoming = self._incoming
-            if incoming is None or not incoming.is_whole:
+            if incoming is None or not incoming.is_complete:
                 return
         try:
             snapshot = incoming.writer.finish()
         except (OSError, StateError) as error:
-            self._refuse(incoming, error)
+            self._reject_snapshot(incoming, error)
             return
         with self._saving:
             installed = self._host.install(snapshot, incoming.writer.install)
@@ -531,6 +537,6 @@ class StateKeeper:
         incoming.writer.abort()
         with self._lock:
             self._incoming = None
-        self._host.answer_chunk(
+        self._host.reply_to_snapshot_chunk(
             incoming.last_chunk, incoming.writer.received_bytes, SnapshotOutcome.INSTALLED
         )

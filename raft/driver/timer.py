@@ -15,26 +15,28 @@ from functools import partial
 from typing import Final
 
 from raft.core.config import TICK_S
-from raft.core.messages import Room
+from raft.core.messages import DiskSpace
 from raft.core.ready import Role
 from raft.driver.driver import Driver
-from raft.driver.leader_eligibility import Fitness
+from raft.driver.leader_eligibility import LeaderEligibility
 
 log = logging.getLogger(__name__)
 
 # When idle, the core is ticked this many times per heartbeat interval.
-CALM_TICKS_PER_HEARTBEAT: Final = 20
+IDLE_TICKS_PER_HEARTBEAT: Final = 20
 
 
 class Ticker:
     """Delivers ticks to the core and to the driver's components."""
 
-    def __init__(self, driver: Driver, fitness: Fitness) -> None:
+    def __init__(self, driver: Driver, eligibility: LeaderEligibility) -> None:
         self._driver = driver
         self._core = driver.core
-        self._fitness = fitness
+        self._eligibility = eligibility
         # How long the thread sleeps when idle.
-        self._calm_s = max(TICK_S, driver.config.heartbeat_interval_s / CALM_TICKS_PER_HEARTBEAT)
+        self._idle_sleep_s = max(
+            TICK_S, driver.config.heartbeat_interval_s / IDLE_TICKS_PER_HEARTBEAT
+        )
         self._next_clock_s = 0.0  # when the next clock reports are due
         self._clock_is_wrong = False  # as was logged
 
@@ -46,24 +48,24 @@ class Ticker:
         while not driver.stopping:
             with driver.lock:
                 leader_id = self._core.leader_id
-                driver.leader_changed.wait(self._calm_s if self._is_calm_locked() else TICK_S)
+                driver.leader_changed.wait(self._idle_sleep_s if self._is_idle_locked() else TICK_S)
                 if self._core.leader_id != leader_id:
                     last_s = time.monotonic()  # the time before counts for nothing that begins now
-            driver.loop.relieve()
+            driver.loop.replace_if_blocked()
             now_s = time.monotonic()
             # A pause of the process (SIGSTOP, suspend) counts as one heartbeat interval at most:
             # peers' messages may be waiting in the sockets, and must be read first.
             ticks = min(int((now_s - last_s) / TICK_S), ticks_max)
             last_s = now_s if ticks == ticks_max else last_s + ticks * TICK_S
             if ticks:
-                with driver.changing:
+                with driver.core_lock:
                     self._tick_locked(ticks, now_s)
 
-    def _is_calm_locked(self) -> bool:
+    def _is_idle_locked(self) -> bool:
         """Whether there is a leader, no transfer, and no pending request."""
         driver, core = self._driver, self._core
-        is_led = core.leader_id is not None and core.leadership.heir is None
-        return is_led and driver.callers.is_empty
+        is_led = core.leader_id is not None and core.leadership.transferee is None
+        return is_led and driver.tracker.is_empty
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:
         driver, core = self._driver, self._core
@@ -75,29 +77,29 @@ class Ticker:
                 core.tick()
         if driver.lease.just_ended():
             driver.leader_changed.notify_all()
-        self._fitness.tick_locked(ticks)
-        driver.pieces.forget_old(now_s)
-        driver.follow_locked()
-        driver.callers.tick(ticks, now_s)
-        self._tell_time_locked(now_s)
+        self._eligibility.tick_locked(ticks)
+        driver.legacy_chunks.evict_expired(now_s)
+        driver.after_change_locked()
+        driver.tracker.tick(ticks, now_s)
+        self._report_clock_locked(now_s)
         # A removed member keeps its link until it has heard of that, and is gone.
         needed = {core.leader_id, *core.leadership.progress, *driver.links.connected}
-        driver.calls.extend(driver.links.end_others(core.membership, needed))
+        driver.callbacks.extend(driver.links.remove_unneeded(core.membership, needed))
         # The system may have had no thread left for a link when it was made.
-        driver.calls.extend(link.start for link in driver.links.values() if not link.has_begun)
-        driver.calls.extend(partial(log.warning, "%s", text) for text in core.take_notices())
+        driver.callbacks.extend(link.start for link in driver.links.values() if not link.is_started)
+        driver.callbacks.extend(partial(log.warning, "%s", text) for text in core.take_log_events())
 
-    def _tell_time_locked(self, now_s: float) -> None:
+    def _report_clock_locked(self, now_s: float) -> None:
         """Send clock reports at the heartbeat interval, and when the wall clock was stepped."""
         driver, clock = self._driver, self._driver.cluster_clock
         if now_s < self._next_clock_s and not clock.has_jumped():
             return
         self._next_clock_s = now_s + driver.config.heartbeat_interval_s
-        driver.tell_time_locked(driver.links)
-        if driver.callers.room is not Room.PLENTY and self._core.role is Role.LEADER:
-            driver.callers.tell_room()
-        trouble = driver.clock_trouble
-        if bool(trouble) != self._clock_is_wrong:
-            self._clock_is_wrong = bool(trouble)
-            text = trouble or "this machine's clock agrees with the other members' again"
-            driver.calls.append(partial(log.warning, "%s", text))
+        driver.send_clock_reports_locked(driver.links)
+        if driver.tracker.disk_space is not DiskSpace.PLENTY and self._core.role is Role.LEADER:
+            driver.tracker.broadcast_disk_space()
+        alarm = driver.clock_alarm
+        if bool(alarm) != self._clock_is_wrong:
+            self._clock_is_wrong = bool(alarm)
+            text = alarm or "this machine's clock agrees with the other members' again"
+            driver.callbacks.append(partial(log.warning, "%s", text))

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from raft.core import chunks
-from raft.core.entries import Part
+from raft.core.entries import EntryChunk
 from raft.core.errors import (
     AskAgainError,
     BusyError,
@@ -34,29 +34,29 @@ from raft.core.errors import (
     RaftError,
 )
 from raft.core.ready import RaftConfig
-from raft.requests.pending import Pending, ended
+from raft.requests.pending import PendingRequest, with_error
 
 
 @dataclass(slots=True)
-class _LongWrite:
+class _ChunkedWrite:
     """A write whose chunks are not all in the log yet."""
 
     write_id: int
-    pending: Pending
+    pending: PendingRequest
     size_bytes: int
-    part: Part | None  # the first that is not known to be applied; None: all are
-    later: Iterator[Part]
+    chunk: EntryChunk | None  # the first that is not known to be applied; None: all are
+    remaining_chunks: Iterator[EntryChunk]
     has_begun: bool = False
 
 
-class LongWrites:
+class ChunkedWrites:
     """The queue of this node's chunked writes, oldest first."""
 
     def __init__(
         self,
         config: RaftConfig,
         rng: random.Random,
-        write: Callable[[Pending], None],
+        write: Callable[[PendingRequest], None],
         deadline_s: Callable[[int], float],
     ) -> None:
         """``write`` proposes short commands, or raises RaftError. Both are ``RequestTracker``'s."""
@@ -64,110 +64,120 @@ class LongWrites:
         self._rng = rng
         self._write = write
         self._deadline_s = deadline_s
-        self.waiting: deque[_LongWrite] = deque()
-        self._sent: Pending | None = None  # the chunk in flight
-        self._has_ended = False  # set without the lock
+        self.waiting: deque[_ChunkedWrite] = deque()
+        self._sent: PendingRequest | None = None  # the chunk in flight
+        self._is_chunk_done = False  # set without the lock
         # Failed writes whose chunks are still buffered. Ids are added without the lock.
         self._failed_ids: deque[int] = deque()
         self._idle_ticks: dict[tuple[int, int], int] = {}  # by a write's id and its progress
 
-    def add(self, pending: Pending) -> None:
+    def add(self, pending: PendingRequest) -> None:
         """Start a chunked write. Raises RaftError: then nothing was proposed."""
         config, size_bytes = self._config, pending.size_bytes
         if sum(write.size_bytes for write in self.waiting) >= config.uncommitted_bytes_max:
             raise BusyError("too many long writes wait; try again")
         write_id = self._rng.getrandbits(64)
-        its_parts, rest = chunks.cut(
-            write_id, pending.commands, config.long_bytes, config.part_bytes
+        its_chunks, rest = chunks.split_commands(
+            write_id, pending.commands, config.chunk_threshold_bytes, config.chunk_bytes
         )
-        pending.blind = False  # its chunks may be dropped
-        if pending.keeps_place:
-            pending.commands, pending.on_done = [*its_parts, *rest], partial(_tell, pending.on_done)
+        pending.ack_before_apply = False  # its chunks may be dropped
+        if pending.preserve_order:
+            pending.commands, pending.on_done = (
+                [*its_chunks, *rest],
+                partial(_finish_write, pending.on_done),
+            )
             self._write(pending)
             return
-        write = _LongWrite(write_id, pending, size_bytes, next(its_parts), its_parts)
-        pending.on_done = partial(self._on_write_end, write, pending.on_done)
-        pending.commands, pending.needs_stamp = rest, True  # it will be later by then
+        write = _ChunkedWrite(write_id, pending, size_bytes, next(its_chunks), its_chunks)
+        pending.on_done = partial(self._on_write_done, write, pending.on_done)
+        pending.commands, pending.needs_timestamp = rest, True  # it will be later by then
         self.waiting.append(write)
 
-    def move(self) -> Sequence[Pending]:
+    def advance(self) -> Sequence[PendingRequest]:
         """Propose the next chunk or finished write. Returns the writes that have failed."""
-        failed: list[Pending] = []
-        while self.waiting and (self._sent is None or self._has_ended):
+        failed: list[PendingRequest] = []
+        while self.waiting and (self._sent is None or self._is_chunk_done):
             write, sent, self._sent = self.waiting[0], self._sent, None
             try:
                 if sent is not None:
-                    _note(write, sent)
+                    _on_chunk_result(write, sent)
                 self._propose(write)
             except OutcomeUnknownError:  # of a chunk, which changes nothing
                 error = BusyError("no majority has accepted this long write; try again")
-                failed += ended(self.take_all(), error)
+                failed += with_error(self.take_all(), error)
             except (NoLeaderError, NotLeaderError) as error:
-                failed += ended(self.take_all(), error)  # the others have waited as long
+                failed += with_error(self.take_all(), error)  # the others have waited as long
             except RaftError as error:
-                failed += ended([self.waiting.popleft().pending], error)
+                failed += with_error([self.waiting.popleft().pending], error)
         return failed
 
-    def _propose(self, write: _LongWrite) -> None:
+    def _propose(self, write: _ChunkedWrite) -> None:
         pending = write.pending
-        if write.part is None:
+        if write.chunk is None:
             pending.deadline_s = self._deadline_s(write.size_bytes)
             self._write(pending)
             self.waiting.popleft()
             return
-        drops = [chunks.drop(self._failed_ids.popleft()) for _ in range(len(self._failed_ids))]
-        sent = Pending(
-            *(pending.term, self._deadline_s(len(write.part)), self._on_part_end),
-            [*drops, write.part],
-            may_follow=pending.may_follow,
-            basis=pending.basis,
+        drops = [
+            chunks.drop_marker(self._failed_ids.popleft()) for _ in range(len(self._failed_ids))
+        ]
+        sent = PendingRequest(
+            *(pending.term, self._deadline_s(len(write.chunk)), self._on_chunk_done),
+            [*drops, write.chunk],
+            forward_to_leader=pending.forward_to_leader,
+            acl_index=pending.acl_index,
         )
         self._write(sent)
-        self._sent, self._has_ended = sent, False
+        self._sent, self._is_chunk_done = sent, False
 
-    def _on_part_end(self, sent: Pending) -> None:
+    def _on_chunk_done(self, sent: PendingRequest) -> None:
         if sent is self._sent:
-            self._has_ended = True
+            self._is_chunk_done = True
 
-    def _on_write_end(
-        self, write: _LongWrite, on_done: Callable[[Pending], None], pending: Pending
+    def _on_write_done(
+        self,
+        write: _ChunkedWrite,
+        on_done: Callable[[PendingRequest], None],
+        pending: PendingRequest,
     ) -> None:
         if write.has_begun and pending.error is not None:
             self._failed_ids.append(write.write_id)
-        _tell(on_done, pending)
+        _finish_write(on_done, pending)
 
-    def take_all(self) -> list[Pending]:
+    def take_all(self) -> list[PendingRequest]:
         """Remove and return all queued writes. They are definitely not executed."""
         taken = [write.pending for write in self.waiting]
         self.waiting.clear()
         self._sent = None
         return taken
 
-    def stalled(self, progress: Mapping[int, int], ticks: int) -> Sequence[Part]:
+    def drops_for_stalled(self, progress: Mapping[int, int], ticks: int) -> Sequence[EntryChunk]:
         """Count ``ticks`` against each write's ``progress``; return drop markers for stalled ones."""
         idle = {each: self._idle_ticks.get(each, 0) + ticks for each in progress.items()}
         ticks_max = self._config.stalled_ticks_max
         self._idle_ticks = {each: count for each, count in idle.items() if count < ticks_max}
-        return [chunks.drop(each[0]) for each in idle if each not in self._idle_ticks]
+        return [chunks.drop_marker(each[0]) for each in idle if each not in self._idle_ticks]
 
 
-def _note(write: _LongWrite, sent: Pending) -> None:
+def _on_chunk_result(write: _ChunkedWrite, sent: PendingRequest) -> None:
     """Advance ``write`` past its finished chunk. Raises RaftError if it can't continue."""
     if isinstance(sent.error, AskAgainError) and write.has_begun:
         return  # the leader was busy: resend the same chunk
     if sent.error is not None:
         raise sent.error
-    if sent.results[-1] is not chunks.Outcome.KEPT:
+    if sent.results[-1] is not chunks.ChunkOutcome.KEPT:
         why = "it stalled for too long" if write.has_begun else "too many are in flight"
         raise BusyError(f"a long write was not taken: {why}; try again")
-    write.part, write.has_begun = next(write.later, None), True
+    write.chunk, write.has_begun = next(write.remaining_chunks, None), True
 
 
-def _tell(on_done: Callable[[Pending], None], pending: Pending) -> None:
+def _finish_write(on_done: Callable[[PendingRequest], None], pending: PendingRequest) -> None:
     """Call ``on_done`` with a result for each command, and none for chunks."""
-    lacks_parts = any(result is chunks.Outcome.MISSING for result in pending.results)
-    pending.results = [each for each in pending.results if not isinstance(each, chunks.Outcome)]
-    if lacks_parts and pending.error is None:
+    lacks_chunks = any(result is chunks.ChunkOutcome.MISSING for result in pending.results)
+    pending.results = [
+        each for each in pending.results if not isinstance(each, chunks.ChunkOutcome)
+    ]
+    if lacks_chunks and pending.error is None:
         text = "a long command was given up before it was whole"
         # The write's other commands are done.
         pending.error = OutcomeUnknownError(text) if pending.results else BusyError(text)

@@ -33,61 +33,61 @@ from raft.core.consensus import RaftCore
 from raft.core.messages import ReadIndexReply, ReadIndexRequest
 
 # An unanswered request is resent after this long.
-ASK_AGAIN_TICKS: Final = 10
+RESEND_TICKS: Final = 10
 
 
-class Questions:
+class ReadIndexClient:
     """Batches a follower's pending reads into ReadIndex requests to the leader."""
 
     def __init__(self, core: RaftCore, last_number: int) -> None:
         """``last_number`` is random, so that no answer to an earlier run of this server fits."""
         self._core = core
         self._number = last_number
-        self._question: ReadIndexRequest | None = None  # in flight
+        self._request: ReadIndexRequest | None = None  # in flight
         self._silent_ticks = 0  # since it was sent
-        self._is_wanted = self._needs_stamp = False  # for the next request
+        self._is_request_due = self._needs_timestamp = False  # for the next request
 
-    def want(self, *, needs_stamp: bool = False) -> int:
+    def register_read(self, *, needs_timestamp: bool = False) -> int:
         """Register a read. Returns the number of the next request, whose reply it must wait for."""
-        self._is_wanted = True
-        self._needs_stamp = self._needs_stamp or needs_stamp
+        self._is_request_due = True
+        self._needs_timestamp = self._needs_timestamp or needs_timestamp
         return self._number + 1
 
     def tick(self, ticks: int) -> None:
         """Advance the resend timer."""
         self._silent_ticks += ticks
 
-    def next_question(self) -> ReadIndexRequest | None:
+    def next_request(self) -> ReadIndexRequest | None:
         """The request to send or resend now, if any. The caller sends it at once."""
         core = self._core
-        if self._question is None:
+        if self._request is None:
             # The term has to be on disk: the leader counts on it that this server has reached it.
-            if not (self._is_wanted and core.may_answer_at_once):
+            if not (self._is_request_due and core.is_term_durable):
                 return None
             leader_id = core.serving_id
             if leader_id is None or leader_id == core.member_id:  # which may not answer yet
                 return None
             self._number += 1
-            self._question = ReadIndexRequest(
-                core.member_id, leader_id, core.term, self._number, self._needs_stamp
+            self._request = ReadIndexRequest(
+                core.member_id, leader_id, core.term, self._number, self._needs_timestamp
             )
-            self._is_wanted = self._needs_stamp = False
-        elif self._silent_ticks < ASK_AGAIN_TICKS:
+            self._is_request_due = self._needs_timestamp = False
+        elif self._silent_ticks < RESEND_TICKS:
             return None
         self._silent_ticks = 0
-        return self._question
+        return self._request
 
-    def is_answered(self, reply: ReadIndexReply) -> bool:
+    def accept_reply(self, reply: ReadIndexReply) -> bool:
         """If ``reply`` answers the request in flight, clear that and return True."""
-        question = self._question
-        if question is None or (reply.term, reply.number) != (question.term, question.number):
+        request = self._request
+        if request is None or (reply.term, reply.number) != (request.term, request.number):
             return False
-        if question.term != self._core.term:
+        if request.term != self._core.term:
             return False  # the term has just changed, and ``clear`` is about to be called
-        self._question = None
+        self._request = None
         return True
 
     def clear(self) -> None:
         """Reset after a change of term or leader. The driver restarts all reads."""
-        self._question = None
-        self._is_wanted = self._needs_stamp = False
+        self._request = None
+        self._is_request_due = self._needs_timestamp = False

@@ -27,30 +27,30 @@ from typing import Final
 
 from raft.core.consensus import RaftCore
 from raft.core.errors import NoSpaceError, RaftError
-from raft.core.messages import Proposal, ProposalReply, Refusal
+from raft.core.messages import Proposal, ProposalReply, RejectReason
 from raft.core.ready import Role
-from raft.requests.pending import Pending
-from raft.requests.pending_writes import Parcel, Writes
+from raft.requests.pending import PendingRequest
+from raft.requests.pending_writes import ForwardedBatch, PendingWrites
 
 # After this long without news of a batch, the follower starts a new stream.
-ASK_AGAIN_TICKS: Final = 50
+RESYNC_TICKS: Final = 50
 # Batches in flight at a time. More are no faster: writes accumulate, and are sent together.
-PARCELS_MAX: Final = 8
+INFLIGHT_BATCHES_MAX: Final = 8
 
 
-class Stream(Enum):
+class StreamState(Enum):
     """The state of the forwarding stream, which determines what may be sent to the leader."""
 
     OPEN = auto()  # batches
     REFUSED = auto()  # nothing until the next tick: the last batch was rejected
-    DUE = auto()  # a request for the last accepted number, which starts a new stream
-    ASKED = auto()  # nothing until it has answered
+    RESYNC_DUE = auto()  # a request for the last accepted number, which starts a new stream
+    RESYNCING = auto()  # nothing until it has answered
 
 
-class Forwarding:
+class Forwarder:
     """The follower's side: forwards this node's writes to the leader."""
 
-    def __init__(self, core: RaftCore, writes: Writes, boot: int) -> None:
+    def __init__(self, core: RaftCore, writes: PendingWrites, boot: int) -> None:
         """``boot`` is a random number of this process."""
         self._core = core
         self._writes = writes
@@ -58,29 +58,29 @@ class Forwarding:
         self._term = 0  # of the leader that the numbers are for
         self._number = 0  # of the last batch
         self._stream = 0
-        self._state = Stream.OPEN
+        self._state = StreamState.OPEN
         self._has_no_space = False  # why the leader rejected the last one
         self._silent_ticks = 0  # without news of a batch, or of the resync
 
     @property
     def is_open(self) -> bool:
         """Whether the leader accepts batches, as far as this node knows."""
-        return self._state is Stream.OPEN or self._term != self._core.term
+        return self._state is StreamState.OPEN or self._term != self._core.term
 
     def tick(self, ticks: int) -> None:
         """Advance the timer, and resync after a rejection or a timeout."""
         self._silent_ticks += ticks
-        waits = self._state is not Stream.OPEN or self._writes.handed_count
-        if self._state is Stream.REFUSED or (waits and self._silent_ticks >= ASK_AGAIN_TICKS):
-            self.ask()
+        waits = self._state is not StreamState.OPEN or self._writes.forwarded_count
+        if self._state is StreamState.REFUSED or (waits and self._silent_ticks >= RESYNC_TICKS):
+            self.resync()
 
-    def ask(self) -> None:
+    def resync(self) -> None:
         """Start a new stream, because a batch may have been lost or was rejected."""
-        self._close(Stream.DUE)
+        self._close(StreamState.RESYNC_DUE)
         self._silent_ticks = 0
 
-    def _close(self, state: Stream) -> None:
-        if self._state is Stream.OPEN:
+    def _close(self, state: StreamState) -> None:
+        if self._state is StreamState.OPEN:
             self._stream += 1
         self._state = state
 
@@ -91,58 +91,60 @@ class Forwarding:
             return ()
         if core.term != self._term:
             self._term, self._number, self._stream = core.term, 0, 0
-            self._state, self._has_no_space = Stream.OPEN, False
-        if self._state is Stream.DUE:
-            self._state = Stream.ASKED
+            self._state, self._has_no_space = StreamState.OPEN, False
+        if self._state is StreamState.RESYNC_DUE:
+            self._state = StreamState.RESYNCING
             return [self._proposal(0, ())]
         proposals = []
         while (
-            self._state is Stream.OPEN and writes.has_waiting and writes.handed_count < PARCELS_MAX
+            self._state is StreamState.OPEN
+            and writes.has_queued
+            and writes.forwarded_count < INFLIGHT_BATCHES_MAX
         ):
             self._number += 1
-            parcel = Parcel(core.term, self._number, writes.take_parcel())
-            writes.hand(parcel)
-            commands = [command for pending in parcel.writes for command in pending.commands]
-            basis = min(pending.basis for pending in parcel.writes)
-            proposals.append(self._proposal(parcel.number, tuple(commands), basis))
+            batch = ForwardedBatch(core.term, self._number, writes.take_batch())
+            writes.record_forwarded(batch)
+            commands = [command for pending in batch.writes for command in pending.commands]
+            acl_index = min(pending.acl_index for pending in batch.writes)
+            proposals.append(self._proposal(batch.number, tuple(commands), acl_index))
             self._silent_ticks = 0
         return proposals
 
-    def _proposal(self, number: int, commands: tuple[bytes, ...], basis: int = 0) -> Proposal:
+    def _proposal(self, number: int, commands: tuple[bytes, ...], acl_index: int = 0) -> Proposal:
         core = self._core
         assert core.leader_id is not None
         ids = core.member_id, core.leader_id, core.term
-        return Proposal(*ids, self._boot, self._stream, number, commands, basis)
+        return Proposal(*ids, self._boot, self._stream, number, commands, acl_index)
 
-    def on_reply(self, reply: ProposalReply) -> Sequence[Pending]:
+    def on_reply(self, reply: ProposalReply) -> Sequence[PendingRequest]:
         """Handle the leader's reply. Returns the writes that fail because of it."""
         if (reply.term, reply.boot, reply.stream) != (self._term, self._boot, self._stream):
             return ()
-        if self._state is Stream.OPEN:
-            if reply.refusal is not Refusal.NONE:
-                self._close(Stream.REFUSED)
-                self._has_no_space = reply.refusal is Refusal.NO_SPACE
+        if self._state is StreamState.OPEN:
+            if reply.reject_reason is not RejectReason.NONE:
+                self._close(StreamState.REFUSED)
+                self._has_no_space = reply.reject_reason is RejectReason.NO_SPACE
             return ()
-        self._state = Stream.OPEN
-        self._number = reply.taken
-        self._writes.take_back(reply.term, reply.taken)
+        self._state = StreamState.OPEN
+        self._number = reply.last_accepted
+        self._writes.requeue_unaccepted(reply.term, reply.last_accepted)
         has_no_space, self._has_no_space = self._has_no_space, False
         if not has_no_space:
             return ()
         error = NoSpaceError("the leader's disk is full: free some space")
-        return self._writes.refuse(error, math.inf)
+        return self._writes.reject_queued(error, math.inf)
 
 
-class Intake:
+class ProposalReceiver:
     """The leader's side: accepts forwarded proposals once each, in order."""
 
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._term = 0
         # By the follower's boot id: its stream, and the last number accepted.
-        self._taken: dict[int, tuple[int, int]] = {}
+        self._accepted: dict[int, tuple[int, int]] = {}
 
-    def take(
+    def receive(
         self, proposal: Proposal, propose: Callable[[bytes, Sequence[bytes]], object]
     ) -> ProposalReply | None:
         """Propose ``proposal`` if it is next in its stream. Returns the reply to send, if any.
@@ -153,27 +155,27 @@ class Intake:
             return None
         if self._term != proposal.term:
             self._term = proposal.term
-            self._taken.clear()
+            self._accepted.clear()
         boot, number = proposal.boot, proposal.number
-        stream, taken = self._taken.get(boot, (proposal.stream, 0))
+        stream, last_accepted = self._accepted.get(boot, (proposal.stream, 0))
         if proposal.stream < stream:
             return None
-        refusal = Refusal.NONE
-        if number == taken + 1 and proposal.stream == stream:
+        reject_reason = RejectReason.NONE
+        if number == last_accepted + 1 and proposal.stream == stream:
             try:
-                propose(mark_of(boot, number), proposal.commands)
-                taken = number
+                propose(encode_mark(boot, number), proposal.commands)
+                last_accepted = number
             except NoSpaceError:
-                refusal = Refusal.NO_SPACE
+                reject_reason = RejectReason.NO_SPACE
             except RaftError:
-                refusal = Refusal.NOT_NOW
-        self._taken[boot] = proposal.stream, taken
-        if number and refusal is Refusal.NONE:
+                reject_reason = RejectReason.NOT_NOW
+        self._accepted[boot] = proposal.stream, last_accepted
+        if number and reject_reason is RejectReason.NONE:
             return None
         ids = proposal.to, proposal.sender, proposal.term
-        return ProposalReply(*ids, boot, proposal.stream, taken, refusal)
+        return ProposalReply(*ids, boot, proposal.stream, last_accepted, reject_reason)
 
 
-def mark_of(boot: int, number: int) -> bytes:
+def encode_mark(boot: int, number: int) -> bytes:
     """The data of the MARK entry that precedes a forwarded batch."""
     return boot.to_bytes(8, "big") + number.to_bytes(8, "big")

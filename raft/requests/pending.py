@@ -13,7 +13,7 @@ from typing import Any
 from raft.core.errors import RaftError
 
 
-class Pending:
+class PendingRequest:
     """One batch of writes, or one read, in flight.
 
     On completion ``on_done`` is called once, with no lock held. Then either ``error`` is set, or
@@ -23,20 +23,38 @@ class Pending:
     """
 
     __slots__ = (
-        *("basis", "blind", "cluster_ms", "commands", "deadline_s", "error", "keeps_place", "last"),
-        *("may_follow", "needs_stamp", "next", "on_done", "results", "term", "ticket", "was_held"),
+        *(
+            "acl_index",
+            "ack_before_apply",
+            "cluster_ms",
+            "commands",
+            "deadline_s",
+            "error",
+            "preserve_order",
+            "last_index",
+        ),
+        *(
+            "forward_to_leader",
+            "needs_timestamp",
+            "next_index",
+            "on_done",
+            "results",
+            "term",
+            "read_round",
+            "was_held",
+        ),
     )
 
     def __init__(
         self,
         term: int,
         deadline_s: float,
-        on_done: Callable[[Pending], None],
+        on_done: Callable[[PendingRequest], None],
         commands: Sequence[bytes] = (),
         *,
-        may_follow: bool = False,
-        needs_stamp: bool = False,
-        basis: int = 0,
+        forward_to_leader: bool = False,
+        needs_timestamp: bool = False,
+        acl_index: int = 0,
     ) -> None:
         """A read has no ``commands``."""
         self.term = term
@@ -44,20 +62,22 @@ class Pending:
         self.on_done = on_done
         self.commands = commands  # one for each entry: chunks replace long ones
         # Whether another node may lead, or take over meanwhile. Else this is for one leadership.
-        self.may_follow = may_follow
+        self.forward_to_leader = forward_to_leader
         # A write has no timestamp yet, or a read needs the leader to log one first.
-        self.needs_stamp = needs_stamp
-        self.basis = basis  # of a write: see ``RaftNode.reject_older_than``
+        self.needs_timestamp = needs_timestamp
+        self.acl_index = acl_index  # of a write: see ``RaftNode.reject_older_than``
         # A write's first unapplied and last log index. A read has next_index 0, and last_index is
         # the lowest index that it must see.
-        self.next = self.last = 0
+        self.next_index = self.last_index = 0
         # The heartbeat round, or on a follower the ReadIndex request, that a read waits for. 0:
         # none.
-        self.ticket = 0
+        self.read_round = 0
         # For a read on a follower: what time it is, as the leader said. None: this node leads, and
         # its own clock is right.
         self.cluster_ms: int | None = None
-        self.blind = self.keeps_place = False  # of a write: see ``RaftNode.propose_later``
+        self.ack_before_apply = self.preserve_order = (
+            False  # of a write: see ``RaftNode.propose_later``
+        )
         self.was_held = False  # a write had to wait for a leader: its caller may be gone
         self.results: list[Any] = []
         self.error: RaftError | None = None
@@ -72,19 +92,19 @@ class Pending:
         self.on_done(self)
 
 
-def ended(waiting: list[Pending], error: RaftError) -> list[Pending]:
+def with_error(waiting: list[PendingRequest], error: RaftError) -> list[PendingRequest]:
     """Set ``error`` on each request, and return them."""
     for pending in waiting:
         pending.error = error
     return waiting
 
 
-def wait_for(begin: Callable[[Callable[[Pending], None]], None]) -> Pending:
+def wait_for(begin: Callable[[Callable[[PendingRequest], None]], None]) -> PendingRequest:
     """Start an asynchronous request, block until it completes, and return it. Raises its error.
 
     ``begin`` receives the completion callback.
     """
-    done: SimpleQueue[Pending] = SimpleQueue()
+    done: SimpleQueue[PendingRequest] = SimpleQueue()
     begin(done.put)
     pending = done.get()
     if pending.error is not None:

@@ -28,39 +28,43 @@ from collections import deque
 from collections.abc import Callable
 
 from raft.core.leadership import Leadership
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 
-class Reads:
+class PendingReads:
     """All reads in flight. Each is removed once, to complete. Guarded by the node's lock."""
 
     def __init__(self) -> None:
-        self.waiting: list[Pending] = []
+        self.waiting: list[PendingRequest] = []
         # The arguments of the last ``take_ready``, for which nothing more is ready. A new
         # read_round does not change that: on a leader it is yet to begin, and a follower has no
         # confirmed round.
-        self._looked_at: tuple[int, int] | None = None
+        self._last_checked: tuple[int, int] | None = None
 
-    def add(self, reader: Pending) -> None:
+    def add(self, reader: PendingRequest) -> None:
         """Add a read that waits until its ``read_round`` is confirmed and ``last_index`` applied."""
         self.waiting.append(reader)
-        if not reader.ticket:
-            self._looked_at = None
+        if not reader.read_round:
+            self._last_checked = None
 
-    def take(self, is_meant: Callable[[Pending], bool] = lambda _: True) -> list[Pending]:
+    def take(
+        self, predicate: Callable[[PendingRequest], bool] = lambda _: True
+    ) -> list[PendingRequest]:
         """Remove and return the reads that match ``predicate``."""
-        taken = [reader for reader in self.waiting if is_meant(reader)]
+        taken = [reader for reader in self.waiting if predicate(reader)]
         if taken:
-            self.waiting = [reader for reader in self.waiting if not is_meant(reader)]
-            self._looked_at = None
+            self.waiting = [reader for reader in self.waiting if not predicate(reader)]
+            self._last_checked = None
         return taken
 
-    def take_due(self, confirmed_round: int, applied_index: int) -> list[Pending]:
+    def take_ready(self, confirmed_round: int, applied_index: int) -> list[PendingRequest]:
         """Remove and return the reads that may proceed now."""
-        if self._looked_at == (confirmed_round, applied_index):
+        if self._last_checked == (confirmed_round, applied_index):
             return []
-        due = self.take(lambda each: each.ticket <= confirmed_round and each.last <= applied_index)
-        self._looked_at = confirmed_round, applied_index
+        due = self.take(
+            lambda each: each.read_round <= confirmed_round and each.last_index <= applied_index
+        )
+        self._last_checked = confirmed_round, applied_index
         return due
 
 
@@ -90,7 +94,7 @@ class Lease:
         self._valid_until_s = 0.0
         self._wait_until_s = 0.0
 
-    def begin(self) -> None:
+    def on_new_leader(self) -> None:
         """Invalidate the lease, and start waiting out the previous leader's."""
         self._started.clear()
         self._noted_round = 0
@@ -98,7 +102,7 @@ class Lease:
         if self.is_enabled:
             self._wait_until_s = self._clock() + self._election_timeout_min_s
 
-    def follow(self, leadership: Leadership) -> None:
+    def update(self, leadership: Leadership) -> None:
         """Record a new round before its messages are sent, and extend the lease by confirmed ones."""
         if not self.is_enabled or not leadership.term:
             self._valid_until_s = 0.0

@@ -19,7 +19,7 @@ from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from raft.util.libc import IS_LINUX, durable_write, file_system_type
+from raft.util.libc import IS_LINUX, file_system_type, load_durable_pwrite
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ _F_FULLFSYNC: Final = 51  # a command of macOS' fcntl(2)
 SYNC_NAME: Final = "fdatasync" if IS_LINUX else "F_FULLFSYNC"
 
 # Errors of a disk that accepts no more writes. An operator can fix each while the node waits.
-DISK_FAULTS: Final = {
+RECOVERABLE_DISK_ERRORS: Final = {
     errno.ENOSPC: "the disk is full",
     errno.EDQUOT: "the disk quota is used up",
     errno.EROFS: "the file system is read-only",
@@ -45,7 +45,7 @@ DISK_FAULTS: Final = {
 # File systems (statfs(2)) whose sources show that a write with RWF_DSYNC is synced. Others take the
 # flag and sync nothing: FUSE with direct I/O, 9p without a cache, SMB without an oplock. An overlay
 # is as good as what lies below it, which nobody tells.
-_HEED_DSYNC: Final = frozenset(
+_HONORS_DSYNC: Final = frozenset(
     {
         0xEF53,  # ext4
         0x58465342,  # XFS
@@ -57,22 +57,22 @@ _HEED_DSYNC: Final = frozenset(
 )
 
 
-class DiskRefusesError(OSError):
+class RecoverableDiskError(OSError):
     """A write failed with one of RECOVERABLE_DISK_ERRORS. Nothing was synced or is in doubt."""
 
 
-class RefusalsToldApart:
+class DiskErrorTranslator:
     """Context manager that turns RECOVERABLE_DISK_ERRORS into RecoverableDiskError."""
 
     def __enter__(self) -> None:
         pass
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        if isinstance(error, OSError) and error.errno in DISK_FAULTS:
-            raise DiskRefusesError(error.errno, error.strerror) from error
+        if isinstance(error, OSError) and error.errno in RECOVERABLE_DISK_ERRORS:
+            raise RecoverableDiskError(error.errno, error.strerror) from error
 
 
-refusals_told_apart: Final = RefusalsToldApart()  # stateless, so one instance is enough
+translate_disk_errors: Final = DiskErrorTranslator()  # stateless, so one instance is enough
 
 
 # ---- Changing a disk ---------------------------------------------------------------------------
@@ -91,7 +91,7 @@ def sync(fd: int) -> None:
 
 
 @dataclass(frozen=True, slots=True)
-class Disk:
+class DiskOps:
     """The system calls that change the disk, injectable so that tests can observe or fail them."""
 
     pwrite: Callable[[int, bytes, int], int] = os.pwrite
@@ -104,30 +104,30 @@ class Disk:
     pwrite_durably: Callable[[int, bytes, int], int] | None = None
 
 
-def system_disk(directory: Path) -> Disk:
+def disk_ops_for(directory: Path) -> DiskOps:
     """The best ``DiskOps`` for the file system of ``directory``, which need not exist yet."""
-    if not IS_LINUX or file_system_type(str(_existing(directory))) not in _HEED_DSYNC:
-        return Disk()
+    if not IS_LINUX or file_system_type(str(_nearest_existing(directory))) not in _HONORS_DSYNC:
+        return DiskOps()
     if not hasattr(os, "RWF_DSYNC"):  # as the Pythons of conda-forge and uv
-        return Disk(pwrite_durably=durable_write())
+        return DiskOps(pwrite_durably=load_durable_pwrite())
 
     # Linux can write and sync in one call. After each system call a thread has to queue for
     # Python's interpreter lock, and under load that takes longer than the disk.
     def pwrite_durably(fd: int, data: bytes, offset: int) -> int:
         return os.pwritev(fd, [data], offset, os.RWF_DSYNC)
 
-    return Disk(pwrite_durably=pwrite_durably)
+    return DiskOps(pwrite_durably=pwrite_durably)
 
 
 def write_all(pwrite: Callable[[int, bytes, int], int], fd: int, data: bytes, offset: int) -> None:
     """Write all of ``data``, in one call if possible. Raises RecoverableDiskError or OSError."""
-    with refusals_told_apart:
+    with translate_disk_errors:
         written = pwrite(fd, data, offset)
         while written < len(data):  # the disk may be full, which the next call will tell
             written += pwrite(fd, data[written:], offset + written)
 
 
-def create(path: Path) -> BinaryIO:
+def create_private(path: Path) -> BinaryIO:
     """Create a file that only its owner may read, replacing whatever is there.
 
     Somebody else may have put a link there, if others can write to the directory. It is removed,
@@ -138,10 +138,10 @@ def create(path: Path) -> BinaryIO:
     return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
 
 
-def write_new(path: Path, pieces: Iterable[bytes]) -> None:
+def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:
     """``create_private`` a file with this content, and sync the content. Raises OSError."""
-    with create(path) as file:
-        file.writelines(pieces)
+    with create_private(path) as file:
+        file.writelines(chunks)
         file.flush()
         sync(file.fileno())
 
@@ -199,12 +199,12 @@ def file_bytes_max() -> int:
 
 def bytes_total(directory: Path) -> int:
     """The most that this process could ever keep in the directory, which need not exist yet."""
-    status = os.statvfs(_existing(directory))
+    status = os.statvfs(_nearest_existing(directory))
     # The limit of a file's size counts too, because a node may keep most of its data in one file.
     return min(status.f_blocks * status.f_frsize, file_bytes_max())
 
 
-def _existing(directory: Path) -> Path:
+def _nearest_existing(directory: Path) -> Path:
     """The directory, or the nearest one above it that exists."""
     return next(path for path in (directory, *directory.absolute().parents) if path.exists())
 

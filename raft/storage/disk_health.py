@@ -9,9 +9,9 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raft.core.messages import Room
+from raft.core.messages import DiskSpace
 from raft.core.state_machine import StateMachine
-from raft.storage.disk import DISK_FAULTS, DiskRefusesError
+from raft.storage.disk import RECOVERABLE_DISK_ERRORS, RecoverableDiskError
 from raft.storage.wal import ReplicationLog
 
 log = logging.getLogger(__name__)
@@ -36,73 +36,73 @@ class DiskHealth:
     def __init__(self, disk: ReplicationLog, machine: StateMachine) -> None:
         self._disk = disk
         self._machine = machine
-        self.room = Room.PLENTY  # at the last check; any thread may read it
+        self.disk_space = DiskSpace.PLENTY  # at the last check; any thread may read it
         self._free_bytes = self._warning_bytes = DISK_WARNING_BYTES
-        self._refusal = ""  # why the disk takes nothing now
-        self.hangs = False
+        self._write_error = ""  # why the disk takes nothing now
+        self.is_hung = False
         # How many ticks the current write has taken. A paused process counts none.
         self._writing_ticks = 0
         self._writes_done = self._writes_watched = 0
 
     @property
-    def trouble(self) -> str:
+    def alarm(self) -> str:
         """A description of the disk's problem; "" if it has none."""
-        if self._refusal:
-            return f"{self._refusal}: free some space or repair the disk. The node then continues by itself"
-        if self.hangs:
+        if self._write_error:
+            return f"{self._write_error}: free some space or repair the disk. The node then continues by itself"
+        if self.is_hung:
             return "the disk hangs"
-        if self.room is not Room.PLENTY:
+        if self.disk_space is not DiskSpace.PLENTY:
             return "the disk is almost full"
         if self._free_bytes < self._warning_bytes:
             return f"the disk has {self._free_bytes >> 20} MiB left"
         return ""
 
-    def room_trouble(self, room: Room) -> str:
+    def write_rejection(self, disk_space: DiskSpace) -> str:
         """Which writes are rejected while the cluster has this ``disk_space``; "" if none."""
-        if room is Room.PLENTY:
+        if disk_space is DiskSpace.PLENTY:
             return ""
-        what = self._machine.refused_when_short if room is Room.SHORT else "all writes"
+        what = self._machine.refused_when_short if disk_space is DiskSpace.LOW else "all writes"
         if not what:
             return ""
-        where = "a majority's disks are" if self.room < room else "the disk is"
+        where = "a majority's disks are" if self.disk_space < disk_space else "the disk is"
         return f"{where} almost full: {what} are refused until there is room"
 
     # ---- Thread raft-log-writer, without the lock ----------------------------------------------
 
-    def look(self) -> None:
+    def check_disk_space(self) -> None:
         """Measure the free space, update ``disk_space``, and log any change."""
-        before = self._step
+        before = self._severity
         total_bytes = self._disk.bytes_total()
         self._warning_bytes = min(DISK_WARNING_BYTES, int(total_bytes * DISK_WARNING_SHARE))
         self._free_bytes = free_bytes = min(self._disk.bytes_free(), self._machine.bytes_free())
-        factor = 1 if self.room is Room.PLENTY else RECOVERY_FACTOR
+        factor = 1 if self.disk_space is DiskSpace.PLENTY else RECOVERY_FACTOR
         if free_bytes >= factor * min(DISK_RESERVE_BYTES, total_bytes * DISK_RESERVE_SHARE):
-            self.room = Room.PLENTY
+            self.disk_space = DiskSpace.PLENTY
         elif free_bytes >= min(DISK_FLOOR_BYTES, total_bytes * DISK_FLOOR_SHARE):
-            self.room = Room.SHORT
+            self.disk_space = DiskSpace.LOW
         else:
-            self.room = Room.NONE
-        if before != self._step:
-            log.warning("%s", self.trouble or "the disk has free space again")
+            self.disk_space = DiskSpace.NONE
+        if before != self._severity:
+            log.warning("%s", self.alarm or "the disk has free space again")
 
     @property
-    def _step(self) -> tuple[Room, bool]:
+    def _severity(self) -> tuple[DiskSpace, bool]:
         """The disk's state, at the granularity at which changes are logged."""
-        return self.room, self._free_bytes < self._warning_bytes
+        return self.disk_space, self._free_bytes < self._warning_bytes
 
     # ---- The thread that writes to the log, without the lock -----------------------------------
 
-    def refused(self, error: DiskRefusesError) -> None:
+    def on_write_refused(self, error: RecoverableDiskError) -> None:
         """Record that the disk refused a write, which will be retried."""
-        refusal = DISK_FAULTS[error.errno or 0]
-        if refusal != self._refusal:
+        refusal = RECOVERABLE_DISK_ERRORS[error.errno or 0]
+        if refusal != self._write_error:
             log.error("%s: this node can't write until that is solved (%s)", refusal, error)
-        self._refusal = refusal
+        self._write_error = refusal
 
-    def written(self) -> None:
+    def on_write_succeeded(self) -> None:
         self._writes_done += 1
-        if self._refusal:
-            self._refusal = ""
+        if self._write_error:
+            self._write_error = ""
             log.warning("the disk can be written to again")
 
     # ---- Thread raft-timer, with the lock ------------------------------------------------------
@@ -116,5 +116,5 @@ class DiskHealth:
             self._writes_watched = self._writes_done
             self._writing_ticks = 0
         self._writing_ticks += ticks
-        was, self.hangs = self.hangs, self._writing_ticks > ticks_max
-        return was != self.hangs
+        was, self.is_hung = self.is_hung, self._writing_ticks > ticks_max
+        return was != self.is_hung

@@ -28,17 +28,17 @@ from raft.storage.wal_format import (
     CorruptLogError,
     SegmentHeader,
     TornRecordError,
+    decode_error,
     decode_payload,
     decode_segment_header,
-    is_cut_short,
-    scan,
-    unreadable,
+    is_incomplete_segment,
+    scan_records,
 )
 
-_KEPT_NAME: Final = re.compile(r"log-[0-9a-f]{8}-([0-9a-f]{16})-([0-9a-f]{16})\.kept")
+_ARCHIVED_NAME: Final = re.compile(r"log-[0-9a-f]{8}-([0-9a-f]{16})-([0-9a-f]{16})\.kept")
 
 
-class Stretch(NamedTuple):
+class SegmentRange(NamedTuple):
     """The valid entries of one segment: from ``first`` up to, but excluding, ``end``."""
 
     first: int
@@ -55,22 +55,22 @@ class MemberLog(NamedTuple):
     """The log segments of one member, archived and live."""
 
     last: tuple[int, int]  # term and index of its last entry: the higher, the better
-    stretches: Sequence[Stretch]  # in the order of their indexes; there may be gaps
+    ranges: Sequence[SegmentRange]  # in the order of their indexes; there may be gaps
 
 
-def kept_stretches(directory: Path) -> list[Stretch]:
+def archived_ranges(directory: Path) -> list[SegmentRange]:
     """The ranges of the archived segments in a data directory. Raises OSError."""
-    found = ((_KEPT_NAME.fullmatch(path.name), path) for path in directory.iterdir())
-    return sorted(Stretch(int(m[1], 16), int(m[2], 16), path) for m, path in found if m)
+    found = ((_ARCHIVED_NAME.fullmatch(path.name), path) for path in directory.iterdir())
+    return sorted(SegmentRange(int(m[1], 16), int(m[2], 16), path) for m, path in found if m)
 
 
-def first_without_gap(directory: Path) -> int:
+def first_contiguous_index(directory: Path) -> int:
     """The index from which this member has the log without gaps. Raises OSError."""
     first = min(_first_index(path) for path in directory.glob("log-*.seg"))
-    for stretch in reversed(kept_stretches(directory)):
-        if stretch.end < first:
+    for segment_range in reversed(archived_ranges(directory)):
+        if segment_range.end < first:
             break
-        first = min(first, stretch.first)
+        first = min(first, segment_range.first)
     return first
 
 
@@ -78,15 +78,15 @@ def _first_index(segment: Path) -> int:
     return int(segment.stem.rpartition("-")[2], 16)
 
 
-def member_log(directory: Path) -> MemberLog | None:
+def scan_member_log(directory: Path) -> MemberLog | None:
     """List the log segments in a member's data directory; None if there are none.
 
     Raises CorruptLogError, UnknownFormatError or OSError.
     """
     segments = sorted(directory.glob("log-*.seg"))
     # In this order: one that leaves the log meanwhile is found twice.
-    kept = kept_stretches(directory)
-    if len(segments) > 1 and is_cut_short(segments[-1]):
+    kept = archived_ranges(directory)
+    if len(segments) > 1 and is_incomplete_segment(segments[-1]):
         segments.pop()
     if not segments:
         return None
@@ -94,68 +94,70 @@ def member_log(directory: Path) -> MemberLog | None:
     last, end = (header.base_term, header.first_index - 1), header.first_index
     if entries:
         last, end = (entries[-1].term, entries[-1].index), entries[-1].index + 1
-    stretches: list[Stretch] = []
+    ranges: list[SegmentRange] = []
     for path in reversed(segments):
         if (first := _first_index(path)) < end:
-            stretches.append(Stretch(first, end, path))
-        if _header_of(path).begins_anew:
+            ranges.append(SegmentRange(first, end, path))
+        if _header_of(path).is_reset:
             break
         # A later segment replaces what earlier ones hold from its first entry on.
         end = min(end, first)
-    return MemberLog(last, sorted([*kept, *stretches]))
+    return MemberLog(last, sorted([*kept, *ranges]))
 
 
-def committed(log: MemberLog, index: int) -> MemberLog:
+def committed_prefix(log: MemberLog, index: int) -> MemberLog:
     """The part of ``log`` that is surely committed if the member saved its state at ``index``.
 
     The rest may have been replaced. Archived segments are committed.
     """
-    stretches = (
+    ranges = (
         each if each.path.suffix == ".kept" else each._replace(end=min(each.end, index + 1))
-        for each in log.stretches
+        for each in log.ranges
     )
-    return log._replace(stretches=[each for each in stretches if each.first < each.end])
+    return log._replace(ranges=[each for each in ranges if each.first < each.end])
 
 
-def stretches_after(logs: Sequence[MemberLog], index: int) -> Iterator[Stretch]:
+def ranges_after(logs: Sequence[MemberLog], index: int) -> Iterator[SegmentRange]:
     """Yield the ranges of the entries after ``index``, up to the first that no log has.
 
     ``logs`` are in their order, the best first.
     """
-    while (stretch := _stretch_at(logs, index + 1)) is not None:
-        yield stretch
-        index = stretch.end - 1
+    while (segment_range := _range_at(logs, index + 1)) is not None:
+        yield segment_range
+        index = segment_range.end - 1
 
 
-def _stretch_at(logs: Sequence[MemberLog], index: int) -> Stretch | None:
+def _range_at(logs: Sequence[MemberLog], index: int) -> SegmentRange | None:
     # What others have beyond the end of the best log was never committed.
     end_max = logs[0].last[1] + 1 if logs else 0
     for log in logs:
-        at = bisect_right(log.stretches, index, key=lambda each: each.first)
-        if at and index < (end := min(log.stretches[at - 1].end, end_max)):
-            return Stretch(index, end, log.stretches[at - 1].path)
-        if at < len(log.stretches):
-            end_max = min(end_max, log.stretches[at].first)  # from there on, this log is better
+        at = bisect_right(log.ranges, index, key=lambda each: each.first)
+        if at and index < (end := min(log.ranges[at - 1].end, end_max)):
+            return SegmentRange(index, end, log.ranges[at - 1].path)
+        if at < len(log.ranges):
+            end_max = min(end_max, log.ranges[at].first)  # from there on, this log is better
     return None
 
 
 def term_at(logs: Sequence[MemberLog], index: int) -> int | None:
     """The term of an entry, if one of the logs knows it. Raises CorruptLogError or OSError."""
-    if (stretch := _stretch_at(logs, index)) is not None:
-        return read_stretch(stretch)[0].term
-    if (stretch := _stretch_at(logs, index + 1)) is not None:
-        header = _header_of(stretch.path)
+    if (segment_range := _range_at(logs, index)) is not None:
+        return read_range(segment_range)[0].term
+    if (segment_range := _range_at(logs, index + 1)) is not None:
+        header = _header_of(segment_range.path)
         return header.base_term if header.first_index == index + 1 else None
     return None
 
 
-def read_stretch(stretch: Stretch) -> Sequence[Entry]:
+def read_range(segment_range: SegmentRange) -> Sequence[Entry]:
     """Read the entries of a range. Raises CorruptLogError if one is missing, or OSError."""
-    entries = _read(stretch.path)
-    start = stretch.first - entries[0].index if entries else 0
-    entries = entries[start : start + stretch.end - stretch.first]
-    if start < 0 or len(entries) != stretch.end - stretch.first:
-        raise CorruptLogError(stretch.path, 0, f"it lacks entries from {stretch.first} on")
+    entries = _read(segment_range.path)
+    start = segment_range.first - entries[0].index if entries else 0
+    entries = entries[start : start + segment_range.end - segment_range.first]
+    if start < 0 or len(entries) != segment_range.end - segment_range.first:
+        raise CorruptLogError(
+            segment_range.path, 0, f"it lacks entries from {segment_range.first} on"
+        )
     return entries
 
 
@@ -180,13 +182,13 @@ def _read(path: Path) -> list[Entry]:
     entries: list[Entry] = []
     with _open(path) as file:
         try:
-            for offset, _, kind, payload in scan(
+            for offset, _, kind, payload in scan_records(
                 path, file.fileno(), os.fstat(file.fileno()).st_size
             ):
                 try:
                     _, batch = decode_payload(kind, payload)
                 except ValueError as error:
-                    raise unreadable(path, offset, error) from error
+                    raise decode_error(path, offset, error) from error
                 if batch and entries:
                     del entries[batch[0].index - entries[0].index :]
                 entries += batch

@@ -46,15 +46,15 @@ from raft.core.membership import Identity, Membership
 from raft.storage.disk import (
     NOT_SUPPORTED,
     SYNC_NAME,
-    Disk,
-    DiskRefusesError,
+    DiskOps,
     OpenDirectory,
+    RecoverableDiskError,
     bytes_total,
+    disk_ops_for,
     is_gone,
     log_once,
-    refusals_told_apart,
     sync_directory,
-    system_disk,
+    translate_disk_errors,
     write_all,
 )
 from raft.storage.wal_format import (
@@ -64,6 +64,8 @@ from raft.storage.wal_format import (
     DataDirLockedError,
     RoleError,
     SegmentHeader,
+    archived_path,
+    decode_error,
     decode_identity,
     decode_payload,
     decode_record_header,
@@ -71,24 +73,22 @@ from raft.storage.wal_format import (
     encode_record,
     encode_segment_header,
     identity_fields,
-    is_of_witness,
-    kept_path,
+    is_witness_identity,
     record_start,
-    unreadable,
 )
-from raft.storage.wal_recovery import Recovery, Segment, copy_of_torn
+from raft.storage.wal_recovery import Segment, WalRecovery, torn_tail_path
 
 # A write that reaches beyond the file's zeros adds new ones, up to a multiple of this. Writing over
 # zeros leaves the file's length as it is, so a sync has no use for the file system's journal, which
 # would cost more than the data. etcd does the same (wal/wal.go, preallocation).
-_ZEROS_BYTES = 256 << 10
+_PREALLOCATE_BYTES = 256 << 10
 # A reader has to take in whole records, however few entries it wants. So a longer batch becomes
 # several.
 _BATCH_BYTES_MAX = 4 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class Recovered:
+class RecoveredLog:
     """The content of the log when it was opened."""
 
     hard_state: HardState
@@ -112,7 +112,7 @@ class ReplicationLog:
         tail_bytes_max: int = 16 << 20,
         keep_dropped: bool = False,
         is_witness: bool = False,
-        disk: Disk | None = None,
+        disk: DiskOps | None = None,
     ) -> None:
         """``fsync=False`` skips all syncs, which is unsafe on power loss.
 
@@ -123,14 +123,14 @@ class ReplicationLog:
         self._segment_bytes_max = segment_bytes_max
         self._keep_dropped = keep_dropped
         self.is_witness = is_witness
-        self._disk = disk or system_disk(directory)
+        self._disk = disk or disk_ops_for(directory)
         if not fsync:
             self._disk = replace(
                 self._disk, fdatasync=lambda _fd: None, fsync=lambda _fd: None, pwrite_durably=None
             )
         else:
-            way = "RWF_DSYNC" if self._disk.pwrite_durably else SYNC_NAME
-            log_once(logging.INFO, f"writes to the log in {directory} are synced by {way}")
+            method = "RWF_DSYNC" if self._disk.pwrite_durably else SYNC_NAME
+            log_once(logging.INFO, f"writes to the log in {directory} are synced by {method}")
         # Set while the disk is being changed, and permanently if that fails (Rule 2).
         self._broken = False
         # By sequence, in order. Any thread may read; records are appended to the last.
@@ -141,7 +141,7 @@ class ReplicationLog:
         self._lock_fd = self._lock_directory()
         try:
             self.identity = self._load_identity()
-            found = Recovery(directory, self._disk, self.identity)
+            found = WalRecovery(directory, self._disk, self.identity)
             self._index = found.index
             self._segments, self._last_sequence = found.segments, found.last_sequence
             if not self._segments:
@@ -149,8 +149,8 @@ class ReplicationLog:
                 # lost.
                 self._create_segment(1, base_term=0)
             self._sync_directory()  # a crash may have come just before the last sync
-            self._remove(found.hidden, {})
-            self.recovered = Recovered(
+            self._remove(found.obsolete, {})
+            self.recovered = RecoveredLog(
                 self._index.hard_state,
                 self._index.first,
                 self._index.base_term,
@@ -192,7 +192,7 @@ class ReplicationLog:
         except FileNotFoundError:
             return None
         identity = decode_identity(path, data)
-        if is_of_witness(data) != self.is_witness:
+        if is_witness_identity(data) != self.is_witness:
             raise RoleError(self._directory, is_witness=not self.is_witness)
         return identity
 
@@ -229,11 +229,11 @@ class ReplicationLog:
         if hard_state is None and not entries:
             return
         assert self.identity is not None, "a log belongs to a member before it says anything"
-        flaw = self._index.flaw(hard_state or self._index.hard_state, entries)
-        assert flaw is None, flaw
+        problem = self._index.validate_batch(hard_state or self._index.hard_state, entries)
+        assert problem is None, problem
         begin = size_bytes = 0
         try:
-            self._cut_refused()
+            self._truncate_refused_write()
             for end, entry in enumerate(entries):
                 entry_bytes = ENTRY_OVERHEAD_BYTES + len(entry.data)
                 size_bytes += entry_bytes
@@ -241,12 +241,12 @@ class ReplicationLog:
                     self._append_record(hard_state, entries[begin:end])
                     hard_state, begin, size_bytes = None, end, entry_bytes
             self._append_record(hard_state, entries[begin:])
-        except DiskRefusesError:
+        except RecoverableDiskError:
             self._broken = False
             self._last_segment.was_refused = True
             raise
 
-    def _cut_refused(self) -> None:
+    def _truncate_refused_write(self) -> None:
         """Remove what a refused write left behind the last record.
 
         The next attempt may write less, or to another segment. Then the rest would stay, and look
@@ -256,7 +256,7 @@ class ReplicationLog:
         if not last.was_refused:
             return
         self._begin_change()
-        with refusals_told_apart:
+        with translate_disk_errors:
             self._disk.ftruncate(last.fd, last.records_end)
             self._disk.fsync(last.fd)
         last.size_bytes = last.records_end
@@ -280,7 +280,7 @@ class ReplicationLog:
         offset = record_start(last.records_end)
         end, size_bytes = offset + len(record), last.size_bytes
         if end > size_bytes:
-            size_bytes = max(end, min(end + -end % _ZEROS_BYTES, self._segment_bytes_max))
+            size_bytes = max(end, min(end + -end % _PREALLOCATE_BYTES, self._segment_bytes_max))
             record += bytes(size_bytes - end)
         self._write_durably(last.fd, record, offset)
         self._broken = False
@@ -298,7 +298,7 @@ class ReplicationLog:
         kept = {}
         if self._keep_dropped:
             kept = {
-                segment.path: kept_path(segment.path, *self._index.span(number))
+                segment.path: archived_path(segment.path, *self._index.segment_span(number))
                 for number, segment in self._segments.items()
             }
         # The index first: from now on, a reader gets IndexError instead of a missing file.
@@ -320,8 +320,8 @@ class ReplicationLog:
         self._begin_change()
         older = list(self._segments)
         try:
-            self._create_segment(index + 1, term, begins_anew=True)
-        except DiskRefusesError:
+            self._create_segment(index + 1, term, is_reset=True)
+        except RecoverableDiskError:
             self._broken = False
             raise
         self._index.reset(index + 1, term)
@@ -369,7 +369,7 @@ class ReplicationLog:
         gives back something else.
         """
         entries: list[Entry] = []
-        for run in self._index.runs(first, last, bytes_max):
+        for run in self._index.locate(first, last, bytes_max):
             segment = self._segments.get(run.sequence)
             if segment is None:
                 raise IndexError(f"entries {first} to {last} were dropped from the log")
@@ -458,7 +458,7 @@ class ReplicationLog:
             try:
                 write_all(pwrite_durably, fd, data, offset)
                 return
-            except DiskRefusesError:
+            except RecoverableDiskError:
                 # Either the write or the sync was refused. After a refused sync everything has to
                 # be written again anyway, so go on with two calls. They show which of the two it
                 # is.
@@ -472,19 +472,19 @@ class ReplicationLog:
         write_all(self._disk.pwrite, fd, data, offset)
         self._disk.fdatasync(fd)
 
-    def _create_segment(self, first: int, base_term: int, *, begins_anew: bool = False) -> Segment:
+    def _create_segment(self, first: int, base_term: int, *, is_reset: bool = False) -> Segment:
         """Begin a new last segment, durable under its name before any record is in it."""
         sequence = self._last_sequence + 1
-        header = SegmentHeader(sequence, begins_anew, first, base_term, self._index.hard_state)
+        header = SegmentHeader(sequence, is_reset, first, base_term, self._index.hard_state)
         path = self._segment_path(sequence, first)
-        with refusals_told_apart:
+        with translate_disk_errors:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         segment = Segment(path, fd, first)
         try:
             # The header alone, without zeros. So a longer file has had a record (see
             # ``is_incomplete_segment``).
             write_all(self._disk.pwrite, fd, encode_segment_header(header), 0)
-        except DiskRefusesError:
+        except RecoverableDiskError:
             self._disk.unlink(path)  # it would be in the way of the next attempt
             raise
         self._disk.fdatasync(fd)
@@ -502,7 +502,7 @@ class ReplicationLog:
         Those in ``kept`` only get another name.
         """
         for path in paths:
-            copy = copy_of_torn(path)
+            copy = torn_tail_path(path)
             if copy.exists():
                 self._disk.unlink(copy)
             if path in kept:
@@ -528,4 +528,4 @@ def _decode_batch(path: Path, buffer: bytes, base: int, offset: int) -> list[Ent
             raise ValueError("a record has a wrong checksum")
         return decode_payload(kind, payload)[1]
     except (ValueError, struct.error) as error:
-        raise unreadable(path, offset, error) from error
+        raise decode_error(path, offset, error) from error

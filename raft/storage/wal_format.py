@@ -29,7 +29,7 @@ WITNESS_FORMAT_VERSION = 3
 _READ_BYTES = 4 << 20  # recovery reads a segment in chunks of this size
 SECTOR_BYTES = 512
 
-_WHAT_TO_DO = (
+_CORRUPTION_ADVICE = (
     "This node does not start with a damaged log. Nothing was changed. While the other nodes "
     "are a majority, move this data directory away and start the node again: as a new "
     "member it copies the data from them. Never delete single "
@@ -89,13 +89,13 @@ class CorruptLogError(DataDirError):
     """A file is damaged or missing, and no crash explains that."""
 
     def __init__(self, path: Path, offset: int, reason: str) -> None:
-        super().__init__(f"{path} at byte {offset}: {reason}. {_WHAT_TO_DO}")
+        super().__init__(f"{path} at byte {offset}: {reason}. {_CORRUPTION_ADVICE}")
         self.path = path
         self.offset = offset
         self.reason = reason
 
 
-def unreadable(path: Path, offset: int, error: Exception) -> DataDirError:
+def decode_error(path: Path, offset: int, error: Exception) -> DataDirError:
     """The exception to raise for a record whose decoding failed with ``error``."""
     if isinstance(error, UnknownKindError):  # its checksum is right, so it is no damage
         return UnknownFormatError(path, f"is of a later version: {error}")
@@ -131,7 +131,7 @@ _HARD_STATE = struct.Struct(">QB")  # term, length of voted_for (0: nobody); vot
 _CRC_BYTES = 4  # at the end of each header, over everything before it
 
 
-def kept_path(segment: Path, first: int, end: int) -> Path:
+def archived_path(segment: Path, first: int, end: int) -> Path:
     """The path for an archived segment with the valid entries ``first`` to before ``end``."""
     start, _, _ = segment.stem.rpartition("-")
     return segment.with_name(f"{start}-{first:016x}-{end:016x}.kept")
@@ -144,7 +144,7 @@ class SegmentHeader(NamedTuple):
     """
 
     sequence: int  # the order of the files
-    begins_anew: bool  # no segment before this one counts, see ReplicationLog.reset
+    is_reset: bool  # no segment before this one counts, see ReplicationLog.reset
     # The first entry that was written to the segment; it holds none before that. The next segment
     # may have a lower one, if its first batch replaces entries further back.
     first_index: int
@@ -153,12 +153,12 @@ class SegmentHeader(NamedTuple):
 
 
 def encode_segment_header(header: SegmentHeader) -> bytes:
-    sequence, begins_anew, first_index, base_term, (term, voted_for) = header
+    sequence, is_reset, first_index, base_term, (term, voted_for) = header
     vote = (voted_for or "").encode()
     assert len(vote) <= _VOTED_FOR_BYTES_MAX
-    fields = sequence, begins_anew, first_index, base_term, term, vote
+    fields = sequence, is_reset, first_index, base_term, term, vote
     packed = _SEGMENT_HEADER.pack(_SEGMENT_MAGIC, FORMAT_VERSION, *fields, 0)
-    return _sealed(packed[:-_CRC_BYTES])
+    return _with_crc(packed[:-_CRC_BYTES])
 
 
 def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
@@ -168,20 +168,20 @@ def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
         raise CorruptLogError(path, 0, "not a segment of the log")
     # Another version's header may be longer or shorter, but it ends with its checksum too.
     for end in [SEGMENT_HEADER_BYTES] if version == FORMAT_VERSION else range(12, len(data) + 1):
-        if data[:end] == _sealed(data[: end - _CRC_BYTES]):
+        if data[:end] == _with_crc(data[: end - _CRC_BYTES]):
             break
     else:
         raise CorruptLogError(path, 0, "the segment's header has a wrong checksum")
     if version != FORMAT_VERSION:
         raise UnknownFormatError.of_version(path, version)
     _magic, _version, *fields, term, vote, _crc = _SEGMENT_HEADER.unpack_from(data)
-    sequence, begins_anew, first_index, base_term = fields
+    sequence, is_reset, first_index, base_term = fields
     try:
         voted_for = vote.decode() or None
     except UnicodeDecodeError as error:
         raise CorruptLogError(path, 0, f"the vote is no member's id: {error}") from error
     hard_state = HardState(term, voted_for)
-    header = SegmentHeader(sequence, bool(begins_anew), first_index, base_term, hard_state)
+    header = SegmentHeader(sequence, bool(is_reset), first_index, base_term, hard_state)
     named = _SEGMENT_NAME.fullmatch(path.name)
     if named is None or (sequence, first_index) != tuple(int(x, 16) for x in named.groups()):
         raise CorruptLogError(path, 0, "the segment has another's name")
@@ -205,10 +205,10 @@ def encode_record(hard_state: HardState | None, entries: bytes) -> bytes:
         kind = _HARD_STATE_AND_ENTRIES
         payload = _HARD_STATE.pack(hard_state.term, len(voted_for)) + voted_for + entries
     header = _RECORD_HEADER.pack(len(payload), kind, crc32(payload), 0)
-    return _sealed(header[:-_CRC_BYTES]) + payload
+    return _with_crc(header[:-_CRC_BYTES]) + payload
 
 
-def _sealed(fields: bytes) -> bytes:
+def _with_crc(fields: bytes) -> bytes:
     return fields + crc32(fields).to_bytes(_CRC_BYTES, "big")
 
 
@@ -244,7 +244,7 @@ def _data_end(fd: int, size_bytes: int) -> int:
     return 0
 
 
-def scan(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, int, int, bytes]]:
+def scan_records(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, int, int, bytes]]:
     """Offset, size, kind and payload of each record, until only zeros are left.
 
     If not a single byte of the last record is on the disk, it looks as if it was never written.
@@ -258,14 +258,14 @@ def scan(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, int, int, 
         while offset + at < data_end and len(buffer) - at >= RECORD_HEADER_BYTES:
             header = decode_record_header(buffer, at)
             if header is None:
-                raise _judge_header(path, fd, offset + at, size_bytes)
+                raise _classify_bad_header(path, fd, offset + at, size_bytes)
             length, kind, payload_crc = header
             end = at + RECORD_HEADER_BYTES + length
             if end > len(buffer):
                 break
             payload = buffer[at + RECORD_HEADER_BYTES : end]
             if crc32(payload) != payload_crc:
-                raise _judge_payload(path, offset + at, payload, data_end)
+                raise _classify_bad_payload(path, offset + at, payload, data_end)
             yield offset + at, end - at, kind, payload
             at = record_start(offset + end) - offset
         if at == 0:  # no whole record: it is longer than what was read, or than the file
@@ -275,7 +275,7 @@ def scan(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, int, int, 
         offset += at
 
 
-def _judge_header(path: Path, fd: int, offset: int, size_bytes: int) -> Exception:
+def _classify_bad_header(path: Path, fd: int, offset: int, size_bytes: int) -> Exception:
     """Classify a record header with a wrong checksum: it is torn only if its sector is missing.
 
     Then there are zeros up to the sector's border. Later sectors of the same record may be there.
@@ -307,7 +307,7 @@ def _holds_a_record(data: bytes) -> bool:
     return False
 
 
-def _judge_payload(path: Path, offset: int, payload: bytes, data_end: int) -> Exception:
+def _classify_bad_payload(path: Path, offset: int, payload: bytes, data_end: int) -> Exception:
     """Classify a payload with a wrong checksum: torn only if it is the last, and lacks a sector.
 
     The rule is etcd's (wal/decoder.go, isTornEntry). The header is whole, so the sector in which it
@@ -321,7 +321,7 @@ def _judge_payload(path: Path, offset: int, payload: bytes, data_end: int) -> Ex
     return CorruptLogError(path, offset, "a record has a wrong checksum")
 
 
-def is_cut_short(path: Path) -> bool:
+def is_incomplete_segment(path: Path) -> bool:
     """Whether a crash interrupted the creation of a segment, before it held anything."""
     with path.open("rb") as file:
         data = file.read(SEGMENT_HEADER_BYTES + 1)
@@ -347,7 +347,7 @@ def encode_identity(fields: dict[str, object]) -> bytes:
     return json.dumps({**fields, "crc32": f"{crc:08x}"}, indent=2).encode() + b"\n"
 
 
-def is_of_witness(data: bytes) -> bool:
+def is_witness_identity(data: bytes) -> bool:
     """Whether this identity file, already validated, belongs to a witness."""
     return "witness" in json.loads(data)
 

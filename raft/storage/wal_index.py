@@ -18,7 +18,7 @@ from typing import NamedTuple
 from raft.core.entries import Entry, HardState
 
 
-class Run(NamedTuple):
+class BatchRun(NamedTuple):
     """Batches that lie in one segment, in file order, so that one read gets them all."""
 
     sequence: int  # of the segment
@@ -27,7 +27,7 @@ class Run(NamedTuple):
     end: int  # offset at which the last batch ends
 
 
-class DiskIndex:
+class WalIndex:
     """The position of each batch (24 bytes each), and the terms in runs.
 
     Invariant: rows are in the order of first indexes and of file positions alike. A row counts up
@@ -47,7 +47,7 @@ class DiskIndex:
         self._offsets = array("Q")
         self._sizes = array("I")
 
-    def flaw(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
+    def validate_batch(self, hard_state: HardState, entries: Sequence[Entry]) -> str | None:
         """Why this can't be the next batch; None if it is valid."""
         if hard_state is not self.hard_state:
             term, voted_for = self.hard_state
@@ -132,7 +132,7 @@ class DiskIndex:
         ]
         return sequence
 
-    def span(self, sequence: int) -> tuple[int, int]:
+    def segment_span(self, sequence: int) -> tuple[int, int]:
         """The valid entries of a segment: the first index, and the one after the last."""
         with self._lock:
             begin = bisect_left(self._sequences, sequence)
@@ -149,7 +149,7 @@ class DiskIndex:
 
     # ---- Any thread ----
 
-    def runs(self, first: int, last: int, bytes_max: int) -> list[Run]:
+    def locate(self, first: int, last: int, bytes_max: int) -> list[BatchRun]:
         """Where to read ``first`` to ``last``: the first batch, and bytes_max on disk after it.
 
         IndexError if the log does not hold all of them.
@@ -172,7 +172,7 @@ class DiskIndex:
                     bounds = self._firsts[row + 1 : end]
                     bounds.append(last + 1)
                 size_bytes = self._offsets[end - 1] + self._sizes[end - 1] - offset
-                runs.append(Run(sequence, self._offsets[row:end], bounds, offset + size_bytes))
+                runs.append(BatchRun(sequence, self._offsets[row:end], bounds, offset + size_bytes))
                 budget_bytes -= size_bytes
                 row = end
         return runs

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from raft.core.entries import EntryKind
 from raft.core.membership import Identity, Membership
-from raft.storage.disk import Disk, sync_directory, write_all
+from raft.storage.disk import DiskOps, sync_directory, write_all
 from raft.storage.wal_format import (
     RECORD_HEADER_BYTES,
     SECTOR_BYTES,
@@ -25,18 +25,18 @@ from raft.storage.wal_format import (
     CorruptLogError,
     SegmentHeader,
     TornRecordError,
+    decode_error,
     decode_payload,
     decode_segment_header,
-    is_cut_short,
-    scan,
-    unreadable,
+    is_incomplete_segment,
+    scan_records,
 )
-from raft.storage.wal_index import DiskIndex
+from raft.storage.wal_index import WalIndex
 
 log = logging.getLogger(__name__)
 
 
-def copy_of_torn(path: Path) -> Path:
+def torn_tail_path(path: Path) -> Path:
     """Where the torn tail of a segment is kept."""
     return path.with_suffix(".seg.torn")
 
@@ -58,22 +58,22 @@ class Segment:
         os.close(self.fd)
 
 
-class Recovery:
+class WalRecovery:
     """Replays a log that a crash may have left behind. Its fields hold the result.
 
     Raises CorruptLogError, UnknownFormatError or OSError.
     """
 
-    def __init__(self, directory: Path, disk: Disk, identity: Identity | None) -> None:
+    def __init__(self, directory: Path, disk: DiskOps, identity: Identity | None) -> None:
         self._directory = directory
         self._disk = disk
         self._identity = identity
-        self.index = DiskIndex()
+        self.index = WalIndex()
         self.segments: dict[int, Segment] = {}  # by sequence, in their order
         self.last_sequence = 0
         self.memberships: list[tuple[int, Membership]] = []  # by index
         # Segments that are obsolete because the log was reset.
-        self.hidden: list[Path] = []
+        self.obsolete: list[Path] = []
 
         for path in directory.glob("ahead-*.tmp"):  # which versions up to 0.5.0 may leave
             disk.unlink(path)
@@ -96,12 +96,14 @@ class Recovery:
             raise CorruptLogError(self._directory, 0, "the log of this member is missing")
         # The first segment was durable before the identity was. So a crash can't have cut it short
         # if there is an identity.
-        if (len(paths) > 1 or (paths and self._identity is None)) and is_cut_short(paths[-1]):
+        if (len(paths) > 1 or (paths and self._identity is None)) and is_incomplete_segment(
+            paths[-1]
+        ):
             log.warning("removed a segment whose creation was cut short path=%s", paths[-1])
             self._disk.unlink(paths.pop())
 
         headers: list[SegmentHeader] = []
-        while paths and not (headers and headers[0].begins_anew):
+        while paths and not (headers and headers[0].is_reset):
             path = paths.pop()
             with path.open("rb") as file:
                 header = decode_segment_header(path, file.read(SECTOR_BYTES))
@@ -112,12 +114,12 @@ class Recovery:
             fd = os.open(path, os.O_RDWR)
             self.segments[header.sequence] = Segment(path, fd, header.first_index)
         self.segments = dict(sorted(self.segments.items()))
-        self.hidden = paths
+        self.obsolete = paths
         return headers
 
     def _enter_segment(self, header: SegmentHeader) -> None:
         """Advance to this segment, after checking that it continues the ones before it."""
-        _sequence, _begins_anew, first, base_term, hard_state = header
+        _sequence, _is_reset, first, base_term, hard_state = header
         path = self.segments[header.sequence].path
         # A segment that begins before all entries that are left has replaced them all. The segments
         # that held what it follows have been dropped.
@@ -149,7 +151,7 @@ class Recovery:
         path, fd = segment.path, segment.fd
         offset, end = 0, SEGMENT_HEADER_BYTES
         try:
-            for offset, record_bytes, kind, payload in scan(path, fd, os.fstat(fd).st_size):
+            for offset, record_bytes, kind, payload in scan_records(path, fd, os.fstat(fd).st_size):
                 self._replay_record(path, offset, kind, payload)
                 end = offset + record_bytes
         except TornRecordError as torn:
@@ -171,9 +173,9 @@ class Recovery:
         try:
             hard_state, entries = decode_payload(kind, payload)
             hard_state = hard_state or self.index.hard_state
-            flaw = self.index.flaw(hard_state, entries)
-            if flaw is not None:
-                raise ValueError(flaw)
+            problem = self.index.validate_batch(hard_state, entries)
+            if problem is not None:
+                raise ValueError(problem)
             if entries:
                 while memberships and memberships[-1][0] >= entries[0].index:
                     memberships.pop()
@@ -183,7 +185,7 @@ class Recovery:
                 if entry.kind is EntryKind.MEMBERSHIP
             ]
         except ValueError as error:
-            raise unreadable(path, offset, error) from error
+            raise decode_error(path, offset, error) from error
         if self._identity is None:
             raise self._no_identity()
         size_bytes = RECORD_HEADER_BYTES + len(payload)
@@ -196,7 +198,7 @@ class Recovery:
         the torn one's place, with the end of the torn one behind it.
         """
         torn = os.pread(fd, os.fstat(fd).st_size - offset, offset).rstrip(b"\0")
-        copy = copy_of_torn(path)
+        copy = torn_tail_path(path)
         log.warning(
             "cut a torn tail path=%s offset=%d bytes=%d copy=%s", path, offset, len(torn), copy
         )

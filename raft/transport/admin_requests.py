@@ -12,27 +12,27 @@ from contextlib import closing
 from typing import Final
 
 from raft.core.membership import Identity, Member
-from raft.core.messages import Program
-from raft.transport.frames import FrameType, Hello, Refused, encode_text
-from raft.transport.handshake import CONNECT_TIMEOUT_S, NO_CLUSTER, receive_text
-from raft.transport.peer_auth import StrangerError, Trust
+from raft.core.messages import PeerVersion
+from raft.transport.frames import FrameType, Hello, Refused, encode_admin_frame
+from raft.transport.handshake import CONNECT_TIMEOUT_S, NO_CLUSTER, receive_admin_frame
+from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.transport.sockets import refuse_self_connection
 
 # Version 0.1.0 does not answer while it joins a cluster. Shorter than a joining node waits for its
 # reply.
-ASK_TIMEOUT_S: Final = 2.0
+HANDSHAKE_TIMEOUT_S: Final = 2.0
 
 
-class FirstProgramError(StrangerError):
+class LegacyPeerError(PeerAuthError):
     """The peer runs version 0.1.0, which supports neither authentication nor admin requests."""
 
 
-def _greeting(me: Identity, to: str, boot_id: str, program: Program) -> Hello:
-    return Hello(NO_CLUSTER, me.member_id, to, boot_id, False, me.node_id, program=program)
+def _make_hello(me: Identity, to: str, boot_id: str, own_version: PeerVersion) -> Hello:
+    return Hello(NO_CLUSTER, me.member_id, to, boot_id, False, me.node_id, peer_version=own_version)
 
 
-def _connected(trust: Trust, address: tuple[str, int]) -> socket.socket:
-    sock = trust.connect(address, CONNECT_TIMEOUT_S)
+def _connect(auth: PeerAuth, address: tuple[str, int]) -> socket.socket:
+    sock = auth.connect(address, CONNECT_TIMEOUT_S)
     try:
         refuse_self_connection(sock)
     except OSError:
@@ -41,29 +41,29 @@ def _connected(trust: Trust, address: tuple[str, int]) -> socket.socket:
     return sock
 
 
-def who_listens(
-    me: Identity, boot_id: str, program: Program, there: Member, trust: Trust
+def probe_address(
+    me: Identity, boot_id: str, own_version: PeerVersion, member: Member, auth: PeerAuth
 ) -> Hello | Refused | None:
     """Find out which node listens at the peer address of ``member``.
 
     The reply's ids and boot id identify it. None: the connection is accepted, but no reply comes in
     time. Raises OSError or FrameError.
     """
-    with closing(_connected(trust, (there.host, there.peer_port))) as sock:
+    with closing(_connect(auth, (member.host, member.peer_port))) as sock:
         try:
-            question = _greeting(me, there.member_id, boot_id, program)
-            return trust.greet(sock, question, ASK_TIMEOUT_S)
+            request = _make_hello(me, member.member_id, boot_id, own_version)
+            return auth.client_handshake(sock, request, HANDSHAKE_TIMEOUT_S)
         except TimeoutError:
             return None
 
 
-def ask(
+def send_admin_request(
     me: Identity,
     boot_id: str,
-    program: Program,
+    own_version: PeerVersion,
     address: tuple[str, int],
-    question: str,
-    trust: Trust,
+    request: str,
+    auth: PeerAuth,
     *,
     timeout_s: float,
 ) -> bytes:
@@ -71,9 +71,11 @@ def ask(
 
     Raises OSError, FrameError, PeerAuthError, or its subclass LegacyPeerError.
     """
-    with closing(_connected(trust, address)) as sock:
-        greeting = _greeting(me, NO_CLUSTER, boot_id, program)
-        if isinstance(trust.greet(sock, greeting, ASK_TIMEOUT_S, must_prove=True), Refused):
-            raise FirstProgramError("it can't prove that it belongs here")
-        sock.sendall(encode_text(FrameType.QUESTION, greeting.ids, question.encode()))
-        return receive_text(sock, FrameType.ANSWER, timeout_s)
+    with closing(_connect(auth, address)) as sock:
+        greeting = _make_hello(me, NO_CLUSTER, boot_id, own_version)
+        if isinstance(
+            auth.client_handshake(sock, greeting, HANDSHAKE_TIMEOUT_S, require_auth=True), Refused
+        ):
+            raise LegacyPeerError("it can't prove that it belongs here")
+        sock.sendall(encode_admin_frame(FrameType.ADMIN_REQUEST, greeting.ids, request.encode()))
+        return receive_admin_frame(sock, FrameType.ADMIN_REPLY, timeout_s)

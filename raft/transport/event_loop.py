@@ -27,41 +27,41 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from raft.transport.poll import READS, Poll, open_alarm
-from raft.util.fatal import Guard
+from raft.transport.poll import READABLE, Poll, open_wakeup_fds
+from raft.util.fatal import FatalErrorGuard
 from raft.util.libc import IS_LINUX
 
 EVENTS_MAX: Final = 256  # handled in one iteration
-LENT_S_MAX: Final = 0.05
-_RING: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
+BLOCKED_S_MAX: Final = 0.05
+_WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
 
 
-class Loop:
+class EventLoop:
     """An epoll event loop. ``start`` it, then ``register`` sockets from any thread."""
 
     def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
         """``on_fatal`` gets any exception from a callback, just before it kills the thread."""
         # The second phase of an iteration. Returns the most seconds until the next one, or None to
         # wait for an event.
-        self.on_turn: Callable[[], float | None] = _nothing_due
+        self.on_iteration: Callable[[], float | None] = _nothing_due
         self._on_fatal = on_fatal
-        self._alarm, self._bell = open_alarm()
-        self._epoll = select.epoll() if IS_LINUX else Poll(self._ring)
-        self._epoll.register(self._alarm, READS)
+        self._wakeup_read_fd, self._wakeup_write_fd = open_wakeup_fds()
+        self._epoll = select.epoll() if IS_LINUX else Poll(self._write_wakeup)
+        self._epoll.register(self._wakeup_read_fd, READABLE)
         # Held while callbacks are called, and to change them. So after ``unregister`` has returned, nobody
         # reads that socket here.
-        self._taking_in = threading.RLock()
+        self._dispatch_lock = threading.RLock()
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._clients: set[int] = set()
         # ``wake`` writes _is_due, then reads _is_sleeping; the loop writes _is_sleeping, then reads
         # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
-        self._sleeps = False
+        self._is_sleeping = False
         # Held while the wakeup fd is written or closed: a closed fd's number may be reused.
-        self._ringing = threading.Lock()
+        self._wakeup_lock = threading.Lock()
         self._is_closing = self._is_closed = False
-        self._lending = threading.Lock()  # guards the next two
-        self._lent_s: float | None = None
+        self._blocking_lock = threading.Lock()  # guards the next two
+        self._blocking_since_s: float | None = None
         self._thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
 
     # ---- Any thread ----------------------------------------------------------------------------
@@ -78,16 +78,16 @@ class Loop:
         if threading.get_ident() == self._thread.ident:
             return
         self._is_due = True
-        if self._sleeps:
-            self._sleeps = False
-            self._ring()
+        if self._is_sleeping:
+            self._is_sleeping = False
+            self._write_wakeup()
 
-    def _ring(self) -> None:
-        with self._ringing:
+    def _write_wakeup(self) -> None:
+        with self._wakeup_lock:
             if not self._is_closed:
-                os.write(self._bell, _RING)
+                os.write(self._wakeup_write_fd, _WAKEUP_BYTES)
 
-    def turn_again(self) -> None:
+    def schedule_iteration(self) -> None:
         """Request a full further iteration, even from the loop's own thread."""
         self._is_due = True
         self.wake()
@@ -98,16 +98,16 @@ class Loop:
         callback: Callable[[], None],
         *,
         is_peer: bool = False,
-        events: int = READS,
+        events: int = READABLE,
     ) -> None:
         """Call ``callback`` whenever this socket has something to read, until ``unregister``.
 
         With HANGUP for ``events``, only when the other side stops sending.
         """
-        with self._taking_in:
+        with self._dispatch_lock:
             if self._is_closed:
                 callback()  # as ``_free`` does
-                self.on_turn()
+                self.on_iteration()
                 return
             self._callbacks[fd] = callback
             if not is_peer:
@@ -116,7 +116,7 @@ class Loop:
 
     def unregister(self, fd: int) -> bool:
         """Stop watching this socket; call it before closing. False if it was not registered."""
-        with self._taking_in:
+        with self._dispatch_lock:
             if self._callbacks.pop(fd, None) is None:
                 return False
             self._clients.discard(fd)
@@ -133,15 +133,18 @@ class Loop:
         """Whether any other sockets are registered than those of peers."""
         return bool(self._clients)
 
-    def relieve(self) -> None:
+    def replace_if_blocked(self) -> None:
         """Start a new loop thread if the current one has been blocked too long. Called periodically."""
-        with self._lending:
-            if self._lent_s is None or time.monotonic() < self._lent_s + LENT_S_MAX:
+        with self._blocking_lock:
+            if (
+                self._blocking_since_s is None
+                or time.monotonic() < self._blocking_since_s + BLOCKED_S_MAX
+            ):
                 return
             thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
             with suppress(RuntimeError):  # no thread is left
                 thread.start()
-                self._thread, self._lent_s = thread, None
+                self._thread, self._blocking_since_s = thread, None
 
     def close(self, timeout_s: float = 2.0) -> None:
         """Stop after one more iteration, and wait for that."""
@@ -153,58 +156,58 @@ class Loop:
             self._free()
 
     def _free(self) -> None:
-        with self._taking_in, self._ringing:
+        with self._dispatch_lock, self._wakeup_lock:
             if not self._is_closed:
                 for callback in [*self._callbacks.values()]:
                     callback()  # its connection may have been shut down without it noticing yet
-                self.on_turn()
+                self.on_iteration()
                 self._callbacks.clear()
                 self._is_closed = True
-                for fd in {self._alarm, self._bell}:
+                for fd in {self._wakeup_read_fd, self._wakeup_write_fd}:
                     os.close(fd)
                 self._epoll.close()
 
     # ---- Thread raft-loop ----------------------------------------------------------------------
 
     def _run(self) -> None:
-        with Guard(self._on_fatal):
+        with FatalErrorGuard(self._on_fatal):
             timeout_s: float | None = None
             is_last = False
             while not is_last:
                 is_last = self._is_closing  # one more, for what came just before the end
-                self._sleeps = True
+                self._is_sleeping = True
                 is_due = self._is_due or is_last
                 events = self._epoll.poll(0 if is_due else timeout_s, EVENTS_MAX)
-                self._sleeps = self._is_due = False
-                self._take_in(events)
-                timeout_s = self.on_turn()
+                self._is_sleeping = self._is_due = False
+                self._dispatch(events)
+                timeout_s = self.on_iteration()
                 if threading.current_thread() is not self._thread:
                     return
 
-    def lend(self) -> float:
+    def enter_blocking(self) -> float:
         """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
-        with self._lending:
-            self._lent_s = lent_s = time.monotonic()
-            return lent_s
+        with self._blocking_lock:
+            self._blocking_since_s = since_s = time.monotonic()
+            return since_s
 
-    def take_back(self, lent_s: float) -> bool:
+    def exit_blocking(self, since_s: float) -> bool:
         """Mark its end. False if another thread has taken over: then leave the iteration at once."""
-        with self._lending:
-            if self._lent_s != lent_s:
+        with self._blocking_lock:
+            if self._blocking_since_s != since_s:
                 return False
-            self._lent_s = None
+            self._blocking_since_s = None
             return True
 
-    def look(self) -> None:
+    def poll_now(self) -> None:
         """Within an iteration: handle the sockets that have become ready, without blocking."""
         if not self._is_closed:
-            self._take_in(self._epoll.poll(0, EVENTS_MAX))
+            self._dispatch(self._epoll.poll(0, EVENTS_MAX))
 
-    def _take_in(self, events: Sequence[tuple[int, int]]) -> None:
-        with self._taking_in:
+    def _dispatch(self, events: Sequence[tuple[int, int]]) -> None:
+        with self._dispatch_lock:
             for fd, _ in events:
-                if fd == self._alarm:
-                    os.read(fd, len(_RING))
+                if fd == self._wakeup_read_fd:
+                    os.read(fd, len(_WAKEUP_BYTES))
                 elif (callback := self._callbacks.get(fd)) is not None:
                     callback()
 
@@ -213,7 +216,7 @@ def _nothing_due() -> None:
     return None
 
 
-def soonest(*times_s: float | None) -> float | None:
+def earliest_timeout(*times_s: float | None) -> float | None:
     """The smallest of several timeouts, ignoring None; None if all are."""
     first_s = None
     for each in times_s:  # runs twice in each iteration, and ``min`` takes five times as long

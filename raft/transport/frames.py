@@ -23,28 +23,35 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from raft.core import chunks
-from raft.core.entries import DATA_BYTES_MAX, Entry, EntryKind, Part, decode_entries, encode_entries
+from raft.core.entries import (
+    DATA_BYTES_MAX,
+    Entry,
+    EntryChunk,
+    EntryKind,
+    decode_entries,
+    encode_entries,
+)
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import (
     DIGEST_BYTES,
-    FIRST_PROGRAM,
+    FIRST_VERSION,
     AppendEntries,
     AppendReference,
     AppendReply,
+    AppMessage,
     ClockReport,
+    DiskSpace,
+    DiskSpaceReport,
     HashReport,
+    LegacyChunk,
+    LegacyChunkReply,
     Message,
-    Notice,
-    PayloadPiece,
-    PayloadReply,
-    Program,
+    PeerVersion,
     Proposal,
     ProposalReply,
     ReadIndexReply,
     ReadIndexRequest,
-    Refusal,
-    Room,
-    RoomReport,
+    RejectReason,
     SnapshotChunk,
     SnapshotOutcome,
     SnapshotReply,
@@ -52,11 +59,11 @@ from raft.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.core.version import UNTOLD_PROTOCOL_MAX
+from raft.core.version import IMPLICIT_PROTOCOL_MAX
 
 FORMAT_VERSION: Final = 3
 FRAME_BYTES_MAX: Final = DATA_BYTES_MAX + (1 << 20)  # the largest entry, plus framing
-ANSWER_BYTES_MAX: Final = 256 << 10  # of an admin request or reply
+ADMIN_FRAME_BYTES_MAX: Final = 256 << 10  # of an admin request or reply
 HANDSHAKE_BYTES_MAX: Final = 1024  # an unidentified caller gets no more memory
 TEXT_BYTES_MAX: Final = 900  # of a name or a reason in a handshake
 # Leaves headroom, so that a server which adopts a term can still increment it.
@@ -85,21 +92,21 @@ class FrameType(IntEnum):
     SNAPSHOT_REPLY = 9
     TIMEOUT_NOW = 10
     CLOCK_REPORT = 11
-    PAYLOAD_PIECE = 12
-    PAYLOAD_REPLY = 13
+    LEGACY_CHUNK = 12
+    LEGACY_CHUNK_REPLY = 13
     APPEND_REFERENCE = 14
     READ_INDEX_REQUEST = 15
     READ_INDEX_REPLY = 16
-    QUESTION = 17
-    ANSWER = 18
-    NOTICE = 19
+    ADMIN_REQUEST = 17
+    ADMIN_REPLY = 18
+    APP_MESSAGE = 19
     PROPOSAL = 20
     PROPOSAL_REPLY = 21
-    ROOM_REPORT = 22
+    DISK_SPACE_REPORT = 22
 
 
 @dataclass(frozen=True, slots=True)
-class _Greeting:
+class _Handshake:
     """The fields of both handshake frames: cluster, sender, receiver and the sender's process."""
 
     cluster_id: str
@@ -114,7 +121,7 @@ class _Greeting:
 
 
 @dataclass(frozen=True, slots=True)
-class Hello(_Greeting):
+class Hello(_Handshake):
     """The handshake frame that each side sends first."""
 
     lease_reads: bool  # leases only work if all members use them
@@ -122,15 +129,15 @@ class Hello(_Greeting):
     # Where the sender can be dialled, which may be news to the receiver. Empty in the answer.
     host: str = ""
     peer_port: int = 0
-    program: Program = FIRST_PROGRAM
+    peer_version: PeerVersion = FIRST_VERSION
     # See raft/transport/peer_auth.py. Both are in hexadecimal.
-    number: str = ""
+    nonce: str = ""
     proof: str = ""
-    is_proved: bool = False  # not sent: set by the receiver after checking the proof
+    is_authenticated: bool = False  # not sent: set by the receiver after checking the proof
 
 
 @dataclass(frozen=True, slots=True)
-class Refused(_Greeting):
+class Refused(_Handshake):
     """The answer to a Hello that is not accepted. The other side logs the reason."""
 
     reason: str
@@ -154,12 +161,12 @@ _APPEND_ENTRIES = struct.Struct(">QQQQQ")  # all its numbers; encode_entries() f
 _append_numbers = attrgetter("term", "prev_index", "prev_term", "commit_index", "round")
 _SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # all but the data, which follows
 _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
-_PAYLOAD_PIECE = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, which follows
-_NOTICE = struct.Struct(">Q")  # the term; the data follows
+_LEGACY_CHUNK = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, which follows
+_APP_MESSAGE = struct.Struct(">Q")  # the term; the data follows
 # Term, boot, stream, number, ACL index, count of commands. Their lengths and the commands follow.
 _PROPOSAL = struct.Struct(">QQQQQI")
-_IS_PART: Final = 1 << 31  # added to such a length
-_piece_numbers = attrgetter("term", "digest", "size_bytes", "offset")
+_IS_CHUNK: Final = 1 << 31  # added to such a length
+_legacy_chunk_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
 
 class _FixedBody(NamedTuple):
@@ -172,13 +179,15 @@ class _FixedBody(NamedTuple):
 
 
 def _append_reply(fields: Iterable[object]) -> AppendReply:
-    *others, room = fields
-    assert isinstance(room, int)
+    *others, disk_space = fields
+    assert isinstance(disk_space, int)
     # DiskSpace() is slow, so the usual 0 goes without it.
-    return AppendReply._make((*others, Room(room) if room else Room.PLENTY))
+    return AppendReply._make((*others, DiskSpace(disk_space) if disk_space else DiskSpace.PLENTY))
 
 
-def _with(kind: type[IntEnum], message: type[Message]) -> Callable[[Iterable[object]], Message]:
+def _maker_with_enum(
+    kind: type[IntEnum], message: type[Message]
+) -> Callable[[Iterable[object]], Message]:
     """A constructor for ``message`` that converts its last field to the enum ``kind``."""
 
     def make(fields: Iterable[object]) -> Message:
@@ -204,14 +213,34 @@ _FIXED_BODIES = tuple(
         (FrameType.VOTE_REPLY, VoteReply, ">Q??", VoteReply._make),
         (FrameType.TIMEOUT_NOW, TimeoutNow, ">Q", TimeoutNow._make),
         (FrameType.HASH_REPORT, HashReport, ">QQQ?", HashReport._make),
-        (FrameType.SNAPSHOT_REPLY, SnapshotReply, ">QQQB", _with(SnapshotOutcome, SnapshotReply)),
+        (
+            FrameType.SNAPSHOT_REPLY,
+            SnapshotReply,
+            ">QQQB",
+            _maker_with_enum(SnapshotOutcome, SnapshotReply),
+        ),
         (FrameType.CLOCK_REPORT, ClockReport, ">QQQ?", ClockReport._make),
-        (FrameType.PAYLOAD_REPLY, PayloadReply, f">Q{DIGEST_BYTES}sQQ", PayloadReply._make),
+        (
+            FrameType.LEGACY_CHUNK_REPLY,
+            LegacyChunkReply,
+            f">Q{DIGEST_BYTES}sQQ",
+            LegacyChunkReply._make,
+        ),
         (FrameType.APPEND_REFERENCE, AppendReference, f">QQQQ{DIGEST_BYTES}sQQ", _append_reference),
         (FrameType.READ_INDEX_REQUEST, ReadIndexRequest, ">QQ?", ReadIndexRequest._make),
         (FrameType.READ_INDEX_REPLY, ReadIndexReply, ">QQQQ", ReadIndexReply._make),
-        (FrameType.ROOM_REPORT, RoomReport, ">QB", _with(Room, RoomReport)),
-        (FrameType.PROPOSAL_REPLY, ProposalReply, ">QQQQB", _with(Refusal, ProposalReply)),
+        (
+            FrameType.DISK_SPACE_REPORT,
+            DiskSpaceReport,
+            ">QB",
+            _maker_with_enum(DiskSpace, DiskSpaceReport),
+        ),
+        (
+            FrameType.PROPOSAL_REPLY,
+            ProposalReply,
+            ">QQQQB",
+            _maker_with_enum(RejectReason, ProposalReply),
+        ),
     )
 )
 _BODY_BY_CLASS = {body.message: body for body in _FIXED_BODIES}
@@ -219,13 +248,13 @@ _BODY_BY_TYPE = {int(body.frame_type): body for body in _FIXED_BODIES}
 
 
 @lru_cache(maxsize=256)
-def _raw(hex_id: str) -> bytes:
+def _id_bytes(hex_id: str) -> bytes:
     raw = bytes.fromhex(hex_id)
     assert len(raw) == 8, f"not an id: {hex_id!r}"
     return raw
 
 
-def _seal(
+def _build_frame(
     frame_type: FrameType, ids: tuple[str, MemberId, MemberId], body: bytes, more: bytes = b""
 ) -> bytes:
     """A frame with ``body`` and then ``more``: apart, so that large data is copied only once."""
@@ -233,7 +262,7 @@ def _seal(
     assert length <= FRAME_BYTES_MAX, f"a frame of {length} bytes would be refused"
     cluster_id, sender, to = ids
     head = _HEADER.pack(
-        length, FORMAT_VERSION, frame_type, _raw(cluster_id), _raw(sender), _raw(to)
+        length, FORMAT_VERSION, frame_type, _id_bytes(cluster_id), _id_bytes(sender), _id_bytes(to)
     )
     checksum = zlib.crc32(more, zlib.crc32(body, zlib.crc32(head)))
     return b"".join((head, body, more, _CHECKSUM.pack(checksum)))
@@ -244,23 +273,25 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
     ids = (cluster_id, message.sender, message.to)
     if isinstance(message, AppendEntries):
         numbers = _APPEND_ENTRIES.pack(*_append_numbers(message))
-        return _seal(FrameType.APPEND_ENTRIES, ids, numbers, encode_entries(message.entries))
+        return _build_frame(FrameType.APPEND_ENTRIES, ids, numbers, encode_entries(message.entries))
     if isinstance(message, SnapshotChunk):
         numbers = _SNAPSHOT_CHUNK.pack(*_chunk_numbers(message))
-        return _seal(FrameType.SNAPSHOT_CHUNK, ids, numbers, message.data)
-    if isinstance(message, PayloadPiece):
-        numbers = _PAYLOAD_PIECE.pack(*_piece_numbers(message))
-        return _seal(FrameType.PAYLOAD_PIECE, ids, numbers, message.data)
-    if isinstance(message, Notice):
-        return _seal(FrameType.NOTICE, ids, _NOTICE.pack(message.term), message.data)
+        return _build_frame(FrameType.SNAPSHOT_CHUNK, ids, numbers, message.data)
+    if isinstance(message, LegacyChunk):
+        numbers = _LEGACY_CHUNK.pack(*_legacy_chunk_numbers(message))
+        return _build_frame(FrameType.LEGACY_CHUNK, ids, numbers, message.data)
+    if isinstance(message, AppMessage):
+        return _build_frame(
+            FrameType.APP_MESSAGE, ids, _APP_MESSAGE.pack(message.term), message.data
+        )
     if isinstance(message, Proposal):
         commands = message.commands
-        numbers = _PROPOSAL.pack(*message[2:6], message.basis, len(commands))
-        lengths = [len(each) | _IS_PART * (type(each) is Part) for each in commands]
+        numbers = _PROPOSAL.pack(*message[2:6], message.acl_index, len(commands))
+        lengths = [len(each) | _IS_CHUNK * (type(each) is EntryChunk) for each in commands]
         sizes = struct.pack(f">{len(commands)}I", *lengths)
-        return _seal(FrameType.PROPOSAL, ids, numbers + sizes, b"".join(commands))
+        return _build_frame(FrameType.PROPOSAL, ids, numbers + sizes, b"".join(commands))
     body = _BODY_BY_CLASS[type(message)]
-    return _seal(body.frame_type, ids, body.layout.pack(*message[2:]))
+    return _build_frame(body.frame_type, ids, body.layout.pack(*message[2:]))
 
 
 def _check_length(length: int, bytes_max: int) -> None:
@@ -288,7 +319,7 @@ class FrameDecoder:
 
     def __init__(self, cluster_id: str, *, sender: MemberId, to: MemberId) -> None:
         self._ids = (cluster_id, sender, to)
-        self._raw_ids = _raw(cluster_id) + _raw(sender) + _raw(to)
+        self._raw_ids = _id_bytes(cluster_id) + _id_bytes(sender) + _id_bytes(to)
         self._data, self._at = b"", 0  # what was fed, and where the next frame begins
         # The beginning of a frame, and how long it has to be before there is more to learn.
         self._partial = bytearray()
@@ -302,7 +333,7 @@ class FrameDecoder:
         else:
             self._data = data
 
-    def take(self) -> Iterator[Message]:
+    def messages(self) -> Iterator[Message]:
         """Yield all messages that are complete so far.
 
         Raises FrameError at the first bad frame, after yielding the messages before it.
@@ -340,7 +371,7 @@ class FrameDecoder:
     def _decode(self, frame: bytes, frame_type: int) -> Message | None:
         """Decode a frame; None for a type that only newer versions know, which is skipped."""
         if frame[_IDS] != self._raw_ids:
-            raise FrameError(self._wrong_id(frame))
+            raise FrameError(self._describe_wrong_ids(frame))
         _, sender, to = self._ids
         try:
             if body := _BODY_BY_TYPE.get(frame_type):
@@ -356,15 +387,15 @@ class FrameDecoder:
                 )
                 data = frame[_HEADER.size + _SNAPSHOT_CHUNK.size :]
                 return SnapshotChunk(sender, to, term, snapshot_id, offset, data, is_last)
-            if frame_type == FrameType.PAYLOAD_PIECE:
-                data = frame[_HEADER.size + _PAYLOAD_PIECE.size :]
-                term, digest, size, offset = _PAYLOAD_PIECE.unpack_from(frame, _HEADER.size)
+            if frame_type == FrameType.LEGACY_CHUNK:
+                data = frame[_HEADER.size + _LEGACY_CHUNK.size :]
+                term, digest, size, offset = _LEGACY_CHUNK.unpack_from(frame, _HEADER.size)
                 if size > FRAME_BYTES_MAX or not data or offset + len(data) > size:
                     raise ValueError(f"{len(data)} bytes at {offset} of {size}")
-                return PayloadPiece(sender, to, term, digest, size, offset, data)
-            if frame_type == FrameType.NOTICE:
-                (term,) = _NOTICE.unpack_from(frame, _HEADER.size)
-                return Notice(sender, to, term, frame[_HEADER.size + _NOTICE.size :])
+                return LegacyChunk(sender, to, term, digest, size, offset, data)
+            if frame_type == FrameType.APP_MESSAGE:
+                (term,) = _APP_MESSAGE.unpack_from(frame, _HEADER.size)
+                return AppMessage(sender, to, term, frame[_HEADER.size + _APP_MESSAGE.size :])
             if frame_type == FrameType.PROPOSAL:
                 return _decode_proposal(frame, sender, to)
         except (struct.error, ValueError) as error:
@@ -373,7 +404,7 @@ class FrameDecoder:
             raise FrameError(f"a frame of type {frame_type} after the handshake")
         return None
 
-    def _wrong_id(self, frame: bytes) -> str:
+    def _describe_wrong_ids(self, frame: bytes) -> str:
         found = (raw.hex() for raw in _HEADER.unpack_from(frame)[3:])
         pairs = zip(("cluster", "sender", "receiver"), found, self._ids, strict=True)
         wrong = [f"{what} {is_}, not {should}" for what, is_, should in pairs if is_ != should]
@@ -382,22 +413,22 @@ class FrameDecoder:
 
 def _decode_proposal(frame: bytes, sender: MemberId, to: MemberId) -> Proposal:
     """Raises ValueError or struct.error."""
-    *numbers, basis, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
+    *numbers, acl_index, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
     at = _HEADER.size + _PROPOSAL.size
     lengths = struct.unpack_from(f">{count}I", frame, at)
-    ends = [*accumulate([each & ~_IS_PART for each in lengths], initial=at + 4 * count)]
+    ends = [*accumulate([each & ~_IS_CHUNK for each in lengths], initial=at + 4 * count)]
     if ends[-1] != len(frame):
         raise ValueError(f"commands of {ends[-1] - ends[0]} bytes do not fit")
     commands = tuple(
-        _part(frame[begin:end]) if length & _IS_PART else frame[begin:end]
+        _decode_chunk(frame[begin:end]) if length & _IS_CHUNK else frame[begin:end]
         for length, (begin, end) in zip(lengths, pairwise(ends), strict=True)
     )
-    return Proposal._make((sender, to, *numbers, commands, basis))
+    return Proposal._make((sender, to, *numbers, commands, acl_index))
 
 
-def _part(data: bytes) -> Part:
-    chunks.check(data)
-    return Part(data)
+def _decode_chunk(data: bytes) -> EntryChunk:
+    chunks.validate_chunk(data)
+    return EntryChunk(data)
 
 
 def _check_entries(
@@ -413,8 +444,8 @@ def _check_entries(
         prev_term = entry.term
         if entry.kind is EntryKind.MEMBERSHIP:
             Membership.decode(entry.data)
-        elif entry.kind is EntryKind.PART:
-            chunks.check(entry.data)
+        elif entry.kind is EntryKind.CHUNK:
+            chunks.validate_chunk(entry.data)
         elif entry.kind is EntryKind.PROTOCOL:
             int(entry.data)
     if prev_term > leader_term:
@@ -423,34 +454,38 @@ def _check_entries(
 
 def encode_handshake(message: Hello | Refused) -> bytes:
     """The Hello or Refused as one frame of at most HANDSHAKE_BYTES_MAX."""
-    boot_id = _raw(message.boot_id)
+    boot_id = _id_bytes(message.boot_id)
     if isinstance(message, Hello):
         host = message.host.encode()[:255]  # a DNS name is no longer
         body = _HELLO.pack(boot_id, message.lease_reads, message.peer_port, len(host))
-        level, version, protocol = message.program
-        word = version.replace(" ", "_")
-        program = f"\0{level} {word} {message.number} {message.proof} {protocol}".encode()
+        level, version, protocol = message.peer_version
+        version_token = version.replace(" ", "_")
+        version_text = (
+            f"\0{level} {version_token} {message.nonce} {message.proof} {protocol}".encode()
+        )
         name = message.node_id.replace("\0", "?").encode()[
-            : TEXT_BYTES_MAX - len(host) - len(program)
+            : TEXT_BYTES_MAX - len(host) - len(version_text)
         ]
-        return _seal(FrameType.HELLO, message.ids, body, host + name + program)
+        return _build_frame(FrameType.HELLO, message.ids, body, host + name + version_text)
     reason = message.reason.encode()[:TEXT_BYTES_MAX]
-    return _seal(FrameType.REFUSED, message.ids, _REFUSED.pack(boot_id), reason)
+    return _build_frame(FrameType.REFUSED, message.ids, _REFUSED.pack(boot_id), reason)
 
 
-def encode_text(frame_type: FrameType, ids: tuple[str, MemberId, MemberId], text: bytes) -> bytes:
+def encode_admin_frame(
+    frame_type: FrameType, ids: tuple[str, MemberId, MemberId], text: bytes
+) -> bytes:
     """Encode an admin request or reply as one frame."""
-    return _seal(frame_type, ids, text)
+    return _build_frame(frame_type, ids, text)
 
 
-def text_bytes_after(prefix: bytes) -> int:
+def admin_frame_bytes_after(prefix: bytes) -> int:
     """The bytes that follow the first PREFIX_BYTES of an admin frame. Raises FrameError."""
     (length,) = _LENGTH.unpack(prefix)
-    _check_length(length, ANSWER_BYTES_MAX)
+    _check_length(length, ADMIN_FRAME_BYTES_MAX)
     return int(length)
 
 
-def decode_text(frame_type: FrameType, data: bytes) -> bytes:
+def decode_admin_frame(frame_type: FrameType, data: bytes) -> bytes:
     """The inverse of ``encode_admin_frame``. Raises FrameError."""
     frame = data[: -_CHECKSUM.size]
     found = _check_frame(frame, *_CHECKSUM.unpack(data[-_CHECKSUM.size :]))
@@ -475,11 +510,11 @@ def decode_handshake(data: bytes) -> Hello | Refused:
         if frame_type == FrameType.HELLO:
             boot_id, lease_reads, port, length = _HELLO.unpack_from(frame, _HEADER.size)
             text = frame[_HEADER.size + _HELLO.size :]
-            name, _, program = text[length:].partition(b"\0")
+            name, _, version_text = text[length:].partition(b"\0")
             return Hello(
                 *(cluster_id, sender, to, boot_id.hex(), lease_reads),
                 *(_printable(name), _printable(text[:length]), port),
-                *_program(program),
+                *_parse_version_and_auth(version_text),
             )
         if frame_type == FrameType.REFUSED:
             (boot_id,) = _REFUSED.unpack_from(frame, _HEADER.size)
@@ -490,20 +525,22 @@ def decode_handshake(data: bytes) -> Hello | Refused:
     raise FrameError(f"a frame of type {frame_type} instead of a handshake")
 
 
-def _program(text: bytes) -> tuple[Program, str, str]:
+def _parse_version_and_auth(text: bytes) -> tuple[PeerVersion, str, str]:
     """Parse the version, nonce and proof of a Hello.
 
     A missing or malformed version means FIRST_VERSION.
     """
     level, version, number, proof, protocol = (*_printable(text).split(" "), *[""] * 4)[:5]
     if not _is_number(level):
-        return FIRST_PROGRAM, "", ""
-    speaks = int(protocol) if _is_number(protocol) else min(int(level), UNTOLD_PROTOCOL_MAX)
-    return Program(int(level), version, speaks), number, proof
+        return FIRST_VERSION, "", ""
+    effective_protocol = (
+        int(protocol) if _is_number(protocol) else min(int(level), IMPLICIT_PROTOCOL_MAX)
+    )
+    return PeerVersion(int(level), version, effective_protocol), number, proof
 
 
-def _is_number(word: str) -> bool:
-    return word.isascii() and word.isdigit() and len(word) <= 9
+def _is_number(version_token: str) -> bool:
+    return version_token.isascii() and version_token.isdigit() and len(version_token) <= 9
 
 
 def _printable(text: bytes) -> str:

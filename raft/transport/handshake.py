@@ -16,10 +16,10 @@ from raft.transport.frames import (
     FrameType,
     Hello,
     Refused,
+    admin_frame_bytes_after,
+    decode_admin_frame,
     decode_handshake,
-    decode_text,
     handshake_bytes_after,
-    text_bytes_after,
 )
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -41,15 +41,15 @@ def _receive_exactly(sock: socket.socket, count: int, deadline_s: float) -> byte
         if left_s <= 0:
             raise TimeoutError("no whole handshake in time")
         sock.settimeout(left_s)
-        if not (piece := sock.recv(count - len(data))):
+        if not (chunk := sock.recv(count - len(data))):
             raise ConnectionResetError("the connection was closed in the handshake")
-        data += piece
+        data += chunk
     return data
 
 
-def receive_text(sock: socket.socket, frame_type: FrameType, timeout_s: float) -> bytes:
+def receive_admin_frame(sock: socket.socket, frame_type: FrameType, timeout_s: float) -> bytes:
     """Read an admin request or reply. Raises FrameError, or OSError (also on timeout)."""
     deadline_s = time.monotonic() + timeout_s
     prefix = _receive_exactly(sock, PREFIX_BYTES, deadline_s)
-    rest = _receive_exactly(sock, text_bytes_after(prefix), deadline_s)
-    return decode_text(frame_type, prefix + rest)
+    rest = _receive_exactly(sock, admin_frame_bytes_after(prefix), deadline_s)
+    return decode_admin_frame(frame_type, prefix + rest)

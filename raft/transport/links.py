@@ -37,25 +37,27 @@ from functools import partial
 from typing import Final
 
 from raft.core.membership import Identity, Member, MemberId, Membership
-from raft.core.messages import FIRST_PROGRAM, Message, Notice, Program
-from raft.transport.event_loop import Loop
+from raft.core.messages import FIRST_VERSION, AppMessage, Message, PeerVersion
+from raft.transport.event_loop import EventLoop
 from raft.transport.frames import FrameError, Hello, Refused, encode_message
 from raft.transport.handshake import CONNECT_TIMEOUT_S
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import (
-    configure,
-    cut,
-    reason,
+    configure_socket,
+    describe_error,
     refuse_self_connection,
-    send_without_waiting,
+    send_nonblocking,
+    shutdown_socket,
 )
-from raft.util.fatal import Guard
+from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
-REFUSED: Final = "refused by the peer: "  # of ``last_error``, if the peer refused the handshake
+REFUSED_PREFIX: Final = (
+    "refused by the peer: "  # of ``last_error``, if the peer refused the handshake
+)
 QUEUE_MESSAGES_MAX: Final = 256
-NOTICES_BYTES_MAX: Final = 16 << 20  # queued for a slow peer; more are dropped
+APP_MESSAGES_BYTES_MAX: Final = 16 << 20  # queued for a slow peer; more are dropped
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0
 
@@ -71,41 +73,41 @@ class _Connection:
         sock.setblocking(False)
         self.sock = sock
         self._stall_s = stall_s
-        self._rest = memoryview(b"")  # of a frame that was sent in part: it must go first
+        self._unsent = memoryview(b"")  # of a frame that was sent in part: it must go first
 
     def try_send(self, frame: bytes) -> bool:
         """Send without blocking. False if some is left, which ``flush`` must send."""
-        assert not self._rest
+        assert not self._unsent
         try:
-            sent = send_without_waiting(self.sock, frame)
+            sent = send_nonblocking(self.sock, frame)
         except (
             OSError
         ):  # the buffer is full, or the connection is broken, which ``flush`` will find too
             sent = 0
         if sent < len(frame):
-            self._rest = memoryview(frame)[sent:]
-        return not self._rest
+            self._unsent = memoryview(frame)[sent:]
+        return not self._unsent
 
     @property
-    def has_rest(self) -> bool:
+    def has_unsent(self) -> bool:
         """Whether part of a frame still waits."""
-        return bool(self._rest)
+        return bool(self._unsent)
 
-    def send_rest(self) -> None:
+    def flush(self) -> None:
         """Block until all is sent. Raises _LinkBrokenError, also if the peer stalls for stall_s."""
         writable = select.poll()
         writable.register(self.sock, select.POLLOUT)
-        while self._rest:
+        while self._unsent:
             try:
-                sent = self.sock.send(self._rest)
+                sent = self.sock.send(self._unsent)
             except BlockingIOError:
                 if not writable.poll(self._stall_s * 1000):
                     text = f"the peer has read nothing for {self._stall_s:g} s"
                     raise _LinkBrokenError(text) from None
             except OSError as error:
-                raise _LinkBrokenError(reason(error)) from error
+                raise _LinkBrokenError(describe_error(error)) from error
             else:
-                self._rest = self._rest[sent:]
+                self._unsent = self._unsent[sent:]
 
 
 class PeerLink:
@@ -115,7 +117,7 @@ class PeerLink:
         self,
         me: Identity,
         peer: Member,
-        loop: Loop,
+        loop: EventLoop,
         *,
         address: tuple[str, int],
         boot_id: str,
@@ -123,11 +125,11 @@ class PeerLink:
         on_up: Callable[[MemberId], None],
         on_peer_dead: Callable[[MemberId], None],
         on_fatal: Callable[[BaseException], None],
-        trust: Trust | None = None,
+        auth: PeerAuth | None = None,
         connect: Callable[[tuple[str, int], float], socket.socket] | None = None,
         handshake_timeout_s: float = 5.0,
         send_timeout_s: float = 5.0,
-        program: Program = FIRST_PROGRAM,
+        own_version: PeerVersion = FIRST_VERSION,
     ) -> None:
         """``address`` is where the peer can dial this server, for its answers.
 
@@ -137,24 +139,24 @@ class PeerLink:
         self._hello = Hello(
             *(me.cluster_id, me.member_id, peer.member_id, boot_id, lease_reads, me.node_id),
             *address,
-            program,
+            own_version,
         )
         self._on_up = on_up
         self._on_peer_dead = on_peer_dead
         self._on_fatal = on_fatal
-        self._trust = trust or Trust()
-        self._connect = connect or self._trust.connect
+        self._auth = auth or PeerAuth()
+        self._connect = connect or self._auth.connect
         self._handshake_timeout_s = handshake_timeout_s
         self._send_timeout_s = send_timeout_s
 
         self._loop = loop  # notices the end of the connection
-        self._trouble = ""  # why the connection is unusable
+        self._broken_reason = ""  # why the connection is unusable
         self._wakeup = threading.Event()  # the thread has something to do
         # Posted messages. A full queue drops its oldest: Raft tolerates loss.
         self._queue: deque[Message] = deque(maxlen=QUEUE_MESSAGES_MAX)
-        self._noting = threading.Lock()  # guards the next two
-        self._notices: deque[Notice] = deque()
-        self._notices_bytes = 0
+        self._app_messages_lock = threading.Lock()  # guards the next two
+        self._app_messages: deque[AppMessage] = deque()
+        self._app_messages_bytes = 0
         self.gaps_count = (
             0  # how often the peer may have missed app messages; any thread may read it
         )
@@ -166,7 +168,7 @@ class PeerLink:
         # it.
         self._due = False
         self._last_error = ""
-        self._kicked = False
+        self._should_redial = False
         # Guards _closing and _sock, so that ``stop`` shuts down the socket that is in use.
         self._lock = threading.Lock()
         self._closing = False
@@ -175,8 +177,8 @@ class PeerLink:
         # The thread owns the rest.
         self._failures = 0  # attempts in a row, for the pause between them
         self._peer_boot_id = ""  # of the process that answered last
-        self.program = FIRST_PROGRAM  # what the peer runs; any thread may read it
-        self.is_proved = False  # the peer knows our first secret; any thread may read it
+        self.peer_version = FIRST_VERSION  # what the peer runs; any thread may read it
+        self.is_authenticated = False  # the peer knows our first secret; any thread may read it
         self._fate_unknown = False  # the link broke, and we don't know yet whether the peer died
         self._redialled_s = -BACKOFF_S_MAX  # when a broken link was last dialled without a pause
         self._thread = threading.Thread(
@@ -189,13 +191,13 @@ class PeerLink:
         """Begin to dial. If the system has no thread left for that, call it again later."""
         try:
             with self._lock:
-                if not (self.has_begun or self._closing):
+                if not (self.is_started or self._closing):
                     self._thread.start()
         except RuntimeError as error:
-            self._note_failure(logging.WARNING, reason(error))
+            self._record_failure(logging.WARNING, describe_error(error))
 
     @property
-    def has_begun(self) -> bool:
+    def is_started(self) -> bool:
         """Whether the link's thread has been started."""
         return self._thread.ident is not None
 
@@ -216,24 +218,24 @@ class PeerLink:
 
     def put(self, message: Message) -> None:
         """Queue ``message`` for the next ``send``. Takes no lock."""
-        if self._connection is not None and self.program.knows(message):
+        if self._connection is not None and self.peer_version.supports(message):
             self._queue.append(message)
 
-    def tell(self, notice: Notice) -> None:
+    def post_app_message(self, app_message: AppMessage) -> None:
         """Send an app message, after the earlier ones.
 
         It is dropped if the link is down, or the peer too slow or too old.
         """
-        if not self.program.knows(notice):
+        if not self.peer_version.supports(app_message):
             return
-        with self._noting:
+        with self._app_messages_lock:
             if self._connection is None:
                 return
-            if self._notices_bytes > NOTICES_BYTES_MAX:
+            if self._app_messages_bytes > APP_MESSAGES_BYTES_MAX:
                 self.gaps_count += 1
                 return
-            self._notices.append(notice)
-            self._notices_bytes += len(notice.data)
+            self._app_messages.append(app_message)
+            self._app_messages_bytes += len(app_message.data)
         self.send()
 
     def send(self) -> None:
@@ -255,17 +257,17 @@ class PeerLink:
         connection = self._connection
         if connection is None:
             return True
-        if connection.has_rest:
+        if connection.has_unsent:
             return False
-        while frame := self._next():
+        while frame := self._next_frame():
             if not connection.try_send(frame):
                 return False
         return True
 
-    def kick(self) -> None:
+    def redial_now(self) -> None:
         """Skip the rest of the backoff, because the peer is known to be up."""
         if self._connection is None:
-            self._kicked = True
+            self._should_redial = True
             self._wakeup.set()
 
     def redirect(self, peer: Member) -> None:
@@ -273,21 +275,21 @@ class PeerLink:
         with self._lock:
             self.peer = peer
             if self._sock is not None:
-                cut(self._sock)
-        self.kick()
+                shutdown_socket(self._sock)
+        self.redial_now()
 
-    def end(self) -> None:
+    def stop(self) -> None:
         """Break the link and make its thread exit, without waiting for that."""
         with self._lock:
             self._closing = True
             if self._sock is not None:
-                cut(self._sock)
+                shutdown_socket(self._sock)
         self._wakeup.set()
 
     def close(self, timeout_s: float = 2.0) -> None:
         """``stop``, and join the thread. Not from a callback, nor with a lock that a callback takes."""
-        self.end()
-        if self.has_begun and self._thread is not threading.current_thread():
+        self.stop()
+        if self.is_started and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
         if self._thread.is_alive():
             log.warning("peer link thread did not exit node=%s", self.peer.node_id)
@@ -295,47 +297,47 @@ class PeerLink:
     # ---- Thread raft-peer-<node> ----
 
     def _run(self) -> None:
-        with Guard(self._on_fatal):
+        with FatalErrorGuard(self._on_fatal):
             while not self._closing:
                 if (connection := self._dial()) is not None:
-                    self._use(connection)
+                    self._send_until_broken(connection)
                 else:
-                    self._pause()
+                    self._back_off()
 
     def _dial(self) -> _Connection | None:
         """A connection that the peer has accepted; None if that failed."""
-        self._kicked = False
+        self._should_redial = False
         try:
             sock = self._connect((self.peer.host, self.peer.peer_port), CONNECT_TIMEOUT_S)
-            answer = self._shake_hands(sock)
+            answer = self._handshake(sock)
         except ConnectionRefusedError as error:
-            self._note_failure(logging.WARNING, reason(error))
-            self._judge("")
+            self._record_failure(logging.WARNING, describe_error(error))
+            self._detect_peer_death("")
             return None
         except (OSError, FrameError, ValueError) as error:  # ValueError: not a possible host name
-            self._note_failure(logging.WARNING, reason(error))
+            self._record_failure(logging.WARNING, describe_error(error))
             return None
         if isinstance(answer, Refused):
             self._release(sock)
-            self._note_failure(logging.ERROR, REFUSED + answer.reason)
-            self._judge(answer.boot_id)
+            self._record_failure(logging.ERROR, REFUSED_PREFIX + answer.reason)
+            self._detect_peer_death(answer.boot_id)
             return None
-        self._judge(answer.boot_id)
+        self._detect_peer_death(answer.boot_id)
         self._peer_boot_id = answer.boot_id
-        self.program = answer.program
-        self.is_proved = answer.is_proved
+        self.peer_version = answer.peer_version
+        self.is_authenticated = answer.is_authenticated
         return _Connection(sock, self._send_timeout_s)
 
-    def _shake_hands(self, sock: socket.socket) -> Hello | Refused:
+    def _handshake(self, sock: socket.socket) -> Hello | Refused:
         with self._lock:
             self._sock = sock
             if self._closing:
-                cut(sock)
+                shutdown_socket(sock)
         try:
             refuse_self_connection(sock)
-            configure(sock, self._send_timeout_s)
+            configure_socket(sock, self._send_timeout_s)
             sock.settimeout(self._handshake_timeout_s)
-            answer = self._trust.greet(sock, self._hello, self._handshake_timeout_s)
+            answer = self._auth.client_handshake(sock, self._hello, self._handshake_timeout_s)
             expected = (self._hello.cluster_id, self._hello.to, self._hello.sender)
             if isinstance(answer, Hello) and answer.ids != expected:
                 raise FrameError("the answer is not from, or not to, the right member")
@@ -349,7 +351,7 @@ class PeerLink:
             self._sock = None
             sock.close()
 
-    def _judge(self, boot_id: str) -> None:
+    def _detect_peer_death(self, boot_id: str) -> None:
         """Report the peer's death if its port now has another process's ``boot_id`` ("": none).
 
         A dying process may accept one more connection before its port closes, and then say nothing.
@@ -360,48 +362,48 @@ class PeerLink:
             self._on_peer_dead(self.peer.member_id)
         self._fate_unknown = False
 
-    def _note_failure(self, level: int, text: str) -> None:
+    def _record_failure(self, level: int, text: str) -> None:
         self._failures += 1
         if text != self._last_error and not self._closing:
             self._last_error = text
             log.log(level, "no link to peer node=%s: %s", self.peer.node_id, text)
 
-    def _pause(self) -> None:
+    def _back_off(self) -> None:
         until_s = time.monotonic() + backoff_s(self._failures)
         while (left_s := until_s - time.monotonic()) > 0:
             self._wakeup.clear()
-            if self._kicked:
+            if self._should_redial:
                 self._failures = 0
-            if self._kicked or self._closing:
+            if self._should_redial or self._closing:
                 return
             self._wakeup.wait(left_s)
 
-    def _use(self, connection: _Connection) -> None:
+    def _send_until_broken(self, connection: _Connection) -> None:
         """Send over the connection until it breaks or the link is closed."""
         self._last_error = ""
         # A thread may still send over the last connection: what it is about to take must not vanish,
         # and nothing for the new one may go there.
-        with self._sending, self._noting:
+        with self._sending, self._app_messages_lock:
             self._queue.clear()
-            self._notices.clear()
-            self._notices_bytes = 0
+            self._app_messages.clear()
+            self._app_messages_bytes = 0
             self.gaps_count += 1
             self._connection = connection
         log.info("link to peer is up node=%s boot=%s", self.peer.node_id, self._peer_boot_id)
         self._on_up(self.peer.member_id)
-        self._trouble = ""
-        self._loop.register(connection.sock.fileno(), self._end_use, is_peer=True)
+        self._broken_reason = ""
+        self._loop.register(connection.sock.fileno(), self._on_readable, is_peer=True)
         try:
             while not self._closing:
                 self._wakeup.clear()
-                if self._trouble:
-                    raise _LinkBrokenError(self._trouble)
+                if self._broken_reason:
+                    raise _LinkBrokenError(self._broken_reason)
                 with self._sending:
-                    connection.send_rest()
+                    connection.flush()
                 self.send()
                 self._wakeup.wait()
         except _LinkBrokenError as error:
-            self._note_failure(logging.WARNING, str(error))
+            self._record_failure(logging.WARNING, str(error))
         self._loop.unregister(connection.sock.fileno())
         with self._sending, self._lock:
             self._connection = self._sock = None
@@ -414,25 +416,25 @@ class PeerLink:
             self._redialled_s = now_s
             self._failures = 0
         else:
-            self._pause()
+            self._back_off()
 
-    def _end_use(self) -> None:
+    def _on_readable(self) -> None:
         """On raft-loop: the peer never sends here, so a readable socket means a broken link."""
         connection = self._connection
-        if connection is not None and (trouble := _why_readable(connection.sock)):
+        if connection is not None and (error_text := _why_readable(connection.sock)):
             self._loop.unregister(connection.sock.fileno())
-            self._trouble = trouble
+            self._broken_reason = error_text
             self._wakeup.set()
 
-    def _next(self) -> bytes:
+    def _next_frame(self) -> bytes:
         """The next frame; b"" if there is none."""
         message: Message
         if self._queue:
             message = self._queue.popleft()
-        elif self._notices:
-            with self._noting:
-                message = notice = self._notices.popleft()
-                self._notices_bytes -= len(notice.data)
+        elif self._app_messages:
+            with self._app_messages_lock:
+                message = app_message = self._app_messages.popleft()
+                self._app_messages_bytes -= len(app_message.data)
         else:
             return b""
         return encode_message(self._hello.cluster_id, message)
@@ -451,7 +453,7 @@ def _why_readable(sock: socket.socket) -> str:
     except BlockingIOError:
         return ""  # the event was that of an earlier connection with the same number
     except OSError as error:
-        return reason(error)
+        return describe_error(error)
 
 
 # ---- All links ---------------------------------------------------------------------------------
@@ -471,10 +473,10 @@ class PeerLinks(dict[MemberId, PeerLink]):
             MemberId, str
         ] = {}  # peers with a connection to us, and their boot ids
         self.dead: set[MemberId] = set()  # peers whose port refuses, or is another process's
-        self.programs: dict[MemberId, Program] = {}  # each peer's last known version
+        self.versions: dict[MemberId, PeerVersion] = {}  # each peer's last known version
         self._due: list[PeerLink] = []
 
-    def is_alive(self, member_id: MemberId, *, but_for: str) -> bool:
+    def is_alive(self, member_id: MemberId, *, except_boot_id: str) -> bool:
         """Whether a connection shows that this peer runs, as a process other than ``except_boot_id``.
 
         A connection from a machine that has lost power may still look open, although the peer's
@@ -485,17 +487,17 @@ class PeerLinks(dict[MemberId, PeerLink]):
         boot_id = self.connected.get(member_id)
         if boot_id is None:
             return member_id in self and self[member_id].is_up
-        return boot_id != but_for
+        return boot_id != except_boot_id
 
-    def program_of(self, member_id: MemberId) -> Program:
+    def version_of(self, member_id: MemberId) -> PeerVersion:
         """The last known version of this peer."""
-        return self.programs.get(member_id, FIRST_PROGRAM)
+        return self.versions.get(member_id, FIRST_VERSION)
 
-    def is_gone(self, member_id: MemberId) -> bool:
+    def seems_dead(self, member_id: MemberId) -> bool:
         """Whether its process seems dead: its port and its connection to us both say so."""
         return member_id in self.dead and member_id not in self.connected
 
-    def runs(self, member_id: MemberId, boot_id: str) -> bool | None:
+    def is_process_running(self, member_id: MemberId, boot_id: str) -> bool | None:
         """Whether this process of a peer still runs; None if that can't be known.
 
         Only another process of this peer shows that it has exited. A port that refuses does not.
@@ -503,14 +505,14 @@ class PeerLinks(dict[MemberId, PeerLink]):
         connected = self.connected.get(member_id)
         return None if connected is None else connected == boot_id
 
-    def to(self, peer: Member) -> Callable[[], None]:
+    def ensure_link(self, peer: Member) -> Callable[[], None]:
         """Create or update the link to ``peer``. Returns the call that makes it dial."""
         link = self.get(peer.member_id)
         if link is None:
             link = self[peer.member_id] = self._make(peer)
             return link.start
         if (link.peer.host, link.peer.peer_port) == (peer.host, peer.peer_port):
-            return link.kick
+            return link.redial_now
         return partial(link.redirect, peer)
 
     def put(self, messages: Iterable[Message]) -> None:
@@ -525,11 +527,11 @@ class PeerLinks(dict[MemberId, PeerLink]):
         due, self._due = self._due, []
         return due
 
-    def end_others(
+    def remove_unneeded(
         self, membership: Membership, needed: Collection[MemberId | None]
     ) -> list[Callable[[], None]]:
         """Drop the links to all but members and ``needed``. Returns the calls that stop them."""
         if len(self) < len(membership.members):
             return []  # the usual case: a link to each other member
         others = [i for i in self if i not in needed and membership.get(i) is None]
-        return [self.pop(member_id).end for member_id in others]
+        return [self.pop(member_id).stop for member_id in others]

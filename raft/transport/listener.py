@@ -22,22 +22,28 @@ from functools import partial
 from typing import Final, Protocol
 
 from raft.core.membership import Identity, MemberId
-from raft.core.messages import ANY_PROGRAM, Message, Program
-from raft.transport.event_loop import Loop
+from raft.core.messages import DEFAULT_VERSION, Message, PeerVersion
+from raft.transport.event_loop import EventLoop
 from raft.transport.frames import (
     FrameDecoder,
     FrameError,
     FrameType,
     Hello,
     Refused,
+    encode_admin_frame,
     encode_handshake,
-    encode_text,
 )
-from raft.transport.handshake import NO_CLUSTER, receive_handshake, receive_text
-from raft.transport.peer_auth import Trust
-from raft.transport.sockets import Receiver, configure, cut, has_ended, reason
+from raft.transport.handshake import NO_CLUSTER, receive_admin_frame, receive_handshake
+from raft.transport.peer_auth import PeerAuth
+from raft.transport.sockets import (
+    SocketReader,
+    configure_socket,
+    describe_error,
+    is_at_eof,
+    shutdown_socket,
+)
 from raft.transport.tls import TlsSocket
-from raft.util.fatal import Guard
+from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
@@ -46,7 +52,7 @@ UNIDENTIFIED_MAX: Final = 64  # connections that have not completed the handshak
 # Connections whose callers have introduced themselves: more than any sensible cluster has members.
 SENDERS_MAX: Final = 64
 ACCEPT_PAUSE_S: Final = 1.0
-NUMBER: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # or an id
+NUMBER_PATTERN: Final = re.compile(r"\b[0-9a-f]*[0-9][0-9a-f]*\b")  # or an id
 
 
 class PeerHandler(Protocol):
@@ -65,20 +71,20 @@ class PeerHandler(Protocol):
     def on_messages(self, messages: Sequence[Message]) -> None:
         """Handle all messages from one read of a peer's socket."""
 
-    def on_bytes(self, member_id: MemberId) -> None:
+    def on_partial_message(self, member_id: MemberId) -> None:
         """A read of this peer's socket brought part of a message, and no complete one."""
 
 
 @dataclass(eq=False, slots=True)
-class _Inbound:
+class _InboundConnection:
     """A connection to the peer port, from a peer or anybody else."""
 
     sock: socket.socket
     host: str
-    greeter: threading.Thread | None = None
+    handshake_thread: threading.Thread | None = None
     # After the handshake:
     hello: Hello | None = None
-    is_proved: bool = False  # the caller knows the cluster's secret
+    is_authenticated: bool = False  # the caller knows the cluster's secret
     decoder: FrameDecoder = field(init=False)
 
 
@@ -94,28 +100,30 @@ class PeerListener:
         lease_reads: bool,
         on_fatal: Callable[[BaseException], None],
         handshake_timeout_s: float = 5.0,
-        program: Program = ANY_PROGRAM,
-        trust: Trust | None = None,
+        own_version: PeerVersion = DEFAULT_VERSION,
+        auth: PeerAuth | None = None,
     ) -> None:
         """Binds the address at once, so that a port in use is noticed early. Raises AddressError.
 
         Callers then wait for ``start_accepting`` or ``start``. ``on_fatal`` gets any exception from
         the handler, just before it kills the thread.
         """
-        self.trust = trust or Trust()
-        self._listening = self.trust.transport.listen(host, port)
+        self.auth = auth or PeerAuth()
+        self._listening = self.auth.transport.listen(host, port)
         self._boot_id = boot_id
         self._lease_reads = lease_reads
-        self._program = program
+        self._own_version = own_version
         self._on_fatal = on_fatal
         self._handshake_timeout_s = handshake_timeout_s
-        self.loop = Loop(on_fatal)  # reads all peer sockets, and any that the handler registers
-        self._receiver = Receiver(RECEIVE_BYTES)  # used by ``loop`` alone
+        self.loop = EventLoop(
+            on_fatal
+        )  # reads all peer sockets, and any that the handler registers
+        self._receiver = SocketReader(RECEIVE_BYTES)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
         self._me = Identity("", "", "")  # these two are set before the acceptor starts
         self._on_invited: Callable[[str], None] | None = None
         # Serves the admin request of an authenticated node.
-        self.on_question: Callable[[bytes], bytes] = _no_answer
+        self.on_admin_request: Callable[[bytes], bytes] = _empty_reply
         self._handler: PeerHandler | None = None  # set before _started
         self._started = threading.Event()  # or closed
         # Held while the handler learns that a connection has come or gone, so that it learns all of
@@ -126,9 +134,9 @@ class PeerListener:
         # never meets a closed one.
         self._lock = threading.Lock()
         self._closing = False
-        self._connections: set[_Inbound] = set()
-        self._unidentified: dict[_Inbound, None] = {}  # the oldest first
-        self._by_sender: dict[MemberId, _Inbound] = {}
+        self._connections: set[_InboundConnection] = set()
+        self._unidentified: dict[_InboundConnection, None] = {}  # the oldest first
+        self._by_sender: dict[MemberId, _InboundConnection] = {}
         self._logged: dict[str, str] = {}  # the last complaint about each caller
 
     # ---- Thread main ----
@@ -139,7 +147,9 @@ class PeerListener:
         host, port = self._listening.getsockname()[:2]
         return host, port
 
-    def introduce(self, me: Identity, on_invited: Callable[[str], None] | None = None) -> None:
+    def start_accepting(
+        self, me: Identity, on_invited: Callable[[str], None] | None = None
+    ) -> None:
         """Start answering probes and admin requests; peers keep waiting for ``start``.
 
         A cluster probes a new node before adding it. Its leader then dials the node: ``on_invited``
@@ -157,7 +167,7 @@ class PeerListener:
         self.loop.start()
         self._started.set()
         if self._acceptor is None:
-            self.introduce(handler.identity)
+            self.start_accepting(handler.identity)
 
     def close(self, timeout_s: float = 2.0) -> None:
         """Close the port and all connections, without a call of the handler."""
@@ -165,10 +175,10 @@ class PeerListener:
             self._closing = True
             connections = list(self._connections)
             for inbound in connections:
-                cut(inbound.sock)
-            threads = [i.greeter for i in connections if i.greeter is not None]
+                shutdown_socket(inbound.sock)
+            threads = [i.handshake_thread for i in connections if i.handshake_thread is not None]
         self._started.set()
-        cut(self._listening)  # which ends a call of accept
+        shutdown_socket(self._listening)  # which ends a call of accept
         if self._acceptor is not None:
             threads.append(self._acceptor)
         deadline_s = time.monotonic() + timeout_s
@@ -186,7 +196,7 @@ class PeerListener:
     # ---- Thread accept-peers ----
 
     def _accept_all(self) -> None:
-        with Guard(self._on_fatal):
+        with FatalErrorGuard(self._on_fatal):
             while not self._closing:
                 self._accept()
 
@@ -196,11 +206,11 @@ class PeerListener:
         except (ConnectionAbortedError, TimeoutError):
             return  # the caller has hung up already, or there was none
         except OSError as error:  # no file descriptors left, most likely
-            self._rest(error)
+            self._pause_accepting(error)
             return
-        inbound = _Inbound(sock, host)
-        inbound.greeter = threading.Thread(
-            target=self._greet, args=(inbound,), name="greet-peer", daemon=True
+        inbound = _InboundConnection(sock, host)
+        inbound.handshake_thread = threading.Thread(
+            target=self._run_handshake, args=(inbound,), name="greet-peer", daemon=True
         )
         try:
             with self._lock:
@@ -212,15 +222,15 @@ class PeerListener:
                 if len(self._unidentified) >= UNIDENTIFIED_MAX:
                     oldest = next(iter(self._unidentified))
                     del self._unidentified[oldest]
-                    cut(oldest.sock)
-                inbound.greeter.start()
+                    shutdown_socket(oldest.sock)
+                inbound.handshake_thread.start()
                 self._connections.add(inbound)
                 self._unidentified[inbound] = None
         except RuntimeError as error:  # no threads left: the peer dials again
             sock.close()
-            self._rest(error)
+            self._pause_accepting(error)
 
-    def _rest(self, error: Exception) -> None:
+    def _pause_accepting(self, error: Exception) -> None:
         """Back off after running out of a system resource: retrying at once would only spin."""
         if not self._closing:
             log.warning("cannot accept a peer: %s", error)
@@ -228,85 +238,98 @@ class PeerListener:
 
     # ---- Threads greet-peer ----
 
-    def _greet(self, inbound: _Inbound) -> None:
-        with Guard(self._on_fatal):
+    def _run_handshake(self, inbound: _InboundConnection) -> None:
+        with FatalErrorGuard(self._on_fatal):
             hello = self._identify(inbound)
             if hello is None or self._handler is None:
-                self._end(inbound)
+                self._close_connection(inbound)
                 return
-            self._begin(inbound, hello, self._handler)
+            self._register_peer(inbound, hello, self._handler)
             early = b""
             if isinstance(inbound.sock, TlsSocket):
                 # The first messages may have come with the end of the handshake, so no poll sees them.
                 with suppress(OSError):
                     early = inbound.sock.recv_all(may_wait=False)
-            if not early or self._take_in(inbound, early):
+            if not early or self._process_bytes(inbound, early):
                 self.loop.register(
                     inbound.sock.fileno(), partial(self._read, inbound), is_peer=True
                 )
 
-    def _identify(self, inbound: _Inbound) -> Hello | None:
+    def _identify(self, inbound: _InboundConnection) -> Hello | None:
         """Do the handshake. Returns the caller's Hello if it is accepted as a peer, else None."""
         me, timeout_s = self._me, self._handshake_timeout_s
         try:
-            configure(inbound.sock, timeout_s)
-            sock = self.trust.accept(inbound.sock, timeout_s)
+            configure_socket(inbound.sock, timeout_s)
+            sock = self.auth.accept(inbound.sock, timeout_s)
             with self._lock:
                 inbound.sock = sock
                 if self._closing:
-                    cut(sock)
+                    shutdown_socket(sock)
             hello = receive_handshake(sock, timeout_s)
             if isinstance(hello, Refused):
                 raise FrameError("a refusal instead of a Hello")
             if hello.cluster_id == NO_CLUSTER:
                 answer = self._hello((NO_CLUSTER, me.member_id, hello.sender), me)
                 # Unauthenticated nodes are probed too, and could relay that handshake to here.
-                if self.trust.answer(sock, hello, answer, timeout_s) and hello.to == NO_CLUSTER:
-                    self._answer_question(sock, answer)
+                if (
+                    self.auth.server_handshake(sock, hello, answer, timeout_s)
+                    and hello.to == NO_CLUSTER
+                ):
+                    self._serve_admin_request(sock, answer)
                 return None
-            is_invited = hello.to == me.member_id and self._take_invitation(inbound, hello)
+            is_invited = hello.to == me.member_id and self._accept_invitation(inbound, hello)
             if not self._started.wait(self._handshake_timeout_s) or self._handler is None:
                 raise TimeoutError("this node has not joined its cluster yet")
             me = self._handler.identity
             ids = (me.cluster_id, me.member_id, hello.sender)
-            objection = self._objection(hello, me)
-            if objection is not None:
-                self._log_change(hello.sender, f"refused a peer node={hello.node_id}: {objection}")
-                sock.sendall(encode_handshake(Refused(*ids, self._boot_id, objection)))
+            rejection = self._rejection_reason(hello, me)
+            if rejection is not None:
+                self._log_rejection_once(
+                    hello.sender, f"refused a peer node={hello.node_id}: {rejection}"
+                )
+                sock.sendall(encode_handshake(Refused(*ids, self._boot_id, rejection)))
                 return None
             if not is_invited:
-                inbound.is_proved = self.trust.answer(sock, hello, self._hello(ids, me), timeout_s)
+                inbound.is_authenticated = self.auth.server_handshake(
+                    sock, hello, self._hello(ids, me), timeout_s
+                )
             sock.settimeout(None)
         except (OSError, FrameError) as error:
-            self._log_change(inbound.host, f"no peer from={inbound.host}: {reason(error)}")
+            self._log_rejection_once(
+                inbound.host, f"no peer from={inbound.host}: {describe_error(error)}"
+            )
             return None
         return hello
 
-    def _take_invitation(self, inbound: _Inbound, hello: Hello) -> bool:
+    def _accept_invitation(self, inbound: _InboundConnection, hello: Hello) -> bool:
         """If this node is new, answer the leader that dials it and join its cluster; else False."""
         if self._on_invited is None or self._started.is_set():
             return False
         # Authenticate first, or anybody could claim this node permanently.
         answer = self._hello((hello.cluster_id, hello.to, hello.sender), self._me)
-        inbound.is_proved = self.trust.answer(
+        inbound.is_authenticated = self.auth.server_handshake(
             inbound.sock, hello, answer, self._handshake_timeout_s
         )
-        if not inbound.is_proved and self.trust.is_required():
+        if not inbound.is_authenticated and self.auth.is_required():
             raise FrameError("it does not prove that it knows the cluster's secret")
         self._on_invited(hello.cluster_id)
         return True
 
-    def _answer_question(self, sock: socket.socket, me: Hello) -> None:
+    def _serve_admin_request(self, sock: socket.socket, me: Hello) -> None:
         try:
-            question = receive_text(sock, FrameType.QUESTION, self._handshake_timeout_s)
+            request = receive_admin_frame(sock, FrameType.ADMIN_REQUEST, self._handshake_timeout_s)
         except ConnectionError:
             return  # it has hung up
-        sock.sendall(encode_text(FrameType.ANSWER, me.ids, self.on_question(question)))
+        sock.sendall(
+            encode_admin_frame(FrameType.ADMIN_REPLY, me.ids, self.on_admin_request(request))
+        )
 
     def _hello(self, ids: tuple[str, MemberId, MemberId], me: Identity) -> Hello:
-        return Hello(*ids, self._boot_id, self._lease_reads, me.node_id, program=self._program)
+        return Hello(
+            *ids, self._boot_id, self._lease_reads, me.node_id, peer_version=self._own_version
+        )
 
-    def _objection(self, hello: Hello, me: Identity) -> str | None:
+    def _rejection_reason(self, hello: Hello, me: Identity) -> str | None:
         """Why this caller is not accepted as a peer, and what to do about it; None if it is."""
         mine = f"{me.node_id} is member {me.member_id} of cluster {me.cluster_id}"
         if hello.cluster_id != me.cluster_id:
@@ -318,13 +341,15 @@ class PeerListener:
             )
         if hello.sender == me.member_id:
             return f"{mine}, so no other node can be that member: never start a copy of a data directory"
-        if not hello.number and self.trust.is_required():
-            if hello.program.protocol < self._program.protocol:
+        if not hello.nonce and self.auth.is_required():
+            if hello.peer_version.protocol < self._own_version.protocol:
                 return (
-                    f"{hello.node_id} runs version {hello.program.version}, which can't prove that it "
-                    f"belongs here: start version {self._program.version}"
+                    f"{hello.node_id} runs version {hello.peer_version.version}, which can't prove that it "
+                    f"belongs here: start version {self._own_version.version}"
                 )
-            return f"{hello.node_id} does not prove that it knows the cluster's secret{self.trust.hint}"
+            return (
+                f"{hello.node_id} does not prove that it knows the cluster's secret{self.auth.hint}"
+            )
         if hello.lease_reads != self._lease_reads:
             modes = {True: "lease", False: "quorum"}
             return (
@@ -339,7 +364,7 @@ class PeerListener:
                 older
                 and older.hello
                 and older.hello.boot_id != hello.boot_id
-                and not has_ended(older.sock)
+                and not is_at_eof(older.sock)
             ):
                 return (
                     f"another process at {older.host} already runs as member {hello.sender}: never start a "
@@ -347,7 +372,9 @@ class PeerListener:
                 )
         return None
 
-    def _begin(self, inbound: _Inbound, hello: Hello, handler: PeerHandler) -> None:
+    def _register_peer(
+        self, inbound: _InboundConnection, hello: Hello, handler: PeerHandler
+    ) -> None:
         with self._reporting:
             with self._lock:
                 self._unidentified.pop(inbound, None)
@@ -357,12 +384,12 @@ class PeerListener:
                 self._by_sender[hello.sender] = inbound
                 self._logged.pop(hello.sender, None)
                 if older is not None:
-                    cut(older.sock)
+                    shutdown_socket(older.sock)
             handler.on_connected(hello)
 
     # ---- Thread raft-loop ----
 
-    def _read(self, inbound: _Inbound) -> None:
+    def _read(self, inbound: _InboundConnection) -> None:
         try:
             data = self._receiver.receive(inbound.sock)
         except BlockingIOError:
@@ -370,34 +397,34 @@ class PeerListener:
         except OSError:
             data = b""
         if not data:
-            self._end(inbound)
+            self._close_connection(inbound)
         else:
-            self._take_in(inbound, data)
+            self._process_bytes(inbound, data)
 
-    def _take_in(self, inbound: _Inbound, data: bytes) -> bool:
+    def _process_bytes(self, inbound: _InboundConnection, data: bytes) -> bool:
         """Decode ``data`` and pass on the messages. False if it is invalid and was disconnected."""
         hello, decoder, handler = inbound.hello, inbound.decoder, self._handler
         assert hello is not None
         assert handler is not None
         messages: list[Message] = []
         try:
-            if not inbound.is_proved and self.trust.is_required():
+            if not inbound.is_authenticated and self.auth.is_required():
                 raise FrameError("peer authentication is required now")
             decoder.feed(data)
             try:
-                messages.extend(decoder.take())
+                messages.extend(decoder.messages())
             finally:
                 if messages:
                     handler.on_messages(messages)
         except FrameError as error:
             log.warning("peer connection closed node=%s: %s", hello.node_id, error)
-            self._end(inbound)
+            self._close_connection(inbound)
             return False
         if not messages and decoder.has_partial:
-            handler.on_bytes(hello.sender)
+            handler.on_partial_message(hello.sender)
         return True
 
-    def _end(self, inbound: _Inbound) -> None:
+    def _close_connection(self, inbound: _InboundConnection) -> None:
         self.loop.unregister(inbound.sock.fileno())
         with self._reporting:
             with self._lock:
@@ -412,9 +439,9 @@ class PeerListener:
                     return
             self._handler.on_disconnected(hello.sender)
 
-    def _log_change(self, who: str, text: str) -> None:
+    def _log_rejection_once(self, who: str, text: str) -> None:
         """Log what is wrong with a caller, but only once while it tries again and again."""
-        what = NUMBER.sub("", text)  # an attacker could send other numbers each time
+        what = NUMBER_PATTERN.sub("", text)  # an attacker could send other numbers each time
         with self._lock:
             if self._closing or self._logged.get(who) == what:
                 return
@@ -424,5 +451,5 @@ class PeerListener:
         log.warning("%s", text)
 
 
-def _no_answer(question: bytes) -> bytes:
+def _empty_reply(request: bytes) -> bytes:
     return b""

@@ -28,10 +28,10 @@ from raft.transport.handshake import receive_handshake
 from raft.transport.sockets import TCP, Transport
 from raft.transport.tls import HELLO_BYTE, Certificates, TlsSocket
 
-NUMBER_BYTES: Final = 16
+NONCE_BYTES: Final = 16
 
 
-class StrangerError(FrameError):
+class PeerAuthError(FrameError):
     """The other side does not know the secret."""
 
 
@@ -43,7 +43,7 @@ def _never() -> bool:
     return False
 
 
-class Trust:
+class PeerAuth:
     """A node's secrets and certificates, and what it requires of peers. By default, nothing."""
 
     def __init__(
@@ -65,13 +65,13 @@ class Trust:
         self.transport = transport
 
     @property
-    def speaks_tls(self) -> bool:
+    def uses_tls(self) -> bool:
         """Whether this node has a certificate."""
         return self._certificates is not None
 
-    def trouble(self, now_s: float) -> str:
+    def certificate_alarm(self, now_s: float) -> str:
         """Why other nodes refuse this node's certificate, or soon will; "" if all is well."""
-        return "" if self._certificates is None else self._certificates.trouble(now_s)
+        return "" if self._certificates is None else self._certificates.alarm(now_s)
 
     # ---- The side that calls ----
 
@@ -81,9 +81,9 @@ class Trust:
         if self._certificates is None:
             return sock
         try:
-            encrypted = TlsSocket(sock, self._certificates.for_peers(), hostname=address[0])
+            encrypted = TlsSocket(sock, self._certificates.client_context(), hostname=address[0])
             sock = encrypted
-            encrypted.shake_hands(timeout_s)
+            encrypted.handshake(timeout_s)
         except OSError:
             sock.close()
             if not self._is_tls_optional:
@@ -91,8 +91,8 @@ class Trust:
             return self.transport.dial(address, timeout_s)
         return sock
 
-    def greet(
-        self, sock: socket.socket, hello: Hello, timeout_s: float, *, must_prove: bool = False
+    def client_handshake(
+        self, sock: socket.socket, hello: Hello, timeout_s: float, *, require_auth: bool = False
     ) -> Hello | Refused:
         """Send ``hello`` and authenticate. Returns the reply.
 
@@ -100,20 +100,20 @@ class Trust:
         FrameError or PeerAuthError.
         """
         known = self._known_secrets()
-        hello = replace(hello, number=secrets.token_hex(NUMBER_BYTES) if known else "")
+        hello = replace(hello, nonce=secrets.token_hex(NONCE_BYTES) if known else "")
         sock.sendall(encode_handshake(hello))
         answer = receive_handshake(sock, timeout_s)
         if isinstance(answer, Refused):
             return answer
-        if known and answer.number:
+        if known and answer.nonce:
             for secret in known:
-                if _is_same(answer.proof, _proof(secret, "listener", hello, answer)):
-                    proof = _proof(secret, "caller", hello, answer)
+                if _proofs_match(answer.proof, _compute_proof(secret, "listener", hello, answer)):
+                    proof = _compute_proof(secret, "caller", hello, answer)
                     sock.sendall(encode_handshake(replace(hello, proof=proof)))
-                    return replace(answer, is_proved=secret == known[0])
-        if must_prove or self.is_required():
-            raise StrangerError(f"{answer.node_id or 'it'} has another cluster secret{self.hint}")
-        if known and answer.number:  # it waits for a proof
+                    return replace(answer, is_authenticated=secret == known[0])
+        if require_auth or self.is_required():
+            raise PeerAuthError(f"{answer.node_id or 'it'} has another cluster secret{self.hint}")
+        if known and answer.nonce:  # it waits for a proof
             sock.sendall(encode_handshake(replace(hello, proof="")))
         return answer
 
@@ -125,41 +125,44 @@ class Trust:
             return sock
         sock.settimeout(timeout_s)
         if sock.recv(1, socket.MSG_PEEK) == HELLO_BYTE:
-            encrypted = TlsSocket(sock, self._certificates.for_callers())
-            encrypted.shake_hands(timeout_s)
+            encrypted = TlsSocket(sock, self._certificates.server_context())
+            encrypted.handshake(timeout_s)
             return encrypted
         if self._is_tls_optional:
             return sock
         raise FrameError("it does not speak TLS")
 
-    def answer(self, sock: socket.socket, hello: Hello, answer: Hello, timeout_s: float) -> bool:
+    def server_handshake(
+        self, sock: socket.socket, hello: Hello, answer: Hello, timeout_s: float
+    ) -> bool:
         """Reply to a caller's Hello. Returns whether the caller has authenticated.
 
         Raises OSError, FrameError or PeerAuthError.
         """
         known = self._known_secrets()
-        if not hello.number or not known:
+        if not hello.nonce or not known:
             sock.sendall(encode_handshake(answer))
             return False
-        answer = replace(answer, number=secrets.token_hex(NUMBER_BYTES))
-        answer = replace(answer, proof=_proof(known[0], "listener", hello, answer))
+        answer = replace(answer, nonce=secrets.token_hex(NONCE_BYTES))
+        answer = replace(answer, proof=_compute_proof(known[0], "listener", hello, answer))
         sock.sendall(encode_handshake(answer))
         reply = receive_handshake(sock, timeout_s)
         if isinstance(reply, Hello) and any(
-            _is_same(reply.proof, _proof(secret, "caller", hello, answer)) for secret in known
+            _proofs_match(reply.proof, _compute_proof(secret, "caller", hello, answer))
+            for secret in known
         ):
             return True
         if self.is_required():
-            raise StrangerError(f"{hello.node_id} has another cluster secret{self.hint}")
+            raise PeerAuthError(f"{hello.node_id} has another cluster secret{self.hint}")
         return False
 
 
-def _proof(secret: bytes, side: str, hello: Hello, answer: Hello) -> str:
+def _compute_proof(secret: bytes, side: str, hello: Hello, answer: Hello) -> str:
     """The HMAC that shows knowledge of ``secret``, valid for this handshake and side only."""
-    told = (side, hello.number, answer.number, *hello.ids, hello.boot_id, answer.boot_id)
-    return hmac.digest(secret, " ".join(told).encode(), "sha256").hex()
+    fields = (side, hello.nonce, answer.nonce, *hello.ids, hello.boot_id, answer.boot_id)
+    return hmac.digest(secret, " ".join(fields).encode(), "sha256").hex()
 
 
-def _is_same(told: str, proof: str) -> bool:
+def _proofs_match(received: str, proof: str) -> bool:
     """Compare in constant time, as bytes: ``compare_digest`` rejects non-ASCII text."""
-    return hmac.compare_digest(told.encode(), proof.encode())
+    return hmac.compare_digest(received.encode(), proof.encode())

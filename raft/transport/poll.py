@@ -12,17 +12,17 @@ import socket
 from collections.abc import Callable
 from typing import Final
 
-from raft.transport.sockets import sends_no_more
+from raft.transport.sockets import has_hung_up
 from raft.util.libc import IS_LINUX
 
 # The events to watch a socket for: data to read, or the other side's end of sending.
-READS: Final = select.POLLIN  # which is EPOLLIN too
-ENDS: Final = select.EPOLLRDHUP if IS_LINUX else 0x2000
+READABLE: Final = select.POLLIN  # which is EPOLLIN too
+HANGUP: Final = select.EPOLLRDHUP if IS_LINUX else 0x2000
 
-END_LOOK_S: Final = 0.05  # how often to check for hangups, which ``poll`` reports on Linux only
+HANGUP_CHECK_S: Final = 0.05  # how often to check for hangups, which ``poll`` reports on Linux only
 
 
-def open_alarm() -> tuple[int, int]:
+def open_wakeup_fds() -> tuple[int, int]:
     """A (read, write) pair of fds for waking the event loop: an eventfd, or a pipe."""
     if IS_LINUX:
         fd = os.eventfd(0, os.EFD_NONBLOCK)
@@ -36,28 +36,28 @@ def open_alarm() -> tuple[int, int]:
 class Poll:
     """The subset of ``select.epoll`` that the loop uses. One thread at a time may ``poll``."""
 
-    def __init__(self, ring: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None]) -> None:
         """``wake`` must interrupt a blocked ``poll``, which does not see new sockets."""
-        self._ring = ring
+        self._wake = wake
         self._poll = select.poll()
-        self._ends: set[int] = set()
+        self._hangup_fds: set[int] = set()
         # ``register`` changes what is watched, then reads this; ``poll`` writes this, then reads what
         # is watched. So at least one of the two sees what the other did, without a lock.
         self._waits = False
         self._has_changed = False  # since ``poll`` has begun to look
 
     def register(self, fd: int, events: int) -> None:
-        if events == ENDS:
-            self._ends.add(fd)
+        if events == HANGUP:
+            self._hangup_fds.add(fd)
         else:
             self._poll.register(fd, events)
         self._has_changed = True
         if self._waits:
-            self._ring()
+            self._wake()
 
     def unregister(self, fd: int) -> None:
-        if fd in self._ends:
-            self._ends.remove(fd)
+        if fd in self._hangup_fds:
+            self._hangup_fds.remove(fd)
         else:
             self._poll.unregister(fd)
         self._has_changed = True
@@ -65,26 +65,26 @@ class Poll:
     def poll(self, timeout_s: float | None, _events_max: int) -> list[tuple[int, int]]:
         """Wait for events for up to ``timeout_s``; less while sockets are watched for hangups."""
         self._waits = True
-        if self._ends:
-            timeout_s = END_LOOK_S if timeout_s is None else min(timeout_s, END_LOOK_S)
+        if self._hangup_fds:
+            timeout_s = HANGUP_CHECK_S if timeout_s is None else min(timeout_s, HANGUP_CHECK_S)
         self._has_changed = False
         events = self._poll.poll(None if timeout_s is None else timeout_s * 1000)
         while self._has_changed:  # a number may stand for another socket by now
             self._has_changed = False
             events = self._poll.poll(0)
         self._waits = False
-        return events + [(fd, ENDS) for fd in self._ends.copy() if _has_ended(fd)]
+        return events + [(fd, HANGUP) for fd in self._hangup_fds.copy() if _has_hung_up(fd)]
 
     def close(self) -> None:
         """Do nothing. Unlike ``epoll``, this has no file to close."""
 
 
-def _has_ended(fd: int) -> bool:
+def _has_hung_up(fd: int) -> bool:
     try:
         sock = socket.socket(fileno=fd)
     except OSError:  # it has been forgotten and closed meanwhile
         return False
     try:
-        return sends_no_more(sock)
+        return has_hung_up(sock)
     finally:
         sock.detach()  # it belongs to another object

@@ -15,9 +15,9 @@ import socket
 from typing import Any, Final, Protocol
 
 from raft.transport.tls import TlsSocket
-from raft.util.libc import DONT_WAIT, IS_LINUX, Space, send_now
+from raft.util.libc import DONT_WAIT, IS_LINUX, ReceiveBuffer, send_now
 
-ACCEPT_LOOK_S = 0.5
+ACCEPT_TIMEOUT_S = 0.5
 # Connections that wait to be accepted. Python's default of 128 refuses a burst, such as the workers of
 # a reloaded web server. The kernel lowers it to net.core.somaxconn.
 LISTEN_BACKLOG = 1024
@@ -30,7 +30,7 @@ _DROP_TIME = 0x80  # TCP_RXT_CONNDROPTIME of macOS: TCP_USER_TIMEOUT in seconds
 # ---- Listening ---------------------------------------------------------------------------------
 
 
-class Listening(Protocol):
+class ListeningSocket(Protocol):
     """The methods of a listening socket that a node uses."""
 
     def accept(self) -> tuple[socket.socket, Any]: ...
@@ -45,7 +45,7 @@ class Listening(Protocol):
 class Transport(Protocol):
     """How nodes reach each other: by ``TCP``, or in the memory of a test (``raft/testing.py``)."""
 
-    def listen(self, host: str, port: int) -> Listening:
+    def listen(self, host: str, port: int) -> ListeningSocket:
         """Open a listening socket. Raises AddressError."""
 
     def dial(self, address: tuple[str, int], timeout_s: float) -> socket.socket:
@@ -129,18 +129,18 @@ class _Tcp:
 
     dial = staticmethod(dial)
 
-    def listen(self, host: str, port: int) -> Listening:
+    def listen(self, host: str, port: int) -> ListeningSocket:
         sock = listen(host, port)
         if not IS_LINUX:
-            sock.settimeout(ACCEPT_LOOK_S)  # elsewhere, shutdown does not interrupt accept
+            sock.settimeout(ACCEPT_TIMEOUT_S)  # elsewhere, shutdown does not interrupt accept
         return sock
 
 
 TCP: Final[Transport] = _Tcp()
 
 
-def configure(sock: socket.socket, silence_s: float, unread_s: float = 0) -> None:
-    """Set TCP_NODELAY, and time out once the other host is silent for ``silence_s``.
+def configure_socket(sock: socket.socket, silence_s: float, unread_s: float = 0) -> None:
+    """Set TCP_NODELAY, and time out once the other host is silent for ``dead_peer_timeout_s``.
 
     To Linux a host that reads nothing is silent too. It has ``unread_s`` if that is longer.
     """
@@ -173,13 +173,13 @@ def refuse_self_connection(sock: socket.socket) -> None:
         raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
 
 
-def cut(sock: socket.socket | Listening) -> None:
+def shutdown_socket(sock: socket.socket | ListeningSocket) -> None:
     """Shut down a connection that another thread uses. That thread notices, and closes it."""
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_RDWR)
 
 
-def has_ended(sock: socket.socket) -> bool:
+def is_at_eof(sock: socket.socket) -> bool:
     """Whether the other side has closed the connection, even if its thread has yet to notice."""
     try:
         return not sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT)
@@ -189,7 +189,7 @@ def has_ended(sock: socket.socket) -> bool:
         return True
 
 
-def has_closed(sock: socket.socket) -> bool:
+def is_closed_by_peer(sock: socket.socket) -> bool:
     """Whether the other side has closed its direction, or all of the connection.
 
     Unlike a poll, this is not misled by what this side has shut down. On a Unix socket only the end
@@ -206,19 +206,19 @@ def has_closed(sock: socket.socket) -> bool:
         return True
 
 
-def sends_no_more(sock: socket.socket) -> bool:
+def has_hung_up(sock: socket.socket) -> bool:
     """Whether the other side will send no more, even if what it has sent is not read yet.
 
     Also true if this side has shut down its reading.
     """
     if not IS_LINUX:
-        return has_ended(sock) or has_closed(sock)
+        return is_at_eof(sock) or is_closed_by_peer(sock)
     watch = select.poll()
     watch.register(sock, select.POLLRDHUP)
     return bool(watch.poll(0))
 
 
-def reason(error: Exception) -> str:
+def describe_error(error: Exception) -> str:
     """A short description of an error, for the log."""
     return getattr(error, "strerror", None) or str(error) or type(error).__name__
 
@@ -226,23 +226,23 @@ def reason(error: Exception) -> str:
 # ---- Sending and receiving ---------------------------------------------------------------------
 
 
-def send_without_waiting(sock: socket.socket, data: bytes) -> int:
+def send_nonblocking(sock: socket.socket, data: bytes) -> int:
     """Send what the kernel takes at once; returns how many bytes. Raises OSError."""
     if sock.__class__ is TlsSocket:
         return sock.send(data, DONT_WAIT)
     return send_now(sock, data)
 
 
-class Receiver:
+class SocketReader:
     """Reads plain or TLS sockets without blocking, into one reused buffer. Not thread-safe."""
 
     def __init__(self, bytes_max: int) -> None:
-        self._space = Space(bytes_max)
+        self._buffer = ReceiveBuffer(bytes_max)
 
     def receive(self, sock: socket.socket) -> bytes:
         """The bytes that have arrived; b"" at the end.
 
         Raises OSError, and BlockingIOError if there are none yet.
         """
-        data = self._space.receive_now(sock)
-        return sock.decrypted(data) if sock.__class__ is TlsSocket else data
+        data = self._buffer.receive_now(sock)
+        return sock.feed_and_decrypt(data) if sock.__class__ is TlsSocket else data

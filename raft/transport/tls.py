@@ -26,10 +26,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from raft.util.libc import DONT_WAIT, send_now
-from raft.util.text_file import without_mark
+from raft.util.text_file import strip_bom
 
-RENEWED_BEFORE: Final = 0.1  # warn when less than this of a certificate's lifetime is left
-AUTHORITY_RENEWED_BEFORE_S: Final = 30 * 86400.0  # warn no earlier: a CA may be valid for decades
+RENEWAL_FRACTION: Final = 0.1  # warn when less than this of a certificate's lifetime is left
+CA_RENEWAL_S_MAX: Final = 30 * 86400.0  # warn no earlier: a CA may be valid for decades
 WRONG_PURPOSE: Final = 26  # X509_V_ERR_INVALID_PURPOSE
 HELLO_BYTE: Final = b"\x16"  # every TLS connection begins with it, and no frame or request
 _RECORD_BYTES: Final = 16 * 1024
@@ -55,7 +55,7 @@ class TlsSocket(socket.socket):
         self._rest = b""  # encrypted, and yet to be sent
         self._is_byte_owed = False  # rule 2
 
-    def shake_hands(self, timeout_s: float) -> None:
+    def handshake(self, timeout_s: float) -> None:
         """Do the TLS handshake. Raises OSError, including its subclass ssl.SSLError."""
         deadline_s = time.monotonic() + timeout_s
         before_s = self.gettimeout()
@@ -79,7 +79,7 @@ class TlsSocket(socket.socket):
         self.settimeout(before_s)
         # A resumed session skips the check of the certificate, and yields a ticket for the next one.
         shown = self._engine.getpeercert() if self._engine.session_reused else None
-        if shown and _end_s(shown) < time.time():
+        if shown and _expiry_s(shown) < time.time():
             raise ssl.SSLCertVerificationError("the certificate of a resumed session has expired")
 
     @property
@@ -93,7 +93,7 @@ class TlsSocket(socket.socket):
         if flags & socket.MSG_PEEK:
             return super().recv(bufsize, flags)  # only to see whether the connection has ended
         while (data := self._decrypt(bufsize)) is None:
-            self._take(super().recv(_CHUNK_BYTES, flags))
+            self._feed(super().recv(_CHUNK_BYTES, flags))
         return data
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0, /) -> int:
@@ -110,9 +110,9 @@ class TlsSocket(socket.socket):
                     return data
             received = super().recv(_CHUNK_BYTES, 0 if may_wait else DONT_WAIT)
             with suppress(BlockingIOError):
-                return self.decrypted(received)
+                return self.feed_and_decrypt(received)
 
-    def decrypted(self, received: bytes) -> bytes:
+    def feed_and_decrypt(self, received: bytes) -> bytes:
         """Add ciphertext from the socket, and return all available plaintext; b"" at the end.
 
         Raises BlockingIOError if more has to come first.
@@ -140,7 +140,7 @@ class TlsSocket(socket.socket):
             pass
         return b"".join(parts)
 
-    def _take(self, data: bytes) -> None:
+    def _feed(self, data: bytes) -> None:
         with self._lock:
             if data:
                 self._incoming.write(data)
@@ -238,7 +238,7 @@ class Certificates:
         self._authorities: list[dict[str, Any]] = []
         self._refresh()
 
-    def for_callers(self, mode: ssl.VerifyMode | None = None) -> ssl.SSLContext:
+    def server_context(self, mode: ssl.VerifyMode | None = None) -> ssl.SSLContext:
         """The context for accepting clients, with ``mode`` for their certificates, or else nodes.
 
         Clients get session tickets. Each context has its own keys for these, so a session can be
@@ -251,11 +251,11 @@ class Certificates:
             return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))
         return self._context((ssl.PROTOCOL_TLS_SERVER, mode, True))
 
-    def for_peers(self) -> ssl.SSLContext:
+    def client_context(self) -> ssl.SSLContext:
         """The context for dialling other nodes."""
         return self._context((ssl.PROTOCOL_TLS_CLIENT, ssl.CERT_REQUIRED, False))
 
-    def trouble(self, now_s: float) -> str:
+    def alarm(self, now_s: float) -> str:
         """Why new files are not used, or why other nodes refuse this node's certificate or soon will.
 
         Human-readable; "" if all is well. ``now_s`` is a Unix time.
@@ -266,8 +266,8 @@ class Certificates:
             return f"the old certificate is still in use: {error}"
         issuer, found = None, []
         to_caller, to_callee = ssl.MemoryBIO(), ssl.MemoryBIO()
-        caller = self.for_peers().wrap_bio(to_caller, to_callee)
-        callee = self.for_callers().wrap_bio(to_callee, to_caller, server_side=True)
+        caller = self.client_context().wrap_bio(to_caller, to_callee)
+        callee = self.server_context().wrap_bio(to_callee, to_caller, server_side=True)
         try:
             for side in (caller, callee) * 3:
                 with suppress(ssl.SSLWantReadError):
@@ -283,11 +283,11 @@ class Certificates:
         else:
             shown = caller.getpeercert() or {}
             issuer = shown["issuer"]
-            if _end_s(shown) - now_s <= _life_s(shown) * RENEWED_BEFORE:
+            if _expiry_s(shown) - now_s <= _lifetime_s(shown) * RENEWAL_FRACTION:
                 found.append(f"this node's certificate expires at {shown['notAfter']}: renew it")
-        return "; ".join([*found, *self._ending_authorities(issuer, now_s)])
+        return "; ".join([*found, *self._ca_expiry_warnings(issuer, now_s)])
 
-    def _ending_authorities(self, issuer: object, now_s: float) -> Iterator[str]:
+    def _ca_expiry_warnings(self, issuer: object, now_s: float) -> Iterator[str]:
         """Yield a warning for each CA that expires soon. ``issuer`` signed this node's certificate.
 
         The CAs above the issuer count as much. Any other in the file may have signed client
@@ -295,14 +295,14 @@ class Certificates:
         replaced.
         """
         # By name. While an authority is renewed, both of its certificates may be there.
-        latest = {each["subject"]: each for each in sorted(self._authorities, key=_end_s)}
+        latest = {each["subject"]: each for each in sorted(self._authorities, key=_expiry_s)}
         own: list[object] = [] if issuer in latest else [*latest]
         while issuer in latest and issuer not in own:
             own.append(issuer)
             issuer = latest[issuer]["issuer"]
         for name, each in latest.items():
-            left_s = _end_s(each) - now_s
-            if left_s > min(_life_s(each) * RENEWED_BEFORE, AUTHORITY_RENEWED_BEFORE_S):
+            left_s = _expiry_s(each) - now_s
+            if left_s > min(_lifetime_s(each) * RENEWAL_FRACTION, CA_RENEWAL_S_MAX):
                 continue
             shown = ", ".join(value for part in name for _, value in part)
             text = (
@@ -316,7 +316,7 @@ class Certificates:
         for each in self._authorities:
             if (
                 each is not latest[each["subject"]]
-                and 0 < _end_s(each) - now_s <= AUTHORITY_RENEWED_BEFORE_S
+                and 0 < _expiry_s(each) - now_s <= CA_RENEWAL_S_MAX
             ):
                 yield (
                     f"the old CA certificate expires at {each['notAfter']}: clients that have no other can't "
@@ -334,15 +334,17 @@ class Certificates:
         files = self._files
         try:
             paths = filter(None, (files.certificate, files.key, files.authority))
-            contents = [_content(Path(path)) for path in paths]
+            contents = [_read_pem_file(Path(path)) for path in paths]
             if contents != self._contents:
-                self._contexts = {kind: self._read(*kind) for kind in _KINDS}
+                self._contexts = {kind: self._build_context(*kind) for kind in _KINDS}
                 self._authorities = self._read_authorities()
                 self._contents = contents
         except OSError as error:
             raise CertificateError(f"a file for TLS can't be read: {error}") from error
 
-    def _read(self, protocol: int, mode: ssl.VerifyMode, issues_tickets: bool) -> ssl.SSLContext:
+    def _build_context(
+        self, protocol: int, mode: ssl.VerifyMode, issues_tickets: bool
+    ) -> ssl.SSLContext:
         files = self._files
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
@@ -380,7 +382,11 @@ def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | Non
     try:
         context.load_cert_chain(certificate, key, refuse_passphrase)
     except OSError as error:  # ssl.SSLError is one. Neither says which file it is about.
-        cause = _lack(certificate, "CERTIFICATE") or _lack(key, "PRIVATE KEY") or _reason(error)
+        cause = (
+            _missing_pem_block(certificate, "CERTIFICATE")
+            or _missing_pem_block(key, "PRIVATE KEY")
+            or _reason(error)
+        )
         text = f"{certificate} and {key} are not a certificate and its private key: {cause}"
         raise CertificateError(text) from error
 
@@ -391,13 +397,13 @@ def load_authority(context: ssl.SSLContext, path: Path) -> None:
         context.load_verify_locations(path)
     except OSError as error:
         damaged = f"{path} holds no certificate that can be used: {_reason(error)}"
-        raise CertificateError(_lack(path, "CERTIFICATE") or damaged) from error
+        raise CertificateError(_missing_pem_block(path, "CERTIFICATE") or damaged) from error
 
 
-def _lack(path: Path, label: str) -> str:
+def _missing_pem_block(path: Path, label: str) -> str:
     """Why a file has no PEM block with this label; "" if it has one."""
     try:
-        content = _content(Path(path))
+        content = _read_pem_file(Path(path))
     except OSError as error:
         return f"{path} can't be read ({error.strerror})"
     if re.search(rf"-----BEGIN [A-Z ]*{label}-----".encode(), content):
@@ -418,17 +424,17 @@ def _reason(error: OSError) -> str:
     return reason.lower().replace("_", " ") or "a PEM block is damaged or cut off"
 
 
-def _end_s(certificate: Mapping[str, Any]) -> float:
+def _expiry_s(certificate: Mapping[str, Any]) -> float:
     return ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
-def _life_s(certificate: Mapping[str, Any]) -> float:
-    return _end_s(certificate) - ssl.cert_time_to_seconds(certificate["notBefore"])
+def _lifetime_s(certificate: Mapping[str, Any]) -> float:
+    return _expiry_s(certificate) - ssl.cert_time_to_seconds(certificate["notBefore"])
 
 
-def _content(path: Path) -> bytes:
+def _read_pem_file(path: Path) -> bytes:
     """The text of a file. Raises OSError or CertificateError."""
     try:
-        return without_mark(path.read_bytes())
+        return strip_bom(path.read_bytes())
     except ValueError as error:
         raise CertificateError(f"{path} can't be used: {error}") from error

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from functools import partial, wraps
 from importlib import import_module
 from importlib.machinery import ModuleSpec
+from operator import attrgetter
 from types import ModuleType
 from typing import Any, Final, TypeVar, cast
 
@@ -40,7 +41,59 @@ MOVED_MODULES: Final = {
     "raft.witness": "raft.apply.witness",
 }
 # Names in those modules.
-RENAMED: Final[Mapping[str, str]] = {}
+RENAMED: Final[Mapping[str, str]] = {
+    "ACCEPT_LOOK_S": "ACCEPT_TIMEOUT_S",
+    "ANY_PROGRAM": "DEFAULT_VERSION",
+    "AUTHORITY_RENEWED_BEFORE_S": "CA_RENEWAL_S_MAX",
+    "BEGUN_BYTES_MAX": "INCOMPLETE_BYTES_MAX",
+    "BROUGHT_BY": "MESSAGES_BY_PROTOCOL",
+    "COMMIT_NEWS_S": "COMMIT_NOTIFY_DELAY_S",
+    "Changing": "CoreLock",
+    "FIRST_PROGRAM": "FIRST_VERSION",
+    "Listening": "ListeningSocket",
+    "NAME_BYTES": "CHUNK_KEY_BYTES",
+    "NUMBER": "NUMBER_PATTERN",
+    "NUMBER_BYTES": "NONCE_BYTES",
+    "Notice": "AppMessage",
+    "Outcome": "ChunkOutcome",
+    "PARTS_PROTOCOL": "CHUNKS_PROTOCOL",
+    "Part": "EntryChunk",
+    "Parts": "ChunkAssembler",
+    "PayloadPiece": "LegacyChunk",
+    "PayloadReply": "LegacyChunkReply",
+    "Pending": "PendingRequest",
+    "Program": "PeerVersion",
+    "RENEWED_BEFORE": "RENEWAL_FRACTION",
+    "Receiver": "SocketReader",
+    "Recovered": "RecoveredLog",
+    "Refusal": "RejectReason",
+    "Room": "DiskSpace",
+    "RoomReport": "DiskSpaceReport",
+    "StrangerError": "PeerAuthError",
+    "Trust": "PeerAuth",
+    "UNTOLD_PROTOCOL_MAX": "IMPLICIT_PROTOCOL_MAX",
+    "begin_log_after": "reset_log_after",
+    "check": "validate_chunk",
+    "configure": "configure_socket",
+    "cut": "split_commands",
+    "drop": "drop_marker",
+    "ended": "with_error",
+    "fit_log": "reconcile_log",
+    "found_cluster": "bootstrap_cluster",
+    "has_closed": "is_closed_by_peer",
+    "has_ended": "is_at_eof",
+    "is_cut_short": "is_incomplete_segment",
+    "is_of_witness": "is_witness_identity",
+    "kept_path": "archived_path",
+    "reason": "describe_error",
+    "recovered_core": "recover_core",
+    "scan": "scan_records",
+    "send_without_waiting": "send_nonblocking",
+    "sends_no_more": "has_hung_up",
+    "unreadable": "decode_error",
+    "with_time": "with_timestamp",
+    "without_state": "encode_position_only",
+}
 # Of RaftNode.
 NODE_MEMBERS: Final = {"outdate": "reject_older_than", "stands_still": "halt_reason"}
 NODE_KEYWORDS: Final = {
@@ -80,13 +133,25 @@ def install_old_modules() -> None:
 
 
 def alias_members(cls: type, renamed: Mapping[str, str]) -> None:
-    """Give methods and properties their old names too."""
+    """Give methods and properties their old names too. The old name reaches a subclass's override."""
     for old, new in renamed.items():
-        setattr(cls, old, getattr(cls, new))
+        member = getattr(cls, new)
+        alias = property(attrgetter(new)) if isinstance(member, property) else _delegate(member)
+        setattr(cls, old, alias)
+
+
+def _delegate(method: Callable[..., object]) -> Callable[..., object]:
+    @wraps(method)
+    def call(self: object, *args: object, **keywords: object) -> object:
+        return getattr(self, method.__name__)(*args, **keywords)
+
+    return call
 
 
 def old_keywords(method: MethodT) -> MethodT:
     """Let a method of RaftNode accept the old names of its keyword arguments."""
+
+    import inspect
 
     @wraps(method)
     def call(*args: Any, **keywords: Any) -> Any:
@@ -94,4 +159,13 @@ def old_keywords(method: MethodT) -> MethodT:
             keywords = {NODE_KEYWORDS.get(name, name): value for name, value in keywords.items()}
         return method(*args, **keywords)
 
+    signature = inspect.signature(method)
+    old = [
+        signature.parameters[new].replace(name=name)
+        for name, new in NODE_KEYWORDS.items()
+        if new in signature.parameters
+    ]
+    vars(call)["__signature__"] = signature.replace(
+        parameters=[*signature.parameters.values(), *old]
+    )
     return cast(MethodT, call)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import ContextDecorator
 
 
-class Guard(ContextDecorator):
+class FatalErrorGuard(ContextDecorator):
     """Context manager and decorator that passes escaping errors of ``kind`` to ``on_fatal``."""
 
     def __init__(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Durations:
+class LatencyHistogram:
     """Counts durations. A lost count now and then does no harm, so there is no lock."""
 
     def __init__(self) -> None:
@@ -14,7 +14,7 @@ class Durations:
         # How many took less than 2**n microseconds and, but for n = 0, not less than half of that.
         self.counts = [0] * 64
 
-    def note(self, duration_s: float, count: int = 1) -> None:
+    def record(self, duration_s: float, count: int = 1) -> None:
         """Record ``count`` samples of this duration."""
         self.total_s += duration_s * count
         self.counts[int(duration_s * 1e6).bit_length()] += count

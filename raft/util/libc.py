@@ -42,24 +42,24 @@ def send_in_steps(sock: socket.socket, data: bytes | memoryview) -> int:
     A client that does not read would stop the whole process. So ask before each step whether there is
     room for it.
     """
-    room = select.poll()
-    room.register(sock, select.POLLOUT)
+    writable = select.poll()
+    writable.register(sock, select.POLLOUT)
     sent = 0
-    while sent < len(data) and room.poll(0):
+    while sent < len(data) and writable.poll(0):
         sent += socket.socket.send(sock, data[sent : sent + _STEP_BYTES])
     if data and not sent:
         raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
     return sent
 
 
-class Space:
+class ReceiveBuffer:
     """A reusable buffer for non-blocking reads. One thread at a time uses it."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
-        space = bytearray(bytes_max)
-        self._view = memoryview(space)
-        self._space = (ctypes.c_char * bytes_max).from_buffer(space)
+        buffer = bytearray(bytes_max)
+        self._view = memoryview(buffer)
+        self._c_buffer = (ctypes.c_char * bytes_max).from_buffer(buffer)
 
     def receive_now(self, sock: socket.socket) -> bytes:
         """The bytes that have arrived; b"" at the end.
@@ -68,7 +68,7 @@ class Space:
         """
         if _libc_recv is None:
             return socket.socket.recv(sock, self._bytes_max, DONT_WAIT)
-        count = _libc_recv(sock.fileno(), self._space, self._bytes_max, DONT_WAIT)
+        count = _libc_recv(sock.fileno(), self._c_buffer, self._bytes_max, DONT_WAIT)
         if count < 0:
             code = ctypes.get_errno()
             raise OSError(code, os.strerror(code))
@@ -89,7 +89,7 @@ def file_system_type(path: str) -> int:
     return int.from_bytes(status.raw[:4], sys.byteorder)  # the rest of a longer field is zero
 
 
-class _Piece(ctypes.Structure):
+class _IoVec(ctypes.Structure):
     """struct iovec."""
 
     _fields_ = (("base", ctypes.c_char_p), ("length", ctypes.c_size_t))  # type: ignore[mutable-override]
@@ -98,7 +98,7 @@ class _Piece(ctypes.Structure):
 _RWF_DSYNC: Final = 2
 
 
-def durable_write() -> Callable[[int, bytes, int], int] | None:
+def load_durable_pwrite() -> Callable[[int, bytes, int], int] | None:
     """A pwrite that also syncs, for Pythons without ``os.RWF_DSYNC``.
 
     None if the C library has no such call either. Other threads run while it waits.
@@ -111,7 +111,7 @@ def durable_write() -> Callable[[int, bytes, int], int] | None:
         return None
     call.argtypes = (
         ctypes.c_int,
-        ctypes.POINTER(_Piece),
+        ctypes.POINTER(_IoVec),
         ctypes.c_int,
         ctypes.c_int64,
         ctypes.c_int,
@@ -120,7 +120,7 @@ def durable_write() -> Callable[[int, bytes, int], int] | None:
 
     def write(fd: int, data: bytes, offset: int) -> int:
         while True:
-            written: int = call(fd, _Piece(data, len(data)), 1, offset, _RWF_DSYNC)
+            written: int = call(fd, _IoVec(data, len(data)), 1, offset, _RWF_DSYNC)
             if written >= 0:
                 return written
             if (code := ctypes.get_errno()) != errno.EINTR:

@@ -12,7 +12,7 @@ from pathlib import Path
 def read_text(path: Path) -> str:
     """The text of the file. Raises OSError, or ValueError if it is not UTF-8."""
     try:
-        text = without_mark(path.read_bytes()).decode()
+        text = strip_bom(path.read_bytes()).decode()
     except UnicodeDecodeError as error:
         raise ValueError(f"save it as UTF-8 ({error})") from error
     if "\0" in text:
@@ -20,7 +20,7 @@ def read_text(path: Path) -> str:
     return text
 
 
-def without_mark(data: bytes) -> bytes:
+def strip_bom(data: bytes) -> bytes:
     """The content of a file without its byte order mark. Raises ValueError if that says UTF-16."""
     if data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
         raise ValueError("it is UTF-16: save it as UTF-8")

@@ -1,4 +1,4 @@
-"""The classes of faults: the rounds of each, and the cluster in which they happen.
+"""The fault classes: the rounds of each, and the cluster in which they run.
 
 ``python -m tests.chaos --list`` prints them.
 """
@@ -32,7 +32,7 @@ SMALL_LOG: Final = ("--max-log", "1MiB")
 MANY_CLIENTS: Final = ("--max-clients", "11000")
 
 # Errors that nodes may log, because the faults cause them.
-STALL_WORDS: Final = ("the disk hangs",)
+STALL_ERRORS: Final = ("the disk hangs",)
 # The disks of both secondaries may hang for ten seconds.
 STALL_PAUSE_S_MAX: Final = 25.0
 
@@ -49,7 +49,7 @@ SINGLE: Final = (
         "disk-stall",
         (disk_stall,),
         server_script=FAILPOINT_SERVER,
-        expected=STALL_WORDS,
+        expected=STALL_ERRORS,
         pause_s_max=STALL_PAUSE_S_MAX,
     ),
     FaultClass("wipe", (wipe,)),
@@ -71,8 +71,8 @@ MIXED: Final = FaultClass(
 # Left out of "mixed" are the classes that need another mode of the nodes.
 CLASSES: Final = (
     *SINGLE,
-    # No process is suspended: a lease is not safe if that happens between the look at the clock and
-    # the answer.
+    # No process is suspended: a lease is not safe if that happens between reading the clock and
+    # sending the reply.
     FaultClass(
         "lease",
         (kill, partition, one_way, transfer_unheard),
@@ -87,7 +87,7 @@ CLASSES: Final = (
         witness=True,
         server_args=SMALL_LOG,
         server_script=TROUBLED_SERVER,
-        expected=(*STALL_WORDS, FULL, "lacks writes that the witness no longer has"),
+        expected=(*STALL_ERRORS, FULL, "lacks writes that the witness no longer has"),
         pause_s_max=STALL_PAUSE_S_MAX,
     ),
     MIXED,

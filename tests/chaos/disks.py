@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.errors import OutcomeUnknownError
-from tests.chaos.links import Weather
+from tests.chaos.links import LinkConditions
 from tests.chaos.stage import CUT, NotDoneError, Stage
 
 FULL: Final = "the disk is full"
@@ -24,7 +24,7 @@ FILLERS: Final = tuple(f"filler:{number}" for number in range(1000))
 def fall_behind(stage: Stage, follower: str, log_of: str = "PRIMARY") -> None:
     """Cut a follower off, and write until the node in that role has dropped what it lacks."""
     cluster = stage.cluster
-    stage.weather("cut", stage.both_ways([follower], cluster.node_ids), CUT)
+    stage.set_conditions("cut", stage.both_ways([follower], cluster.node_ids), CUT)
 
     def cut_behind() -> bool:
         seen = cluster.eventually(lambda: cluster.status(follower), f"{follower} answers")
@@ -36,7 +36,7 @@ def fall_behind(stage: Stage, follower: str, log_of: str = "PRIMARY") -> None:
     with cluster.client() as client:
         for key in FILLERS:
             if cut_behind():
-                stage.tell(f"{follower} is behind the log")
+                stage.record_event(f"{follower} is behind the log")
                 return
             with contextlib.suppress(OutcomeUnknownError):
                 client.set(key, "x" * FILLER_BYTES)
@@ -46,25 +46,27 @@ def fall_behind(stage: Stage, follower: str, log_of: str = "PRIMARY") -> None:
 def snapshot(stage: Stage) -> None:
     """A follower lacks more than the log still has, and is killed while it receives the state."""
     cluster = stage.cluster
-    follower = stage.one(cluster.secondaries())
+    follower = stage.pick(cluster.secondaries())
     incoming = cluster.node(follower).directory / "incoming.db"
     fall_behind(stage, follower)
-    slow = Weather(bytes_per_s=500_000)
-    stage.weather("slow", stage.both_ways([follower], cluster.node_ids), slow)
+    slow = LinkConditions(bytes_per_s=500_000)
+    stage.set_conditions("slow", stage.both_ways([follower], cluster.node_ids), slow)
     cut_short = written_ns = 0  # the next process removes what a killed one has received
 
-    def comes() -> bool:
+    def is_receiving() -> bool:
         with contextlib.suppress(FileNotFoundError):
             return incoming.stat().st_mtime_ns > written_ns
         return False
 
     for _ in range(stage.rng.randint(1, 3)):
-        cluster.eventually(comes, f"{follower} is sent a state")
+        cluster.eventually(is_receiving, f"{follower} is sent a state")
         stage.hold(0.0, 1.0)
         cluster.kill(follower)
         is_under_way = incoming.exists()
         written_ns = time.time_ns()
-        stage.tell(f"killed {follower}, which had {'a part of' if is_under_way else 'all of'} it")
+        stage.record_event(
+            f"killed {follower}, which had {'a part of' if is_under_way else 'all of'} it"
+        )
         cluster.start(follower)
         if not is_under_way:
             break
@@ -80,7 +82,7 @@ def snapshot(stage: Stage) -> None:
 def behind(stage: Stage, follower: str = "") -> None:
     """A follower lacks more than the log still has, and gets the state while its clients wait."""
     cluster = stage.cluster
-    fall_behind(stage, follower or stage.one(cluster.secondaries()))
+    fall_behind(stage, follower or stage.pick(cluster.secondaries()))
     stage.heal()
     with cluster.client() as client:
         client.delete(*FILLERS)
@@ -91,9 +93,11 @@ def disk_stall(stage: Stage) -> None:
     cluster = stage.cluster
     primary = cluster.primary()
     others = cluster.others(primary)
-    victims = stage.rng.choice([[primary], [primary], [stage.one(others)], others])
+    victims = stage.rng.choice([[primary], [primary], [stage.pick(others)], others])
     seconds = 10 ** stage.rng.uniform(-1.0, 1.0)
-    stage.tell(f"disk of {' '.join(victims)} stalls for {seconds:.1f} s (primary {primary})")
+    stage.record_event(
+        f"disk of {' '.join(victims)} stalls for {seconds:.1f} s (primary {primary})"
+    )
     processes = [p for p in map(cluster.process, victims) if p is not None]
     marks = list(map(cluster.hangs, processes))
     for mark in marks:
@@ -108,7 +112,7 @@ def disk_slow(stage: Stage) -> None:
     """The disks of some nodes are as slow as SD cards."""
     cluster = stage.cluster
     victims = stage.rng.sample(cluster.node_ids, stage.rng.randint(1, len(cluster.node_ids)))
-    stage.tell(f"disk of {' '.join(victims)} is slow")
+    stage.record_event(f"disk of {' '.join(victims)} is slow")
     with contextlib.ExitStack() as stack:
         for victim in victims:
             stack.enter_context(cluster.disk_is("slow", victim))
@@ -116,16 +120,16 @@ def disk_slow(stage: Stage) -> None:
 
 
 def disk_full(stage: Stage) -> None:
-    """The disk of each node is full in turn: it says so, and writes go on."""
+    """Each node's disk is full in turn: the node reports it, and writes continue."""
     cluster = stage.cluster
 
-    def says_so(node_id: str) -> bool:
+    def reports_full_disk(node_id: str) -> bool:
         return FULL in ((cluster.status(node_id) or {}).get("trouble") or "")
 
     for victim in stage.rng.sample(cluster.node_ids, len(cluster.node_ids)):
-        stage.tell(f"disk of {victim} is full (primary {cluster.primary()})")
+        stage.record_event(f"disk of {victim} is full (primary {cluster.primary()})")
         with cluster.disk_is("full", victim), cluster.client() as client:
-            cluster.eventually(partial(says_so, victim), f"{victim} says that {FULL}")
+            cluster.eventually(partial(reports_full_disk, victim), f"{victim} says that {FULL}")
             client.set("without", victim)
             stage.hold(0.1, 1.0)
         stage.heal()
@@ -134,15 +138,15 @@ def disk_full(stage: Stage) -> None:
 def wipe(stage: Stage, victim: str = "") -> None:
     """A node loses its directory, and comes back as a new member by the same command."""
     cluster = stage.cluster
-    victim = victim or stage.one([cluster.primary(), *cluster.node_ids])
-    others_have_all(stage, victim)
-    stage.tell(f"wipe {victim}")
+    victim = victim or stage.pick([cluster.primary(), *cluster.node_ids])
+    kill_and_await_replication(stage, victim)
+    stage.record_event(f"wipe {victim}")
     shutil.rmtree(cluster.node(victim).directory)
     cluster.start(victim)
     stage.hold(0.0, 1.0)
 
 
-def others_have_all(stage: Stage, victim: str) -> None:
+def kill_and_await_replication(stage: Stage, victim: str) -> None:
     """Kill a node, and wait until the others have on their disks what it helped to commit."""
     cluster = stage.cluster
     cluster.kill(victim)
@@ -150,8 +154,8 @@ def others_have_all(stage: Stage, victim: str) -> None:
     cluster.primary(among=others)
     highest = max(s["last_index"] for s in filter(None, map(cluster.status, others)))
 
-    def level() -> bool:
+    def caught_up() -> bool:
         seen = list(map(cluster.status, others))
         return all(s is not None and s["commit_index"] >= highest for s in seen)
 
-    cluster.eventually(level, f"the others have everything without {victim}")
+    cluster.eventually(caught_up, f"the others have everything without {victim}")

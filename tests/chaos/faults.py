@@ -14,8 +14,8 @@ from typing import Final
 
 import psutil
 
-from tests.chaos.links import CLIENT, Weather
-from tests.chaos.stage import CUT, ELECTION_TIMEOUT_S, CannotTestError, Stage, end
+from tests.chaos.links import CLIENT, LinkConditions
+from tests.chaos.stage import CUT, ELECTION_TIMEOUT_S, CannotTestError, Stage, end_processes
 from tests.support.cluster import ANSWER_S, RespConnection
 
 IDLE_COUNT: Final = 10_000
@@ -32,9 +32,9 @@ def kill(stage: Stage) -> None:
     nodes = list(cluster.node_ids)
     primary = cluster.primary()
     majority = stage.rng.sample(nodes, len(nodes) // 2 + 1)
-    victims = stage.rng.choice([[primary], [primary], [stage.one(nodes)], majority, nodes])
-    stage.tell(f"kill {' '.join(victims)} (primary {primary})")
-    end(cluster, victims, psutil.Process.kill)
+    victims = stage.rng.choice([[primary], [primary], [stage.pick(nodes)], majority, nodes])
+    stage.record_event(f"kill {' '.join(victims)} (primary {primary})")
+    end_processes(cluster, victims, psutil.Process.kill)
     stage.hold(0.1, 2.0)
 
 
@@ -42,7 +42,7 @@ def pause(stage: Stage) -> None:
     """The primary is suspended for half an election timeout, for two, or for ten."""
     primary = stage.cluster.primary()
     timeouts = stage.rng.choice([0.5, 0.5, 2.0, 2.0, 10.0])
-    stage.tell(f"suspend {primary} for {timeouts} election timeouts")
+    stage.record_event(f"suspend {primary} for {timeouts} election timeouts")
     stage.cluster.suspend(primary)
     stage.hold(timeouts * ELECTION_TIMEOUT_S, timeouts * ELECTION_TIMEOUT_S)
     stage.cluster.resume(primary)
@@ -57,18 +57,18 @@ def partition(stage: Stage) -> None:
     nodes = list(stage.cluster.node_ids)
     primary = stage.cluster.primary()
     side = stage.rng.choice(
-        [[primary], [primary], [stage.one(nodes)], stage.rng.sample(nodes, len(nodes) // 2)]
+        [[primary], [primary], [stage.pick(nodes)], stage.rng.sample(nodes, len(nodes) // 2)]
     )
     rest = [node for node in nodes if node not in side]
-    stage.weather("cut", stage.both_ways(side, rest), CUT)
+    stage.set_conditions("cut", stage.both_ways(side, rest), CUT)
     stage.hold(1.0, 4.0)
 
 
 def refuse(stage: Stage) -> None:
-    """For a moment a firewall refuses the connections of one node with the others."""
+    """A firewall briefly refuses the connections between one node and the others."""
     for _ in range(stage.rng.randint(2, 6)):
-        node_id = stage.one(stage.cluster.node_ids)
-        stage.tell(f"refuse {node_id}")
+        node_id = stage.pick(stage.cluster.node_ids)
+        stage.record_event(f"refuse {node_id}")
         stage.network.refuse(node_id)
         stage.hold(0.1, 0.6)
         stage.network.refuse()
@@ -88,7 +88,7 @@ def one_way(stage: Stage) -> None:
             [(primary, others[0]), (others[1], primary)],
         ]
     )
-    stage.weather("cut one way", links, CUT)
+    stage.set_conditions("cut one way", links, CUT)
     stage.hold(1.0, 4.0)
 
 
@@ -97,11 +97,11 @@ def delay(stage: Stage) -> None:
     if stage.rng.random() < 0.7:
         clients = stage.between([CLIENT], stage.cluster.node_ids)
         links = stage.all_links() + clients * stage.rng.randint(0, 1)
-        stage.weather("75 ms", links, Weather(delay_s=0.075, jitter_s=0.05))
+        stage.set_conditions("75 ms", links, LinkConditions(delay_s=0.075, jitter_s=0.05))
     else:
-        far = stage.one(stage.cluster.node_ids)
+        far = stage.pick(stage.cluster.node_ids)
         links = stage.both_ways([far], stage.cluster.node_ids)
-        stage.weather("1 s", links, Weather(delay_s=1.0, jitter_s=0.3))
+        stage.set_conditions("1 s", links, LinkConditions(delay_s=1.0, jitter_s=0.3))
     stage.hold(2.0, 5.0)
 
 
@@ -109,13 +109,13 @@ def loss(stage: Stage) -> None:
     """Some frames are lost and some arrive twice, or all links are slow."""
     weather = stage.rng.choice(
         [
-            Weather(lose=0.2, repeat=0.1),
-            Weather(lose=0.5, repeat=0.1),
-            Weather(lose=0.2, delay_s=0.05, jitter_s=0.05),
-            Weather(bytes_per_s=20_000),
+            LinkConditions(lose=0.2, repeat=0.1),
+            LinkConditions(lose=0.5, repeat=0.1),
+            LinkConditions(lose=0.2, delay_s=0.05, jitter_s=0.05),
+            LinkConditions(bytes_per_s=20_000),
         ]
     )
-    stage.weather(f"{weather}", stage.all_links(), weather)
+    stage.set_conditions(f"{weather}", stage.all_links(), weather)
     stage.hold(2.0, 5.0)
 
 
@@ -125,7 +125,7 @@ def reset(stage: Stage) -> None:
         wanted = set(stage.rng.sample(stage.all_links(), 2))
         if stage.rng.random() < 0.4:
             wanted |= set(stage.between([CLIENT], stage.cluster.node_ids))
-        stage.tell("reset connections")
+        stage.record_event("reset connections")
         stage.network.reset(lambda link, wanted=wanted: link in wanted)  # type: ignore[misc]
         stage.hold(0.1, 0.8)
 
@@ -164,9 +164,9 @@ def connect_idle(stack: contextlib.ExitStack, victim: tuple[str, int]) -> int:
 def clients(stage: Stage) -> None:
     """Ten thousand clients are idle, and some never read their answers."""
     victim = stage.cluster.address(stage.cluster.primary())
-    stage.tell(f"hostile clients at {victim}")
+    stage.record_event(f"hostile clients at {victim}")
     with contextlib.ExitStack() as stack:
-        stage.tell(f"{connect_idle(stack, victim)} clients are idle")
+        stage.record_event(f"{connect_idle(stack, victim)} clients are idle")
         with RespConnection(victim) as connection:
             assert connection.ask("PING") == "PONG"
         for _ in range(3):  # they ask, and never read

@@ -1,8 +1,7 @@
-"""A network that misbehaves on request: it stands between real nodes, and between them and their
-clients.
+"""A fault-injecting TCP proxy between real nodes, and between the nodes and their clients.
 
-Each node listens on ``INSIDE``, but tells everybody that it is on ``OUTSIDE``, at the same ports.
-There a ``Network`` listens, and carries the bytes between the two addresses.
+Each node listens on ``INSIDE``, but advertises ``OUTSIDE``, with the same ports. A ``Network``
+listens there, and forwards the bytes between the two addresses.
 
 A node sends to a peer over a connection that it dials itself, and says its name in the first frame.
 So each connection between nodes is a link in *one* direction: A to B may be dead while B to A
@@ -45,7 +44,7 @@ CLIENT: Final = "client"  # the name of everybody who calls a node's client port
 RECEIVE_BYTES: Final = 64 * 1024
 # How much is held back for one connection. Then its sender has to wait, as for a full TCP window.
 HELD_BYTES_MAX: Final = 1024 * 1024
-LOOK_S: Final = 0.025  # how often it looks for nodes that listen again
+POLL_S: Final = 0.025  # how often it looks for nodes that listen again
 DIAL_S: Final = 0.1
 RESET: Final = struct.pack("ii", 1, 0)  # SO_LINGER with no time: close() sends an RST
 _LENGTH: Final = struct.Struct(">I")
@@ -54,8 +53,8 @@ Link = tuple[str, str]  # the name of the caller, and of the node that it calls
 
 
 @dataclass(slots=True)
-class Weather:
-    """The treatment that a link gives to the bytes sent over it."""
+class LinkConditions:
+    """The faults that a link applies to the bytes sent over it."""
 
     cut: bool = False
     delay_s: float = 0.0
@@ -65,7 +64,7 @@ class Weather:
     bytes_per_s: float = 0.0  # 0: as fast as it goes
 
 
-FAIR: Final = Weather()
+HEALTHY: Final = LinkConditions()
 
 
 class _End:
@@ -105,7 +104,7 @@ class _Connection:
 
 
 class Network:
-    """All links of a cluster. One thread carries the bytes; any thread may change the weather."""
+    """All links of a cluster. One thread forwards the bytes; any thread may change the conditions."""
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
@@ -115,14 +114,14 @@ class Network:
         self._selector.register(self._wake_out, selectors.EVENT_READ, None)
         # Guards the next three fields.
         self._lock = threading.Lock()
-        self._weather: dict[Link, Weather] = {}
-        self._orders: deque[Callable[[], None]] = deque()  # for the thread, in order
+        self._weather: dict[Link, LinkConditions] = {}
+        self._tasks: deque[Callable[[], None]] = deque()  # for the thread, in order
         self._stopping = False
         # Only the thread uses the rest.
         # By port: the node, and the name of its callers; "" if each caller says its own.
         self._ports: dict[int, tuple[str, str]] = {}
         self._listeners: dict[int, socket.socket] = {}  # for the ports on which the node listens
-        self._next_look_s = 0.0  # for those on which it does not
+        self._next_poll_s = 0.0  # for those on which it does not
         self._connections: set[_Connection] = set()
         self._refused: frozenset[str] = frozenset()  # nodes that no other reaches, nor they others
         self.broken: list[tuple[float, int]] = []  # connections: when, and the node's port
@@ -133,15 +132,15 @@ class Network:
 
     def serve(self, node_id: str, port: int, peer_port: int) -> None:
         """Stand in front of these two ports of a node, and no longer of its former ones."""
-        self._order(
+        self._run_on_thread(
             lambda: self._move(node_id, {port: (node_id, CLIENT), peer_port: (node_id, "")})
         )
 
-    def change(self, links: Iterable[Link], weather: Weather) -> None:
-        """Let these links have this weather from now on."""
+    def change(self, links: Iterable[Link], conditions: LinkConditions) -> None:
+        """Apply these conditions to these links from now on."""
         with self._lock:
-            self._weather.update(dict.fromkeys(links, weather))
-        self._order(lambda: None)
+            self._weather.update(dict.fromkeys(links, conditions))
+        self._run_on_thread(lambda: None)
 
     def heal(self) -> None:
         """Let all links work well again."""
@@ -151,14 +150,14 @@ class Network:
 
     def reset(self, wanted: Callable[[Link], bool]) -> None:
         """Break the connections of these links with an RST to both ends."""
-        self._order(lambda: self._drop_all(lambda c: c.link is not None and wanted(c.link)))
+        self._run_on_thread(lambda: self._drop_all(lambda c: c.link is not None and wanted(c.link)))
 
     def refuse(self, *node_ids: str) -> None:
         """Break the connections of these nodes with others and refuse new ones, as a firewall does.
 
         Clients still reach them. All others are reached again.
         """
-        self._order(lambda: self._refuse(frozenset(node_ids)))
+        self._run_on_thread(lambda: self._refuse(frozenset(node_ids)))
 
     def has_broken(self, port: int, since_s: float, until_s: float) -> bool:
         """Whether the test broke a connection to this port in this time, or the port was closed."""
@@ -167,10 +166,10 @@ class Network:
     def close(self) -> None:
         with self._lock:
             self._stopping = True
-        self._order(lambda: None)
+        self._run_on_thread(lambda: None)
         self._thread.join()
 
-    def _order(self, what: Callable[[], None]) -> None:
+    def _run_on_thread(self, what: Callable[[], None]) -> None:
         """Let the thread do something, and wait until it is done."""
         done = threading.Event()
 
@@ -179,7 +178,7 @@ class Network:
             done.set()
 
         with self._lock:
-            self._orders.append(do)
+            self._tasks.append(do)
         with contextlib.suppress(OSError):
             self._wake_in.send(b"!")
         while not done.wait(0.1) and self._thread.is_alive():
@@ -190,7 +189,7 @@ class Network:
     def _run(self) -> None:
         try:
             while not self._stopping:
-                self._carry()
+                self._forward()
         finally:
             for port in list(self._listeners):
                 self._close_port(port)
@@ -199,32 +198,32 @@ class Network:
             self._wake_out.close()
             self._wake_in.close()
 
-    def _carry(self) -> None:
+    def _forward(self) -> None:
         now = time.monotonic()
         wait_s = 1.0
         if len(self._listeners) < len(self._ports):
-            if now >= self._next_look_s:  # not for each message: that would hold up all links
+            if now >= self._next_poll_s:  # not for each message: that would hold up all links
                 self._open_ports()
-                self._next_look_s = time.monotonic() + LOOK_S
-            wait_s = self._next_look_s - now
+                self._next_poll_s = time.monotonic() + POLL_S
+            wait_s = self._next_poll_s - now
         for connection in tuple(self._connections):
             wait_s = min(wait_s, self._send_due(connection, now))
         for key, events in self._selector.select(max(0.0, wait_s)):
             if key.data is None:
-                self._obey()
+                self._run_tasks()
             elif isinstance(key.data, int):
-                self._take_call(key.data)
+                self._accept(key.data)
             else:
                 connection, end = key.data
                 if connection in self._connections and events & selectors.EVENT_READ:
                     self._receive(connection, end)
 
-    def _obey(self) -> None:
+    def _run_tasks(self) -> None:
         with contextlib.suppress(BlockingIOError):
             self._wake_out.recv(4096)
         with self._lock:
-            orders = list(self._orders)
-            self._orders.clear()
+            orders = list(self._tasks)
+            self._tasks.clear()
         for order in orders:
             order()
 
@@ -237,7 +236,7 @@ class Network:
 
     def _open_ports(self) -> None:
         """Listen for those nodes that listen again."""
-        for port in (self._ports.keys() - self._listeners.keys()) & _listened_on():
+        for port in (self._ports.keys() - self._listeners.keys()) & _listening_ports():
             if self._is_refused(port):
                 continue
             listener = socket.create_server((OUTSIDE, port), backlog=512)
@@ -263,7 +262,7 @@ class Network:
             lambda c: c.link is not None and c.link[0] != CLIENT and not node_ids.isdisjoint(c.link)
         )
 
-    def _take_call(self, port: int) -> None:
+    def _accept(self, port: int) -> None:
         if port not in self._listeners:
             return
         node_id, caller = self._ports[port]
@@ -325,7 +324,7 @@ class Network:
                 return
             other.ended = True
         elif connection.link is None:
-            self._name(connection, data)
+            self._identify_caller(connection, data)
         elif end is connection.caller and connection.link[0] != CLIENT:
             connection.frames += data
             self._pass_frames(connection)
@@ -334,7 +333,7 @@ class Network:
         if connection in self._connections:
             self._watch(connection)
 
-    def _name(self, connection: _Connection, data: bytes) -> None:
+    def _identify_caller(self, connection: _Connection, data: bytes) -> None:
         """Find out the caller's name, and only then dial the node."""
         connection.unnamed += data
         first = bytes(connection.unnamed)
@@ -363,38 +362,38 @@ class Network:
     def _pass_frames(self, connection: _Connection) -> None:
         """Pass on complete frames. Here frames are lost, and doubled."""
         assert connection.callee is not None
-        weather = self._weather_of(connection)
+        conditions = self._conditions_of(connection)
         data = connection.frames
         at = 0
         while len(data) - at >= _LENGTH.size:
             end = at + _LENGTH.size + _LENGTH.unpack_from(data, at)[0]
             if end > len(data):
                 break
-            if self._rng.random() >= weather.lose:
+            if self._rng.random() >= conditions.lose:
                 frame = bytes(data[at:end])
                 self._put(connection, connection.callee, frame)
-                if self._rng.random() < weather.repeat:
+                if self._rng.random() < conditions.repeat:
                     self._put(connection, connection.callee, frame)
             at = end
         del data[:at]
 
     def _put(self, connection: _Connection, end: _End, data: bytes) -> None:
-        weather = self._weather_of(connection)
+        conditions = self._conditions_of(connection)
         due = time.monotonic()
-        if weather.delay_s:
-            due += weather.delay_s + self._rng.uniform(-weather.jitter_s, weather.jitter_s)
-        if weather.bytes_per_s:
-            due = max(due, end.last_due) + len(data) / weather.bytes_per_s
+        if conditions.delay_s:
+            due += conditions.delay_s + self._rng.uniform(-conditions.jitter_s, conditions.jitter_s)
+        if conditions.bytes_per_s:
+            due = max(due, end.last_due) + len(data) / conditions.bytes_per_s
         end.put(due, data)
 
-    def _weather_of(self, connection: _Connection) -> Weather:
+    def _conditions_of(self, connection: _Connection) -> LinkConditions:
         with self._lock:
-            return self._weather.get(connection.link or ("", ""), FAIR)
+            return self._weather.get(connection.link or ("", ""), HEALTHY)
 
     def _send_due(self, connection: _Connection, now: float) -> float:
         """Send what is due; returns the seconds until more is due."""
         wait_s = 1.0
-        if self._weather_of(connection).cut:
+        if self._conditions_of(connection).cut:
             return wait_s
         for end in connection.ends:
             while end.waiting and end.waiting[0][0] <= now:
@@ -437,7 +436,7 @@ class Network:
             self._drop(connection)
 
 
-def _listened_on() -> set[int]:
+def _listening_ports() -> set[int]:
     """The ports at ``INSIDE`` on which somebody listens, by Linux' own list."""
     inside = f"{int.from_bytes(socket.inet_aton(INSIDE), sys.byteorder):08X}"
     with Path("/proc/net/tcp").open(encoding="ascii") as lines:

@@ -11,13 +11,13 @@ from functools import partial
 from typing import Final
 
 from cluster_manager import ManagerError
-from tests.chaos.links import CLIENT, FAIR, INSIDE, Weather
+from tests.chaos.links import CLIENT, HEALTHY, INSIDE, LinkConditions
 from tests.chaos.stage import CUT, NotDoneError, Stage
 from tests.support.cluster import LineConnection, eventually
 
 # How late answers reach a leader. It still keeps its leadership, as this is less than an election
 # timeout.
-NEWS_LATE_S: Final = 0.6
+REPLY_DELAY_S: Final = 0.6
 # How long clients are cut off, so that all nodes get everything that was written.
 QUIET_S: Final = (0.1, 0.3)
 UNHEARD_TRIES: Final = 5
@@ -30,13 +30,13 @@ def members(stage: Stage) -> None:
     addresses that clients know from the beginning, at most one is wrong at any time.
     """
     cluster = stage.cluster
-    leaving = stage.one([cluster.primary(), *cluster.node_ids])
+    leaving = stage.pick([cluster.primary(), *cluster.node_ids])
     if stage.rng.random() < 0.5:
-        weather = Weather(delay_s=0.03, jitter_s=0.03, lose=0.05)
-        stage.weather("poor", stage.all_links(), weather)
+        weather = LinkConditions(delay_s=0.03, jitter_s=0.03, lose=0.05)
+        stage.set_conditions("poor", stage.all_links(), weather)
     peer_port = cluster.node(leaving).peer_port  # nobody calls it when the member is gone
     try:
-        cluster.manager.remove(leaving, report=stage.tell)
+        cluster.manager.remove(leaving, report=stage.record_event)
     except ManagerError as error:  # the manager refuses to risk a majority
         stage.heal()
         if leaving in cluster.node_ids:
@@ -46,9 +46,9 @@ def members(stage: Stage) -> None:
 
     def is_added() -> bool:
         try:
-            cluster.manager.add(leaving, report=stage.tell)
+            cluster.manager.add(leaving, report=stage.record_event)
         except ManagerError as error:
-            stage.tell(f"add {leaving} refused: {error}")
+            stage.record_event(f"add {leaving} refused: {error}")
             return False
         return True
 
@@ -57,7 +57,7 @@ def members(stage: Stage) -> None:
 
 
 def transfer_unheard(stage: Stage) -> None:
-    """The leadership is handed over, and the old leader does not hear of that for a while."""
+    """Leadership is transferred, and the old leader does not learn of it for a while."""
     cluster = stage.cluster
     clients = stage.between([CLIENT], cluster.node_ids)
 
@@ -67,24 +67,28 @@ def transfer_unheard(stage: Stage) -> None:
     for _ in range(UNHEARD_TRIES):
         primary = cluster.primary()
         others = cluster.others(primary)
-        target = stage.one(others)
-        # No entry must be under way: the target would need it first, and the leader would hear too
+        target = stage.pick(others)
+        # No entry may be in flight: the target would need it first, and the leader would learn too
         # late that it has arrived.
-        stage.weather("quiet", clients, CUT)
+        stage.set_conditions("quiet", clients, CUT)
         stage.hold(*QUIET_S)
-        stage.weather("late", stage.between(others, [primary]), Weather(delay_s=NEWS_LATE_S))
-        stage.tell(f"hand over from {primary} to {target}")
+        stage.set_conditions(
+            "late", stage.between(others, [primary]), LinkConditions(delay_s=REPLY_DELAY_S)
+        )
+        stage.record_event(f"hand over from {primary} to {target}")
         with LineConnection(cluster.address(primary)) as connection:
             connection.send(f"FAILOVER TO {target}")
             with contextlib.suppress(AssertionError):
-                eventually(partial(leads, target), f"{target} leads", within_s=NEWS_LATE_S / 2)
+                eventually(partial(leads, target), f"{target} leads", within_s=REPLY_DELAY_S / 2)
             unheard = leads(target) and leads(primary)
-            stage.weather("clients are back", clients, FAIR)
+            stage.set_conditions("clients are back", clients, HEALTHY)
             if unheard:
-                stage.tell(f"{target} leads, and {primary} has not heard of it")
-                stage.hold(NEWS_LATE_S, NEWS_LATE_S + 0.5)
+                stage.record_event(f"{target} leads, and {primary} has not heard of it")
+                stage.hold(REPLY_DELAY_S, REPLY_DELAY_S + 0.5)
                 return
             stage.network.heal()
             with contextlib.suppress(OSError):
-                stage.tell(f"{primary} answers {connection.answer()}")  # until then it is busy
+                stage.record_event(
+                    f"{primary} answers {connection.answer()}"
+                )  # until then it is busy
     raise NotDoneError("each time the old leader heard of it, or the new one led too late")

@@ -1,16 +1,18 @@
-"""Programs that know one address each, and have to notice no fault of other nodes.
+"""Ordinary Redis clients that each know one address, and must not notice other nodes' faults.
 
 They use Redis' libraries: redis-py, and where npm is, ioredis and node-redis (``plain.mjs``). The
-libraries repeat nothing by themselves. Each increment is of a key of its own, so that the keys tell in the
-end what was done, and how often.
+libraries repeat nothing by themselves. Each increment is of a key of its own, so that the keys tell
+in the end what was done, and how often.
 
-Rule 1: a client gets an error only if its own node ended, or had found no majority for the time limit, or
-if the test broke the connection. Who asks late in an outage is not told later than the others, so the time
-counts from the client's last answer. It may also get ``UNKNOWN`` if its node was sent a state that hides what
-became of the write (``raft/requests/pending_writes.py``, rule 3).
-Rule 2: what was acknowledged is done once. What was refused is not done. Anything else is done at most once.
-Rule 3: scripts and transactions also count in a key that they share, at all nodes. It holds the number of
-those that were done.
+Rule 1: a client gets an error only if its own node exited, or had found no majority for the time
+limit, or if the test broke the connection. A client that asks late in an outage gets its error no
+later than the others, so the time counts from the client's last reply. It may also get ``UNKNOWN``
+if its node was sent a snapshot that hides the outcome of the write
+(``raft/requests/pending_writes.py``, rule 3).
+Rule 2: what was acknowledged is done once. What was refused is not done. Anything else is done at
+most once.
+Rule 3: scripts and transactions also count in a key that they share, at all nodes. It holds the
+number of those that were done.
 
 There is also a Sentinel client, to which only rule 2 applies: its master may end.
 """
@@ -36,7 +38,7 @@ from redis.sentinel import Sentinel
 from kvstore.client import KVStoreClient
 from kvstore.settings.address import Address
 from tests.chaos.stage import ChaosCluster
-from tests.chaos.workloads import Notes, Workload
+from tests.chaos.workloads import Observations, Workload
 from tests.support.program import ROOT
 
 LIBRARIES: Final = ("ioredis", "node-redis")
@@ -77,7 +79,7 @@ class Call:
 
 
 class PlainClients(Workload):
-    """A client for each full node, which asks in one way after the other."""
+    """One client for each full node, which cycles through the request kinds."""
 
     name = "plain clients"
     kinds: ClassVar[tuple[str, ...]] = ("increment", "script", "transaction", "read")
@@ -85,7 +87,7 @@ class PlainClients(Workload):
     def __init__(
         self,
         cluster: ChaosCluster,
-        notes: Notes,
+        notes: Observations,
         seed: int,
         programs: Mapping[str, Sequence[object]],
     ) -> None:
@@ -98,7 +100,7 @@ class PlainClients(Workload):
         self._cluster = cluster
         self._programs = programs
         self._calls: list[Call] = []
-        self._seen: defaultdict[str, int] = defaultdict(int)  # the highest counts, by way
+        self._seen: defaultdict[str, int] = defaultdict(int)  # the highest counts, by request kind
         self._outputs: list[Path] = []
 
     def clients(self) -> list[Callable[[], None]]:
@@ -134,7 +136,7 @@ class PlainClients(Workload):
     # ---- redis-py ----
 
     def _client(self, client: Any, address: str, *kinds: str) -> Callable[[], None]:
-        """Asks in these ways, or in all, one after the other."""
+        """A client that cycles through these request kinds, or through all of them."""
         self._closers.append(client.close)
         keys = (f"plain:{address}:{number}" for number in itertools.count())
         ways = itertools.cycle(kinds or self.kinds)
@@ -151,18 +153,18 @@ class PlainClients(Workload):
             try:
                 count = do(client, key)
             except redis.RedisError as error:
-                call = Call(*about, time.monotonic(), *_told(error))
+                call = Call(*about, time.monotonic(), *_describe_error(error))
                 if call.error == CHANGED:
-                    self.did(way)
+                    self.count_reply(way)
                 self.stop.wait(AFTER_ERROR_S)
             else:
                 call = Call(*about, time.monotonic())
-                self.did(way)
+                self.count_reply(way)
                 if count is not None:
                     since_s = call.ended_s
                     if way == "read" and count < at_least:
                         text = f"{call}: {count}, but {at_least} was acknowledged before"
-                        self.notes.complain(text)
+                        self.notes.report_problem(text)
                     with self.lock:
                         self._seen[way] = max(self._seen[way], count)
             with self.lock:
@@ -193,7 +195,7 @@ class PlainClients(Workload):
     def _read(client: Any, _: str) -> int:
         return int(client.get("plain:script") or 0)
 
-    # ---- The judgement ----
+    # ---- Checks ----
 
     def check(self, final: KVStoreClient) -> list[str]:
         calls = [*self._calls]
@@ -219,12 +221,12 @@ class PlainClients(Workload):
             and call.address
             and call.began_s > self.serves_since_s
             and call.ended_s - (since_s := max(call.since_s, self.serves_since_s)) < MAJORITY_S
-            and self._cluster.was_there(Address.parse(call.address).port, since_s, call.ended_s)
+            and self._cluster.was_reachable(Address.parse(call.address).port, since_s, call.ended_s)
         ]
 
 
-def _told(error: redis.RedisError) -> tuple[str, bool]:
-    """The words of an error, and whether a node has sent them. The library cuts some first words off."""
+def _describe_error(error: redis.RedisError) -> tuple[str, bool]:
+    """The text of an error, and whether a node sent it. The library strips some error codes."""
     if isinstance(error, redis.WatchError) and "changed" in str(error):
         return CHANGED, True
     is_reply = isinstance(error, redis.ResponseError | redis.exceptions.BusyLoadingError)

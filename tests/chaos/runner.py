@@ -1,4 +1,4 @@
-"""Lets real nodes fail under load, and judges what their clients saw.
+"""Injects faults into real nodes under load, and checks what their clients saw.
 
     python -m tests.chaos --class kill,pause --seconds 60 --seed 7
     python -m tests.chaos --list                                    # what each class does
@@ -40,7 +40,7 @@ from tests.chaos.links import Network
 from tests.chaos.plain import PlainClients, node_programs
 from tests.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Rounds, Stage, repeat
 from tests.chaos.workers import Workers
-from tests.chaos.workloads import WORKLOADS, Load, Notes
+from tests.chaos.workloads import WORKLOADS, Load, Observations
 from tests.support.cluster import TermWatch, eventually
 
 # How many answers clients must have had, for each second that was asked for. On a slow machine the
@@ -61,7 +61,7 @@ INTERRUPTED: Final = "interrupted"
 ALWAYS_EXPECTED: Final = ("refused by the peer", "was removed from the cluster")
 # Whatever fails, there may be no primary for a while, or too many writes may wait.
 EXPECTED_REFUSALS: Final = (NoPrimaryError.code, BusyError.code)
-_TROUBLE: Final = re.compile(r" (?:ERROR|CRITICAL) |^Traceback|Exception ignored")
+_ERROR_LINE: Final = re.compile(r" (?:ERROR|CRITICAL) |^Traceback|Exception ignored")
 
 
 @dataclass
@@ -74,22 +74,22 @@ class Result:
     counts: dict[str, int] = field(default_factory=dict)
     longest_s: float = 0.0
     problems: list[str] = field(default_factory=list)  # why the run has failed
-    doubts: list[str] = field(default_factory=list)  # why it proves nothing
+    inconclusive: list[str] = field(default_factory=list)  # why it proves nothing
     kept: Path | None = None
 
     @property
     def verdict(self) -> str:
-        return "FAILED" if self.problems else "INVALID" if self.doubts else "passed"
+        return "FAILED" if self.problems else "INVALID" if self.inconclusive else "passed"
 
     @property
     def exit_status(self) -> int:
-        return EXIT_FAILED if self.problems else EXIT_INVALID if self.doubts else 0
+        return EXIT_FAILED if self.problems else EXIT_INVALID if self.inconclusive else 0
 
 
 # ---- What nodes hold and log -------------------------------------------------------------------
 
 
-def holdings(cluster: ChaosCluster) -> dict[str, tuple[int, int]]:
+def resource_counts(cluster: ChaosCluster) -> dict[str, tuple[int, int]]:
     """How many descriptors and threads each node has."""
     found = {}
     for node_id in cluster.node_ids:
@@ -99,7 +99,7 @@ def holdings(cluster: ChaosCluster) -> dict[str, tuple[int, int]]:
     return found
 
 
-def leftovers(cluster: ChaosCluster, before: dict[str, tuple[int, int]]) -> list[str]:
+def leaked_resources(cluster: ChaosCluster, before: dict[str, tuple[int, int]]) -> list[str]:
     """The nodes that still hold more than any node did before the clients came."""
     handles_max = max(handles for handles, _ in before.values()) + HANDLES_MORE_MAX
     threads_max = max(threads for _, threads in before.values()) + THREADS_MORE_MAX
@@ -108,7 +108,7 @@ def leftovers(cluster: ChaosCluster, before: dict[str, tuple[int, int]]) -> list
         return [
             f"{node_id} holds {handles} descriptors (at most {handles_max} expected) and "
             f"{threads} threads ({threads_max})"
-            for node_id, (handles, threads) in holdings(cluster).items()
+            for node_id, (handles, threads) in resource_counts(cluster).items()
             if handles > handles_max or threads > threads_max
         ]
 
@@ -117,12 +117,12 @@ def leftovers(cluster: ChaosCluster, before: dict[str, tuple[int, int]]) -> list
     return too_much()
 
 
-def trouble_in_logs(cluster: ChaosCluster, expected: Sequence[str]) -> list[str]:
+def unexpected_log_errors(cluster: ChaosCluster, expected: Sequence[str]) -> list[str]:
     """The errors and tracebacks in the nodes' logs that the faults do not explain."""
     found = []
     for path in sorted(cluster.manager.data_dir.glob("*.log")):
         for number, line in enumerate(path.read_text(errors="replace").splitlines(), start=1):
-            if _TROUBLE.search(line) and not any(
+            if _ERROR_LINE.search(line) and not any(
                 word in line for word in (*ALWAYS_EXPECTED, *expected)
             ):
                 found.append(f"{path.name}:{number}: {line}")
@@ -141,7 +141,7 @@ def run(
     server_script: Path | None = None,
     programs: Mapping[str, Sequence[object]] = MappingProxyType({}),
 ) -> Result:
-    """Run one class of faults, heal the cluster, and judge. Leaves nothing running.
+    """Run one fault class, heal the cluster, and check the results. Leaves nothing running.
 
     ``programs`` are further clients: see ``PlainClients``.
     """
@@ -155,21 +155,21 @@ def run(
         witness=fault.witness,
         server_script=server_script or fault.server_script,
     )
-    notes = Notes()
+    notes = Observations()
     stage = Stage(cluster, network, seed, until=0.0)
     try:
         cluster.heal()
         _run(fault, seconds, stage, PlainClients(cluster, notes, seed, programs), result)
     except CannotTestError as error:
-        result.doubts.append(str(error))
+        result.inconclusive.append(str(error))
     except KeyboardInterrupt:
-        result.doubts.append(INTERRUPTED)
+        result.inconclusive.append(INTERRUPTED)
     except Exception as error:  # noqa: BLE001 - whatever it is, this run is no pass
         result.problems.append("".join(traceback.format_exception(error)))
     finally:
         network.heal()
         if result.exit_status:
-            result.kept = keep(cluster, notes, stage, result)
+            result.kept = save_artifacts(cluster, notes, stage, result)
         stop(cluster, remove=not result.exit_status)
         network.close()
     return result
@@ -179,13 +179,13 @@ def _run(
     fault: FaultClass, seconds: float, stage: Stage, plain: PlainClients, result: Result
 ) -> None:
     cluster, notes = stage.cluster, plain.notes
-    before = holdings(cluster)
+    before = resource_counts(cluster)
     others = [kind(cluster.full_addresses, notes, result.seed) for kind in WORKLOADS]
     load = Load(notes, [*others, plain, Workers(cluster, notes, result.seed)])
 
     def enough() -> bool:
         is_late = time.monotonic() > stage.until + LONGER_MAX * seconds
-        return is_late or not too_little(load, notes, seconds)
+        return is_late or not undersampled_kinds(load, notes, seconds)
 
     with TermWatch(cluster) as watch:
         with load:
@@ -196,17 +196,17 @@ def _run(
             ended = time.monotonic()
             time.sleep(QUIET_S)
         cluster.heal()
-        cluster.in_step()
+        cluster.await_in_sync()
     with cluster.client() as final:
         problems = load.check(final)
     result.counts = notes.counts
     moments = [began, *sorted(at for at in notes.answered if began < at < ended), ended]
     result.longest_s = max(later - earlier for earlier, later in itertools.pairwise(moments))
-    result.doubts = [p for p in problems if "undecided:" in p]
+    result.inconclusive = [p for p in problems if "undecided:" in p]
     result.problems += [p for p in problems if "undecided:" not in p]
     result.problems += watch.problems()
-    result.problems += leftovers(cluster, before)
-    result.problems += trouble_in_logs(cluster, fault.expected)
+    result.problems += leaked_resources(cluster, before)
+    result.problems += unexpected_log_errors(cluster, fault.expected)
     result.problems += [
         f"a client got {code}, which no fault can cause: {text}"
         for code, text in notes.refusals.items()
@@ -216,25 +216,27 @@ def _run(
         result.problems.append(
             f"no client had an answer for {result.longest_s:.1f} s; the limit is {fault.pause_s_max:g} s"
         )
-    result.doubts += too_little(load, notes, seconds)
-    result.doubts += result.rounds.doubts()
+    result.inconclusive += undersampled_kinds(load, notes, seconds)
+    result.inconclusive += result.rounds.inconclusive()
 
 
-def too_little(load: Load, notes: Notes, seconds: float) -> list[str]:
+def undersampled_kinds(load: Load, notes: Observations, seconds: float) -> list[str]:
     """The kinds of requests that got too few answers for a run of this length."""
-    lacking = load.lacking(seconds)
+    lacking = load.undersampled_kinds(seconds)
     if notes.counts["ok"] < OPERATIONS_PER_S_MIN * seconds:
         lacking.append(f"too little traffic: {notes.counts}")
     return lacking
 
 
-def keep(cluster: ChaosCluster, notes: Notes, stage: Stage, result: Result) -> Path:
+def save_artifacts(
+    cluster: ChaosCluster, notes: Observations, stage: Stage, result: Result
+) -> Path:
     """Write down what happened, beside the nodes' logs; returns the directory."""
     lines = (json.dumps(asdict(operation)) for operation in notes.operations)
     (cluster.directory / "history.jsonl").write_text("".join(f"{line}\n" for line in lines))
-    faults = (f"{at:.6f} {what}\n" for at, what in stage.told)
+    faults = (f"{at:.6f} {what}\n" for at, what in stage.events)
     (cluster.directory / "faults.txt").write_text("".join(faults))
-    told = "\n".join([*result.problems, *result.doubts])
+    told = "\n".join([*result.problems, *result.inconclusive])
     (cluster.directory / "verdict.txt").write_text(f"{result.name} seed={result.seed}\n{told}\n")
     return cluster.directory
 
@@ -252,7 +254,7 @@ def stop(cluster: ChaosCluster, *, remove: bool) -> None:
 # ---- Command line ------------------------------------------------------------------------------
 
 
-def described(fault: FaultClass) -> str:
+def describe(fault: FaultClass) -> str:
     """The rounds of a class, one line each."""
     texts = [(one.__doc__ or one.__name__).partition("\n")[0] for one in fault.rounds]
     return "\n".join([f"{fault.name}:", *(f"  {text}" for text in texts)])
@@ -277,7 +279,7 @@ def main(argv: Sequence[str]) -> int:
     parser = _parser()
     options = parser.parse_args(argv)
     if options.list:
-        print("\n".join(map(described, CLASSES)))
+        print("\n".join(map(describe, CLASSES)))
         return 0
     wanted = [name.strip() for name in options.names.split(",")]
     known = {fault.name: fault for fault in CLASSES}
@@ -305,10 +307,10 @@ def _run_all(
         statuses.add(result.exit_status)
         print(f"  {result.verdict}: {result.counts}, longest pause {result.longest_s:.2f} s")
         print(f"  {result.rounds}", flush=True)
-        for text in (*result.problems, *result.doubts):
+        for text in (*result.problems, *result.inconclusive):
             print(f"  {text}")
         if result.kept:
             print(f"  its histories and the nodes' directories are in {result.kept}")
-        if INTERRUPTED in result.doubts:
+        if INTERRUPTED in result.inconclusive:
             return EXIT_INTERRUPTED
     return next((s for s in (EXIT_FAILED, EXIT_INVALID) if s in statuses), 0)

@@ -1,4 +1,4 @@
-"""The stage for a round of chaos: a cluster, and the network between its nodes and clients.
+"""The context of a chaos round: a cluster, and the network between its nodes and clients.
 
 A round is a function that takes a ``Stage`` and makes something fail. The rounds are in
 ``faults.py`` (processes, links, clients), ``disks.py``, ``members.py`` and ``witness.py``;
@@ -32,15 +32,15 @@ import psutil
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.settings.address import Address
-from tests.chaos.links import OUTSIDE, Link, Network, Weather
+from tests.chaos.links import OUTSIDE, Link, LinkConditions, Network
 from tests.crash_points.failpoint_server import DISK
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Answer, Cluster
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Answer, Cluster
 
 ELECTION_TIMEOUT_S: Final = 1.0
 # A client may notice the end of a process before the test does, or read an answer after a break.
 NOTICED_WITHIN_S: Final = 2.0
-CUT: Final = Weather(cut=True)
-BAD: Final = Weather(delay_s=0.02, jitter_s=0.015, lose=0.02, repeat=0.02)
+CUT: Final = LinkConditions(cut=True)
+BAD: Final = LinkConditions(delay_s=0.02, jitter_s=0.015, lose=0.02, repeat=0.02)
 
 
 class CannotTestError(Exception):
@@ -52,8 +52,8 @@ class NotDoneError(Exception):
 
 
 @dataclass
-class Life:
-    """A node's process: when it was there, by the monotonic clock."""
+class ProcessLifetime:
+    """When a node's process was running, by the monotonic clock."""
 
     port: int  # for clients
     began_s: float
@@ -81,7 +81,7 @@ class ChaosCluster(Cluster):
         server_script: Path = SERVER_SCRIPT,
     ) -> None:
         self._network = network
-        self._lives: list[Life] = []
+        self._lives: list[ProcessLifetime] = []
         super().__init__(*SHORT_TIMERS, f"--advertise-host={OUTSIDE}", *server_args, nodes=nodes)
         self.manager = ClusterManager(
             nodes,
@@ -92,8 +92,8 @@ class ChaosCluster(Cluster):
             spawn=self._spawn,
             server_script=server_script,
         )
-        self._disk_troubles = self.directory / "disk-troubles"  # for ``FAILPOINT_SERVER``
-        self._disk_troubles.mkdir()
+        self._disk_faults = self.directory / "disk-troubles"  # for ``FAILPOINT_SERVER``
+        self._disk_faults.mkdir()
 
     def _spawn(
         self, command: Sequence[str], *, env: Mapping[str, str], **more: Any
@@ -101,8 +101,8 @@ class ChaosCluster(Cluster):
         flags = dict(w.removeprefix("--").split("=", 1) for w in command if "=" in w)
         node_id = flags["node-id"]
         self._network.serve(node_id, int(flags["port"]), int(flags["peer-port"]))
-        env = {**env, DISK: str(self._disk_troubles)}
-        life = Life(int(flags["port"]), time.monotonic())
+        env = {**env, DISK: str(self._disk_faults)}
+        life = ProcessLifetime(int(flags["port"]), time.monotonic())
         self._lives.append(life)
         process = psutil.Popen(command, env=env, **more)
         threading.Thread(target=life.watch, args=(process.pid,), name="life", daemon=True).start()
@@ -113,8 +113,8 @@ class ChaosCluster(Cluster):
         """Where clients find the nodes that have data."""
         return [node.address for node in self.manager.nodes if not node.witness]
 
-    def was_there(self, port: int, since_s: float, until_s: float) -> bool:
-        """Whether clients at this port had one process, and a network, from then until then."""
+    def was_reachable(self, port: int, since_s: float, until_s: float) -> bool:
+        """Whether one process served this port, over a working network, for the whole interval."""
         until_s += NOTICED_WITHIN_S
         return any(
             life.port == port and life.began_s <= since_s and until_s < life.ended_s
@@ -125,7 +125,7 @@ class ChaosCluster(Cluster):
 
     def hangs(self, process: psutil.Process) -> Path:
         """While this file exists, the process waits for its disk."""
-        return self._disk_troubles / str(process.pid)
+        return self._disk_faults / str(process.pid)
 
     @contextlib.contextmanager
     def disk_is(self, how: str, node_id: str) -> Iterator[None]:
@@ -141,7 +141,7 @@ class ChaosCluster(Cluster):
 
     def address(self, node_id: str) -> Address:
         """The address at which the test itself asks a node, past the network that misbehaves."""
-        return self.manager.node(node_id).reached_at
+        return self.manager.node(node_id).local_address
 
     def status(self, node_id: str) -> Answer | None:
         with contextlib.suppress(ManagerError, ValueError):  # the cluster has no such node now
@@ -157,28 +157,28 @@ class Stage:
         self.network = network
         self.rng = random.Random(seed)
         self.until = until  # when the run ends, by the monotonic clock
-        self.told: list[tuple[float, str]] = []  # what was done, and when
+        self.events: list[tuple[float, str]] = []  # what was done, and when
 
-    def tell(self, what: str) -> None:
-        """Note what is done now. If the run fails, somebody will want to read it."""
-        self.told.append((time.monotonic(), what))
+    def record_event(self, what: str) -> None:
+        """Record what is done now, for the report of a failed run."""
+        self.events.append((time.monotonic(), what))
 
     def hold(self, low_s: float, high_s: float) -> None:
         """Wait for a while, but hardly longer than the run."""
         left_s = max(0.5, self.until - time.monotonic())
         time.sleep(min(self.rng.uniform(low_s, high_s), left_s))
 
-    def one(self, node_ids: Sequence[str]) -> str:
+    def pick(self, node_ids: Sequence[str]) -> str:
         return self.rng.choice(node_ids)
 
-    def weather(self, what: str, links: Iterable[Link], weather: Weather) -> None:
+    def set_conditions(self, what: str, links: Iterable[Link], conditions: LinkConditions) -> None:
         links = list(links)
-        self.tell(f"{what}: {' '.join('->'.join(link) for link in links)}")
-        self.network.change(links, weather)
+        self.record_event(f"{what}: {' '.join('->'.join(link) for link in links)}")
+        self.network.change(links, conditions)
 
     def heal(self) -> None:
-        """Mend all links, and wait until all nodes vote and have caught up. Raises ManagerError."""
-        self.tell("heal")
+        """Restore all links, and wait until all nodes vote and have caught up. Raises ManagerError."""
+        self.record_event("heal")
         self.network.heal()
         self.cluster.heal()
 
@@ -197,7 +197,9 @@ class Stage:
         return self.between(self.cluster.node_ids, self.cluster.node_ids)
 
 
-def end(cluster: Cluster, node_ids: Iterable[str], how: Callable[[psutil.Process], None]) -> None:
+def end_processes(
+    cluster: Cluster, node_ids: Iterable[str], how: Callable[[psutil.Process], None]
+) -> None:
     """End these nodes at the same moment, and wait until their processes are gone."""
     processes = [p for p in map(cluster.process, node_ids) if p is not None]
     for process in processes:
@@ -205,13 +207,13 @@ def end(cluster: Cluster, node_ids: Iterable[str], how: Callable[[psutil.Process
 
     # psutil waits for the exit itself. Until then a process may still hold its files and ports,
     # even if its command line is gone.
-    _, alive = psutil.wait_procs(processes, timeout=PATIENCE_S)
+    _, alive = psutil.wait_procs(processes, timeout=WAIT_TIMEOUT_S)
     assert not alive, f"still there: {alive}"
 
 
 @dataclass(frozen=True, slots=True)
 class FaultClass:
-    """A kind of trouble, and the cluster in which it happens."""
+    """A kind of fault, and the cluster in which it is injected."""
 
     name: str
     rounds: tuple[Callable[[Stage], None], ...]
@@ -242,7 +244,7 @@ class Rounds:
         ]
         return "; ".join(parts)
 
-    def doubts(self) -> list[str]:
+    def inconclusive(self) -> list[str]:
         """Why these rounds are too few to prove anything."""
         if not self.done:
             return ["nothing failed"]
@@ -270,11 +272,11 @@ def repeat(fault: FaultClass, stage: Stage, enough: Callable[[], bool]) -> Round
         one = deck.pop()
         kinds_left -= 1
         if fault.is_mixed and stage.rng.random() < 0.5:
-            stage.weather("bad weather", stage.all_links(), BAD)
+            stage.set_conditions("bad weather", stage.all_links(), BAD)
         try:
             one(stage)
         except NotDoneError as error:
-            stage.tell(f"it came to nothing: {error}")
+            stage.record_event(f"it came to nothing: {error}")
             rounds.undone[one.__name__] += 1
         else:
             rounds.done[one.__name__] += 1

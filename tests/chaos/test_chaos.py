@@ -1,5 +1,4 @@
-"""Short chaos runs, the proof that a broken store does not pass them, and the network that they
-use.
+"""Short chaos runs, evidence that a broken store fails them, and tests of their network proxy.
 
 ``make chaos`` has the long runs. Here six classes of faults get ten seconds each, or as long as it
 takes to play each round once.
@@ -27,16 +26,16 @@ from kvstore.settings.address import Address
 from raft.transport.frames import Hello, encode_handshake
 from tests.chaos import runner, workloads
 from tests.chaos.classes import CLASSES
-from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, Network, Weather
+from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, LinkConditions, Network
 from tests.chaos.members import transfer_unheard
 from tests.chaos.plain import CHANGED, MAJORITY_S, Call, PlainClients, wrong_counts
 from tests.chaos.runner import Result, run
 from tests.chaos.stage import CUT, ChaosCluster, FaultClass, Rounds, Stage
 from tests.chaos.workers import Workers
-from tests.chaos.workloads import Notes, Queues, StaleReads
+from tests.chaos.workloads import Observations, Queues, StaleReads
 from tests.mutants.runner import apply
 from tests.mutants.table import READS_WITHOUT_A_LEASE, Mutant
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import copy_program
 
 SMOKE = ("kill", "pause", "partition", "snapshot", "transfer", "witness")
@@ -48,21 +47,21 @@ SEED = 7
 T = TypeVar("T")
 
 
-def told(result: Result) -> str:
-    return "\n".join([f"kept in {result.kept}", *result.problems, *result.doubts])
+def format_result(result: Result) -> str:
+    return "\n".join([f"kept in {result.kept}", *result.problems, *result.inconclusive])
 
 
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMOKE)
-def test_cluster_when_chaos_reigns_then_clients_see_one_store(name: str) -> None:
+def test_cluster_when_faults_are_injected_then_clients_see_one_store(name: str) -> None:
     """There is an explanation for every answer, and no acknowledged write is lost."""
     (fault,) = (fault for fault in CLASSES if fault.name == name)
 
     # How long clients wait is judged by `make chaos`, which has the machine for itself.
-    result = run(replace(fault, pause_s_max=PATIENCE_S), SMOKE_S, SEED)
+    result = run(replace(fault, pause_s_max=WAIT_TIMEOUT_S), SMOKE_S, SEED)
 
-    assert result.verdict == "passed", told(result)
+    assert result.verdict == "passed", format_result(result)
 
 
 # ---- What must not pass ------------------------------------------------------------------------
@@ -74,7 +73,7 @@ def cut_off_primary(stage: Stage) -> None:
     def cut() -> str | None:
         """The node that led when it was cut off. On a busy machine another one may lead by then."""
         primary = cluster.primary()
-        stage.weather("cut", stage.both_ways([primary], cluster.node_ids), CUT)
+        stage.set_conditions("cut", stage.both_ways([primary], cluster.node_ids), CUT)
         if (cluster.status(primary) or {}).get("role") == "PRIMARY":
             return primary
         stage.heal()
@@ -84,14 +83,14 @@ def cut_off_primary(stage: Stage) -> None:
     cluster.primary(among=cluster.others(primary))
 
 
-def does_not_pass(fault: FaultClass, verdict: str = "FAILED", **options: Any) -> Result:
-    """Run it, and see that it says so and keeps what is known. Then remove that."""
+def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any) -> Result:
+    """Check that the run reports the verdict and keeps its artifacts. Then remove them."""
     for seconds in BROKEN_S:
         result = run(fault, seconds, SEED, **options)
         if result.verdict != "passed":
             break
 
-    assert result.verdict == verdict, told(result)
+    assert result.verdict == verdict, format_result(result)
     assert result.exit_status == {"FAILED": 1, "INVALID": 2}[verdict]
     assert result.kept is not None
     assert (result.kept / "verdict.txt").read_text().count("\n") > 1
@@ -120,13 +119,15 @@ def test_store_that_loses_writes_or_shows_old_ones_does_not_pass(
     if mutant is not None:
         apply(mutant, tmp_path)
 
-    result = does_not_pass(
+    result = assert_run_fails(
         fault, server_args=server_args, server_script=tmp_path / SERVER_SCRIPT.name
     )
 
     # And not because a node did not start, or the test itself failed.
     words = ("not linearizable", "lost", "acknowledged before")
-    assert any(word in problem for word in words for problem in result.problems), told(result)
+    assert any(word in problem for word in words for problem in result.problems), format_result(
+        result
+    )
 
 
 @pytest.mark.cluster
@@ -135,12 +136,12 @@ def test_run_in_which_a_refusal_has_no_cause_does_not_pass() -> None:
     """An error that nothing explains fails the run: here no fault takes memory."""
     fault = FaultClass("nothing", (nothing,), nodes=1)
 
-    result = does_not_pass(fault, server_args=("--max-memory", "32KiB"))
+    result = assert_run_fails(fault, server_args=("--max-memory", "32KiB"))
 
     assert any("got OUT_OF_MEMORY" in problem for problem in result.problems)
 
 
-class Primary:
+class FakePrimary:
     """Stands for a client's connection, and gives the same reply to everything."""
 
     def __init__(self, reply: Reply) -> None:
@@ -156,8 +157,8 @@ def test_read_that_is_older_than_an_acknowledged_write_is_noticed(
     monkeypatch: pytest.MonkeyPatch, reply: Reply, count: int
 ) -> None:
     """While the workload runs, and in the end."""
-    monkeypatch.setattr(workloads, "RespConnection", lambda *_, **__: Primary(reply))
-    notes = Notes()
+    monkeypatch.setattr(workloads, "RespConnection", lambda *_, **__: FakePrimary(reply))
+    notes = Observations()
     stale = StaleReads([NOBODY], notes, SEED)
     stale._acknowledged = 5
     stale._hunter(NOBODY, is_readonly=False)()
@@ -165,7 +166,7 @@ def test_read_that_is_older_than_an_acknowledged_write_is_noticed(
     assert notes.done["stale reads: reads"] == 1
     assert len(notes.problems) == count
     assert all("5 was acknowledged before" in problem for problem in notes.problems)
-    assert len(stale.check(cast("KVStoreClient", Primary(reply)))) == count
+    assert len(stale.check(cast("KVStoreClient", FakePrimary(reply)))) == count
 
 
 @pytest.mark.parametrize(
@@ -183,7 +184,7 @@ def test_job_that_is_lost_or_comes_twice_is_noticed(
     queue: list[int], done: list[int], tickets: list[int], problem: str
 ) -> None:
     """Three jobs were pushed, the first ticket was drawn, and one draw has no answer."""
-    queues = Queues([NOBODY], Notes(), SEED)
+    queues = Queues([NOBODY], Observations(), SEED)
     queues._pushed, queues._ticketed = [1, 2, 3], {1, 2, 3}
     queues._drawn, queues._unknown_draws = [1], 1
     held = {"queue": queue, "done": done, "tickets": tickets}
@@ -235,7 +236,7 @@ def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
 ) -> None:
     """The call itself took a tenth of a second: others had waited before it, or none."""
     cluster = SimpleNamespace(full_addresses=[NOBODY], was_there=lambda *_: was_there)
-    plain = PlainClients(cast("ChaosCluster", cluster), Notes(), SEED, {})
+    plain = PlainClients(cast("ChaosCluster", cluster), Observations(), SEED, {})
     ended_s = 1.0 + after_s
     call = Call(str(NOBODY), "increment", "key", 1.0, ended_s - 0.1, ended_s, error, True)
 
@@ -244,9 +245,9 @@ def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
 
 @pytest.mark.parametrize("was_there", [True, False])
 def test_task_when_lost_or_done_twice_then_it_is_noticed(was_there: bool) -> None:
-    """A second time has a reason if the first node ended."""
+    """A second delivery is justified if the first node exited."""
     cluster = SimpleNamespace(full_addresses=[NOBODY], was_there=lambda *_: was_there)
-    workers = Workers(cast("ChaosCluster", cluster), Notes(), SEED)
+    workers = Workers(cast("ChaosCluster", cluster), Observations(), SEED)
     workers.pushed |= {"done", "waits", "lost", "twice"}
     workers.got |= {"done": [(1, 0.0)], "twice": [(1, 0.0), (2, 5.0)]}
     final = cast("KVStoreClient", SimpleNamespace(execute=lambda *_: [b"waits"]))
@@ -270,9 +271,9 @@ def test_run_in_which_one_workload_did_nothing_is_invalid(monkeypatch: pytest.Mo
     monkeypatch.setattr(StaleReads, "_hunter", asleep)
     monkeypatch.setattr(runner, "LONGER_MAX", 1)
 
-    result = does_not_pass(FaultClass("nothing", (nothing,), nodes=1), "INVALID")
+    result = assert_run_fails(FaultClass("nothing", (nothing,), nodes=1), "INVALID")
 
-    assert [doubt.partition(" were")[0] for doubt in result.doubts] == [
+    assert [doubt.partition(" were")[0] for doubt in result.inconclusive] == [
         "too little traffic: 0 reads of stale reads"
     ]
 
@@ -282,7 +283,7 @@ def test_run_in_which_one_workload_did_nothing_is_invalid(monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("error", "verdict"), [(ZeroDivisionError, "FAILED"), (KeyboardInterrupt, "INVALID")]
 )
-def test_run_when_it_does_not_come_to_its_end_then_what_is_known_is_kept(
+def test_run_when_it_is_aborted_then_its_artifacts_are_kept(
     error: type[BaseException], verdict: str
 ) -> None:
     """A mistake in the test may hide one in the store."""
@@ -290,7 +291,7 @@ def test_run_when_it_does_not_come_to_its_end_then_what_is_known_is_kept(
     def broken(stage: Stage) -> None:
         raise error
 
-    does_not_pass(FaultClass("broken", (broken,), nodes=1), verdict)
+    assert_run_fails(FaultClass("broken", (broken,), nodes=1), verdict)
 
 
 @pytest.mark.parametrize(
@@ -303,10 +304,10 @@ def test_run_when_it_does_not_come_to_its_end_then_what_is_known_is_kept(
         ({}, {"a": 1}, 1),
     ],
 )
-def test_rounds_when_too_few_took_effect_then_they_are_doubted(
+def test_rounds_when_too_few_took_effect_then_the_run_is_inconclusive(
     done: dict[str, int], undone: dict[str, int], doubts: int
 ) -> None:
-    assert len(Rounds(Counter(done), Counter(undone)).doubts()) == doubts
+    assert len(Rounds(Counter(done), Counter(undone)).inconclusive()) == doubts
 
 
 # ---- The network -------------------------------------------------------------------------------
@@ -320,9 +321,9 @@ class Echo:
         self.accepted: list[socket.socket] = []
 
     def accept(self) -> socket.socket:
-        self.listener.settimeout(PATIENCE_S)
+        self.listener.settimeout(WAIT_TIMEOUT_S)
         sock, _ = self.listener.accept()
-        sock.settimeout(PATIENCE_S)
+        sock.settimeout(WAIT_TIMEOUT_S)
         self.accepted.append(sock)
         return sock
 
@@ -334,7 +335,7 @@ class Echo:
 PEER_PORT_OFFSET = 10_000
 
 
-class Place:
+class OneNodeNetwork:
     """A network with one node behind it."""
 
     def __init__(self, stack: ExitStack) -> None:
@@ -351,7 +352,7 @@ class Place:
     def dial(self, port: int) -> socket.socket:
         def connected() -> socket.socket | None:
             try:
-                return socket.create_connection((OUTSIDE, port), timeout=PATIENCE_S)
+                return socket.create_connection((OUTSIDE, port), timeout=WAIT_TIMEOUT_S)
             except ConnectionRefusedError:
                 return None
 
@@ -365,11 +366,11 @@ class Place:
         for byte in frame:  # however it comes
             caller.sendall(bytes([byte]))
         callee = self.peers.accept()
-        assert exactly(callee, len(frame)) == frame
+        assert recv_exactly(callee, len(frame)) == frame
         return caller, callee
 
 
-def exactly(sock: socket.socket, count: int) -> bytes:
+def recv_exactly(sock: socket.socket, count: int) -> bytes:
     data = b""
     while len(data) < count and (piece := sock.recv(count - len(data))):
         data += piece
@@ -381,26 +382,26 @@ def frame_of(data: bytes) -> bytes:
 
 
 @pytest.fixture
-def place() -> Iterator[Place]:
+def place() -> Iterator[OneNodeNetwork]:
     """A network with one node behind it, which is called b."""
     with ExitStack() as stack:
-        yield Place(stack)
+        yield OneNodeNetwork(stack)
 
 
-def test_network_when_frames_are_lost_then_whole_ones(place: Place) -> None:
+def test_network_when_frames_are_lost_then_whole_ones(place: OneNodeNetwork) -> None:
     caller, callee = place.link("a")
 
-    place.network.change([("a", "b")], Weather(lose=1.0))
+    place.network.change([("a", "b")], LinkConditions(lose=1.0))
     caller.sendall(frame_of(b"lost") + frame_of(b"cut")[:5])
     for _ in range(2):  # at the second call, the network has carried all that it had at the first
-        place.network.change([], Weather())
-    place.network.change([("a", "b")], Weather(repeat=1.0))
+        place.network.change([], LinkConditions())
+    place.network.change([("a", "b")], LinkConditions(repeat=1.0))
     caller.sendall(b"ut")
 
-    assert exactly(callee, 14) == frame_of(b"cut") * 2
+    assert recv_exactly(callee, 14) == frame_of(b"cut") * 2
 
 
-def test_network_when_connections_are_reset_then_both_ends_see_that(place: Place) -> None:
+def test_network_when_connections_are_reset_then_both_ends_see_that(place: OneNodeNetwork) -> None:
     ends = place.dial(place.port), place.node.accept()
 
     place.network.reset(lambda link: link == (CLIENT, "b"))
@@ -410,7 +411,7 @@ def test_network_when_connections_are_reset_then_both_ends_see_that(place: Place
             end.recv(1)
 
 
-def test_network_when_a_node_is_refused_then_only_clients_reach_it(place: Place) -> None:
+def test_network_when_a_node_is_refused_then_only_clients_reach_it(place: OneNodeNetwork) -> None:
     peers = place.link("a")
     client = place.dial(place.port), place.node.accept()
 
@@ -420,9 +421,9 @@ def test_network_when_a_node_is_refused_then_only_clients_reach_it(place: Place)
         with pytest.raises(ConnectionResetError):
             end.recv(1)
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((OUTSIDE, place.port + PEER_PORT_OFFSET), timeout=PATIENCE_S)
+        socket.create_connection((OUTSIDE, place.port + PEER_PORT_OFFSET), timeout=WAIT_TIMEOUT_S)
     client[0].sendall(b"x")
-    assert exactly(client[1], 1) == b"x"
+    assert recv_exactly(client[1], 1) == b"x"
 
     place.network.refuse("a")
     caller = place.dial(place.port + PEER_PORT_OFFSET)
@@ -434,7 +435,9 @@ def test_network_when_a_node_is_refused_then_only_clients_reach_it(place: Place)
     place.link("a")
 
 
-def test_network_when_the_node_is_gone_then_it_refuses_until_it_is_back(place: Place) -> None:
+def test_network_when_the_node_is_gone_then_it_refuses_until_it_is_back(
+    place: OneNodeNetwork,
+) -> None:
     """By that, a peer knows that the node's process has died."""
     place.dial(place.port)
     place.node.accept()
@@ -442,11 +445,11 @@ def test_network_when_the_node_is_gone_then_it_refuses_until_it_is_back(place: P
     with pytest.raises(ConnectionResetError):
         place.dial(place.port).recv(1)
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((OUTSIDE, place.port), timeout=PATIENCE_S)
+        socket.create_connection((OUTSIDE, place.port), timeout=WAIT_TIMEOUT_S)
 
     place.node = Echo(place.port)
     place.stack.callback(place.node.close)
 
     client = place.dial(place.port)
     client.sendall(b"x")
-    assert exactly(place.node.accept(), 1) == b"x"
+    assert recv_exactly(place.node.accept(), 1) == b"x"

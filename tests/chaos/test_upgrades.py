@@ -19,7 +19,7 @@ from kvstore.version import PROGRAM
 from tests.chaos.links import INSIDE, Network
 from tests.chaos.plain import PlainClients
 from tests.chaos.stage import ChaosCluster
-from tests.chaos.workloads import Load, Notes
+from tests.chaos.workloads import Load, Observations
 from tests.support.cluster import SHORT_TIMERS, Process, ask
 from tests.support.older_server import older_program
 
@@ -50,7 +50,7 @@ with KVStoreClient(sys.argv[2:], timeout_s=30) as client:
 
 
 def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -> None:
-    """Wait until clients have had that many more answers, in each way."""
+    """Wait until clients have had that many more replies, of each request kind."""
     done = plain.notes.done
     kinds = [f"{plain.name}: {kind}" for kind in plain.kinds]
     goals = {kind: done[kind] + count for kind in kinds}
@@ -64,11 +64,11 @@ def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -
 def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_node_serves(
     tmp_path: Path,
 ) -> None:
-    """Until all members know the new way, secondaries send clients to the primary. Then none does."""
+    """Until all members support forwarding, secondaries redirect clients to the primary."""
     older = older_program(tmp_path, RELEASE)
     network = Network(SEED)
     cluster = ChaosCluster(network, nodes=3, server_script=older)
-    notes = Notes()
+    notes = Observations()
     programs = {"older-client": (sys.executable, "-c", OLDER_CLIENT, older.parent)}
     plain = PlainClients(cluster, notes, SEED, programs)
     await_more = partial(await_answers, cluster, plain)
@@ -96,7 +96,7 @@ def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_no
             cluster.kill(cluster.primary())
             await_more()
             cluster.heal()
-        cluster.in_step()
+        cluster.await_in_sync()
         with cluster.client() as final:
             assert load.check(final) == []
     finally:
@@ -114,7 +114,7 @@ def test_witness_when_started_before_the_upgrade_then_it_waits_and_later_replace
         network = stack.enter_context(closing(Network(SEED)))
         older = older_program(tmp_path, "0.5.0")
         cluster = stack.enter_context(ChaosCluster(network, nodes=3, server_script=older))
-        plain = PlainClients(cluster, Notes(), SEED, {})
+        plain = PlainClients(cluster, Observations(), SEED, {})
         plain.addresses = plain.addresses[:2]  # node3 will leave
         await_more = partial(await_answers, cluster, plain, 5)
         (port,) = free_ports(1)
@@ -150,6 +150,6 @@ def test_witness_when_started_before_the_upgrade_then_it_waits_and_later_replace
             await_voters(3)
             witness.popen.kill()
             await_more()
-        cluster.in_step()
+        cluster.await_in_sync()
         with cluster.client() as final:
             assert load.check(final) == []

@@ -19,7 +19,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 import kv_store_server
 from raft.storage import wal
-from tests.crash_points.failpoint_server import DISK, trouble_disk
+from tests.crash_points.failpoint_server import DISK, inject_disk_faults
 
 # About an SD card.
 SLOW_WRITE_S: Final = 0.02
@@ -28,7 +28,7 @@ SLOW_BYTES_PER_S: Final = 20_000_000
 Write = Callable[[int, bytes, int], int]
 
 
-def troubled(write: Write, directory: Path) -> Write:
+def with_disk_faults(write: Write, directory: Path) -> Write:
     slow, full = (directory / f"{os.getpid()}.{word}" for word in ("slow", "full"))
 
     def write_badly(fd: int, data: bytes, offset: int) -> int:
@@ -43,11 +43,11 @@ def troubled(write: Write, directory: Path) -> Write:
 
 def main() -> int:
     directory = Path(os.environ[DISK])
-    trouble_disk(directory)
+    inject_disk_faults(directory)
     disk = vars(wal)["system_disk"](directory)
-    disk = replace(disk, pwrite=troubled(disk.pwrite, directory))
+    disk = replace(disk, pwrite=with_disk_faults(disk.pwrite, directory))
     if disk.pwrite_durably is not None:
-        disk = replace(disk, pwrite_durably=troubled(disk.pwrite_durably, directory))
+        disk = replace(disk, pwrite_durably=with_disk_faults(disk.pwrite_durably, directory))
     vars(wal)["system_disk"] = lambda _directory: disk
     return kv_store_server.main()
 

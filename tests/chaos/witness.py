@@ -1,4 +1,4 @@
-"""Rounds of chaos for two full nodes and a witness. They also judge whether writes go on.
+"""Chaos rounds for two full nodes and a witness. They also check that writes continue.
 
 ``tests/chaos/stage.py`` says what a round is, and what it may do.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from tests.chaos.disks import FILLERS, behind, fall_behind, wipe
-from tests.chaos.links import FAIR
+from tests.chaos.links import HEALTHY
 from tests.chaos.stage import CUT, NotDoneError, Stage
 
 WITNESS: Final = "node3"
@@ -23,7 +23,7 @@ def _full_nodes(stage: Stage) -> tuple[str, str]:
 
 
 def _kill_and_write(stage: Stage, victim: str) -> None:
-    stage.tell(f"kill {victim}")
+    stage.record_event(f"kill {victim}")
     stage.cluster.kill(victim)
     with stage.cluster.client() as client:
         client.set("without", victim)
@@ -41,7 +41,7 @@ def bridged(stage: Stage) -> None:
     """The primary dies while only the witness has its newest writes, and writes go on."""
     cluster = stage.cluster
     primary, secondary = _full_nodes(stage)
-    stage.weather("cut", stage.both_ways([primary], [secondary]), CUT)
+    stage.set_conditions("cut", stage.both_ways([primary], [secondary]), CUT)
 
     def has_missed() -> bool:
         ahead, other = cluster.status(WITNESS), cluster.status(secondary)
@@ -60,10 +60,10 @@ def stranded(stage: Stage) -> None:
     cluster = stage.cluster
     primary, secondary = _full_nodes(stage)
     fall_behind(stage, secondary, log_of="WITNESS")
-    stage.tell(f"kill {primary}")
+    stage.record_event(f"kill {primary}")
     cluster.kill(primary)
     # What the primary has sent stays in its link.
-    stage.weather("mended", stage.both_ways([secondary], [WITNESS]), FAIR)
+    stage.set_conditions("mended", stage.both_ways([secondary], [WITNESS]), HEALTHY)
 
     def both_name_it() -> bool:
         told = [(cluster.status(each) or {}).get("trouble") for each in (secondary, WITNESS)]

@@ -1,8 +1,8 @@
-"""Workers that wait for tasks, each at a node of its own.
+"""Workers that block on a task queue, each at a node of its own.
 
 Rule 1: like all ``PlainClients``, they notice only what happens to their own node.
-Rule 2: each task that was pushed reaches a worker. It reaches two only if the node of the first one ended,
-or was cut off, before it could tell the others that the task had arrived.
+Rule 2: each task that was pushed reaches a worker. It reaches two only if the first worker's node
+exited, or was cut off, before it could notify the others that the task had arrived.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from redis.retry import Retry
 from kvstore.client import KVStoreClient
 from tests.chaos.plain import ANSWER_S, PlainClients
 from tests.chaos.stage import ChaosCluster
-from tests.chaos.workloads import Notes
+from tests.chaos.workloads import Observations
 from tests.support.cluster import eventually
 
 QUEUE: Final = "tasks"
@@ -34,7 +34,7 @@ class Workers(PlainClients):
     name = "workers"
     kinds: ClassVar[tuple[str, ...]] = ("push", "pop")
 
-    def __init__(self, cluster: ChaosCluster, notes: Notes, seed: int) -> None:
+    def __init__(self, cluster: ChaosCluster, notes: Observations, seed: int) -> None:
         super().__init__(cluster, notes, seed, {})
         self.pushed: set[str] = set()  # acknowledged
         # By task: the ports of the nodes that have brought it, and when.
@@ -80,5 +80,5 @@ class Workers(PlainClients):
             f"task {task} came again, though its first node lived: {times}"
             for task, times in self.got.items()
             for port, at_s in times[:-1]
-            if self._cluster.was_there(port, at_s - GIVEN_UP_S, at_s + GIVEN_UP_S)
+            if self._cluster.was_reachable(port, at_s - GIVEN_UP_S, at_s + GIVEN_UP_S)
         ]

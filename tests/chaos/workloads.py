@@ -3,10 +3,10 @@
 Five workloads run side by side: registers, counters, a bank, queues, and a hunt for stale reads.
 Each knows how to judge the answers that its clients got.
 
-Rule 1: each request is noted with its answer, and with the moments of its call and its end. If
-there was no answer, or ``UNKNOWN``, its outcome is unknown.
-Rule 2: a refused request is not noted, because it was never done. If its value is read all the
-same, that is a value which nobody wrote, and the check fails.
+Rule 1: each request is recorded with its reply, and with its start and end times. If there was no
+reply, or ``UNKNOWN``, its outcome is unknown.
+Rule 2: a refused request is not recorded, because it was never executed. If its value is read all
+the same, that is a value which nobody wrote, and the check fails.
 Rule 3: every value is written only once, so that a read shows which write it has seen.
 """
 
@@ -46,7 +46,7 @@ from tests.support.linearizability import (
 
 # Longer than an election with short timers, so that few outcomes are unknown.
 ANSWER_S: Final = 3.0
-IMPATIENT_S: Final = 0.2
+SHORT_TIMEOUT_S: Final = 0.2
 PAUSE_S_MAX: Final = 0.02
 REGISTERS: Final = 5  # in use at one time
 # Then another key takes its place: the time to check a key grows fast with these.
@@ -58,7 +58,7 @@ BALANCE: Final = 100
 ANSWERS_PER_S_MIN: Final = 0.5
 
 
-class Notes:
+class Observations:
     """All answers that the clients got. Any thread may add to it."""
 
     def __init__(self) -> None:
@@ -79,26 +79,26 @@ class Notes:
                 self.counts["ok"] += 1
                 self.answered.append(operation.ended_at)
 
-    def did(self, what: str) -> None:
+    def count_reply(self, what: str) -> None:
         """One more request of this kind was answered."""
         with self._lock:
             self.done[what] += 1
 
     def refused(self, error: KVError) -> None:
-        """A client was told that its request was certainly not done."""
+        """Record that a client's request was refused, and so certainly not executed."""
         with self._lock:
             self.counts["definite"] += 1
             self.refusals.setdefault(error.code, str(error))
 
-    def complain(self, problem: str) -> None:
+    def report_problem(self, problem: str) -> None:
         with self._lock:
             self.problems.append(problem)
 
     @contextmanager
-    def noting(
+    def recording(
         self, kind: Kind, key: str, argument: Value = None, version: int | None = None
     ) -> Iterator[Call]:
-        """Note what the block does as one operation, and the answer that it fills in.
+        """Record what the block does as one operation, with the reply that it fills in.
 
         ``version`` is the one that a compare-and-set expects.
         """
@@ -114,8 +114,8 @@ class Notes:
             self.add(Operation(*asked, time.monotonic(), *answer))
 
     @contextmanager
-    def judging(self) -> Iterator[None]:
-        """Note the refusal of a request that the workload keeps in a list of its own."""
+    def recording_refusal(self) -> Iterator[None]:
+        """Record the refusal of a request that the workload keeps in a list of its own."""
         try:
             yield
         except OutcomeUnknownError:
@@ -126,7 +126,7 @@ class Notes:
 
 @dataclass
 class Call:
-    """The answer to a request that is under way."""
+    """The reply to a request that is in flight."""
 
     result: Value = None
     version: int | None = None
@@ -211,7 +211,7 @@ class Workload:
     name: ClassVar[str]
     kinds: ClassVar[tuple[str, ...]]  # the kinds of its requests
 
-    def __init__(self, addresses: Sequence[Address], notes: Notes, seed: int) -> None:
+    def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         self.addresses = addresses
         self.notes = notes
         self.rng = random.Random(seed)
@@ -241,12 +241,12 @@ class Workload:
         for close in self._closers:
             close()
 
-    def did(self, kind: str) -> None:
+    def count_reply(self, kind: str) -> None:
         """One more request of this kind was answered."""
         assert kind in self.kinds
-        self.notes.did(f"{self.name}: {kind}")
+        self.notes.count_reply(f"{self.name}: {kind}")
 
-    def lacking(self, seconds: float) -> list[str]:
+    def undersampled_kinds(self, seconds: float) -> list[str]:
         """The kinds of requests that got too few answers for a run of this length."""
         done = {kind: self.notes.done[f"{self.name}: {kind}"] for kind in self.kinds}
         return [
@@ -265,7 +265,7 @@ class Registers(Workload):
     name = "registers"
     kinds: ClassVar[tuple[str, ...]] = ("reads", "writes", "compare-and-sets", "deletions")
 
-    def __init__(self, addresses: Sequence[Address], notes: Notes, seed: int) -> None:
+    def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         super().__init__(addresses, notes, seed)
         self._numbers = itertools.count(1)
         self._values = itertools.count(1)
@@ -286,10 +286,10 @@ class Registers(Workload):
             return key
 
     @contextmanager
-    def _noting(
+    def _recording(
         self, kind: Kind, key: str, argument: Value = None, version: int | None = None
     ) -> Iterator[Call]:
-        with self.notes.noting(kind, key, argument, version) as call:
+        with self.notes.recording(kind, key, argument, version) as call:
             try:
                 yield call
             except OutcomeUnknownError:
@@ -305,22 +305,22 @@ class Registers(Workload):
         seen: dict[str, int] = {}
 
         def read(key: str) -> None:
-            with self._noting(Kind.READ, key) as call:
+            with self._recording(Kind.READ, key) as call:
                 found = client.gets(key)
                 call.result, call.version = _int(found and found.value), found and found.version
                 seen[key] = call.version or 0
-                self.did("reads")
+                self.count_reply("reads")
 
         def cas(key: str) -> None:
             value, version = next(self._values), seen.get(key, 0)
-            with self._noting(Kind.CAS, key, value, version) as call:
+            with self._recording(Kind.CAS, key, value, version) as call:
                 try:
                     call.version = seen[key] = client.cas(key, value, version)
                     call.result = True
                 except MismatchError as error:
                     call.result, call.version = False, error.version
                     seen[key] = error.version
-                self.did("compare-and-sets")
+                self.count_reply("compare-and-sets")
 
         return lambda: random.choice((read, cas))(self._pick())
 
@@ -328,20 +328,20 @@ class Registers(Workload):
         client = self.raw()
 
         def read(key: str) -> None:
-            with self._noting(Kind.READ, key) as call:
+            with self._recording(Kind.READ, key) as call:
                 call.result = _int(client.call("GET", key))
-                self.did("reads")
+                self.count_reply("reads")
 
         def write(key: str) -> None:
             value = next(self._values)
-            with self._noting(Kind.WRITE, key, value):
+            with self._recording(Kind.WRITE, key, value):
                 client.call("SET", key, str(value))
-                self.did("writes")
+                self.count_reply("writes")
 
         def delete(key: str) -> None:
-            with self._noting(Kind.DELETE, key) as call:
+            with self._recording(Kind.DELETE, key) as call:
                 call.result = client.call("DEL", key) == 1
-                self.did("deletions")
+                self.count_reply("deletions")
 
         steps = (read, read, read, read, write, write, write, delete)
         return lambda: random.choice(steps)(self._pick())
@@ -389,7 +389,7 @@ class Counters(Workload):
     def clients(self) -> list[Callable[[], None]]:
         library = self.library()
         return [
-            # Several, so that they share turns.
+            # Several, so that they share script batches.
             *(self._counter(self._script(self.raw())) for _ in range(10)),
             self._counter(lambda: library.incr("counter")),
             self._reader(),
@@ -401,9 +401,9 @@ class Counters(Workload):
 
     def _counter(self, increment: Callable[[], Reply]) -> Callable[[], None]:
         def step() -> None:
-            with self.notes.noting(Kind.INCREMENT, "counter") as call:
+            with self.notes.recording(Kind.INCREMENT, "counter") as call:
                 call.result = _int(increment())
-                self.did("increments")
+                self.count_reply("increments")
 
         return step
 
@@ -411,14 +411,14 @@ class Counters(Workload):
         client = self.raw()
 
         def read() -> None:
-            with self.notes.noting(Kind.READ, "counter") as call:
+            with self.notes.recording(Kind.READ, "counter") as call:
                 call.result = _int(client.call("GET", "counter"))
-                self.did("reads")
+                self.count_reply("reads")
 
         return read
 
     def check(self, final: KVStoreClient) -> list[str]:
-        with self.notes.noting(Kind.READ, "counter") as call:
+        with self.notes.recording(Kind.READ, "counter") as call:
             call.result = _int(final.get("counter"))
         return check_counter(self.of("counter"))
 
@@ -432,7 +432,7 @@ class Bank(Workload):
     name = "bank"
     kinds: ClassVar[tuple[str, ...]] = ("transfers", "audits")
 
-    def __init__(self, addresses: Sequence[Address], notes: Notes, seed: int) -> None:
+    def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         super().__init__(addresses, notes, seed)
         self._bank = 0  # 0: none is open
         self._opened = 0
@@ -459,13 +459,13 @@ class Bank(Workload):
             except OutcomeUnknownError:
                 self._bank = 0  # the teller does not know its balances any more, and opens another
                 raise
-            self.did("transfers")
+            self.count_reply("transfers")
             self._acknowledged.append(slip)
             for place, money in values.items():
                 balances[place] = money
 
         def step() -> None:
-            with self.notes.noting(Kind.WRITE, f"bank:{self._opened}"):
+            with self.notes.recording(Kind.WRITE, f"bank:{self._opened}"):
                 if not self._bank:
                     self._opened += 1
                     balances[:] = [0] * ACCOUNTS
@@ -483,11 +483,11 @@ class Bank(Workload):
 
         def read() -> None:
             if bank := self._bank:
-                with self.notes.judging():
+                with self.notes.recording_refusal():
                     found = client.call("MGET", *self._accounts(bank))
                     assert isinstance(found, list)
                     self._reads.append([_int(money) or 0 for money in found])
-                    self.did("audits")
+                    self.count_reply("audits")
 
         return read
 
@@ -508,7 +508,7 @@ class Queues(Workload):
     name = "queues"
     kinds: ClassVar[tuple[str, ...]] = ("pushes", "moves", "draws")
 
-    def __init__(self, addresses: Sequence[Address], notes: Notes, seed: int) -> None:
+    def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         super().__init__(addresses, notes, seed)
         self._pushed: list[int] = []  # acknowledged, in this order
         self._ticketed: set[int] = set()  # the same for tickets
@@ -523,13 +523,13 @@ class Queues(Workload):
 
         def push() -> None:
             number = next(numbers)
-            with self.notes.noting(Kind.WRITE, "tickets"):
+            with self.notes.recording(Kind.WRITE, "tickets"):
                 client.call("SADD", "tickets", str(number))
                 self._ticketed.add(number)
-            with self.notes.noting(Kind.WRITE, "queue"):
+            with self.notes.recording(Kind.WRITE, "queue"):
                 client.call("LPUSH", "queue", str(number))
                 self._pushed.append(number)
-                self.did("pushes")
+                self.count_reply("pushes")
 
         return push
 
@@ -537,9 +537,9 @@ class Queues(Workload):
         client = self.raw()
 
         def move() -> None:
-            with self.notes.noting(Kind.WRITE, "queue"):
+            with self.notes.recording(Kind.WRITE, "queue"):
                 client.call("LMOVE", "queue", "done", "RIGHT", "LEFT")
-                self.did("moves")
+                self.count_reply("moves")
 
         return move
 
@@ -547,14 +547,14 @@ class Queues(Workload):
         client = self.raw()
 
         def draw() -> None:
-            with self.notes.noting(Kind.WRITE, "tickets"):
+            with self.notes.recording(Kind.WRITE, "tickets"):
                 try:
                     ticket = _int(client.call("SPOP", "tickets"))
                 except OutcomeUnknownError:
                     with self.lock:
                         self._unknown_draws += 1
                     raise
-                self.did("draws")
+                self.count_reply("draws")
                 if ticket is not None:
                     self._drawn.append(ticket)
 
@@ -592,7 +592,7 @@ class StaleReads(Workload):
     name = "stale reads"
     kinds: ClassVar[tuple[str, ...]] = ("writes", "reads")
 
-    def __init__(self, addresses: Sequence[Address], notes: Notes, seed: int) -> None:
+    def __init__(self, addresses: Sequence[Address], notes: Observations, seed: int) -> None:
         super().__init__(addresses, notes, seed)
         self._acknowledged = 0
 
@@ -601,13 +601,13 @@ class StaleReads(Workload):
         return [self._writer(), *hunters]
 
     def _writer(self) -> Callable[[], None]:
-        client = self.raw(IMPATIENT_S)
+        client = self.raw(SHORT_TIMEOUT_S)
 
         def write() -> None:
             client.move_on()
-            with self.notes.noting(Kind.INCREMENT, "hunted"):
+            with self.notes.recording(Kind.INCREMENT, "hunted"):
                 self._acknowledged = _int(client.call("INCR", "hunted")) or 0
-                self.did("writes")
+                self.count_reply("writes")
 
         return write
 
@@ -636,11 +636,11 @@ class StaleReads(Workload):
                     self.notes.refused(reply)
                 self.stop.wait(0.02)
                 return
-            self.did("reads")
+            self.count_reply("reads")
             if is_readonly:
                 self.stop.wait(0.05)  # all nodes answer these
             if (_int(reply) or 0) < at_least:
-                self.notes.complain(
+                self.notes.report_problem(
                     f"{address} answered {reply!r} at {called_at:.6f}..{time.monotonic():.6f}; "
                     f"{at_least} was acknowledged before"
                 )
@@ -663,7 +663,7 @@ WORKLOADS: Final = (Registers, Counters, Bank, Queues, StaleReads)
 class Load:
     """Workloads side by side, with a thread for each client, while the ``with`` block runs."""
 
-    def __init__(self, notes: Notes, workloads: Sequence[Workload]) -> None:
+    def __init__(self, notes: Observations, workloads: Sequence[Workload]) -> None:
         self.workloads = workloads
         self.notes = notes
         self._threads = [
@@ -677,7 +677,7 @@ class Load:
             try:
                 step()
             except Exception as error:  # noqa: BLE001  # the workload has a bug, and proves nothing
-                self.notes.complain(f"a client of {workload.name} died: {error!r}")
+                self.notes.report_problem(f"a client of {workload.name} died: {error!r}")
                 return
 
     def __enter__(self) -> Load:
@@ -693,9 +693,11 @@ class Load:
         for workload in self.workloads:
             workload.close()
 
-    def lacking(self, seconds: float) -> list[str]:
+    def undersampled_kinds(self, seconds: float) -> list[str]:
         """The kinds of requests that got too few answers, of all workloads."""
-        return [text for workload in self.workloads for text in workload.lacking(seconds)]
+        return [
+            text for workload in self.workloads for text in workload.undersampled_kinds(seconds)
+        ]
 
     def check(self, final: KVStoreClient) -> list[str]:
         """Everything that is wrong, according to all workloads."""

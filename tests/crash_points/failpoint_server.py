@@ -4,7 +4,7 @@
 
 The process kills itself with SIGKILL when it comes to the named step:
 
-    save-committed                      a failpoint of the room kvstore/state
+    save-committed                      a failpoint of the package kvstore/state
     append before fdatasync             a method of the log is about to make this call to the disk
     append torn                         half of a record's sectors are written
     before Applier._apply              a method is called
@@ -46,9 +46,9 @@ from raft.core.ready import Role  # noqa: E402
 from raft.driver import snapshots  # noqa: E402
 from raft.driver.driver import Driver  # noqa: E402
 from raft.driver.log_writer import LogWriter  # noqa: E402
-from raft.requests.pending_writes import Writes  # noqa: E402
+from raft.requests.pending_writes import PendingWrites  # noqa: E402
 from raft.storage import wal  # noqa: E402
-from raft.storage.disk import Disk, system_disk  # noqa: E402
+from raft.storage.disk import DiskOps, disk_ops_for  # noqa: E402
 from raft.storage.wal_format import SECTOR_BYTES  # noqa: E402
 from raft.transport.links import PeerLink  # noqa: E402
 
@@ -64,8 +64,8 @@ METHODS: dict[str, type] = {
     "Driver._on_durable": Driver,
     "LogWriter._write": LogWriter,
     "Applier._apply": Applier,
-    "StateKeeper.on_chunk": snapshots.StateKeeper,
-    "Writes.applied": Writes,
+    "StateKeeper.on_chunk": snapshots.Snapshotter,
+    "Writes.applied": PendingWrites,
 }
 
 
@@ -117,7 +117,7 @@ class Failpoint:
         if name not in points():
             raise SystemExit(f"{VARIABLE}: there is no step {name!r}")
         self.name, self._left = name, int(count or 1)
-        # The log's operations that are under way, the innermost last.
+        # The log's operations in progress, the innermost last.
         self._operations: list[str] = []
 
     def reach(self, name: str) -> None:
@@ -135,7 +135,7 @@ class Failpoint:
         """Patch every step."""
         state_snapshots.failpoint = self.reach
         # Linux can write and sync in one call. Without it, there is a step between the two.
-        disk = Disk()
+        disk = DiskOps()
         calls = {call: self._watched(call, getattr(disk, call)) for call in DISK_CALLS}
         assert calls.keys() <= {field.name for field in fields(disk)}
         faulty = replace(disk, **calls)
@@ -191,9 +191,9 @@ class Failpoint:
         return surrounded
 
 
-def trouble_disk(directory: Path) -> None:
+def inject_disk_faults(directory: Path) -> None:
     """Let the log's writes wait, or its next sync fail, while a file in ``directory`` says so."""
-    disk = system_disk(directory)
+    disk = disk_ops_for(directory)
     hangs = directory / str(os.getpid())
     fails = directory / f"{os.getpid()}.fails"
 
@@ -228,7 +228,7 @@ def trouble_disk(directory: Path) -> None:
 
 if __name__ == "__main__":
     if directory := os.environ.get(DISK):
-        trouble_disk(Path(directory))
+        inject_disk_faults(Path(directory))
     if text := os.environ.get(VARIABLE):
         Failpoint(text).install()
     sys.exit(kv_store_server.main())

@@ -1,4 +1,4 @@
-"""The directories that a loss of power can leave of a real node's.
+"""Simulates what a power loss can leave of a real node's directory.
 
 After ``kill -9`` the kernel still has everything that the process wrote, synced or not. So a test
 that kills nodes proves nothing about syncs. Here a node runs with ``power_loss.c`` preloaded, which
@@ -138,7 +138,7 @@ class DiskFile:
             at = end
 
 
-class Named(NamedTuple):
+class NameChange(NamedTuple):
     """A change of the names in a directory."""
 
     name: str
@@ -152,7 +152,7 @@ class DiskDirectory:
     def __init__(self, safe: Mapping[str, bytes]) -> None:
         self.names = {name: DiskFile(bytearray(data)) for name, data in safe.items()}
         self._safe = dict(self.names)
-        self._pending: list[Named] = []
+        self._pending: list[NameChange] = []
         self._touched: set[str] = set()  # the names in the last call, which may not have been made
 
     def replay(self, directory: Path, journal: Path) -> None:
@@ -170,10 +170,10 @@ class DiskDirectory:
                 case "o" | "c" | "t":
                     opened[number] = paths[0].name, self._open(paths[0].name, kind)
                 case "u":
-                    self._change(Named(paths[0].name, None))
+                    self._change(NameChange(paths[0].name, None))
                 case "r":
                     old, new = (path.name for path in paths)
-                    self._change(Named(new, self.names[old], old))
+                    self._change(NameChange(new, self.names[old], old))
                 case _ if number in opened:
                     name, file = opened[number]
                     self._touched = {name}
@@ -184,17 +184,17 @@ class DiskDirectory:
         if file is None:
             assert kind in "ct", f"{name} was opened, and there is none"
             file = DiskFile()
-            self._change(Named(name, file))
+            self._change(NameChange(name, file))
         if kind == "t":
             file.pending.append(Change(0, None))
         return file
 
-    def _change(self, named: Named) -> None:
+    def _change(self, named: NameChange) -> None:
         self._apply(named, self.names)
         self._pending.append(named)
 
     @staticmethod
-    def _apply(named: Named, names: dict[str, DiskFile]) -> None:
+    def _apply(named: NameChange, names: dict[str, DiskFile]) -> None:
         if named.old_name is not None:
             names.pop(named.old_name, None)
         if named.file is None:
@@ -251,7 +251,7 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {path.name: path.read_bytes() for path in directory.iterdir()}
 
 
-def seen(directory: Path, before: Mapping[str, bytes], journal: Path) -> DiskDirectory:
+def replay_journal(directory: Path, before: Mapping[str, bytes], journal: Path) -> DiskDirectory:
     """The directory of a killed node, by its journal; ``before`` is what its process found."""
     disk = DiskDirectory(before)
     disk.replay(directory, journal)

@@ -1,8 +1,8 @@
-"""A node dies between any two things that it does to its disk, and nothing is lost.
+"""A node crashes between any two disk operations, and nothing is lost.
 
 ``tests/crash_points/failpoint_server.py`` has the steps, and runs as the node. Some tests have only
-one node: it can't copy from others, so each write that it answered must be on its own disk. What dies
-while it installs a state loses its power too, in ``tests/crash_points/test_power_loss.py``.
+one node: it can't copy from others, so each write that it answered must be on its own disk. What
+dies while it installs a state loses its power too, in ``tests/crash_points/test_power_loss.py``.
 """
 
 from __future__ import annotations
@@ -22,7 +22,14 @@ import pytest
 from kvstore.manager.ports import free_ports
 from kvstore.protocol.replies import Reply
 from tests.crash_points.failpoint_server import VARIABLE, points
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Cluster, RespConnection, ask, eventually
+from tests.support.cluster import (
+    SHORT_TIMERS,
+    WAIT_TIMEOUT_S,
+    Cluster,
+    RespConnection,
+    ask,
+    eventually,
+)
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -38,41 +45,45 @@ EVERY_POINT = bool(os.environ.get("KV_TEST_EVERY_POINT"))
 LISTED: set[str] = set()  # every step of the groups below
 
 
-def chosen(*points: str) -> Sequence[str]:
+def select_points(*points: str) -> Sequence[str]:
     LISTED.update(points)
     return points if EVERY_POINT else points[:1]
 
 
-SAVE = chosen(
+SAVE = select_points(
     *("save-committed", "save-rows-written", "save-begun", "save-header-written", "save-synced"),
 )
-CUT = chosen("drop_before before unlink 2", "drop_before before unlink", "drop_before before fsync")
-SEGMENT = chosen(*(f"_create_segment before {call}" for call in ("fdatasync", "pwrite", "fsync")))
-APPEND = chosen(
+CUT = select_points(
+    "drop_before before unlink 2", "drop_before before unlink", "drop_before before fsync"
+)
+SEGMENT = select_points(
+    *(f"_create_segment before {call}" for call in ("fdatasync", "pwrite", "fsync"))
+)
+APPEND = select_points(
     *("append torn 3", "append before fdatasync 3", "append before pwrite 3"),
     *("after ReplicationLog.append 3", "before Applier._apply 3", "after Applier._apply 3"),
 )
-VOTE = chosen("vote before fdatasync", "vote before pwrite", "after ReplicationLog.append")
-INSTALL = chosen(
+VOTE = select_points("vote before fdatasync", "vote before pwrite", "after ReplicationLog.append")
+INSTALL = select_points(
     *("install-renamed", "_create_segment before fdatasync", "reset before unlink"),
     *("snapshot-received", "snapshot-synced", "install-closed", "install-synced"),
     *("before ReplicationLog.reset", "_create_segment before pwrite"),
     *("before StateKeeper.on_chunk 2", "after StateKeeper.on_chunk 3"),
     *("_create_segment before fsync", "reset before fsync", "after ReplicationLog.reset"),
 )
-FOLLOW = chosen(
+FOLLOW = select_points(
     *("after ReplicationLog.append 3", "after LogWriter._write 3", "append torn 3"),
     *("append before fdatasync 3", "before Applier._apply 3", "before Driver._on_durable 3"),
     *("after Applier._apply 3", "before RaftCore._commit_to as secondary 3"),
     "after RaftCore._commit_to as secondary 3",
 )
-LEAD = chosen(
+LEAD = select_points(
     *("before Writes.applied 20", "after PeerLink.post entries 20"),
     *("before PeerLink.post entries 20", "before Applier._apply 20", "after Applier._apply 20"),
     *("append before fdatasync 20", "after ReplicationLog.append 20"),
     *("before RaftCore._commit_to as primary 20", "after RaftCore._commit_to as primary 20"),
 )
-RESTORE = chosen(
+RESTORE = select_points(
     *("install-renamed", "reset before unlink", "save_identity before rename 2"),
     *("snapshot-received", "snapshot-synced", "install-closed", "install-synced"),
     *("before ReplicationLog.reset", "_create_segment before fsync", "reset before fsync"),
@@ -81,7 +92,7 @@ RESTORE = chosen(
 
 
 class Writes:
-    """The writes to a cluster, to keys and to a hash in turns, and which of them were answered."""
+    """The writes to a cluster, alternately to keys and to a hash, and which were acknowledged."""
 
     def __init__(self) -> None:
         self.done = 0  # batches, each of which is one command
@@ -120,7 +131,7 @@ class Writes:
             assert found == [value.encode() for value in pairs.values()], f"batch {number}"
 
 
-def start_to_die(
+def start_with_failpoint(
     cluster: Cluster, node_id: str, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> psutil.Popen:
     """Start a node that has to die at this step; returns its process."""
@@ -135,7 +146,7 @@ def start_to_die(
 # ---- A node alone ------------------------------------------------------------------------------
 
 
-class Alone(NamedTuple):
+class SingleNode(NamedTuple):
     """A cluster of one."""
 
     cluster: Cluster
@@ -143,26 +154,26 @@ class Alone(NamedTuple):
 
 
 @pytest.fixture(scope="module")
-def alone() -> Iterator[Alone]:
+def alone() -> Iterator[SingleNode]:
     with Cluster(*SHORT_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
-        yield Alone(cluster, Writes())
+        yield SingleNode(cluster, Writes())
 
 
 @pytest.mark.parametrize("point", [*SAVE, *CUT, *SEGMENT, *APPEND, *VOTE])
 def test_node_alone_when_it_dies_at_a_step_then_every_acknowledged_write_is_there(
-    alone: Alone, monkeypatch: pytest.MonkeyPatch, point: str
+    alone: SingleNode, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """While it saves its state, cuts its log, begins a segment of it, appends, or votes."""
     cluster, writes = alone
     if cluster.process("node1") is not None:
         cluster.kill("node1")
-    process = start_to_die(cluster, "node1", monkeypatch, point)
+    process = start_with_failpoint(cluster, "node1", monkeypatch, point)
     cluster.eventually(
         lambda: process.poll() is not None or cluster.status("node1"), "node1 answers"
     )
     with contextlib.suppress(ConnectionError), cluster.resp("node1") as connection:
         writes.write_until_it_dies(connection)
-    assert process.wait(PATIENCE_S) == -signal.SIGKILL
+    assert process.wait(WAIT_TIMEOUT_S) == -signal.SIGKILL
 
     cluster.start("node1")
 
@@ -193,7 +204,7 @@ def test_node_of_three_when_it_dies_at_a_step_then_all_have_what_was_answered(
         assert connection.ask("FLUSHALL") == "OK"
     victim, writes = trio.secondaries()[0], Writes()
     trio.kill(victim)
-    process = start_to_die(trio, victim, monkeypatch, point)
+    process = start_with_failpoint(trio, victim, monkeypatch, point)
 
     def has_role() -> bool:
         status = trio.status(victim)
@@ -202,7 +213,7 @@ def test_node_of_three_when_it_dies_at_a_step_then_all_have_what_was_answered(
             return False
         return status is not None or process.poll() is not None
 
-    def write_and_look() -> bool:
+    def write_and_poll() -> bool:
         return not writes.write(connection) or process.poll() is not None
 
     trio.eventually(has_role, f"{victim} is {role}, or dead")
@@ -210,21 +221,21 @@ def test_node_of_three_when_it_dies_at_a_step_then_all_have_what_was_answered(
         contextlib.suppress(ConnectionError),
         trio.resp(victim if role == "PRIMARY" else trio.primary()) as connection,
     ):
-        trio.eventually(write_and_look, f"{victim} dies")
-    assert process.wait(PATIENCE_S) == -signal.SIGKILL
+        trio.eventually(write_and_poll, f"{victim} dies")
+    assert process.wait(WAIT_TIMEOUT_S) == -signal.SIGKILL
 
     assert role == "PRIMARY" or not writes.unknown
     with trio.resp(trio.primary(trio.others(victim))) as connection:
         writes.check(connection.ask)
     trio.start(victim)
-    trio.in_step()
+    trio.await_in_sync()
 
 
 # ---- A backup restored -------------------------------------------------------------------------
 
 
 @pytest.fixture(scope="module")
-def backup(alone: Alone, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def backup(alone: SingleNode, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A backup of a state with keys."""
     cluster, writes = alone
     cluster.heal()
@@ -237,7 +248,7 @@ def backup(alone: Alone, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("point", RESTORE)
 def test_restore_when_it_dies_at_a_step_then_the_same_command_goes_on(
-    backup: Path, alone: Alone, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
+    backup: Path, alone: SingleNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """A directory that is only half restored does no harm."""
     port, peer_port = free_ports(2)
@@ -246,7 +257,7 @@ def test_restore_when_it_dies_at_a_step_then_the_same_command_goes_on(
     command.append(f"--restore-from={backup}")
 
     died = subprocess.run(
-        command, env={**os.environ, VARIABLE: point}, timeout=PATIENCE_S, capture_output=True
+        command, env={**os.environ, VARIABLE: point}, timeout=WAIT_TIMEOUT_S, capture_output=True
     )
     assert died.returncode == -signal.SIGKILL, died.stderr.decode()
 

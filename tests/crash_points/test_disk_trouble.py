@@ -17,7 +17,7 @@ from kvstore.errors import OutOfMemoryError
 from kvstore.protocol.replies import Reply
 from tests.crash_points.failpoint_server import DISK
 from tests.crash_points.test_crash_points import EVERY_POINT
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Cluster
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -46,7 +46,7 @@ def small_disk(directory: Path, size_bytes: int) -> Iterator[None]:
 
 
 def fill(directory: Path) -> None:
-    """Leave no room on a small disk."""
+    """Leave no free space on a small disk."""
     with (
         (directory / BALLAST).open("wb", buffering=0) as file,
         pytest.raises(OSError, match="No space left"),
@@ -59,8 +59,8 @@ def log_of(cluster: Cluster, node_id: str) -> str:
     return cluster.node(node_id).log.read_text()
 
 
-def trouble(cluster: Cluster, node_id: str) -> str:
-    """The trouble that the node reports; "" if there is none, or no answer."""
+def alarm(cluster: Cluster, node_id: str) -> str:
+    """The alarm that the node reports; "" if there is none, or no reply."""
     return str((cluster.status(node_id) or {}).get("trouble") or "")
 
 
@@ -77,7 +77,7 @@ def trio_with_small_disk() -> Iterator[tuple[Cluster, str]]:
         cluster.kill(node_id)
         with small_disk(cluster.node(node_id).directory, 300 * MIB):
             cluster.start(node_id)
-            cluster.in_step()
+            cluster.await_in_sync()
             try:
                 yield cluster, node_id
             finally:
@@ -85,29 +85,29 @@ def trio_with_small_disk() -> Iterator[tuple[Cluster, str]]:
                     cluster.kill(node_id)
 
 
-def test_secondary_when_its_disk_is_full_then_it_waits_and_goes_on_when_there_is_room() -> None:
+def test_secondary_when_its_disk_is_full_then_it_waits_and_resumes_when_space_is_free() -> None:
     """It says why, the others go on meanwhile, and nobody has to restart it."""
     with trio_with_small_disk() as (cluster, victim):
         process = cluster.process(victim)
         assert process is not None
         fill(cluster.node(victim).directory)
 
-        def write_and_look() -> bool:
+        def write_and_poll() -> bool:
             assert write(cluster, primary, f"k{len(written)}", 4000) == "OK"
             written.append(1)
-            return "the disk is full" in trouble(cluster, victim)
+            return "the disk is full" in alarm(cluster, victim)
 
         primary, written = cluster.primary(), list[int]()
-        cluster.eventually(write_and_look, f"{victim} has no room")
+        cluster.eventually(write_and_poll, f"{victim} has no room")
         assert "the disk is full: this node can't write" in log_of(cluster, victim)
-        assert "the disk is full" in (cluster.manager.status().row(victim).trouble or "")
+        assert "the disk is full" in (cluster.manager.status().node(victim).trouble or "")
         for _ in range(20):
-            write_and_look()
+            write_and_poll()
         (cluster.node(victim).directory / BALLAST).unlink()
 
-        assert cluster.in_step()["keys"] == len(written)
+        assert cluster.await_in_sync()["keys"] == len(written)
         assert process.is_running()
-        cluster.eventually(lambda: not trouble(cluster, victim), "it has no trouble any more")
+        cluster.eventually(lambda: not alarm(cluster, victim), "it has no trouble any more")
         assert "the disk can be written to again" in log_of(cluster, victim)
 
 
@@ -122,17 +122,17 @@ def test_start_when_the_file_system_is_read_only_then_it_says_so_and_exits_with_
         cluster.start(victim)
 
         process = cluster.manager._processes.find(cluster.node(victim))
-        assert process is None or process.wait(PATIENCE_S) == 1
+        assert process is None or process.wait(WAIT_TIMEOUT_S) == 1
         assert f"can't start: the file system is read-only ({directory})" in log_of(cluster, victim)
         subprocess.run(["mount", "-o", "remount,rw", str(directory)], check=True)
         cluster.start(victim)
-        cluster.in_step()
+        cluster.await_in_sync()
 
 
 # ---- A disk that fails ---------------------------------------------------------------------------
 
 
-def test_disk_when_a_sync_fails_then_the_node_ends_and_says_of_which_disk(
+def test_disk_when_a_sync_fails_then_the_node_exits_and_names_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log has no traceback. After a restart, every answered write is there."""
@@ -147,7 +147,7 @@ def test_disk_when_a_sync_fails_then_the_node_ends_and_says_of_which_disk(
         with suppress(OSError):
             assert write(cluster, "node1", "lost") != "OK"
 
-        process.wait(PATIENCE_S)
+        process.wait(WAIT_TIMEOUT_S)
         log = log_of(cluster, "node1")
         assert f"the process ends: the disk has failed ({cluster.node('node1').directory})" in log
         assert "Traceback" not in log
@@ -170,18 +170,18 @@ def test_memory_when_it_runs_out_then_there_is_a_warning_a_refusal_and_a_way_bac
             return write(cluster, "node1", f"k{written}", 10_000)
 
         def is_warned() -> bool:
-            return "% of --max-memory" in trouble(cluster, "node1") or write_one() != "OK"
+            return "% of --max-memory" in alarm(cluster, "node1") or write_one() != "OK"
 
         cluster.eventually(is_warned, "a warning")
-        assert "8" in trouble(cluster, "node1").partition("% of")[0]
+        assert "8" in alarm(cluster, "node1").partition("% of")[0]
         cluster.eventually(
             lambda: "WARNING node-watch the data takes" in log_of(cluster, "node1"), "it is logged"
         )
         while (reply := write_one()) == "OK":
             pass
         assert isinstance(reply, OutOfMemoryError)
-        assert "writes are refused, except deletes" in trouble(cluster, "node1")
-        shown = cluster.manager.status().row("node1").trouble or ""
+        assert "writes are refused, except deletes" in alarm(cluster, "node1")
+        shown = cluster.manager.status().node("node1").trouble or ""
         assert "--max-memory is reached" in shown
 
         with cluster.resp("node1") as connection:
@@ -189,7 +189,7 @@ def test_memory_when_it_runs_out_then_there_is_a_warning_a_refusal_and_a_way_bac
                 assert connection.ask("DEL", f"k{number}") == 1
         assert write_one() == "OK"
 
-        assert not trouble(cluster, "node1")
+        assert not alarm(cluster, "node1")
         cluster.eventually(
             lambda: "takes less than 80 % of --max-memory again" in log_of(cluster, "node1"),
             "the log says so",

@@ -23,13 +23,19 @@ import pytest
 
 from kvstore.protocol.replies import Reply
 from kvstore.state.state_file import StateDb
-from kvstore.state.state_machine import position_of
+from kvstore.state.state_machine import snapshot_position
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import EntryKind
-from raft.driver.bootstrap import fit_log
+from raft.driver.bootstrap import reconcile_log
 from raft.storage.wal import ReplicationLog
 from tests.crash_points.failpoint_server import VARIABLE
-from tests.crash_points.power_loss import DiskDirectory, compile_recorder, contents, fill, seen
+from tests.crash_points.power_loss import (
+    DiskDirectory,
+    compile_recorder,
+    contents,
+    fill,
+    replay_journal,
+)
 from tests.crash_points.test_crash_points import (
     APPEND,
     CUT,
@@ -41,7 +47,7 @@ from tests.crash_points.test_crash_points import (
     SMALL_LOG,
     Writes,
 )
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Cluster
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.states import read_one
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -55,10 +61,10 @@ READ_KEYS_MAX = 100
 class PoweredCluster:
     """A cluster whose nodes can lose power."""
 
-    def __init__(self, cluster: Cluster, journals: Path, chance: random.Random) -> None:
+    def __init__(self, cluster: Cluster, journals: Path, rng: random.Random) -> None:
         self.cluster = cluster
         self._journals = journals
-        self._chance = chance
+        self._chance = rng
         # Each node's directory as it was when its process was started.
         self._before: dict[str, dict[str, bytes]] = {n: {} for n in cluster.node_ids}
         self.acknowledged: dict[str, str] = {}
@@ -83,7 +89,7 @@ class PoweredCluster:
         """The directory of a node after its process has ended."""
         journal = self._journals / str(pid)
         directory = self.cluster.node(node_id).directory
-        disk = seen(directory, self._before[node_id], journal)
+        disk = replay_journal(directory, self._before[node_id], journal)
         journal.unlink()
         return disk
 
@@ -160,7 +166,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def seeded(name: str) -> tuple[random.Random, str]:
-    """A source of chance, and the setting that repeats it."""
+    """A random number generator, and the setting that reproduces it."""
     seed = int(os.environ.get("KV_TEST_SEED", secrets.randbits(32)))
     return random.Random(f"{name} {seed}"), f"KV_TEST_SEED={seed}"
 
@@ -174,7 +180,7 @@ def recovered(directory: Path) -> KeyValueStore:
     try:
         state = StateDb(directory, fsync=False)
         header, store = state.load()
-        fit_log(disk, position_of(header))
+        reconcile_log(disk, snapshot_position(header))
         while store.applied_index < disk.last_index:
             for entry in disk.read(store.applied_index + 1, disk.last_index, 1 << 20):
                 if entry.kind is EntryKind.COMMAND:
@@ -189,12 +195,12 @@ def recovered(directory: Path) -> KeyValueStore:
 
 
 def holders(
-    disks: Iterable[DiskDirectory], keys: Collection[str], directory: Path, chance: random.Random
+    disks: Iterable[DiskDirectory], keys: Collection[str], directory: Path, rng: random.Random
 ) -> Counter[str]:
     """On how many disks each key is, after all of them have lost power."""
     count: Counter[str] = Counter()
     for disk in disks:
-        fill(directory, disk.after_loss(chance))
+        fill(directory, disk.after_loss(rng))
         store = recovered(directory)
         count.update(key for key in keys if read_one(store, [b"EXISTS", key.encode()], 0))
     return count
@@ -205,25 +211,25 @@ def test_power_when_all_nodes_lose_it_then_every_acknowledged_write_is_there(
 ) -> None:
     """Under load, while they save their states.
 
-    Chance decides many times anew what the disks have. A majority has every write each time, and
+    The disks' contents are drawn at random many times. A majority has every write each time, and
     the nodes start from disks that are drawn once more.
     """
-    chance, seed = seeded("cluster")
+    rng, seed = seeded("cluster")
     unsafe_bytes = 0
     with Cluster(*SHORT_TIMERS, *SMALL_LOG) as cluster:
-        powered = PoweredCluster(cluster, environment, chance)
+        powered = PoweredCluster(cluster, environment, rng)
         for number in range(ROUNDS):
             with powered.writers(str(number)):
                 disks = powered.kill(*cluster.node_ids)
             for _ in range(IMAGES):
-                count = holders(disks.values(), powered.acknowledged, tmp_path / "image", chance)
+                count = holders(disks.values(), powered.acknowledged, tmp_path / "image", rng)
                 lost = [key for key in powered.acknowledged if count[key] < 2]
                 assert not lost, f"{lost[:5]} of {len(lost)} in round {number} of {seed}"
             unsafe_bytes += sum(disk.unsafe_bytes for disk in disks.values())
             for node_id, disk in disks.items():
-                fill(cluster.node(node_id).directory, disk.after_loss(chance))
+                fill(cluster.node(node_id).directory, disk.after_loss(rng))
             powered.start(*cluster.node_ids)
-            cluster.in_step()
+            cluster.await_in_sync()
             try:
                 powered.check()
             except AssertionError as error:
@@ -236,10 +242,10 @@ def test_disk_when_power_is_lost_at_a_step_then_every_acknowledged_write_is_ther
     environment: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """A node that is alone loses power between two things that it does to its disk."""
-    chance, seed = seeded(point)
+    rng, seed = seeded(point)
     writes = Writes()
     with Cluster(*SHORT_TIMERS, *SMALL_LOG, nodes=1, server_script=SERVER) as cluster:
-        powered = PoweredCluster(cluster, environment, chance)
+        powered = PoweredCluster(cluster, environment, rng)
         powered.lose_power("node1")
         with monkeypatch.context() as patch:
             patch.setenv(VARIABLE, point)
@@ -249,11 +255,11 @@ def test_disk_when_power_is_lost_at_a_step_then_every_acknowledged_write_is_ther
         cluster.primary()
         with suppress(ConnectionError), cluster.resp("node1") as connection:
             writes.write_until_it_dies(connection)
-        assert process.wait(PATIENCE_S) == -signal.SIGKILL
+        assert process.wait(WAIT_TIMEOUT_S) == -signal.SIGKILL
         disk = powered.disk_after("node1", process.pid)
 
     for _ in range(IMAGES):
-        fill(tmp_path / "image", disk.after_loss(chance))
+        fill(tmp_path / "image", disk.after_loss(rng))
         store = recovered(tmp_path / "image")
         try:
             writes.check(partial(_read, store))
@@ -261,8 +267,8 @@ def test_disk_when_power_is_lost_at_a_step_then_every_acknowledged_write_is_ther
             raise AssertionError(f"{seed}: {error}") from error
 
 
-def _read(store: KeyValueStore, *words: str) -> Reply:
-    return read_one(store, [word.encode() for word in words], 0)
+def _read(store: KeyValueStore, *args: str) -> Reply:
+    return read_one(store, [word.encode() for word in args], 0)
 
 
 @pytest.mark.parametrize("point", INSTALL)
@@ -270,36 +276,36 @@ def test_disk_when_power_is_lost_while_a_state_is_installed_then_the_node_starts
     environment: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """It has the old state or the received one, and a log that fits, and catches up."""
-    chance, seed = seeded(point)
+    rng, seed = seeded(point)
     writes = Writes()
     with Cluster(*SHORT_TIMERS, *SMALL_LOG, server_script=SERVER) as cluster:
-        powered = PoweredCluster(cluster, environment, chance)
+        powered = PoweredCluster(cluster, environment, rng)
         victim = cluster.secondaries()[0]
-        reached = cluster.in_step()["applied_index"]
+        reached = cluster.await_in_sync()["applied_index"]
         powered.lose_power(victim)
         primary = cluster.primary()
 
-        def write_and_look() -> bool:
+        def write_and_poll() -> bool:
             assert writes.write(connection)
             status = cluster.status(primary)
             return status is not None and status["first_index"] > reached + 1
 
         with cluster.resp(primary) as connection:
-            cluster.eventually(write_and_look, "the log is cut")
+            cluster.eventually(write_and_poll, "the log is cut")
         with monkeypatch.context() as patch:
             patch.setenv(VARIABLE, point)
             powered.start(victim)
             process = cluster.process(victim)
         assert process is not None
-        assert process.wait(PATIENCE_S) == -signal.SIGKILL
+        assert process.wait(WAIT_TIMEOUT_S) == -signal.SIGKILL
         disk = powered.disk_after(victim, process.pid)
         for _ in range(IMAGES):
-            left = disk.after_loss(chance)
+            left = disk.after_loss(rng)
             fill(tmp_path / "image", left)
             assert recovered(tmp_path / "image").applied_index >= reached, seed
         fill(cluster.node(victim).directory, left)
         powered.start(victim)
-        cluster.in_step()
+        cluster.await_in_sync()
         with cluster.resp(cluster.primary()) as connection:
             writes.check(connection.ask)
 
@@ -308,13 +314,13 @@ def test_disks_when_nothing_is_synced_then_the_loss_is_seen(
     environment: Path, tmp_path: Path
 ) -> None:
     """With ``--fsync no``, acknowledged writes are lost. The test must see that."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     with Cluster(*SHORT_TIMERS, "--fsync", "no", nodes=1) as cluster:
-        powered = PoweredCluster(cluster, environment, chance)
+        powered = PoweredCluster(cluster, environment, rng)
         with powered.writers("unsafe"):
             disks = powered.kill("node1")
 
-    left = [disks["node1"].after_loss(chance) for _ in range(20)]
+    left = [disks["node1"].after_loss(rng) for _ in range(20)]
 
     key = min(powered.acknowledged).encode()
     assert not all(any(key in data for data in files.values()) for files in left)

@@ -1,7 +1,7 @@
-"""Which answers count as the same, and the shortest history whose answers do not.
+"""Decides which replies count as equal, and shrinks a history whose replies differ.
 
-Answers are compared byte for byte, except for what no two servers have in common, the order of keys,
-fields and members, what was drawn, and the time that has passed, and for the differences that
+Answers are compared byte for byte, except for what no two servers have in common, the order of
+keys, fields and members, what was drawn, and the time that has passed, and for the differences that
 ``docs/FROM_REDIS.md`` lists.
 """
 
@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
@@ -30,7 +30,7 @@ _UNORDERED: Final = {
 _SCANS: Final = {"SCAN": 1, "SSCAN": 1, "HSCAN": 2, "ZSCAN": 2}
 _DRAWS: Final = {"RANDOMKEY", "SRANDMEMBER", "HRANDFIELD", "ZRANDMEMBER", "SPOP"}
 # Two servers may do something else with the same request, so that their keys differ from then on.
-_PARTING: Final = {"INCRBYFLOAT", "HINCRBYFLOAT", "SPOP", "XADD"}
+_DIVERGING: Final = {"INCRBYFLOAT", "HINCRBYFLOAT", "SPOP", "XADD"}
 # How long an entry has been pending, before how often it was delivered; and labels before other figures
 # that depend on the time or on the way in which a stream is kept.
 _FIGURES: Final = re.compile(
@@ -84,13 +84,13 @@ def first_difference(
     for at, (request, our, their) in enumerate(zip(history.requests, ours, theirs, strict=True)):
         queue = queues[request.client]
         if our != their:
-            if request.name == "EXEC" and any(each.name in _PARTING for each in queue):
+            if request.name == "EXEC" and any(each.name in _DIVERGING for each in queue):
                 return None  # what follows such a command may show what it did
             if has_counted and (request.name == "EXEC" or _reads_bytes(request.name)):
                 return None  # Redis' PFCOUNT keeps its result in the value
             if not _agree(request, our, their, queue):
                 return Difference(history._replace(requests=history.requests[: at + 1]), our, their)
-            if _failed(our) != _failed(their) or request.name in _PARTING:
+            if _failed(our) != _failed(their) or request.name in _DIVERGING:
                 return None  # from here on the keys may differ
         has_counted |= request.name == "PFCOUNT"
         if their == _QUEUED:
@@ -110,7 +110,9 @@ def _failed(reply: bytes) -> bool:
 
 def _agree(request: Request, ours: bytes, theirs: bytes, queued: Sequence[Request] = ()) -> bool:
     """Whether these replies to a request may stand beside each other."""
-    if ours == theirs or any(is_meant(request, ours, theirs) for is_meant in MEANT.values()):
+    if ours == theirs or any(
+        is_meant(request, ours, theirs) for is_meant in INTENDED_DIFFERENCES.values()
+    ):
         return True
     name = request.name
     if name in _MOVES and {ours, theirs} <= {*_NULLS, b"$-1\r\n"}:
@@ -148,7 +150,7 @@ def _is_in_ms(time: bytes) -> bool:
     return len(time) > len(b":99999999999\r\n")
 
 
-# ---- The differences that are meant ------------------------------------------------------------
+# ---- Intended differences -----------------------------------------------------------------------
 
 
 def _is_repeated(request: Request, ours: bytes, theirs: bytes) -> bool:
@@ -170,9 +172,9 @@ def _is_rounded(request: Request, ours: bytes, theirs: bytes) -> bool:
 
 
 def _is_earlier(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Whether ours told what is wrong with a request, where Redis saw first what the key holds.
+    """Whether ours reported a bad request, where Redis first checked what the key holds.
 
-    From that, Redis' GEORADIUSBYMEMBER also chooses the mistake to tell.
+    Redis' GEORADIUSBYMEMBER also chooses the error to report by the key's content.
     """
     is_about_state = theirs in _NOTHING or theirs.startswith(_STATE_ERRORS)
     is_chosen = theirs[:1] == _ERROR and request.name.startswith("GEORADIUSBYMEMBER")
@@ -183,7 +185,7 @@ def _is_earlier(request: Request, ours: bytes, theirs: bytes) -> bool:
     argv = parser.take()[-1]
     assert not isinstance(argv, KVError)
     try:
-        check(argv)
+        validate(argv)
     except BadRequestError:
         return True
     return False
@@ -195,7 +197,7 @@ def _is_careful_restore(request: Request, ours: bytes, theirs: bytes) -> bool:
 
 
 def _is_short_table(request: Request, ours: bytes, theirs: bytes) -> bool:
-    """Whether these rows of the command table are the same but for Redis' last three columns."""
+    """Whether these command specs are the same but for Redis' last three fields."""
     if request.name != "COMMAND" or not ours[:1] == theirs[:1] == b"*":
         return False
     our_rows, their_rows = (
@@ -217,7 +219,7 @@ def _is_zero(request: Request, ours: bytes, theirs: bytes) -> bool:
 
 
 # By their names in docs/FROM_REDIS.md.
-MEANT: Final[Mapping[str, Callable[[Request, bytes, bytes], bool]]] = {
+INTENDED_DIFFERENCES: Final[Mapping[str, Callable[[Request, bytes, bytes], bool]]] = {
     "Error messages": _is_repeated,
     "Decimal numbers": _is_rounded,
     "Negative zero": _is_zero,
@@ -244,7 +246,7 @@ def _elements(reply: bytes) -> list[bytes]:
 # ---- Shorter histories -------------------------------------------------------------------------
 
 
-def shortest(difference: Difference, compare: Callable[[History], Difference | None]) -> Difference:
+def shrink(difference: Difference, compare: Callable[[History], Difference | None]) -> Difference:
     """Leave out requests for as long as any two answers differ."""
     size = len(difference.history.requests) // 2
     while size:

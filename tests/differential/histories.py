@@ -1,8 +1,8 @@
-"""What the differential test asks: random requests made from the command table, and chosen ones.
+"""The differential test's requests: random ones from the command table, and chosen ones.
 
 A history is a list of requests of a few clients, on keys of two types. The same seed gives the same
-history as long as the command table is the same. Nothing in a history depends on how fast a server is:
-each time to live is a month or more, or over at once, and nobody waits for an element.
+history as long as the command table is the same. Nothing in a history depends on how fast a server
+is: each time to live is a month or more, or over at once, and nobody waits for an element.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from kvstore.commands import registry
 from kvstore.data.dump import encode_dump
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.resp import encode_request
 from tests.support.usages import alternatives, closing, of_keys
 
@@ -53,17 +53,17 @@ def chosen() -> Iterator[History]:
     for paragraph in re.split(r"\n\n+", CHOSEN.read_text().strip()):
         title, *lines = paragraph.splitlines()
         for protocol in (2, 3):
-            requests = [_typed(line) for line in lines]
+            requests = [_parse_line(line) for line in lines]
             yield History(f"{title}, in RESP{protocol}", [protocol] * CLIENTS, requests)
 
 
-def _typed(line: str) -> Request:
+def _parse_line(line: str) -> Request:
     """``GET k`` is a request of the first client, ``2> GET k`` one of the second."""
     client = 0
     if line.startswith("2> "):
         client, line = 1, line[3:]
-    words = [word.encode().decode("unicode_escape").encode("latin-1") for word in shlex.split(line)]
-    return Request(client, words[0].decode().upper(), encode_request(words))
+    args = [word.encode().decode("unicode_escape").encode("latin-1") for word in shlex.split(line)]
+    return Request(client, args[0].decode().upper(), encode_request(args))
 
 
 # ---- Random requests -----------------------------------------------------------------------------
@@ -82,7 +82,7 @@ _TYPES: Final = (
 )
 # Commands of these groups that random requests leave out. Some stand in ``chosen.txt`` instead.
 _LEFT_OUT: Final = {
-    *("CLIENT", "HELLO"),  # their replies tell of the server
+    *("CLIENT", "HELLO"),  # their replies describe the server
     *("READONLY", "READWRITE", "ASKING"),  # Redis has them in a cluster only
     *("AUTH", "QUIT"),  # few requests would be left to compare
     *("OBJECT", "DUMP", "MIGRATE", "WAIT"),
@@ -91,7 +91,7 @@ _NEWER_OPTIONS: Final = {  # than Redis 7.0: see ``tests/differential/newer.py``
     *("IFEQ", "IFNE", "IFDEQ", "IFDNE", "NOVALUES", "CLAIM", "KEEPREF", "DELREF", "ACKED"),
 }
 # Where a request has a cursor or a time, and which is good for two servers.
-_UNSTEADY: Final = {
+_NONDETERMINISTIC: Final = {
     b"SCAN": (1, b"0"),
     b"HSCAN": (2, b"0"),
     b"SSCAN": (2, b"0"),
@@ -128,7 +128,7 @@ _VARIANTS: Final = {
         "XINFO GROUPS key",
         "XINFO CONSUMERS key group",
     ),
-    # With other options the order of equal elements is nobody's.
+    # With other options the order of equal elements is unspecified.
     "SORT": (
         "SORT key [BY weights] [LIMIT offset count] [GET values ...] [ASC|DESC] [STORE key]",
         "SORT key [ALPHA] [LIMIT offset count] [GET values ...] [ASC|DESC] [STORE key]",
@@ -295,8 +295,8 @@ _FILLINGS: Final = {
 }
 
 
-class Writer:
-    """Writes random histories."""
+class HistoryGenerator:
+    """Generates random histories."""
 
     def __init__(self, seed: int, *, for_redis: bool = True) -> None:
         """Unless it is ``for_redis`` too, there are commands on keys alone, but all, of all types."""
@@ -306,11 +306,15 @@ class Writer:
         types = self._random.sample(_TYPES, 2) if for_redis else _TYPES
         self._keys = {group: keys for groups, keys in types for group in groups}
         self._usages = [
-            (row.group, usage)
-            for row in registry.COMMANDS.values()
-            if row.group in _GROUPS | self._keys.keys()
-            if (row.name not in _LEFT_OUT and _is_of_redis(row) if for_redis else row.is_for_store)
-            for usage in _VARIANTS.get(row.name, (row.usage,)) * _WEIGHTS.get(row.name, 1)
+            (spec.group, usage)
+            for spec in registry.COMMANDS.values()
+            if spec.group in _GROUPS | self._keys.keys()
+            if (
+                spec.name not in _LEFT_OUT and _is_of_redis(spec)
+                if for_redis
+                else spec.is_for_store
+            )
+            for usage in _VARIANTS.get(spec.name, (spec.usage,)) * _WEIGHTS.get(spec.name, 1)
         ]
         self._entries = 0  # of streams
         self._group, self._usage = self._usages[0]  # of the request that is being written
@@ -331,7 +335,7 @@ class Writer:
     def _round(self) -> Iterator[Request]:
         # Not SET PXAT 1 before WATCH: Redis overlooks what is written to a key that had expired then.
         begin, touches = "SET {key} 1 EX 2500000", [*_TOUCHES]
-        if self._chance(0.5):
+        if self._with_probability(0.5):
             begin, of_type = self._random.choice([*_TOUCHES_OF_COLLECTIONS.items()])
             touches += 2 * of_type
         for line in ("FLUSHALL", "SELECT {database}", begin, "SET {key} 1", begin):
@@ -344,54 +348,54 @@ class Writer:
 
     def _filled(self, line: str, client: int | None = None) -> Request:
         """This request with a key in the place of each ``{key}``."""
-        words = [
+        args = [
             self._random.choice(_FILLINGS[word]) if word in _FILLINGS else word.encode()
             for word in line.split()
         ]
         client = self._random.randrange(CLIENTS) if client is None else client
-        return Request(client, words[0].decode(), encode_request(words))
+        return Request(client, args[0].decode(), encode_request(args))
 
     def _request(self) -> Request:
         client = self._random.randrange(CLIENTS)
-        if self._chance(0.005):
-            return Request(client, "", self._random.choice(_NO_REQUESTS))
-        words = self.changed(self.words())
-        name = words[0].decode().upper()
-        if self._chance(0.2):
-            words[0] = words[0].lower()
-        words = _steady(self._with_long_times(words))
-        data = _inline(words) if self._chance(0.05) else encode_request(words)
-        if self._chance(0.02):
+        if self._with_probability(0.005):
+            return Request(client, "", self._random.choice(_MALFORMED_REQUESTS))
+        args = self.mutate(self.random_args())
+        name = args[0].decode().upper()
+        if self._with_probability(0.2):
+            args[0] = args[0].lower()
+        args = _deterministic(self._with_long_times(args))
+        data = _inline(args) if self._with_probability(0.05) else encode_request(args)
+        if self._with_probability(0.02):
             data = self._random.choice((b"\r\n", b"*0\r\n", b"*-1\r\n", b"  \n")) + data
-        return Request(client, name, data, with_next=self._chance(0.6))
+        return Request(client, name, data, with_next=self._with_probability(0.6))
 
-    def words(self) -> list[bytes]:
+    def random_args(self) -> list[bytes]:
         """A request, most often a good one."""
         self._group, self._usage = self._random.choice(self._usages)
         return self._expanded(of_keys(self._usage, self._random.randint(1, 3)))
 
     def _expanded(self, usage: str) -> list[bytes]:
         """A request of this usage: some of the options, and a value for each argument."""
-        words: list[bytes] = []
+        args: list[bytes] = []
         while usage := usage.strip():
             if usage[0] == "[":
                 end = closing(usage)
                 choices, repeats = _choices(usage[1:end], self._left_out_options)
                 for _ in range(self._random.randrange(4 if repeats else 2) if choices else 0):
-                    words += self._expanded(self._random.choice(choices))
+                    args += self._expanded(self._random.choice(choices))
                 usage = usage[end + 1 :]
             elif usage[0] == "<":
                 end = closing(usage)
-                words += self._expanded(self._random.choice(alternatives(usage[1:end])))
+                args += self._expanded(self._random.choice(alternatives(usage[1:end])))
                 usage = usage[end + 1 :]
             else:
                 word, _, usage = usage.partition(" ")
                 word = self._random.choice(word.split("|"))
-                words.append(self._value(word) if word.islower() else word.encode())
-        return words
+                args.append(self._value(word) if word.islower() else word.encode())
+        return args
 
     def _value(self, argument: str) -> bytes:
-        if self._chance(0.05):
+        if self._with_probability(0.05):
             return self._any()
         if "key" in argument or argument in {"source", "destination"}:
             return self._key()
@@ -404,9 +408,9 @@ class Writer:
 
     def _key(self) -> bytes:
         """Most often one of the right type, if the command is for one."""
-        if self._group in self._keys and self._chance(0.8):
+        if self._group in self._keys and self._with_probability(0.8):
             return self._random.choice(self._keys[self._group])
-        if self._chance(0.8):
+        if self._with_probability(0.8):
             return self._random.choice(self._random.choice([*self._keys.values()]))
         return self._random.choice(_KEYS)
 
@@ -414,55 +418,55 @@ class Writer:
         pools = (_KEYS, _VALUES, _INTEGERS, _FLOATS, _OPTIONS, _PATTERNS)
         return self._random.choice(self._random.choice(pools))
 
-    def changed(self, words: list[bytes]) -> list[bytes]:
-        """Sometimes a word too many, too few, or in the wrong place."""
-        if self._chance(0.06):
-            words.insert(self._random.randint(1, len(words)), self._any())
-        if self._chance(0.04) and len(words) > 1:
-            del words[self._random.randrange(1, len(words))]
-        if self._chance(0.03) and len(words) > 2:
-            rest = words[1:]
+    def mutate(self, args: list[bytes]) -> list[bytes]:
+        """Sometimes add, drop or misplace an argument."""
+        if self._with_probability(0.06):
+            args.insert(self._random.randint(1, len(args)), self._any())
+        if self._with_probability(0.04) and len(args) > 1:
+            del args[self._random.randrange(1, len(args))]
+        if self._with_probability(0.03) and len(args) > 2:
+            rest = args[1:]
             self._random.shuffle(rest)
-            words[1:] = rest
-        return words
+            args[1:] = rest
+        return args
 
-    def _with_long_times(self, words: list[bytes]) -> list[bytes]:
-        """The same, but a key expires at once or in a month, however slow the servers are."""
-        at_two = words[0].upper() in _TIME_AT_TWO
+    def _with_long_times(self, args: list[bytes]) -> list[bytes]:
+        """Adjust the request so that a key expires at once or in a month, however slow the servers are."""
+        at_two = args[0].upper() in _TIME_AT_TWO
         return [
             b"%d000" % self._random.choice(_FAR_THOUSANDS)
             if (before.upper() in {b"EX", b"PX"} or (at == 2 and at_two))
             and word.isdigit()
             and 0 < int(word) < 10**10
             else word
-            for at, (before, word) in enumerate(zip([b"", *words], words, strict=False))
+            for at, (before, word) in enumerate(zip([b"", *args], args, strict=False))
         ]
 
-    def _chance(self, share: float) -> bool:
+    def _with_probability(self, share: float) -> bool:
         return self._random.random() < share
 
 
-def _steady(words: list[bytes]) -> list[bytes]:
-    """The same, but the reply depends neither on the time nor on another reply.
+def _deterministic(args: list[bytes]) -> list[bytes]:
+    """Adjust the request so that its reply depends neither on the time nor on another reply.
 
-    A scan begins with its first call, as other cursors mean nothing to two servers. Nobody waits for an
-    element for more than a moment, and entries are pending for no time or for days.
+    A scan begins with its first call, as other cursors mean nothing to two servers. Blocking
+    commands wait only briefly, and entries are pending for no time or for days.
     """
-    name = words[0].upper()
+    name = args[0].upper()
     if name in {b"XREAD", b"XREADGROUP"}:
-        places, value = [at + 1 for at, word in enumerate(words) if word.upper() == b"BLOCK"], b"1"
+        places, value = [at + 1 for at, word in enumerate(args) if word.upper() == b"BLOCK"], b"1"
     else:
-        at, value = _UNSTEADY.get(name, (len(words), b""))
-        places = [at % len(words)] if at < len(words) else []
+        at, value = _NONDETERMINISTIC.get(name, (len(args), b""))
+        places = [at % len(args)] if at < len(args) else []
     for at in places:
-        if at < len(words) and re.fullmatch(rb"[+-]?([\d.]+(e\d+)?|inf)", words[at]):
-            words[at] = value
-    return words
+        if at < len(args) and re.fullmatch(rb"[+-]?([\d.]+(e\d+)?|inf)", args[at]):
+            args[at] = value
+    return args
 
 
-def _is_of_redis(row: Command) -> bool:
+def _is_of_redis(spec: CommandSpec) -> bool:
     """Whether Redis 7.0 has the command too."""
-    return not row.since.startswith("kv") and row.since < "7.1"
+    return not spec.since.startswith("kv") and spec.since < "7.1"
 
 
 def _choices(text: str, left_out: set[str]) -> tuple[list[str], bool]:
@@ -473,14 +477,14 @@ def _choices(text: str, left_out: set[str]) -> tuple[list[str], bool]:
     )
 
 
-def _inline(words: Sequence[bytes]) -> bytes:
+def _inline(args: Sequence[bytes]) -> bytes:
     """The request as somebody might type it."""
-    quoted = ('"' + "".join(f"\\x{byte:02x}" for byte in word) + '"' for word in words[1:])
-    return " ".join([words[0].decode(), *quoted]).encode() + b"\r\n"
+    quoted = ('"' + "".join(f"\\x{byte:02x}" for byte in word) + '"' for word in args[1:])
+    return " ".join([args[0].decode(), *quoted]).encode() + b"\r\n"
 
 
 # Each gets an error, and the connection is closed.
-_NO_REQUESTS: Final = (
+_MALFORMED_REQUESTS: Final = (
     *(b"*abc\r\n", b"*+1\r\n", b"*01\r\n", b"*2147483648\r\n", b"*1\r\nPING\r\n", b"*1\r\n:4\r\n"),
     *(b"*1\r\n$abc\r\n", b"*1\r\n$-1\r\n", b"*1\r\n$04\r\n", b"*1\r\n$536870913\r\n"),
     *(b'GET "a\r\n', b'"a"b\r\n', b"'a'b\r\n"),

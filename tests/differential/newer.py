@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
-from kvstore.data.basic_types.conditions import digest_of
+from kvstore.data.basic_types.conditions import hex_digest
 from kvstore.protocol.resp import encode_request
 from tests.differential.servers import Address, Connection, our_server
 
@@ -76,23 +76,23 @@ def requests(seed: int) -> Iterator[list[bytes]]:
         *(f"XGROUP CREATECONSUMER s {g} {c}" for g in "gh" for c in "cd"),
     ]
     yield from (line.encode().split() for line in start)
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     if seed == 0:
         yield from (line.encode().split() for line in _MISTAKES)
         for length in _LENGTHS:
-            yield from ([b"SET", b"a", chance.randbytes(length)], [b"DIGEST", b"a"])
+            yield from ([b"SET", b"a", rng.randbytes(length)], [b"DIGEST", b"a"])
         return
     for number in range(1, 150):
-        line = chance.choice(_STRINGS if seed % 5 == 0 else _STREAMS)
+        line = rng.choice(_STRINGS if seed % 5 == 0 else _STREAMS)
         while "{" in line:
-            line = re.sub(r"\{(\w+)\}", lambda name: _value(chance, name[1], number), line)  # noqa: B023
+            line = re.sub(r"\{(\w+)\}", lambda name: _value(rng, name[1], number), line)  # noqa: B023
         yield line.encode().split()
 
 
-def _value(chance: random.Random, name: str, number: int) -> str:
+def _value(rng: random.Random, name: str, number: int) -> str:
     """A random argument for the request with this number. New entries have that number as their id."""
-    digest = digest_of(b"1").decode()
-    return chance.choice(
+    digest = hex_digest(b"1").decode()
+    return rng.choice(
         {
             "key": ["a", "b"],
             "value": ["1", "2"],

@@ -15,14 +15,14 @@ from typing import Final, NamedTuple
 from kvstore.protocol.resp import encode_request
 from tests.differential.servers import Address, Connection
 
-Words = tuple[str | int, ...]
+Args = tuple[str | int, ...]
 
 LIBRARY: Final = """#!lua name=lib
 redis.register_function('add', function(keys, args) return redis.call('INCRBY', keys[1], args[1]) end)
 redis.register_function{function_name='show', flags={'no-writes'},
     callback=function(keys, args) return redis.call('TYPE', keys[1]) end}"""
 
-# Each takes a key and a word.
+# Each takes a key and one argument.
 SCRIPTS: Final = (
     "return redis.call('INCR', KEYS[1])",
     "return redis.call('GET', KEYS[1])",
@@ -39,17 +39,17 @@ SCRIPTS: Final = (
 SHAS: Final = [hashlib.sha1(code.encode()).hexdigest() for code in SCRIPTS]
 REQUESTS: Final = 40  # of a client
 KEYS: Final = ("text", "count", "list", "hash", "zset", "any")
-_WORDS: Final = ("1", "7", "-3", "word", "", "a b\r\nc")
+_VALUES: Final = ("1", "7", "-3", "word", "", "a b\r\nc")
 
 
-class Writer:
+class PipelineGenerator:
     """Makes the requests of one client, whose keys begin with ``prefix``."""
 
     def __init__(self, random: Random, prefix: str) -> None:
         self._random = random
         self._prefix = prefix
 
-    def requests(self, count: int) -> Iterator[Words]:
+    def requests(self, count: int) -> Iterator[Args]:
         """At least so many, and replies to what comes then."""
         is_queued = False
         while count > 0:
@@ -65,15 +65,15 @@ class Writer:
         yield ("DISCARD",)
         yield "CLIENT", "REPLY", "ON"
 
-    def _some(self) -> Iterator[Words]:
-        chance = self._random.random()
-        if chance < 0.45:
+    def _some(self) -> Iterator[Args]:
+        rng = self._random.random()
+        if rng < 0.45:
             yield self._plain()
-        elif chance < 0.65:
+        elif rng < 0.65:
             yield self._script()
-        elif chance < 0.8:
+        elif rng < 0.8:
             yield from self._transaction()
-        elif chance < 0.9:
+        elif rng < 0.9:
             yield self._between()
         else:
             yield self._other()
@@ -82,11 +82,11 @@ class Writer:
         is_of_its_type = name and self._random.random() < 0.9
         return self._prefix + (name if is_of_its_type else self._random.choice(KEYS))
 
-    def _word(self) -> str:
-        return self._random.choice(_WORDS)
+    def _value(self) -> str:
+        return self._random.choice(_VALUES)
 
-    def _plain(self) -> Words:
-        key, word = self._key, self._word()
+    def _plain(self) -> Args:
+        key, word = self._key, self._value()
         return self._random.choice(
             (
                 *(("SET", key("text"), word), ("GET", key("text")), ("INCR", key("count"))),
@@ -106,9 +106,9 @@ class Writer:
             )
         )
 
-    def _script(self) -> Words:
+    def _script(self) -> Args:
         number = self._random.randrange(len(SCRIPTS))
-        key, word = self._key(), self._word()
+        key, word = self._key(), self._value()
         return self._random.choice(
             (
                 *[("EVALSHA", SHAS[number], 1, key, word)] * 6,
@@ -127,12 +127,12 @@ class Writer:
             )
         )
 
-    def _between(self) -> Words:
+    def _between(self) -> Args:
         return self._random.choice(
-            (("PING",), ("PING", self._word()), ("ECHO", self._word()), ("PUBLISH", "news", "x"))
+            (("PING",), ("PING", self._value()), ("ECHO", self._value()), ("PUBLISH", "news", "x"))
         )
 
-    def _other(self) -> Words:
+    def _other(self) -> Args:
         key = self._key
         return self._random.choice(
             (
@@ -156,18 +156,18 @@ class Writer:
             )
         )
 
-    def _transaction(self) -> Iterator[Words]:
+    def _transaction(self) -> Iterator[Args]:
         """Mostly whole."""
         if self._random.random() < 0.1:
             yield "WATCH", self._key()
         yield ("MULTI",)
         for _ in range(self._random.choice((0, 1, 1, 2, 3, 5))):
-            chance = self._random.random()
-            if chance < 0.6:
+            rng = self._random.random()
+            if rng < 0.6:
                 yield self._plain()
-            elif chance < 0.85:
+            elif rng < 0.85:
                 yield self._script()
-            elif chance < 0.95:
+            elif rng < 0.95:
                 yield self._between()
             else:
                 yield self._random.choice((("MULTI",), self._other()))
@@ -175,9 +175,9 @@ class Writer:
             yield self._random.choice((*[("EXEC",)] * 9, ("DISCARD",)))
 
 
-def in_rounds(requests: Iterable[Words]) -> Iterator[list[Words]]:
+def in_rounds(requests: Iterable[Args]) -> Iterator[list[Args]]:
     """One by one, each with those before it that get no reply."""
-    together: list[Words] = []
+    together: list[Args] = []
     is_off = is_skipped = False
     for words in requests:
         together.append(words)
@@ -193,12 +193,12 @@ def in_rounds(requests: Iterable[Words]) -> Iterator[list[Words]]:
             together = []
 
 
-def encoded(requests: Iterable[Words]) -> bytes:
+def encoded(requests: Iterable[Args]) -> bytes:
     return b"".join(encode_request([str(word).encode() for word in words]) for words in requests)
 
 
-class Played(NamedTuple):
-    """What came of a client's requests."""
+class PipelineResult(NamedTuple):
+    """The outcome of a client's requests."""
 
     answers: Sequence[bytes]  # to each of the rounds
     state: Sequence[bytes]  # of its keys
@@ -213,11 +213,11 @@ def begin(address: Address) -> None:
     )
 
 
-def play(address: Address, seed: int, client: int = 0, *, together: bool) -> Played:
+def play(address: Address, seed: int, client: int = 0, *, together: bool) -> PipelineResult:
     """Send the requests of this seed, all ``together`` in a few pieces, or one by one."""
     protocol, prefix = 2 + (seed + client) % 2, f"{client}:"
     random = Random(f"{seed} {client}")
-    requests = [*Writer(random, prefix).requests(REQUESTS)]
+    requests = [*PipelineGenerator(random, prefix).requests(REQUESTS)]
     rounds = [*in_rounds(requests)]
     with Connection(address, protocol) as connection:
         if together:
@@ -228,23 +228,23 @@ def play(address: Address, seed: int, client: int = 0, *, together: bool) -> Pla
             answers = connection.ask(b"", len(rounds))
         else:
             answers = [connection.ask(encoded(each))[0] for each in rounds]
-    looks: list[Words] = []
+    looks: list[Args] = []
     for key in KEYS:  # which is of any type
         looks += (("GET", prefix + key), ("LRANGE", prefix + key, 0, -1))
         looks += (("HGETALL", prefix + key), ("ZRANGE", prefix + key, 0, -1, "WITHSCORES"))
-    return Played(answers, _ask(address, *looks, ("SELECT", 1), *looks))
+    return PipelineResult(answers, _ask(address, *looks, ("SELECT", 1), *looks))
 
 
-def _ask(address: Address, *requests: Words) -> list[bytes]:
+def _ask(address: Address, *requests: Args) -> list[bytes]:
     with Connection(address, 2) as connection:
         return connection.ask(encoded(requests), len(requests))
 
 
-def difference(seed: int, client: int, wanted: Played, found: Played) -> str:
+def difference(seed: int, client: int, wanted: PipelineResult, found: PipelineResult) -> str:
     """The first request with another answer, and those before it; "" if there is none."""
     if wanted == found:
         return ""
-    requests = Writer(Random(f"{seed} {client}"), f"{client}:").requests(REQUESTS)
+    requests = PipelineGenerator(Random(f"{seed} {client}"), f"{client}:").requests(REQUESTS)
     lines = [f"seed {seed}, client {client}"]
     for sent, *answers in zip(in_rounds(requests), wanted.answers, found.answers, strict=True):
         lines += (f"    {sent}", f"        {answers[0]!r}")

@@ -1,10 +1,10 @@
-"""Asks this store and Redis the same, and shows the shortest history that gets two answers.
+"""Sends this store and Redis the same requests, and shows the shortest history that differs.
 
     python -m tests.differential --seeds 0-1000
     python -m tests.differential --record          # keeps Redis' answers for machines without Redis
 
-Redis is the ``redis-server`` on the path, and should be 7.0.15. Record again when ``chosen.txt`` has
-changed, or when there are new commands.
+Redis is the ``redis-server`` on the path, and should be 7.0.15. Record again when ``chosen.txt``
+has changed, or when there are new commands.
 """
 
 from __future__ import annotations
@@ -18,8 +18,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from tests.differential.comparison import Difference, first_difference, shortest
-from tests.differential.histories import History, Request, Writer, chosen
+from tests.differential.comparison import Difference, first_difference, shrink
+from tests.differential.histories import History, HistoryGenerator, Request, chosen
 from tests.differential.servers import Address, our_server, play, redis_server
 
 RECORDING: Final = Path(__file__).with_name("redis.jsonl.xz")
@@ -27,26 +27,26 @@ RECORDED_SEEDS: Final = range(250)
 
 
 def compare(history: History, ours: Address, theirs: Address) -> Difference | None:
-    """Play it on both; the first request with two answers, after the shortest way to it."""
+    """Play a history on both servers; return the first difference, shrunk."""
 
     def differing(history: History) -> Difference | None:
         return first_difference(history, play(history, ours), play(history, theirs))
 
     difference = differing(history)
-    return difference and shortest(difference, differing)
+    return difference and shrink(difference, differing)
 
 
 def random_histories(seeds: Iterable[int]) -> Iterator[History]:
     for seed in seeds:
-        yield Writer(seed).history()
-        yield Writer(seed).rounds()
+        yield HistoryGenerator(seed).history()
+        yield HistoryGenerator(seed).rounds()
 
 
 # ---- What Redis has answered -------------------------------------------------------------------
 
 
 def record(histories: Iterable[History], redis: Address) -> None:
-    """Write the recording anew."""
+    """Rewrite the recording."""
     with lzma.open(RECORDING, "wt", preset=9) as file:
         for history in histories:
             answers = play(history, redis)

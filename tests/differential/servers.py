@@ -13,7 +13,7 @@ from kvstore.manager.ports import free_ports
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from tests.differential.histories import History, Request
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, serving
 
 Address = tuple[str, int]
@@ -57,7 +57,7 @@ class Connection:
     """A connection that gives replies as they came, byte for byte."""
 
     def __init__(self, address: Address, protocol: int) -> None:
-        self._socket = socket.create_connection(address, timeout=PATIENCE_S)
+        self._socket = socket.create_connection(address, timeout=WAIT_TIMEOUT_S)
         self._buffer = b""
         self.ask(encode_request([b"HELLO", b"%d" % protocol]))
 

@@ -11,7 +11,7 @@ import pytest
 from redis import Redis
 
 from tests.differential import newer
-from tests.differential.comparison import MEANT, first_difference, shortest
+from tests.differential.comparison import INTENDED_DIFFERENCES, first_difference, shrink
 from tests.differential.histories import History, Request, chosen
 from tests.differential.runner import compare, random_histories, recorded
 from tests.differential.servers import Address, our_server, play, redis_server
@@ -90,17 +90,17 @@ def test_each_setting_of_redis_is_answered(ours: Address, redis: Address) -> Non
     assert there - here == set()
 
 
-def test_differences_that_are_meant_are_those_of_the_docs() -> None:
+def test_intended_differences_are_those_of_the_docs() -> None:
     page = (ROOT / "docs/FROM_REDIS.md").read_text()
     section = page.partition("\n## Differences from Redis\n")[2].partition("\n## ")[0]
 
-    assert re.findall(r"^- \*\*(.+?)\.\*\*", section, re.MULTILINE) == list(MEANT)
+    assert re.findall(r"^- \*\*(.+?)\.\*\*", section, re.MULTILINE) == list(INTENDED_DIFFERENCES)
 
 
 # ---- The test itself -----------------------------------------------------------------------------
 
 
-def test_difference_when_shortened_then_only_what_it_takes_is_left() -> None:
+def test_difference_when_shrunk_then_only_the_necessary_requests_are_left() -> None:
     """Here a server that forgets the third key."""
     requests = [Request(0, "SET", b"%d" % number) for number in range(100)]
 
@@ -113,6 +113,6 @@ def test_difference_when_shortened_then_only_what_it_takes_is_left() -> None:
         return first_difference(history, ours, theirs)
 
     history = History("", (2, 2), requests)
-    found = shortest(differing(history), differing)  # type: ignore[arg-type]
+    found = shrink(differing(history), differing)  # type: ignore[arg-type]
 
     assert [request.data for request in found.history.requests] == [b"3", b"70"]

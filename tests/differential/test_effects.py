@@ -1,4 +1,4 @@
-"""A real Redis holds what the store does: by a snapshot, and by what ``Effects`` says from then on."""
+"""A real Redis holds the same data as the store, given a snapshot and then the ``CommandRewriter``."""
 
 from __future__ import annotations
 
@@ -12,23 +12,23 @@ from typing import Final
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.data.dump import decode_dump
-from kvstore.data.rdb.serialization import Content, StreamValue, for_redis_7, in_order
-from kvstore.data.value_export import read_content
+from kvstore.data.rdb.serialization import RdbValue, StreamValue, canonical_form, for_redis_7
+from kvstore.data.value_export import export_value
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
 from kvstore.state import rdb_snapshot
-from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write, encode_batch
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_batch
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from tests.differential import newer
-from tests.differential.histories import Writer
+from tests.differential.histories import HistoryGenerator
 from tests.differential.servers import Connection, redis_server
-from tests.support.effects import HeardEffects
+from tests.support.effects import RecordedEffects
 from tests.support.states import flush, open_db, snapshot, write
 
 pytestmark = pytest.mark.skipif(
@@ -40,20 +40,20 @@ pytestmark = pytest.mark.skipif(
 NOW: Final = 4_102_444_800_000 - 60_000
 
 
-def _writes(chance: random.Random, seed: int) -> Iterator[Write]:
-    writer = Writer(seed, for_redis=False)
+def _writes(rng: random.Random, seed: int) -> Iterator[Write]:
+    writer = HistoryGenerator(seed, for_redis=False)
     while True:
-        argv = writer.changed(writer.words())
+        argv = writer.mutate(writer.random_args())
         with suppress(KVError):
-            row = check(argv)
-            if "write" in row.flags and (not row.name.startswith("FLUSH") or chance.random() < 0.1):
-                yield IN_DATABASE[chance.choice((0, 0, 0, 1))], argv
+            row = validate(argv)
+            if "write" in row.flags and (not row.name.startswith("FLUSH") or rng.random() < 0.1):
+                yield IN_DATABASE[rng.choice((0, 0, 0, 1))], argv
 
 
-def _without_times(content: Content) -> Content:
-    """What Redis notes of consumers is by its own clock."""
+def _without_times(content: RdbValue) -> RdbValue:
+    """Drop the consumers' times, which Redis takes from its own clock."""
     if not isinstance(content, StreamValue):
-        return in_order(content)
+        return canonical_form(content)
     groups = [
         group._replace(
             consumers=dict.fromkeys(sorted(group.consumers), 0),
@@ -64,7 +64,7 @@ def _without_times(content: Content) -> Content:
     return content._replace(groups=groups)
 
 
-def _do(redis: Connection, commands: Sequence[Argv]) -> None:
+def _execute(redis: Connection, commands: Sequence[Argv]) -> None:
     """Raises AssertionError if Redis refuses one."""
     replies = redis.ask(b"".join(map(encode_request, commands)), len(commands))
     refused = [(c, r) for c, r in zip(commands, replies, strict=True) if r[:1] == b"-"]
@@ -73,17 +73,17 @@ def _do(redis: Connection, commands: Sequence[Argv]) -> None:
 
 def _compare(store: KeyValueStore, redis: Connection, slack_ms: int) -> None:
     for keys in map(store.databases.__getitem__, range(3)):
-        _do(redis, [[b"SELECT", b"%d" % keys.number]])
+        _execute(redis, [[b"SELECT", b"%d" % keys.number]])
         for key in keys:
             dump, expiry = redis.ask(
                 encode_request([b"DUMP", key]) + encode_request([b"PEXPIRETIME", key]), 2
             )
             assert dump != b"$-1\r\n", key
             theirs = decode_dump(dump[dump.index(b"\r\n") + 2 : -2])
-            ours = for_redis_7(read_content(keys, keys.held(key)))
+            ours = for_redis_7(export_value(keys, keys.peek(key)))
             assert _without_times(theirs) == _without_times(ours), key
-            deadline_ms = keys.deadline_ms(key)
-            unix_ms = -1 if deadline_ms is None else deadline_ms + keys.moment.clock_offset_ms
+            deadline_ms = keys.expiry_ms(key)
+            unix_ms = -1 if deadline_ms is None else deadline_ms + keys.context.clock_offset_ms
             assert abs(int(expiry[1:]) - unix_ms) <= slack_ms, key
         assert redis.ask(encode_request([b"DBSIZE"])) == [b":%d\r\n" % len(keys)]
 
@@ -99,20 +99,20 @@ class _History:
         self._requests = _writes(self._chance, seed)
         self._now_ms = NOW
 
-    def go_on(self, entries: int) -> None:
+    def advance(self, entries: int) -> None:
         """Apply so many entries, and then delete what has expired."""
-        chance = self._chance
+        rng = self._chance
         for _ in range(entries):
-            self._now_ms += chance.choice((0, 0, 0, 1, 20, 2000))
-            writes = [next(self._requests) for _ in range(chance.choice((1, 1, 1, 3)))]
-            if chance.random() < 0.2:
-                writes = [(PLAIN, encode_exec(writes))]
-            if self.shift_ms and chance.random() < 0.01:
-                offset_ms = chance.randrange(-self.shift_ms, self.shift_ms)
-                writes = [(PLAIN, [b"CLOCK", b"%d" % offset_ms])]
+            self._now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
+            writes = [next(self._requests) for _ in range(rng.choice((1, 1, 1, 3)))]
+            if rng.random() < 0.2:
+                writes = [(NO_ENVELOPE, encode_exec(writes))]
+            if self.shift_ms and rng.random() < 0.01:
+                offset_ms = rng.randrange(-self.shift_ms, self.shift_ms)
+                writes = [(NO_ENVELOPE, [b"CLOCK", b"%d" % offset_ms])]
             self._apply(writes)
         for envelope in IN_DATABASE[:2]:
-            while due := self.store.due(self._now_ms, 10, envelope.database):
+            while due := self.store.expired_keys(self._now_ms, 10, envelope.database):
                 self._apply([(envelope, purge_request(due))])
 
     def _apply(self, writes: Sequence[Write]) -> None:
@@ -132,20 +132,20 @@ def test_redis_that_gets_a_snapshot_and_then_the_effects_holds_the_same(
 ) -> None:
     history = _History(seed)
     store, slack_ms = history.store, 2 * history.shift_ms
-    history.go_on(200)
+    history.advance(200)
     with open_db(tmp_path) as db:
         flush(store, db)
         (tmp_path / "state").write_bytes(snapshot(db))
     with (tmp_path / "dump.rdb").open("wb") as file:
-        rdb_snapshot.write_file(tmp_path / "state", file)
-    effects = HeardEffects(store)
+        rdb_snapshot.write_rdb(tmp_path / "state", file)
+    effects = RecordedEffects(store)
 
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:
         _compare(store, redis, 0)
         selected = b"0"
         for _ in range(60):
-            history.go_on(20)
-            _do(redis, [[b"SELECT", selected], *(commands := effects.take())])
+            history.advance(20)
+            _execute(redis, [[b"SELECT", selected], *(commands := effects.take())])
             selected = next((c[1] for c in reversed(commands) if c[0] == b"SELECT"), selected)
             _compare(store, redis, slack_ms)
 
@@ -155,21 +155,21 @@ def test_redis_7_that_gets_the_effects_of_newer_commands_holds_the_same(tmp_path
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:
         for seed in range(1, 16):
             store = new_store()
-            effects = HeardEffects(store)
-            _do(redis, [[b"FLUSHALL"], [b"SELECT", b"0"]])
+            effects = RecordedEffects(store)
+            _execute(redis, [[b"FLUSHALL"], [b"SELECT", b"0"]])
             for argv in newer.requests(seed):
                 with suppress(KVError):
-                    if "write" in check(argv).flags:
+                    if "write" in validate(argv).flags:
                         write(store, *argv)
-            _do(redis, effects.take())
+            _execute(redis, effects.take())
             (dump,) = redis.ask(encode_request([b"DUMP", b"s"]))
 
             theirs = decode_dump(dump[dump.index(b"\r\n") + 2 : -2])
-            ours = read_content(store.keys, store.keys.held(b"s"))
+            ours = export_value(store.keys, store.keys.peek(b"s"))
             assert _entries_and_pending(theirs) == _entries_and_pending(ours), seed
 
 
-def _entries_and_pending(stream: Content) -> object:
+def _entries_and_pending(stream: RdbValue) -> object:
     """The entries of a stream, and which of them are pending for whom, after how many deliveries."""
     assert isinstance(stream, StreamValue)
     entries = dict(stream.entries)

@@ -1,4 +1,4 @@
-"""What comes together is answered as if it came one by one: at one node, at three, and in Redis."""
+"""Pipelined requests get the same replies as single ones: at one node, at three, and in Redis."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_pipelines_when_they_are_cut_often_are_answered_as_their_requests_one_by
 ) -> None:
     for name, limit in (("RUN_REQUESTS_MAX", 9), ("BETWEEN_MAX", 1), ("BESIDE_SCRIPTS_MAX", 3)):
         monkeypatch.setattr(pipeline, name, limit)
-    monkeypatch.setattr(batch, "RUN_REQUESTS_MAX", 9)
+    monkeypatch.setattr(batch, "REQUEST_COMMANDS_MAX", 9)
     for seed in range(300, 320):
         assert not (found := compare(seed, ours, ours)), found
 

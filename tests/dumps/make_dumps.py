@@ -2,8 +2,8 @@
 
     python -m tests.dumps.make_dumps /usr/bin/redis-server /usr/bin/valkey-server
 
-Each writes a file such as ``redis-8.8.rdb.xz`` beside this one. The keys get there as a move brings them,
-so each server has also read what this store writes.
+Each writes a file such as ``redis-8.8.rdb.xz`` beside this one. The keys are sent as in a
+migration, so each server has also read what this store writes.
 """
 
 from __future__ import annotations
@@ -20,25 +20,25 @@ from typing import Final
 
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import (
-    Content,
     ExpiringHashValue,
-    Group,
     HashValue,
     ListValue,
-    Pending,
+    RdbConsumerGroup,
+    RdbPendingEntry,
+    RdbValue,
     SetValue,
     SortedSetValue,
     StreamValue,
 )
 from kvstore.data.stream.ids import format_id
 from kvstore.errors import KVError
-from kvstore.manager.migration.key_copy import Stored
-from kvstore.manager.migration.redis_connection import Redis, connect
+from kvstore.manager.migration.key_copy import KeyCopy
+from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
 from kvstore.manager.ports import free_ports
 from kvstore.reporting import ManagerError
 from tests.support.cluster import eventually
 
-ENDS_MS: Final = 4_102_444_800_000  # in the year 2100
+EXPIRY_MS: Final = 4_102_444_800_000  # in the year 2100
 _SEEN_MS: Final = 1_700_000_000_000
 LIBRARY: Final = b"#!lua name=lib\nredis.register_function{function_name='one', callback=function() return 1 end}"
 # A collection that has more elements than the server's limit has another form.
@@ -64,7 +64,7 @@ def _stream(count: int, *, is_refused: bool = False) -> StreamValue:
     ids = [_SEEN_MS + 1000 * number << 64 | number for number in range(count)]
     entries = [(each, [b"name", b"%d" % each, *([b"odd", b"x"] * (each & 1))]) for each in ids]
     pending = [
-        Pending(each, _SEEN_MS + at, 1 + at, b"ann" if at % 2 else b"bob")
+        RdbPendingEntry(each, _SEEN_MS + at, 1 + at, b"ann" if at % 2 else b"bob")
         for at, each in enumerate(ids[: count // 2 + 1])
     ]
     consumers = {b"ann": _SEEN_MS, b"bob": _SEEN_MS + 5, b"idle": _SEEN_MS + 7}
@@ -75,15 +75,15 @@ def _stream(count: int, *, is_refused: bool = False) -> StreamValue:
             for each in pending
         ]
     groups = [
-        Group(b"active", pending[-1].id, len(pending), consumers, pending),
-        Group(b"unused", 0, 0, {}, []),
+        RdbConsumerGroup(b"active", pending[-1].id, len(pending), consumers, pending),
+        RdbConsumerGroup(b"unused", 0, 0, {}, []),
     ]
     return StreamValue(entries, ids[-1], 0, count, groups)
 
 
-def _contents() -> dict[bytes, Content]:
+def _contents() -> dict[bytes, RdbValue]:
     """Values that most servers can have, by key."""
-    found: dict[bytes, Content] = {
+    found: dict[bytes, RdbValue] = {
         b"text": b"hello",
         b"empty": b"",
         b"number": b"-1234567",
@@ -100,15 +100,15 @@ def _contents() -> dict[bytes, Content]:
             b"scores:%d" % count: SortedSetValue((name, at / 4) for at, name in enumerate(names)),
             b"stream:%d" % count: _stream(count),
             b"fields that expire:%d" % count: ExpiringHashValue(
-                (name, b"x", ENDS_MS + at if at % 2 else 0) for at, name in enumerate(names)
+                (name, b"x", EXPIRY_MS + at if at % 2 else 0) for at, name in enumerate(names)
             ),
         }
     return found
 
 
-def expected(known: Collection[str]) -> dict[bytes, Content | str]:
+def expected(known: Collection[str]) -> dict[bytes, RdbValue | str]:
     """What this store makes of database 0 of a server that knows these of ``COMMANDS``."""
-    found: dict[bytes, Content | str] = {**_contents(), ENDING: b"x"}
+    found: dict[bytes, RdbValue | str] = {**_contents(), ENDING: b"x"}
     if "HPEXPIREAT" not in known:
         found = {
             key: each for key, each in found.items() if not isinstance(each, ExpiringHashValue)
@@ -121,14 +121,14 @@ def expected(known: Collection[str]) -> dict[bytes, Content | str]:
     return found
 
 
-def fill(redis: Redis) -> dict[bytes, Content | str]:
+def fill(redis: RedisConnection) -> dict[bytes, RdbValue | str]:
     """Write everything to a server. Returns what is expected, beside the stream ``PRODUCERS``."""
-    known = {command for command in COMMANDS if redis.knows(command)}
+    known = {command for command in COMMANDS if redis.has_command(command)}
     kept = expected(known)
     for key, content in _contents().items():
         if key in kept:
             _put(redis, key, content)
-    _put(redis, ENDING, b"x", ENDS_MS)
+    _put(redis, ENDING, b"x", EXPIRY_MS)
     redis.ask("FUNCTION", "LOAD", LIBRARY.decode())
     if "XCFGSET" in known:
         redis.ask("XADD", PRODUCERS.decode(), "IDMP", "one", "1", "*", "name", "value")
@@ -149,20 +149,20 @@ def fill(redis: Redis) -> dict[bytes, Content | str]:
     return kept
 
 
-def _put(redis: Redis, key: bytes, content: Content, ends_ms: int = 0) -> None:
-    """Write a key as a move does."""
+def _put(redis: RedisConnection, key: bytes, content: RdbValue, ends_ms: int = 0) -> None:
+    """Write a key as a migration does."""
     if isinstance(content, bytes):
-        stored = Stored(content, b"", ends_ms)
+        stored = KeyCopy(content, b"", ends_ms)
     else:
-        stored = Stored(None, encode_dump(content), ends_ms)
+        stored = KeyCopy(None, encode_dump(content), ends_ms)
     for request in stored.requests(key):
-        (reply,) = redis.send_all([request])
+        (reply,) = redis.pipeline_encoded([request])
         if isinstance(reply, KVError):
             raise reply
 
 
 @contextmanager
-def running(program: str, folder: Path) -> Iterator[Redis]:
+def running(program: str, folder: Path) -> Iterator[RedisConnection]:
     """A server of its own, without any keys."""
     (port,) = free_ports(1)
     options = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", "")
@@ -170,7 +170,7 @@ def running(program: str, folder: Path) -> Iterator[Redis]:
         process = subprocess.Popen([program, *options, *_LIMITS], stdout=log, stderr=log)
     try:
         eventually(lambda: _answers(port), f"{program} answers")
-        with closing(connect(f"redis://127.0.0.1:{port}", "")) as redis:
+        with closing(connect_redis(f"redis://127.0.0.1:{port}", "")) as redis:
             yield redis
     finally:
         process.terminate()
@@ -179,7 +179,7 @@ def running(program: str, folder: Path) -> Iterator[Redis]:
 
 def _answers(port: int) -> bool:
     try:
-        connect(f"redis://127.0.0.1:{port}", "").close()
+        connect_redis(f"redis://127.0.0.1:{port}", "").close()
     except ManagerError:
         return False
     return True
@@ -191,7 +191,7 @@ def main() -> None:
         with TemporaryDirectory() as folder, running(program, Path(folder)) as redis:
             fill(redis)
             redis.ask("SAVE")
-            about = redis.about("server")
+            about = redis.info("server")
             name = about.get("server_name", "redis")
             version = re.match(r"\d+\.\d+", about.get(f"{name}_version", ""))
             assert version

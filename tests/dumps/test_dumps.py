@@ -1,4 +1,4 @@
-"""All keys come from what other servers write. ``make_dumps.py`` has recorded files of some."""
+"""All keys load from other servers' dump files. ``make_dumps.py`` has recorded some."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from typing import Final
 
 import pytest
 
-from kvstore.client.rdb_file import LibraryCode, check, records
-from kvstore.data.rdb.serialization import Content, in_order
+from kvstore.client.rdb_file import LibraryCode, read_records, verify_checksum
+from kvstore.data.rdb.serialization import RdbValue, canonical_form
 from tests.dumps.make_dumps import (
     ELSEWHERE,
     ENDING,
-    ENDS_MS,
+    EXPIRY_MS,
     LIBRARY,
     PRODUCERS,
     expected,
@@ -29,8 +29,8 @@ KNOWN: Final = {
 }
 
 
-def comparable(content: Content | LibraryCode | str) -> object:
-    return content if isinstance(content, str | LibraryCode) else in_order(content)
+def comparable(content: RdbValue | LibraryCode | str) -> object:
+    return content if isinstance(content, str | LibraryCode) else canonical_form(content)
 
 
 @pytest.mark.parametrize("name", KNOWN)
@@ -39,13 +39,13 @@ def test_file_of_another_server_has_all_keys(name: str, tmp_path: Path) -> None:
     path.write_bytes(lzma.decompress(Path(__file__).with_name(f"{name}.rdb.xz").read_bytes()))
 
     with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        check(data)
-        library, *found = records(data, 0, 0)
+        verify_checksum(data)
+        library, *found = read_records(data, 0, 0)
 
     assert library.content == LibraryCode(LIBRARY)
     assert [each.key for each in found if each.database == 3] == [ELSEWHERE]
     keys = {each.key: each for each in found if not each.database}
-    assert keys[ENDING].expires_ms == ENDS_MS
+    assert keys[ENDING].expires_ms == EXPIRY_MS
     if "XCFGSET" in KNOWN[name]:
         assert keys.pop(PRODUCERS).dropped
     assert {key: comparable(each.content) for key, each in keys.items()} == {

@@ -16,7 +16,7 @@ from tests.support.single_node import SingleNode
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
-_END_MS = 4_102_444_800_000
+_EXPIRY_MS = 4_102_444_800_000
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -29,7 +29,7 @@ def test_field_expiry_is_saved_and_replicated(
         node.serves()
         here: Any = redis.Redis(port=node.address[1])
         here.hset("h", mapping={"copied": 1, "streamed": 2, "lasting": 3})
-        here.hpexpireat("h", _END_MS, "copied")
+        here.hpexpireat("h", _EXPIRY_MS, "copied")
         here.save()
         assert (node.directory / "dump.rdb").read_bytes().startswith(b"REDIS0010")
         node.await_output("Redis and Valkey load them without it")
@@ -38,13 +38,13 @@ def test_field_expiry_is_saved_and_replicated(
             there: Any = redis.Redis(port=other.address.port)
             there.replicaof(*node.address)
             eventually(lambda: there.exists("h"), "the replica has a copy")
-            here.pipeline().hpexpireat("h", _END_MS + 1, "streamed").set("done", 1).execute()
+            here.pipeline().hpexpireat("h", _EXPIRY_MS + 1, "streamed").set("done", 1).execute()
             eventually(lambda: there.exists("done"), "the replica follows")
 
             assert there.hlen("h") == 3
-            if other.knows("HGETEX"):  # Redis 8 or Valkey 9
+            if other.has_command("HGETEX"):  # Redis 8 or Valkey 9
                 ends_ms = there.hpexpiretime("h", "copied", "streamed", "lasting")
-                assert ends_ms == [_END_MS, _END_MS + 1, -1]
+                assert ends_ms == [_EXPIRY_MS, _EXPIRY_MS + 1, -1]
             else:
                 node.await_output("hash fields lose their expiry")
     finally:

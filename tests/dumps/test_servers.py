@@ -1,6 +1,7 @@
-"""Keys go to other servers and come from there, whichever version those have.
+"""Keys migrate to and from other servers, whatever their version.
 
-OTHER_SERVERS has the paths of some more programs than those that are installed, with a colon between them.
+OTHER_SERVERS has the paths of some more programs than those that are installed, with a colon
+between them.
 """
 
 from __future__ import annotations
@@ -15,14 +16,14 @@ import pytest
 import redis
 
 from kvstore.data.dump import decode_dump, encode_dump, with_trailer
-from kvstore.data.rdb.serialization import Content, ExpiringHashValue, for_redis_7, in_order
-from kvstore.manager.migration.redis_connection import Redis
+from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form, for_redis_7
+from kvstore.manager.migration.redis_connection import RedisConnection
 from kvstore.reporting import ManagerError
 from tests.dumps.make_dumps import (
     COMMANDS,
     ELSEWHERE,
     ENDING,
-    ENDS_MS,
+    EXPIRY_MS,
     LIBRARY,
     PRODUCERS,
     expected,
@@ -61,29 +62,29 @@ def here(single: Cluster) -> Any:
 @pytest.fixture(params=PROGRAMS)
 def other(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[Redis]:
+) -> Iterator[RedisConnection]:
     monkeypatch.chdir(tmp_path)
     with running(request.param, tmp_path) as server:
         yield server
 
 
-def contents_of(client: Any) -> dict[bytes, Content]:
+def contents_of(client: Any) -> dict[bytes, RdbValue]:
     """All keys but those of which nobody knows when they were written."""
     return {
-        key: in_order(decode_dump(client.dump(key)))
+        key: canonical_form(decode_dump(client.dump(key)))
         for key in client.scan_iter()
         if key != PRODUCERS
     }
 
 
-def kept(found: dict[bytes, Content | str]) -> dict[bytes, Content]:
+def kept(found: dict[bytes, RdbValue | str]) -> dict[bytes, RdbValue]:
     """What comes of all that the server has."""
-    return {key: in_order(each) for key, each in found.items() if not isinstance(each, str)}
+    return {key: canonical_form(each) for key, each in found.items() if not isinstance(each, str)}
 
 
 @pytest.mark.parametrize("is_file", [False, True])
-def test_import_from_another_server_brings_all_that_has_a_place_here(
-    single: Cluster, here: Any, other: Redis, tmp_path: Path, is_file: bool
+def test_import_from_another_server_brings_all_supported_keys(
+    single: Cluster, here: Any, other: RedisConnection, tmp_path: Path, is_file: bool
 ) -> None:
     """The others are named, with their types."""
     found = fill(other)
@@ -94,13 +95,13 @@ def test_import_from_another_server_brings_all_that_has_a_place_here(
         source = str(tmp_path / "dump.rdb")
 
     try:
-        single.manager.take_over(source, said.append)
+        single.manager.import_from_redis(source, said.append)
     except ManagerError as error:
         said.append(str(error))
 
     text = "\n".join(said)
     assert contents_of(here) == kept(found)
-    assert here.pexpiretime(ENDING) == pytest.approx(ENDS_MS, abs=1000)
+    assert here.pexpiretime(ENDING) == pytest.approx(EXPIRY_MS, abs=1000)
     assert here.fcall("one", 0) == 1
     assert redis.Redis(port=single.address("node1").port, db=3).get(ELSEWHERE) == b"x"
     assert text.count("XADD knows no IDMP here") == here.exists(PRODUCERS)
@@ -109,7 +110,7 @@ def test_import_from_another_server_brings_all_that_has_a_place_here(
             assert why in text and key.decode() in text
 
 
-def fill_here(here: Any) -> dict[bytes, Content]:
+def fill_here(here: Any) -> dict[bytes, RdbValue]:
     """All values that this store can have."""
     contents = kept(expected(COMMANDS))
     for key, content in contents.items():
@@ -121,11 +122,11 @@ def fill_here(here: Any) -> dict[bytes, Content]:
     return contents
 
 
-def test_move_to_another_server_brings_all_there_and_back(
-    single: Cluster, here: Any, other: Redis
+def test_migration_to_another_server_brings_all_there_and_back(
+    single: Cluster, here: Any, other: RedisConnection
 ) -> None:
     contents = fill_here(here)
-    if not other.knows("HPEXPIREAT"):
+    if not other.has_command("HPEXPIREAT"):
         contents = {
             key: each for key, each in contents.items() if not isinstance(each, ExpiringHashValue)
         }
@@ -137,7 +138,7 @@ def test_move_to_another_server_brings_all_there_and_back(
 
     assert contents_of(there) == contents
     assert there.fcall("one", 0) == 1
-    if other.knows("ARSET"):
+    if other.has_command("ARSET"):
         there.execute_command("ARSET", "array", 0, "x")
         with pytest.raises(ManagerError, match="written to since, such as 'array'"):
             single.manager.move_back(f"redis://{other.address}", said.append)
@@ -146,7 +147,9 @@ def test_move_to_another_server_brings_all_there_and_back(
     assert contents_of(here) == contents
 
 
-def test_another_server_as_a_replica_has_all(single: Cluster, here: Any, other: Redis) -> None:
+def test_another_server_as_a_replica_has_all(
+    single: Cluster, here: Any, other: RedisConnection
+) -> None:
     """Whether fields expire there depends on its version. It need not know the dumps that come here."""
     contents = fill_here(here)
     there: Any = redis.Redis(port=other.address.port)
@@ -158,12 +161,14 @@ def test_another_server_as_a_replica_has_all(single: Cluster, here: Any, other: 
     eventually(lambda: there.exists("later"), "the replica follows")
 
     contents[b"later"] = VALUES[new_dump]
-    kept_of = (lambda each: each) if other.knows("HGETEX") else for_redis_7
-    assert contents_of(there) == {key: in_order(kept_of(each)) for key, each in contents.items()}
+    kept_of = (lambda each: each) if other.has_command("HGETEX") else for_redis_7
+    assert contents_of(there) == {
+        key: canonical_form(kept_of(each)) for key, each in contents.items()
+    }
 
 
 def test_migrate_from_another_server_brings_a_key_of_any_type(
-    single: Cluster, here: Any, other: Redis
+    single: Cluster, here: Any, other: RedisConnection
 ) -> None:
     found = kept(fill(other))
     port = single.address("node1").port

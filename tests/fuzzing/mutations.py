@@ -1,6 +1,6 @@
 """Changes good bytes at random, as a broken sender, a bad disk or an attacker might.
 
-Rule 1: all chance comes from the given ``random.Random``, so that an input can be made again.
+Rule 1: all randomness comes from the given ``random.Random``, so that an input can be reproduced.
 Rule 2: an input stays short, so that thousands can be tried in a second.
 """
 
@@ -93,14 +93,14 @@ _MUTATIONS: Final[tuple[Mutation, ...]] = (
 
 
 def mutated(
-    rng: random.Random, data: bytes, words: Sequence[bytes] = (), changes_max: int = 6
+    rng: random.Random, data: bytes, tokens: Sequence[bytes] = (), changes_max: int = 6
 ) -> bytes:
-    """Make a few random changes. Some of ``words`` are inserted as they are."""
+    """Make a few random changes. Some of ``tokens`` are inserted as they are."""
     changed = bytearray(data)
     for _ in range(rng.randint(1, changes_max)):
-        if words and rng.random() < 0.3:
+        if tokens and rng.random() < 0.3:
             part = _somewhere(rng, changed)
-            word = rng.choice(words) * rng.choice((1, 1, 1, 1, 2, 2000))
+            word = rng.choice(tokens) * rng.choice((1, 1, 1, 1, 2, 2000))
             changed[part.start : rng.choice((part.start, part.stop))] = word
         else:
             rng.choice(_MUTATIONS)(rng, changed)

@@ -1,8 +1,8 @@
-"""The places that are fuzzed, each with what it may do with any bytes at all.
+"""The fuzz targets, each with the behavior that it must show for any input.
 
 | target | the bytes are | it must |
 |---|---|---|
-| commands | what a client sends | answer it in both languages, and keep the state hash right |
+| commands | what a client sends | answer it in both protocols, and keep the state hash right |
 | replies | what a server sends | give the same replies, or ProtocolError, however they are cut |
 | frames | what a peer sends after the handshake | give messages as they were sent, or FrameError |
 | handshakes | a peer's first frame | give a greeting that can be printed, or FrameError |
@@ -34,12 +34,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import ClassVar, Final, Self, cast
 
-from kvstore.access.access_control import GUESS_WAIT_S_MAX
+from kvstore.access.access_control import AUTH_THROTTLE_WAIT_S_MAX
 from kvstore.access.command_rules import allowed_by
-from kvstore.access.users import from_text, new_user, with_rules
-from kvstore.commands.dispatch import check
+from kvstore.access.users import new_user, parse_stored_user, with_rules
+from kvstore.commands.dispatch import validate
 from kvstore.commands.request_parser import RequestParser
-from kvstore.commands.text_protocol import encode_line, line_value
+from kvstore.commands.text_protocol import encode_line, value_to_json
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
@@ -49,7 +49,7 @@ from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.settings.address import Address
 from kvstore.state import snapshots
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.snapshots import verify_stream
+from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
@@ -62,12 +62,12 @@ from raft.core.messages import (
     Message,
     Proposal,
     ProposalReply,
-    Refusal,
+    RejectReason,
     SnapshotChunk,
     VoteRequest,
 )
 from raft.storage import wal
-from raft.storage.wal_format import SEGMENT_HEADER_BYTES, DataDirError, encode_record, scan
+from raft.storage.wal_format import SEGMENT_HEADER_BYTES, DataDirError, encode_record, scan_records
 from raft.transport.frames import (
     PREFIX_BYTES,
     FrameError,
@@ -193,7 +193,7 @@ COMMAND INFO get eval; SAVE"""
 _REQUESTS: Final = tuple(line.strip().encode() for line in _TYPED.split(";"))
 _AS_RESP: Final = tuple(encode_request(line.split()) for line in _REQUESTS)
 _AS_LINES: Final = tuple(line + b"\n" for line in _REQUESTS)
-_CLIENT_WORDS: Final = (
+_CLIENT_TOKENS: Final = (
     *(
         b"\r\n",
         b"\n",
@@ -214,22 +214,22 @@ _CLIENT_WORDS: Final = (
 def _client_bytes(rng: random.Random) -> bytes:
     corpus = rng.choice((_AS_RESP, _AS_LINES))
     if rng.random() < 0.5:
-        # A well-formed request with some words from others, which gets further than noise.
+        # A well-formed request with some arguments from others, which gets further than noise.
         argv = rng.choice(_REQUESTS).split()
         for _ in range(rng.randint(0, 3)):
             word = rng.choice(
-                (rng.choice(_CLIENT_WORDS), rng.choice(rng.choice(_REQUESTS).split()))
+                (rng.choice(_CLIENT_TOKENS), rng.choice(rng.choice(_REQUESTS).split()))
             )
             place = rng.randint(1, len(argv))
             argv[place : place + rng.randint(0, 1)] = [
                 word
             ]  # before the one there, or in its place
         return _joined(rng, corpus) + encode_request(argv)
-    return mutated(rng, _joined(rng, corpus), _CLIENT_WORDS)
+    return mutated(rng, _joined(rng, corpus), _CLIENT_TOKENS)
 
 
 class Commands(Target):
-    """The way of requests through a node: it parses, checks, applies and answers them."""
+    """The request path of a node: it parses, checks, applies and answers requests."""
 
     name = "commands"
     executions = 300
@@ -246,16 +246,18 @@ class Commands(Target):
             for line in ("SET k v", "SET n 7 PX 1000", "SESSION OPEN", "SET a 1"):
                 write(both, *line.encode().split())
         for number, item in enumerate(parser.take()):
-            reply = item if isinstance(item, KVError) else self._do(store, twin, item, number)
+            reply = item if isinstance(item, KVError) else self._execute(store, twin, item, number)
             for protocol in (2, 3):
                 encode_reply(reply, protocol, 1)
-            encode_line({"value": line_value(reply)})
+            encode_line({"value": value_to_json(reply)})
         assert store.state_hash == store.recompute_state_hash() == twin.state_hash
 
     @staticmethod
-    def _do(store: KeyValueStore, twin: KeyValueStore, argv: list[bytes], number: int) -> Reply:
+    def _execute(
+        store: KeyValueStore, twin: KeyValueStore, argv: list[bytes], number: int
+    ) -> Reply:
         try:
-            command = check(argv)
+            command = validate(argv)
         except KVError as error:
             return error
         if "write" in command.flags:
@@ -323,20 +325,20 @@ class Frames(Target):
         return rng.choice(self._FRAMES) + changed + rng.choice(self._FRAMES)
 
     def run(self, data: bytes) -> None:
-        whole = self._taken([data])
-        assert self._taken(_pieces(data)) == whole, "cuts change the outcome"
+        whole = self._decode_all([data])
+        assert self._decode_all(_pieces(data)) == whole, "cuts change the outcome"
         for message in whole:
             if not isinstance(message, str):
                 assert decode(encode_message(CLUSTER, message)) == [message]
 
     @staticmethod
-    def _taken(pieces: Iterable[bytes]) -> list[Message | str]:
+    def _decode_all(pieces: Iterable[bytes]) -> list[Message | str]:
         frames = decoder()
         taken: list[Message | str] = []
         try:
             for piece in pieces:
                 frames.feed(piece)
-                taken += frames.take()
+                taken += frames.messages()
         except FrameError as error:
             taken.append(str(error))
         return taken
@@ -383,7 +385,7 @@ class Tls(_OnDisk):
     def open(self) -> None:
         super().open()
         files = make_certificates(self.directory)
-        self._context = Certificates(files).for_callers(ssl.CERT_NONE)
+        self._context = Certificates(files).server_context(ssl.CERT_NONE)
         self._callers = ssl.create_default_context(cafile=files.authority)
 
     def make(self, rng: random.Random) -> bytes:
@@ -398,7 +400,7 @@ class Tls(_OnDisk):
             contextlib.closing(TlsSocket(ours, self._context)) as sock,
             contextlib.suppress(OSError),
         ):
-            sock.shake_hands(10.0)
+            sock.handshake(10.0)
             while piece := sock.recv_all(may_wait=True):
                 received += piece
         caller.join()
@@ -438,7 +440,7 @@ class Log(_OnDisk):
 
     def open(self) -> None:
         super().open()
-        wal._ZEROS_BYTES = 2048
+        wal._PREALLOCATE_BYTES = 2048
         batches = ([entry(1)], entries(2, 3), [entry(4, data=b"x" + bytes(700))], entries(5, 9))
         self._logs = []
         for number, segment_bytes_max in enumerate((64 << 20, 300)):
@@ -454,7 +456,7 @@ class Log(_OnDisk):
             self._tails.append([*self._tails[-1][: batch[0].index - 1], *batch])
 
     def close(self) -> None:
-        wal._ZEROS_BYTES = 256 << 10
+        wal._PREALLOCATE_BYTES = 256 << 10
         super().close()
 
     def make(self, rng: random.Random) -> bytes:
@@ -504,7 +506,7 @@ class SealedLog(Log):
         path = directory / names[which]
         content = path.read_bytes()
         with path.open("rb") as file:
-            records = list(scan(path, file.fileno(), len(content)))
+            records = list(scan_records(path, file.fileno(), len(content)))
         damaged = rng.randrange(len(records) + 1)
         parts = [content[:SEGMENT_HEADER_BYTES]]
         if damaged == len(records):
@@ -563,7 +565,7 @@ class Backup(_OnDisk):
 
     def make(self, rng: random.Random) -> bytes:
         path = self.directory / "made"
-        path.write_bytes(mutated(rng, self._good[: -snapshots._SEAL.size], changes_max=3))
+        path.write_bytes(mutated(rng, self._good[: -snapshots._TRAILER.size], changes_max=3))
         fd = os.open(path, os.O_RDWR)
         snapshots.SnapshotReader(StateHeader(), fd).close()
         return path.read_bytes()
@@ -572,7 +574,7 @@ class Backup(_OnDisk):
         path = self.directory / "backup"
         path.write_bytes(data)
         try:
-            verify_stream(path)
+            verify_backup(path)
             verified = True
         except StateDbError:
             verified = False
@@ -615,12 +617,12 @@ class Rules(Target):
             user = with_rules(new_user("ann"), data.split())
         except KVError:
             return
-        again = from_text("ann", user.stored_text)
+        again = parse_stored_user("ann", user.stored_text)
         if user.stored_text == user.text:  # else added rules may replace others that mean the same
             assert again == user, (user.text, again.text)
         assert allowed_by(again.command_rules) == allowed_by(user.command_rules), user.text
         for argv in ([b"GET", b"a:1"], [b"SET", b"b:1", b"x"], [b"CONFIG", b"GET", b"x"]):
-            assert again.denial(check(argv), argv) == user.denial(check(argv), argv)
+            assert again.denial(validate(argv), argv) == user.denial(validate(argv), argv)
 
 
 class Dumps(Target):
@@ -636,7 +638,7 @@ class Dumps(Target):
         data += b"\x0a\x00"
         words = [b"RESTORE", b"k", b"0", data + crc64(data).to_bytes(8, "little"), b"REPLACE"]
         try:
-            check(words)
+            validate(words)
         except KVError:
             return
         store = KeyValueStore()
@@ -696,7 +698,7 @@ class ClientPort(Target):
     @staticmethod
     def _send(address: tuple[str, int], data: bytes, end: str) -> None:
         # Whoever has sent wrong passwords waits for the next answer.
-        with socket.create_connection(address, timeout=10 + GUESS_WAIT_S_MAX) as sock:
+        with socket.create_connection(address, timeout=10 + AUTH_THROTTLE_WAIT_S_MAX) as sock:
             try:
                 for piece in _pieces(data):
                     sock.sendall(piece)
@@ -711,7 +713,7 @@ class ClientPort(Target):
                 pass  # the node may close the connection
 
     def check(self) -> None:
-        self._cluster.primary()  # it may just have given way, because its disk was slow
+        self._cluster.primary()  # it may just have stepped down, because its disk was slow
         assert self._cluster.ask("node1", "SET after fuzzing")["status"] == "OK"
         self._cluster.ask("node1", "DELETE after")
         with self._cluster.resp("node1") as connection:
@@ -722,8 +724,7 @@ class ClientPort(Target):
 
 
 class PeerPort(ClientPort):
-    """The same at the peer port. Half of the callers know the ids of the cluster and the
-    member.
+    """The peer port of one node. Half of the callers know the cluster id and the member id.
 
     A node believes a peer that has said Hello, because Raft tolerates crashes, not lies. So all
     valid messages here have term 0, which is older than any other, and has no effect.
@@ -744,7 +745,7 @@ class PeerPort(ClientPort):
             HashReport(A, member, 0, 8, 2**64 - 1, True),
             SnapshotChunk(A, member, 0, 2**64 - 1, 0, b"state", True),
             Proposal(A, member, 0, 1, 0, 1, (b"one", b"two")),
-            ProposalReply(A, member, 0, 1, 0, 1, Refusal.NOT_NOW),
+            ProposalReply(A, member, 0, 1, 0, 1, RejectReason.NOT_NOW),
         ]
         self._frames = [encode_message(cluster, message) for message in messages]
         self._send(self._address, self._hello + self._frames[1], "half")

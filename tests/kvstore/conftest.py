@@ -1,4 +1,4 @@
-"""Fixtures for tests of the store: a server in this process, three nodes, or three that only pretend."""
+"""Fixtures for tests of the store: an in-process server, three real nodes, or three fake ones."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def shared_trio() -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def shared_refusing_trio() -> Iterator[Cluster]:
-    """The same, where only the primary serves clients."""
+    """Three nodes for all tests of a module, of which only the primary serves clients."""
     with Cluster(*SHORT_TIMERS, "--secondaries", "refuse") as cluster:
         yield cluster
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.settings.address import Address
-from tests.support.cluster import PATIENCE_S, Cluster
+from tests.support.cluster import WAIT_TIMEOUT_S, Cluster
 
 HERE = Path(__file__).parent
 
@@ -40,7 +40,7 @@ def test_library_of_node(script: str, scripts: Path, cluster: Cluster, primary: 
         cwd=scripts,
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
     )
 
     assert done.returncode == 0, done.stderr

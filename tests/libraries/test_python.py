@@ -74,7 +74,7 @@ def test_redis_lock_is_held_by_one(client: redis.Redis) -> None:
 
 
 def test_redis_registered_script_survives_a_flush(client: redis.Redis) -> None:
-    """The library sends the script again when it hears NOSCRIPT."""
+    """The library sends the script again when it gets NOSCRIPT."""
     multiply = client.register_script("return redis.call('GET', KEYS[1]) * ARGV[1]")
     client.set("foo", 2)
     assert multiply(keys=["foo"], args=[5]) == 10

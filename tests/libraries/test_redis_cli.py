@@ -1,4 +1,4 @@
-"""redis-cli: what it does beside single commands."""
+"""redis-cli's modes other than single commands."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address
-from tests.support.cluster import PATIENCE_S
+from tests.support.cluster import WAIT_TIMEOUT_S
 
 pytestmark = [
     pytest.mark.cluster,
@@ -18,13 +18,13 @@ pytestmark = [
 ]
 
 
-def run(primary: Address, *words: str, said: bytes = b"") -> str:
+def run(primary: Address, *args: str, said: bytes = b"") -> str:
     host, port = primary
     done = subprocess.run(
-        ["redis-cli", "-h", host, "-p", str(port), *words],
+        ["redis-cli", "-h", host, "-p", str(port), *args],
         input=said,
         capture_output=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
     )
     assert done.returncode == 0, done.stderr
     return done.stdout.decode()

@@ -9,7 +9,7 @@ the voters lives, another voter takes the lead. As its backup a node sends the f
     FAKE_STUBBORN     ignores SIGTERM
     FAKE_LEARNER      never becomes a voter
     FAKE_BEHIND       never applies the last entry
-    FAKE_FOUNDLESS    founds no cluster, for ever
+    FAKE_FOUNDLESS    never bootstraps a cluster
     FAKE_FOREIGN      belongs to another cluster
     FAKE_INSTALLING   has received 42 % of a snapshot, for ever
     FAKE_TROUBLED     complains of its disk
@@ -35,7 +35,7 @@ from typing import Any
 
 import psutil
 
-from kvstore.manager.processes import matches, start_of
+from kvstore.manager.processes import matches_pid_file, process_start_time
 from kvstore.settings.config import EXIT_REMOVED, Settings
 from kvstore.settings.parsing import parse_settings
 
@@ -57,7 +57,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
         self.stays_learner = learner or misbehaves(settings, "LEARNER")
         self.refusals_left = 2 if misbehaves(settings, "BUSY") else 0
         self.started = time.monotonic()
-        self.process = [os.getpid(), start_of(psutil.Process())]
+        self.process = [os.getpid(), process_start_time(psutil.Process())]
         self.path = settings.data_dir / "identity.json"
         self.shared_path = settings.data_dir.parent / "fake.json"
         settings.data_dir.mkdir(parents=True, exist_ok=True)
@@ -95,7 +95,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
 
     @contextmanager
     def change(self) -> Iterator[Fields]:
-        """The same, to change it."""
+        """The shared decisions, for changing them."""
         with self.shared_path.with_suffix(".lock").open("a") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             shared = self.read()
@@ -199,8 +199,8 @@ class FakeNode(socketserver.ThreadingTCPServer):
                     return {"status": "OK", "primary": primary}
         return error("BAD_REQUEST", f"{node_id or 'no other node'} can't lead")
 
-    def answer(self, words: list[str]) -> Fields:
-        match words:
+    def answer(self, args: list[str]) -> Fields:
+        match args:
             case ["STATUS"]:
                 return self.status()
             case ["CLUSTER"]:
@@ -246,7 +246,7 @@ def lives(member: Fields) -> bool:
     try:
         process = psutil.Process(pid)
         ended = process.status() == psutil.STATUS_ZOMBIE
-        return not ended and matches(process, start)
+        return not ended and matches_pid_file(process, start)
     except psutil.NoSuchProcess:
         return False
 

@@ -13,20 +13,20 @@ from pathlib import Path
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
-from tests.support.cluster import PATIENCE_S
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.program import ROOT
 
 FAKE_NODE = Path(__file__).with_name("fake_node.py")
 
 
-def eventually(condition: Callable[[], object], timeout_s: float = PATIENCE_S) -> None:
+def eventually(condition: Callable[[], object], timeout_s: float = WAIT_TIMEOUT_S) -> None:
     deadline = time.monotonic() + timeout_s
     while not condition():
         assert time.monotonic() < deadline, "it did not come true in time"
         time.sleep(0.02)
 
 
-class Patience:
+class FakeTimeoutClock:
     """A clock for a manager: its time is up as soon as it waits for ``what``.
 
     With ``is_interrupted`` somebody presses Ctrl-C at that moment instead.
@@ -52,7 +52,7 @@ class Cluster(ClusterManager):
     """A manager of fake nodes that keeps its reports."""
 
     def __init__(self, data_dir: Path, nodes: int | None = 3, base_port: int | None = None, **more):
-        more = {"server_script": FAKE_NODE, "start_timeout_s": PATIENCE_S, **more}
+        more = {"server_script": FAKE_NODE, "start_timeout_s": WAIT_TIMEOUT_S, **more}
         super().__init__(nodes, base_port, data_dir, more.pop("server_args", None), **more)
         self.said: list[str] = []
 
@@ -61,8 +61,8 @@ class Cluster(ClusterManager):
         return self.nodes[0].port
 
     @property
-    def shape(self) -> tuple[object, ...]:
-        """The arguments that the program needs before the cluster is founded."""
+    def layout_args(self) -> tuple[object, ...]:
+        """The arguments that the program needs before the cluster is bootstrapped."""
         return (
             *("--nodes", len(self.nodes), "--base-port", self.base_port),
             *("--data-dir", self.data_dir),
@@ -128,5 +128,5 @@ def command(*argv: object) -> list[str]:
 
 def run(*argv: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        command(*argv), capture_output=True, text=True, timeout=PATIENCE_S, check=False
+        command(*argv), capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=False
     )

@@ -38,8 +38,8 @@ def stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def cluster(make: Callable[..., Cluster]) -> Cluster:
     cluster = make(nodes=2)
-    cluster.begin()
-    cluster.said.clear()
+    cluster.connect()
+    cluster.output_lines.clear()
     return cluster
 
 
@@ -78,12 +78,12 @@ def test_backup_when_it_fails_then_an_older_one_stays_as_it_was(
     """A backup gets its name only when it is complete and checked."""
     monkeypatch.setenv(variable, value)
     cluster = make(nodes=1)
-    cluster.begin()
+    cluster.connect()
     path = tmp_path / "backup.kv"
     path.write_text("an older one")
 
     with pytest.raises(ManagerError, match=f"no backup was made: .*{said}"):
-        cluster.backup(path, cluster.said.append)
+        cluster.backup(path, cluster.output_lines.append)
 
     assert path.read_text() == "an older one"
     assert not list(tmp_path.glob("*.partial"))
@@ -127,10 +127,10 @@ def test_verify_when_the_file_is_not_intact_then_fails(stream, tmp_path, capsys,
 
 @pytest.mark.cluster
 def test_restore_when_there_is_nothing_then_a_new_cluster_has_the_state(stream, make):
-    """node1 founds the cluster with the backup, and the others join it."""
+    """node1 bootstraps the cluster from the backup, and the others join it."""
     cluster = make(nodes=2)
 
-    done = run("--action", "restore", "--from", stream, *cluster.shape)
+    done = run("--action", "restore", "--from", stream, *cluster.layout_args)
 
     assert done.stdout.splitlines() == [
         "Starting KV Store Cluster (2 nodes: 1 primary + 1 secondary)...",
@@ -143,7 +143,7 @@ def test_restore_when_there_is_nothing_then_a_new_cluster_has_the_state(stream, 
     assert argv[-2:] == ["--primary", f"--restore-from={stream}"]
     assert not [word for word in cluster.argv("node2")[0] if word.startswith("--restore-from")]
     cluster.end()
-    cluster.begin()
+    cluster.connect()
     assert "--primary" not in cluster.argv("node1")[-1]
 
 
@@ -165,10 +165,10 @@ def test_restore_when_there_is_data_then_needs_force_and_sets_it_aside(stream, c
     assert cluster.cluster_id() == before
     assert not list(cluster.data_dir.glob("before-restore-*"))
 
-    cluster.restore(stream, True, cluster.said.append)
+    cluster.restore(stream, True, cluster.output_lines.append)
 
     [aside] = cluster.data_dir.glob("before-restore-*")
-    assert f"The old data is kept in {aside}." in cluster.said
+    assert f"The old data is kept in {aside}." in cluster.output_lines
     assert sorted(path.name for path in aside.iterdir()) == ["cluster.json", "node1", "node2"]
     assert (
         {node.cluster_id for node in cluster.status().nodes} == {cluster.cluster_id()} != {before}
@@ -182,18 +182,18 @@ def test_restore_when_there_is_data_then_needs_force_and_sets_it_aside(stream, c
 def test_restore_when_no_cluster_comes_of_it_then_the_old_one_is_as_before(
     stream, cluster, monkeypatch
 ):
-    """Otherwise the next start would found one without any data, on other ports."""
+    """Otherwise the next start would bootstrap one without any data, on other ports."""
     before = cluster.cluster_id()
     cluster.end()
     monkeypatch.setenv("FAKE_DIES", "node1")
     with pytest.raises(ManagerError, match="node1"):
-        cluster.restore(stream, True, cluster.said.append)
+        cluster.restore(stream, True, cluster.output_lines.append)
     monkeypatch.delenv("FAKE_DIES")
 
     told = "The interrupted restore had not created its cluster: the old data is back in its place."
-    assert cluster.said[-1] == told
+    assert cluster.output_lines[-1] == told
     assert not list(cluster.data_dir.glob("before-restore-*"))
-    cluster.begin()
+    cluster.connect()
     assert cluster.cluster_id() == before
 
 
@@ -201,7 +201,7 @@ def test_restore_when_no_cluster_comes_of_it_then_the_old_one_is_as_before(
 def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data(
     stream, cluster, monkeypatch
 ):
-    """Its node outlives it. ``test_killed_manager.py`` has all moments."""
+    """Its node outlives it. ``test_killed_manager.py`` covers every crash point."""
     before = cluster.cluster_id()
     cluster.end()
     monkeypatch.setenv("FAKE_FOUNDLESS", "node1")
@@ -211,7 +211,7 @@ def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data
         manager.kill()
     monkeypatch.delenv("FAKE_FOUNDLESS")
 
-    said = cluster.begin()
+    said = cluster.connect()
 
     assert (
         said[0]
@@ -223,7 +223,7 @@ def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("is_old_data_deleted", [False, True])
-def test_restore_when_killed_after_the_founding_then_a_member_can_be_added(
+def test_restore_when_killed_after_the_bootstrap_then_a_member_can_be_added(
     stream, cluster, is_old_data_deleted
 ):
     """The restored cluster serves, and somebody may have deleted what was set aside."""
@@ -236,11 +236,11 @@ def test_restore_when_killed_after_the_founding_then_a_member_can_be_added(
     if is_old_data_deleted:
         shutil.rmtree(aside)
 
-    cluster.add("node3", report=cluster.said.append)
+    cluster.add("node3", report=cluster.output_lines.append)
 
     assert (
         "A restore was interrupted after it had created its cluster: the restored data is here."
-        in cluster.said
+        in cluster.output_lines
     )
     assert cluster.cluster_id() == restored
     assert cluster.running() == ["node1", "node2", "node3"]
@@ -255,7 +255,7 @@ def test_restore_when_a_node_runs_without_the_manager_then_its_data_stays(stream
         lock.flush()
         fcntl.flock(lock, fcntl.LOCK_EX)
         with pytest.raises(ManagerError, match=r"node2 is in use .* \(pid 4711\)"):
-            cluster.restore(stream, True, cluster.said.append)
+            cluster.restore(stream, True, cluster.output_lines.append)
 
     assert not list(cluster.data_dir.glob("before-restore-*"))
 
@@ -277,7 +277,7 @@ def test_restore_when_all_directories_are_lost_then_needs_no_force(stream, clust
     for node in cluster.nodes:
         shutil.rmtree(node.directory)
 
-    cluster.restore(stream, report=cluster.said.append)
+    cluster.restore(stream, report=cluster.output_lines.append)
 
     [aside] = cluster.data_dir.glob("before-restore-*")
     assert [path.name for path in aside.iterdir()] == ["cluster.json"]
@@ -285,14 +285,14 @@ def test_restore_when_all_directories_are_lost_then_needs_no_force(stream, clust
 
 
 @pytest.mark.cluster
-def test_restore_when_the_cluster_had_a_shape_then_keeps_it(stream, cluster, make):
+def test_restore_when_the_cluster_had_a_layout_then_keeps_it(stream, cluster, make):
     """Names, ports and learners are as before, whatever --nodes says. Only the state is another one."""
-    cluster.add("copy", True, cluster.said.append)
+    cluster.add("copy", True, cluster.output_lines.append)
     cluster.end()
     ports = {node.node_id: node.port for node in cluster.nodes}
 
     restored = make(nodes=1)
-    restored.restore(stream, True, restored.said.append)
+    restored.restore(stream, True, restored.output_lines.append)
 
     assert {node.node_id: node.port for node in restored.nodes} == ports
     assert restored.status().row("copy").learner

@@ -1,4 +1,4 @@
-"""The authority and the certificates of --action certs."""
+"""The certificate authority and the certificates of --action certs."""
 
 from __future__ import annotations
 
@@ -47,65 +47,65 @@ def files(directory: Path, name: str = "10.0.0.1") -> TlsFiles:
     return TlsFiles(folder / f"{stem}.pem", folder / f"{stem}-key.pem", folder / "ca.pem")
 
 
-def test_certificates_when_made_then_nodes_and_clients_believe_each_other(tmp_path: Path) -> None:
+def test_certificates_when_made_then_nodes_and_clients_trust_each_other(tmp_path: Path) -> None:
     said: list[str] = []
-    certificates.make(tmp_path, ["10.0.0.1", "db2.example"], said.append)
+    certificates.write_certificates(tmp_path, ["10.0.0.1", "db2.example"], said.append)
     assert len(said) == 4
     secrets = {
         (tmp_path / name / "cluster-secret").read_text() for name in ("10.0.0.1", "db2.example")
     }
     assert len(secrets) == 1
-    believe_each_other(files(tmp_path), files(tmp_path, "client"))
+    assert_mutual_trust(files(tmp_path), files(tmp_path, "client"))
 
 
-def believe_each_other(listener: TlsFiles, caller: TlsFiles) -> None:
+def assert_mutual_trust(listener: TlsFiles, caller: TlsFiles) -> None:
     ours, theirs = socket.socketpair()
-    server = TlsSocket(ours, Certificates(listener).for_callers())
-    context = Certificates(caller).for_peers()
+    server = TlsSocket(ours, Certificates(listener).server_context())
+    context = Certificates(caller).client_context()
     context.check_hostname = True
     client = TlsSocket(theirs, context, hostname="10.0.0.1")
     with closing(server), closing(client):
-        thread = threading.Thread(target=server.shake_hands, args=(30.0,))
+        thread = threading.Thread(target=server.handshake, args=(30.0,))
         thread.start()
-        client.shake_hands(30.0)
+        client.handshake(30.0)
         thread.join()
         assert server.has_certificate
 
 
 @pytest.mark.slow
-def test_authority_when_it_nears_its_end_then_it_is_renewed_while_the_nodes_serve(
+def test_authority_when_it_nears_expiry_then_it_is_renewed_while_the_nodes_serve(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Some nodes have the new files, and others not yet: all believe each other."""
+    """Some nodes have the new files, and others not yet: all trust each other."""
     with monkeypatch.context() as short:
         short.setattr(certificates, "AUTHORITY_DAYS", 3)
-        certificates.make(tmp_path, ["10.0.0.1"], lambda _: None)
+        certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
     old = files(Path(shutil.copytree(tmp_path, tmp_path / "old")))
     soon_s = time.time() + 2.8 * 86400
-    assert "the CA certificate expires at" in Certificates(old).trouble(soon_s)
+    assert "the CA certificate expires at" in Certificates(old).alarm(soon_s)
     said: list[str] = []
 
-    certificates.make(tmp_path, ["10.0.0.1"], said.append)
+    certificates.write_certificates(tmp_path, ["10.0.0.1"], said.append)
 
     assert "all nodes and clients need the new one" in said[0]
     new = files(tmp_path)
-    reminder = Certificates(new).trouble(time.time())
+    reminder = Certificates(new).alarm(time.time())
     assert reminder.startswith("the old CA certificate expires at")
-    assert not Certificates(new).trouble(time.time() + 4 * 86400)
+    assert not Certificates(new).alarm(time.time() + 4 * 86400)
     for listener, caller in itertools.product((old, new), repeat=2):
-        believe_each_other(listener, caller)
+        assert_mutual_trust(listener, caller)
     signed = x509.load_pem_x509_certificate(old.certificate.read_bytes())
     assert signed.not_valid_after_utc < datetime.now(UTC) + timedelta(days=3)
 
 
-def test_authority_when_another_has_signed_it_then_the_end_of_each_is_told_in_time(
+def test_authority_when_another_has_signed_it_then_each_expiry_is_reported_in_time(
     tmp_path: Path,
 ) -> None:
-    """A company's authority signs others, which sign nodes and clients. One ends before all the rest."""
+    """A company's authority signs others, which sign nodes and clients. One expires first."""
     keys = {name: ec.generate_private_key(ec.SECP256R1()) for name in ENDS}
     pems = {
-        name: certificates._builder(
-            certificates._name(name), certificates._name(issuer), keys[name], days
+        name: certificates._certificate_builder(
+            certificates._common_name(name), certificates._common_name(issuer), keys[name], days
         )
         .add_extension(x509.BasicConstraints(ca=name != "node", path_length=None), critical=True)
         .sign(keys[issuer], SHA256())
@@ -117,15 +117,15 @@ def test_authority_when_another_has_signed_it_then_the_end_of_each_is_told_in_ti
     found.key.write_bytes(certificates._pem_of(keys["node"]))
     (tmp_path / "ca.pem").write_bytes(pems["company"] + pems["for clients"])
 
-    def troubles(days: float) -> list[str]:
-        text = Certificates(found).trouble(time.time() + days * 86400)
+    def alarms(days: float) -> list[str]:
+        text = Certificates(found).alarm(time.time() + days * 86400)
         return re.findall(r"certificate expires at [^(]* \((.*?)\)", text)
 
-    assert troubles(0) == []
-    assert troubles(95) == ["for clients"]
-    assert troubles(150) == [], "nobody can need it any more"
-    assert troubles(195) == ["department"]
-    assert troubles(250) == ["department"], "the node can't work"
+    assert alarms(0) == []
+    assert alarms(95) == ["for clients"]
+    assert alarms(150) == [], "nobody can need it any more"
+    assert alarms(195) == ["department"]
+    assert alarms(250) == ["department"], "the node can't work"
 
 
 def test_authority_when_the_clock_was_a_year_ahead_then_it_is_renewed(
@@ -135,14 +135,14 @@ def test_authority_when_the_clock_was_a_year_ahead_then_it_is_renewed(
     with monkeypatch.context() as wrong:
         ahead = Mock(now=lambda zone: datetime.now(zone) + timedelta(days=366))
         wrong.setattr(certificates, "datetime", ahead)
-        certificates.make(tmp_path, ["10.0.0.1"], lambda _: None)
-    assert Certificates(files(tmp_path)).trouble(time.time())
+        certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
+    assert Certificates(files(tmp_path)).alarm(time.time())
     said: list[str] = []
 
-    certificates.make(tmp_path, ["10.0.0.1"], said.append)
+    certificates.write_certificates(tmp_path, ["10.0.0.1"], said.append)
 
     assert "The old one is valid only from" in said[0]
-    assert not Certificates(files(tmp_path)).trouble(time.time())
+    assert not Certificates(files(tmp_path)).alarm(time.time())
 
 
 def test_certificate_when_it_is_for_servers_only_then_a_node_says_what_it_needs(
@@ -150,19 +150,19 @@ def test_certificate_when_it_is_for_servers_only_then_a_node_says_what_it_needs(
 ) -> None:
     """Public authorities sign no other kind."""
     monkeypatch.setattr(ExtendedKeyUsageOID, "CLIENT_AUTH", ExtendedKeyUsageOID.SERVER_AUTH)
-    certificates.make(tmp_path, ["10.0.0.1"], lambda _: None)
+    certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
 
-    assert "for servers only" in Certificates(files(tmp_path)).trouble(time.time())
+    assert "for servers only" in Certificates(files(tmp_path)).alarm(time.time())
 
 
 def test_certificates_when_renewed_then_the_authority_stays(tmp_path: Path) -> None:
     """If no host is named, those that are there are renewed: the copied folders hold old ones."""
     hosts = "10.0.0.1", "db2.example"
-    certificates.make(tmp_path, hosts, lambda _: None)
+    certificates.write_certificates(tmp_path, hosts, lambda _: None)
     authority = (tmp_path / "ca.pem").read_bytes()
     before = [files(tmp_path, host).certificate.read_bytes() for host in hosts]
 
-    certificates.make(tmp_path, [], lambda _: None)
+    certificates.write_certificates(tmp_path, [], lambda _: None)
 
     assert (tmp_path / "ca.pem").read_bytes() == authority
     for host, old in zip(hosts, before, strict=True):
@@ -173,7 +173,7 @@ def test_certificates_when_renewed_then_the_authority_stays(tmp_path: Path) -> N
 def test_certificates_when_the_key_of_the_authority_does_not_fit_then_says_why(
     tmp_path: Path,
 ) -> None:
-    certificates.make(tmp_path, [], lambda _: None)
+    certificates.write_certificates(tmp_path, [], lambda _: None)
     key = tmp_path / "ca-key.pem"
     key.unlink()
     of_rsa = certificates._pem_of(rsa.generate_private_key(65537, 2048))
@@ -186,7 +186,7 @@ def test_certificates_when_the_key_of_the_authority_does_not_fit_then_says_why(
         if content:
             key.write_bytes(content)
         with pytest.raises(ManagerError, match=reason):
-            certificates.make(tmp_path, [], lambda _: None)
+            certificates.write_certificates(tmp_path, [], lambda _: None)
 
 
 def test_certs_when_the_package_does_not_fit_then_names_the_reason(
@@ -224,11 +224,11 @@ def test_status_when_the_node_waits_for_its_cluster_then_says_why_it_speaks_no_t
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first of three machines, asked as the page says."""
-    certificates.make(tmp_path, [], lambda _: None)
+    certificates.write_certificates(tmp_path, [], lambda _: None)
     monkeypatch.setenv("KV_TLS_CA", str(tmp_path / "ca.pem"))
     monkeypatch.setattr(node_client, "_login", Login.from_environment())
     with socket.create_server(("127.0.0.1", 0)) as waiting, ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(node_client.ask, waiting.getsockname(), "STATUS")
+        asked = pool.submit(node_client.query_node, waiting.getsockname(), "STATUS")
         caller, _ = waiting.accept()
         with caller:
             caller.recv(1)
@@ -243,15 +243,15 @@ def test_status_when_the_certificate_is_for_another_address_then_says_how_to_mak
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As of a machine that has moved."""
-    certificates.make(tmp_path, ["10.0.0.1"], lambda _: None)
+    certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
     monkeypatch.setenv("KV_TLS_CA", str(tmp_path / "ca.pem"))
     monkeypatch.setattr(node_client, "_login", Login.from_environment())
     with socket.create_server(("127.0.0.2", 0)) as moved, ThreadPoolExecutor(1) as pool:
-        asked = pool.submit(node_client.ask, Address(*moved.getsockname()), "STATUS")
+        asked = pool.submit(node_client.query_node, Address(*moved.getsockname()), "STATUS")
         caller, _ = moved.accept()
-        server = TlsSocket(caller, Certificates(files(tmp_path)).for_callers())
+        server = TlsSocket(caller, Certificates(files(tmp_path)).server_context())
         with closing(server):
             with suppress(OSError):
-                server.shake_hands(30.0)
+                server.handshake(30.0)
             with pytest.raises(node_client.LoginError, match=r"--hosts 127\.0\.0\.2$"):
                 asked.result()

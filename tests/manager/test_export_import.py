@@ -1,4 +1,4 @@
-"""Data on its way out as lines of JSON and back in, and over from a running Redis."""
+"""Export to JSON lines, import from them, and import from a running Redis."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from kvstore.client import set_requests
 from kvstore.client.loader import load
 from kvstore.client.login import Login
 from kvstore.data.dump import decode_dump, encode_dump
-from kvstore.data.rdb.serialization import Content, ExpiringHashValue, in_order
+from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form
 from kvstore.manager.migration import redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.ports import free_ports
@@ -67,7 +67,7 @@ def here(single: Cluster) -> redis.Redis:
 
 @pytest.fixture
 def third(single: Cluster) -> redis.Redis:
-    """The same for database 3."""
+    """A client of database 3."""
     return redis.Redis(port=single.address("node1")[1], db=3)
 
 
@@ -119,7 +119,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Re
         process.wait()
 
 
-def test_export_when_a_stream_is_large_then_it_is_loaded_in_pieces(
+def test_export_when_a_stream_is_large_then_it_is_loaded_in_chunks(
     single: Cluster, here: redis.Redis, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for _ in range(3000):
@@ -135,7 +135,7 @@ def test_export_when_a_stream_is_large_then_it_is_loaded_in_pieces(
     path = tmp_path / "all.jsonl"
     single.manager.export(path, report=lambda _: None)
     here.flushall()
-    monkeypatch.setattr(set_requests, "_PIECE_BYTES", 10_000)
+    monkeypatch.setattr(set_requests, "_CHUNK_BYTES", 10_000)
     with single.client() as client:
         assert load(client, path, None, lambda _: None)
     assert facts_of_stream(here) == before
@@ -155,12 +155,12 @@ def facts_of_stream(client: redis.Redis) -> list[Any]:
     ]
 
 
-def take_over(single: Cluster, source: redis.Redis, *, force: bool = False) -> str:
-    """What the import says, with the reason why it does not end well, if so."""
+def run_import(single: Cluster, source: redis.Redis, *, force: bool = False) -> str:
+    """The import's output, followed by the reason if it fails."""
     port = source.connection_pool.connection_kwargs["port"]
     said: list[str] = []
     try:
-        single.manager.take_over(f"redis://127.0.0.1:{port}", said.append, force=force)
+        single.manager.import_from_redis(f"redis://127.0.0.1:{port}", said.append, force=force)
     except ManagerError as error:
         said.append(str(error))
     return "\n".join(said)
@@ -183,9 +183,9 @@ def test_import_when_a_redis_runs_then_its_keys_come_and_the_others_are_named(
     source.move("elsewhere", 3)
     for wrong in ("", "wrong"):
         monkeypatch.setenv("REDISCLI_AUTH", wrong)
-        assert "Its password belongs into REDISCLI_AUTH" in take_over(single, source)
+        assert "Its password belongs into REDISCLI_AUTH" in run_import(single, source)
     monkeypatch.setenv("REDISCLI_AUTH", PASSWORD)
-    said = take_over(single, source)
+    said = run_import(single, source)
     assert {key: here.get(key) for key in VALUES} == VALUES
     assert 3500 < here.ttl("soon") <= 3600
     assert third.get("elsewhere") == b"x"
@@ -207,10 +207,10 @@ def test_import_when_there_are_too_few_databases_then_says_which_flag_to_give_be
     source.set("k", "v")
     in_database_40(source).set("elsewhere", "x")
 
-    assert "Give all nodes --databases 41" in take_over(single, source)
+    assert "Give all nodes --databases 41" in run_import(single, source)
     assert here.dbsize() == 0
 
-    said = take_over(single, source, force=True)
+    said = run_import(single, source, force=True)
     assert here.keys() == [b"k"]
     assert 'there are 16 databases here: "elsewhere"' in said
 
@@ -218,7 +218,7 @@ def test_import_when_there_are_too_few_databases_then_says_which_flag_to_give_be
 def test_import_when_there_are_as_many_databases_then_all_keys_come(source: redis.Redis) -> None:
     in_database_40(source).set("elsewhere", "x")
     with Cluster(*SHORT_TIMERS, "--databases=41", nodes=1) as cluster:
-        assert take_over(cluster, source).startswith("1 key came")
+        assert run_import(cluster, source).startswith("1 key came")
 
         assert redis.Redis(port=cluster.address("node1")[1], db=40).get("elsewhere") == b"x"
 
@@ -233,7 +233,7 @@ def test_import_when_given_a_dump_of_redis_then_all_of_it_comes(
     source.save()
     here.set("stays", "x")
     said: list[str] = []
-    single.manager.take_over(str(tmp_path / "dump.rdb"), said.append)
+    single.manager.import_from_redis(str(tmp_path / "dump.rdb"), said.append)
     assert f"Stored {len(dumps) + 1} of {len(dumps) + 1} keys" in said[-1], "a library is no key"
     assert contents_of(here, dumps) == contents_of(source, dumps)
     assert 3500 < third.ttl("soon") <= 3600
@@ -251,8 +251,8 @@ def fill(source: redis.Redis) -> list[str]:
     return keys
 
 
-def contents_of(client: redis.Redis, keys: list[str]) -> list[Content]:
-    return [in_order(decode_dump(client.dump(key) or b"")) for key in keys]
+def contents_of(client: redis.Redis, keys: list[str]) -> list[RdbValue]:
+    return [canonical_form(decode_dump(client.dump(key) or b"")) for key in keys]
 
 
 # What happens to a key between two imports, in Redis and here.
@@ -265,7 +265,7 @@ def test_import_when_run_again_then_it_brings_what_changed_there_and_leaves_what
     changes = list(itertools.product(("", "ttl ", "hash "), CHANGES, CHANGES))
     for kind, there, ours in changes:
         put(source, f"{kind}{there}, {ours}", "old")
-    assert take_over(single, source).startswith("48 keys came")
+    assert run_import(single, source).startswith("48 keys came")
     for kind, there, ours in changes:
         key = f"{kind}{there}, {ours}"
         for client, change, value in ((source, there, "there"), (here, ours, "here")):
@@ -277,7 +277,7 @@ def test_import_when_run_again_then_it_brings_what_changed_there_and_leaves_what
             elif change == "expire":
                 client.expire(key, 5000)
     source.set("new", "x")
-    said = take_over(single, source)
+    said = run_import(single, source)
     assert "it was changed in Redis and here since the last import" in said
     for kind, there, ours in changes:
         key = f"{kind}{there}, {ours}"
@@ -288,11 +288,11 @@ def test_import_when_run_again_then_it_brings_what_changed_there_and_leaves_what
         lasts = {"expire": 5000, "nothing": 9000 if kind else -1, "set": -1, "delete": -2}[acting]
         assert abs(here.ttl(key) - lasts) < 100, key
     assert here.get("new") == b"x"
-    assert take_over(single, source).startswith("0 keys came")
+    assert run_import(single, source).startswith("0 keys came")
 
 
 def put(client: redis.Redis, key: str, value: str, *, lasts: bool = True) -> None:
-    """Set a string, or a hash if the key says so. It may have an end if the key has a kind."""
+    """Set a string, or a hash if the key says so. It may have an expiry if the key has a kind."""
     if key.startswith("hash "):
         client.hset(key, "field", value)
     else:
@@ -306,13 +306,13 @@ def test_import_when_a_key_has_changed_its_type_then_it_does_so_here_too(
 ) -> None:
     source.mset({"a": "text", "b": "text", "c": "text"})
     source.rpush("list", "x")
-    take_over(single, source)
+    run_import(single, source)
     here.set("b", "here")
     source.delete("a", "b", "list")
     source.rpush("a", "x")
     source.rpush("b", "x")
     source.set("list", "text")
-    assert "changed in Redis and here" in take_over(single, source)
+    assert "changed in Redis and here" in run_import(single, source)
     assert here.mget("a", "b", "c", "list") == [None, b"here", b"text", b"text"]
     assert here.lrange("a", 0, -1) == [b"x"]
 
@@ -320,7 +320,7 @@ def test_import_when_a_key_has_changed_its_type_then_it_does_so_here_too(
 def test_import_when_given_a_node_of_the_cluster_itself_then_says_so(single: Cluster) -> None:
     port = single.address("node1")[1]
     with pytest.raises(ManagerError, match="but a node of this cluster"):
-        single.manager.take_over(f"redis://127.0.0.1:{port}", lambda _: None)
+        single.manager.import_from_redis(f"redis://127.0.0.1:{port}", lambda _: None)
 
 
 def test_import_when_the_port_closes_then_names_the_url_for_tls() -> None:
@@ -328,7 +328,7 @@ def test_import_when_the_port_closes_then_names_the_url_for_tls() -> None:
     with socket.create_server(("127.0.0.1", 0)) as port:
         threading.Thread(target=lambda: port.accept()[0].close(), daemon=True).start()
         with pytest.raises(ManagerError, match="TLS is rediss://"):
-            redis_import.copy(
+            redis_import.import_keys(
                 f"redis://127.0.0.1:{port.getsockname()[1]}", [], Login(), lambda _: None
             )
 
@@ -342,16 +342,16 @@ def test_import_when_another_one_is_at_work_then_says_so(tmp_path: Path) -> None
 def test_import_when_a_key_has_expired_here_and_lives_on_in_redis_then_it_comes_again(
     single: Cluster, source: redis.Redis, here: redis.Redis
 ) -> None:
-    """As the session of somebody who is active: each request sets its end back."""
+    """Like an active user's session: each request extends its expiry."""
     source.set("stays", "x")
     values = {"set again": "new", "used again": "old"}
     for key in values:
         source.set(key, "old", ex=1)
-    take_over(single, source)
+    run_import(single, source)
     for key, value in values.items():
         source.set(key, value, ex=3600)
     eventually(lambda: here.dbsize() == 1, "the keys have expired here")
-    assert take_over(single, source).startswith("2 keys came")
+    assert run_import(single, source).startswith("2 keys came")
     assert {key: here.get(key) for key in values} == {"set again": b"new", "used again": b"old"}
 
 
@@ -366,7 +366,7 @@ def test_import_when_it_was_interrupted_then_the_next_one_goes_on(
     """Later changes in Redis come all the same."""
     source.mset({f"k{number}": "old" for number in range(2000)})
     source.set("soon", "old", ex=3600)
-    expect = ImportRecord.expect
+    expect = ImportRecord.record_pending
 
     def interrupted(*arguments: Any) -> None:
         if not is_written:
@@ -376,11 +376,11 @@ def test_import_when_it_was_interrupted_then_the_next_one_goes_on(
     with monkeypatch.context() as patch:
         patch.setattr(ImportRecord, "put" if is_written else "expect", interrupted)
         with pytest.raises(KeyboardInterrupt):
-            take_over(single, source)
+            run_import(single, source)
     assert (here.dbsize() > 0) is is_written
     source.mset({f"k{number}": "new" for number in range(2000)})
     source.set("soon", "new", ex=3600)
-    assert "could not be copied" not in take_over(single, source)
+    assert "could not be copied" not in run_import(single, source)
     assert set(here.mget(here.keys())) == {b"new"}
     assert here.dbsize() == 2001
 
@@ -388,18 +388,20 @@ def test_import_when_it_was_interrupted_then_the_next_one_goes_on(
 def test_import_when_it_was_interrupted_within_a_collection_then_the_next_one_goes_on(
     single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A large one comes in pieces."""
+    """A large collection arrives in chunks."""
     words = [str(number) for number in range(100)]
     source.rpush("list", *words)
     source.sadd("set", *words)
     for word in words:
         source.xadd("stream", {"f": word})
-    monkeypatch.setattr(set_requests, "_PIECE_BYTES", 300)
+    monkeypatch.setattr(set_requests, "_CHUNK_BYTES", 300)
     with monkeypatch.context() as patch:
-        patch.setattr(set_requests, "_DO_ALL", "return redis.error_reply('ERR broken')")
+        patch.setattr(
+            set_requests, "_RUN_COMMANDS_SCRIPT", "return redis.error_reply('ERR broken')"
+        )
         patch.setattr(set_requests, "_request_to_add", lambda key, piece: ("BROKEN", key))
-        assert "To continue, run the same command" in take_over(single, source)
-    assert take_over(single, source).startswith("3 keys came")
+        assert "To continue, run the same command" in run_import(single, source)
+    assert run_import(single, source).startswith("3 keys came")
     assert here.lrange("list", 0, -1) == source.lrange("list", 0, -1)
     assert here.smembers("set") == source.smembers("set")
     assert here.xrange("stream") == source.xrange("stream")
@@ -410,19 +412,19 @@ def test_import_when_its_record_is_elsewhere_then_it_begins_only_by_force(
 ) -> None:
     """Else keys that were deleted here would come back. If all were, as after a trial, they may."""
     source.mset({"a": "old", "b": "old", "c": "old"})
-    take_over(single, source)
+    run_import(single, source)
     here.delete("a")
     here.set("b", "here")
     (record,) = tmp_path.glob("*.imported")
     record.unlink()
-    assert "2 of 3 keys exist here already" in take_over(single, source)
+    assert "2 of 3 keys exist here already" in run_import(single, source)
     assert here.get("a") is None
-    assert 'another value here: "b"' in take_over(single, source, force=True)
+    assert 'another value here: "b"' in run_import(single, source, force=True)
     assert here.mget("a", "b", "c") == [b"old", b"here", b"old"]
     here.flushall()
-    assert f"To copy them again, delete {record.name}" in take_over(single, source)
+    assert f"To copy them again, delete {record.name}" in run_import(single, source)
     record.unlink()
-    assert take_over(single, source).startswith("3 keys came")
+    assert run_import(single, source).startswith("3 keys came")
 
 
 def test_import_when_a_value_takes_long_to_come_then_that_is_no_time_out(
@@ -433,12 +435,12 @@ def test_import_when_a_value_takes_long_to_come_then_that_is_no_time_out(
     port = source.connection_pool.connection_kwargs["port"]
     hours = itertools.count(10**9, 3600)
     with closing(
-        redis_connection.Redis(Address("127.0.0.1", port), Login(password=PASSWORD))
+        redis_connection.RedisConnection(Address("127.0.0.1", port), Login(password=PASSWORD))
     ) as link:
         clock = SimpleNamespace(monotonic=lambda: next(hours))
         monkeypatch.setattr(client_nodes, "time", clock)
         found = link.read([b"large"])[b"large"]
-    assert isinstance(found, redis_connection.Found) and len(found.content) == 8 << 20
+    assert isinstance(found, redis_connection.SourceKey) and len(found.content) == 8 << 20
 
 
 def test_import_when_redis_was_emptied_then_nothing_is_deleted_here(
@@ -446,10 +448,10 @@ def test_import_when_redis_was_emptied_then_nothing_is_deleted_here(
 ) -> None:
     """Also if somebody has written to it since."""
     source.mset({f"k{number}": "x" for number in range(550)})
-    take_over(single, source)
+    run_import(single, source)
     source.flushall()
     source.set("new", "x")
-    assert "550 keys could not be copied" in take_over(single, source)
+    assert "550 keys could not be copied" in run_import(single, source)
     assert here.dbsize() == 551
 
 
@@ -458,14 +460,14 @@ def test_import_when_given_lines_then_loads_them(
 ) -> None:
     path = tmp_path / "x.jsonl"
     path.write_text('{"key": "from lines", "text": "x"}\n')
-    single.manager.take_over(str(path), lambda _: None)
+    single.manager.import_from_redis(str(path), lambda _: None)
     assert here.get("from lines") == b"x"
     path.write_text('{"key": "of an old export", "value": [NaN]}\n')
-    single.manager.take_over(str(path), lambda _: None)
+    single.manager.import_from_redis(str(path), lambda _: None)
     assert here.get("of an old export") == b"[NaN]"
     path.write_text("{\n")
     with pytest.raises(ManagerError, match="left out"):
-        single.manager.take_over(str(path), lambda _: None)
+        single.manager.import_from_redis(str(path), lambda _: None)
 
 
 def _answers(client: redis.Redis) -> bool:

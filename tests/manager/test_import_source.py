@@ -1,4 +1,4 @@
-"""What an import reads: one Redis or all shards of a cluster, whatever they do meanwhile."""
+"""The source of an import: one Redis or all shards of a cluster, even while they change."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from kvstore.errors import BadRequestError
 from kvstore.manager.migration import import_source, redis_connection, redis_shards
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
-from kvstore.manager.migration.redis_connection import digest_of, read_dump
-from kvstore.manager.migration.redis_import import LeftOut
+from kvstore.manager.migration.redis_connection import read_dump, value_digest
+from kvstore.manager.migration.redis_import import SkippedKeys
 from kvstore.protocol.replies import Reply
 from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
@@ -28,7 +28,7 @@ REPLICA = {
 }
 
 
-class Server:
+class FakeRedis:
     """A Redis without a process. ``scans`` has what its SCAN shows, page by page."""
 
     def __init__(self, port: int, first: int, last: int, scans: list[list[bytes]]) -> None:
@@ -46,8 +46,8 @@ class Server:
     close = staticmethod(lambda: None)
     select = staticmethod(lambda number: None)
 
-    def ask(self, *words: str) -> Reply:
-        assert words == ("CLUSTER", "NODES")
+    def ask(self, *args: str) -> Reply:
+        assert args == ("CLUSTER", "NODES")
         return b"id 127.0.0.1:1@2 myself,master - 0 0 1 connected 0-1"
 
     def about(self, section: str) -> dict[str, str]:
@@ -70,40 +70,42 @@ class Server:
             return iter([BadRequestError("This instance has cluster support disabled")])
         return iter([[[*each.slots, [*_told(each)]] for each in self.cluster]])
 
-    cluster: list[Server]
+    cluster: list[FakeRedis]
 
 
-def _told(server: Server) -> Sequence[Reply]:
+def _told(server: FakeRedis) -> Sequence[Reply]:
     return server.address.host.encode(), server.address.port, server.run_id.encode()
 
 
 @pytest.fixture
-def servers(monkeypatch: pytest.MonkeyPatch) -> list[Server]:
+def servers(monkeypatch: pytest.MonkeyPatch) -> list[FakeRedis]:
     """Two shards, of which the first is named."""
-    found = [Server(1, 0, HALF - 1, [[b"a"], [b"b"]]), Server(2, HALF, SLOTS - 1, [[b"c"]])]
+    found = [FakeRedis(1, 0, HALF - 1, [[b"a"], [b"b"]]), FakeRedis(2, HALF, SLOTS - 1, [[b"c"]])]
     for server in found:
         server.cluster = found
     by_address = {server.address: server for server in found}
-    monkeypatch.setattr(redis_shards, "Redis", lambda place, login: by_address[place])
-    monkeypatch.setattr(import_source, "connect", lambda url, option: found[0])
+    monkeypatch.setattr(redis_shards, "RedisConnection", lambda place, login: by_address[place])
+    monkeypatch.setattr(import_source, "connect_redis", lambda url, option: found[0])
     return found
 
 
-def met(source: ImportSource) -> list[bytes]:
-    return [key for walk in source.walks() for page in walk.pages for key in page]
+def scanned_keys(source: ImportSource) -> list[bytes]:
+    return [key for walk in source.scans() for page in walk.pages for key in page]
 
 
-def test_source_is_a_cluster_then_the_keys_of_all_shards_are_met(servers: list[Server]) -> None:
+def test_source_is_a_cluster_then_the_keys_of_all_shards_are_scanned(
+    servers: list[FakeRedis],
+) -> None:
     said: list[str] = []
     source = ImportSource("", said.append)
-    assert met(source) == [b"a", b"b", b"c"]
+    assert scanned_keys(source) == [b"a", b"b", b"c"]
     assert said == ["127.0.0.1:1 has 2 keys.", "127.0.0.1:2 has 1 key."]
-    assert source.process() == "1 2"
+    assert source.run_ids_text() == "1 2"
     assert source.databases() == {0: 3}
 
 
-def test_source_when_a_key_has_moved_to_a_shard_that_was_read_then_it_is_met_all_the_same(
-    servers: list[Server],
+def test_source_when_a_key_has_moved_to_a_shard_that_was_read_then_it_is_still_found(
+    servers: list[FakeRedis],
 ) -> None:
     """SCAN of the second shard does not show it any more, and that of the first did not yet."""
     one, other = servers
@@ -115,11 +117,11 @@ def test_source_when_a_key_has_moved_to_a_shard_that_was_read_then_it_is_met_all
         yield
 
     one.on_scan = move()
-    assert b"c" in met(ImportSource("", lambda _: None))
+    assert b"c" in scanned_keys(ImportSource("", lambda _: None))
 
 
-def test_source_when_a_shard_gets_another_master_then_all_keys_are_met_again(
-    servers: list[Server],
+def test_source_when_a_shard_gets_another_master_then_all_keys_are_scanned_again(
+    servers: list[FakeRedis],
 ) -> None:
     def die() -> Iterator[None]:
         servers[1].run_id = "promoted"
@@ -128,16 +130,16 @@ def test_source_when_a_shard_gets_another_master_then_all_keys_are_met_again(
 
     servers[1].on_scan = die()
     servers[1].scans = [[b"c"], [b"d"]]
-    assert met(ImportSource("", lambda _: None))[-2:] == [b"c", b"d"]
+    assert scanned_keys(ImportSource("", lambda _: None))[-2:] == [b"c", b"d"]
 
 
-def test_source_when_a_shard_is_missing_then_it_is_refused(servers: list[Server]) -> None:
+def test_source_when_a_shard_is_missing_then_it_is_refused(servers: list[FakeRedis]) -> None:
     del servers[1]
     with pytest.raises(ManagerError, match=f"not a complete cluster: nobody has slot {HALF}"):
         ImportSource("", lambda _: None)
 
 
-def test_source_when_it_has_lost_its_master_then_it_is_refused(servers: list[Server]) -> None:
+def test_source_when_it_has_lost_its_master_then_it_is_refused(servers: list[FakeRedis]) -> None:
     servers[0].is_cluster = False
     servers[0].replication = REPLICA
     said: list[str] = []
@@ -149,14 +151,16 @@ def test_source_when_it_has_lost_its_master_then_it_is_refused(servers: list[Ser
 
 
 def test_source_when_its_scan_hides_most_keys_then_it_is_taken_for_a_proxy(
-    servers: list[Server],
+    servers: list[FakeRedis],
 ) -> None:
     servers[0].is_cluster = False
     servers[0].keyspace = 100
     with pytest.raises(ManagerError, match="shows only 2 of its 100 keys"):
-        met(ImportSource("", lambda _: None))
+        scanned_keys(ImportSource("", lambda _: None))
     servers[0].replication = REPLICA
-    assert met(ImportSource("", lambda _: None)) == [b"a", b"b"], "the others may have expired"
+    assert scanned_keys(ImportSource("", lambda _: None)) == [b"a", b"b"], (
+        "the others may have expired"
+    )
 
 
 def test_server_is_a_sentinel_then_its_masters_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -166,22 +170,22 @@ def test_server_is_a_sentinel_then_its_masters_are_named(monkeypatch: pytest.Mon
         return iter([[[b"name", b"main", b"ip", b"10.0.0.1", b"port", b"6379"]]])
 
     link: Any = type("Link", (), {"close": lambda self: None})
-    monkeypatch.setattr(redis_connection, "NodeConnection", lambda *words: link())
-    monkeypatch.setattr(redis_connection.Redis, "ask_all", answer)
+    monkeypatch.setattr(redis_connection, "NodeConnection", lambda *args: link())
+    monkeypatch.setattr(redis_connection.RedisConnection, "pipeline", answer)
     with pytest.raises(ManagerError, match=r"is a Sentinel.*name its master, 10\.0\.0\.1:6379"):
-        redis_connection.connect("redis://127.0.0.1:26379", "")
+        redis_connection.connect_redis("redis://127.0.0.1:26379", "")
 
 
 def test_record_when_a_shard_has_another_process_then_it_does_not_know_it(tmp_path: Any) -> None:
     """One that has left the cluster has handed its keys on before."""
     record = ImportRecord(tmp_path / "x.imported", "1 2 3")
-    assert record.knows("1 3")
-    assert not record.knows("1 3 4")
+    assert record.is_same_source("1 3")
+    assert not record.is_same_source("1 3 4")
     record.close()
 
 
-def test_left_out_when_a_key_is_met_again_then_it_counts_once(tmp_path: Any) -> None:
-    left = LeftOut(tmp_path / "x")
+def test_left_out_when_a_key_is_scanned_again_then_it_counts_once(tmp_path: Any) -> None:
+    left = SkippedKeys(tmp_path / "x")
     for _ in range(2):
         left.add(0, b"a", "too large")
     left.close()
@@ -198,4 +202,4 @@ def test_hash_when_its_expiring_fields_are_gone_then_it_is_like_any_other() -> N
         )
     )
     assert plain[0] != once[0]
-    assert digest_of(read_dump(plain)) == digest_of(read_dump(once))
+    assert value_digest(read_dump(plain)) == value_digest(read_dump(once))

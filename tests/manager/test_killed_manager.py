@@ -1,7 +1,8 @@
 """The manager dies between any two changes of the disk, and no data is lost or mixed.
 
-Here no node is a real process. One that founds a cluster from a backup leaves what a real one would, and
-another start ends the test. Once the manager is killed, nothing changes the disk any more.
+Here no node is a real process. One that bootstraps a cluster from a backup leaves what a real one
+would, and another start ends the test. Once the manager is killed, nothing changes the disk any
+more.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ import pytest
 
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager import local_nodes, manager, processes
-from kvstore.manager.local_nodes import LocalNodes, NodeRecord, Record
+from kvstore.manager.local_nodes import ClusterRecord, LocalNodes, NodeRecord
 from kvstore.node.host import is_being_restored
 from kvstore.reporting import silent
 from kvstore.settings import parsing
@@ -41,11 +42,11 @@ pytestmark = pytest.mark.proof
 
 
 class KilledError(BaseException):
-    """The manager is no more."""
+    """The manager was killed."""
 
 
 class StartedError(BaseException):
-    """A node serves what its directory holds. True: it would found a cluster without data."""
+    """A node serves what its directory holds. True: it would bootstrap a cluster without data."""
 
 
 class Process:
@@ -100,7 +101,7 @@ def killed_at(step: int) -> Iterator[None]:
     """The manager dies before it changes the disk for this time; the first is 1."""
     steps = itertools.count(1)
 
-    def mortal(change: Callable[..., Any]) -> Callable[..., Any]:
+    def killable(change: Callable[..., Any]) -> Callable[..., Any]:
         def change_or_die(*args: object, **more: object) -> Any:
             if next(steps) >= step:
                 raise KilledError
@@ -110,9 +111,9 @@ def killed_at(step: int) -> Iterator[None]:
 
     with pytest.MonkeyPatch.context() as patch, suppress(KilledError):
         for name in ("rename", "replace", "mkdir", "rmdir", "unlink"):
-            patch.setattr(os, name, mortal(getattr(os, name)))
-        patch.setattr(os, "fsync", mortal(lambda fd: None))  # nothing here loses its power
-        patch.setattr(local_nodes, "sync_directory", mortal(lambda directory: None))
+            patch.setattr(os, name, killable(getattr(os, name)))
+        patch.setattr(os, "fsync", killable(lambda fd: None))  # nothing here loses its power
+        patch.setattr(local_nodes, "sync_directory", killable(lambda directory: None))
         yield
 
 
@@ -124,7 +125,7 @@ class Host:
         self._backup = backup
         self._old = old  # ``clusters`` before the first restore
 
-    def found(self, names: Sequence[str] = NODES) -> None:
+    def create_old_cluster(self, names: Sequence[str] = NODES) -> None:
         """An old cluster is here, and stopped. Only these nodes have their data."""
         self.data_dir.mkdir()
         for name in names:
@@ -132,7 +133,7 @@ class Host:
             write_identity(self.data_dir / name, "old")
         self._old = clusters(self.data_dir)
         ports = {name: NodeRecord(BASE_PORT + at) for at, name in enumerate(NODES)}
-        record = Record("old", BASE_PORT, ports, ("--fsync=no",))
+        record = ClusterRecord("old", BASE_PORT, ports, ("--fsync=no",))
         record.save(self.data_dir / "cluster.json")
 
     def copy(self, name: str) -> Host:
@@ -157,7 +158,7 @@ class Host:
         return self._serves(lambda manager: manager.start(silent), killed_at_step)
 
     def restore(self, killed_at_step: int = NEVER) -> bool:
-        """The same, with the data of the backup."""
+        """Like ``start``, but with the data of the backup."""
         return self._serves(
             lambda manager: manager.restore(self._backup, True, silent), killed_at_step
         )
@@ -181,7 +182,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     """One without data, and with a backup."""
     monkeypatch.setattr(parsing, "_parser", functools.cache(parsing._parser))  # it takes longest
     # Other tests may use these ports meanwhile.
-    monkeypatch.setattr(processes, "ask", Mock(side_effect=ConnectionRefusedError))
+    monkeypatch.setattr(processes, "query_node", Mock(side_effect=ConnectionRefusedError))
     for module in (manager, processes):
         monkeypatch.setattr(module, "is_free", lambda host, port: True)
     directory, store = tmp_path / "state", KeyValueStore()
@@ -197,7 +198,7 @@ def test_restore_when_killed_at_any_step_then_the_next_start_has_all_old_data_or
     host: Host,
 ) -> None:
     """Also if that start is killed too. And if the restore is repeated, the old data is kept."""
-    host.found()
+    host.create_old_cluster()
     seen, outcomes = set(), []
     for step in itertools.count(1):
         killed = host.copy(f"killed-{step}")
@@ -218,7 +219,7 @@ def test_restore_when_killed_at_any_step_then_the_next_start_has_all_old_data_or
         assert clusters(killed.data_dir) == NEW
         kept = [clusters(path) for path in killed.data_dir.glob("before-restore-*")]
         assert kept.count(OLD) == 1
-        record = Record.load(killed.data_dir / "cluster.json")
+        record = ClusterRecord.load(killed.data_dir / "cluster.json")
         assert record is not None
         assert record.server_args == ("--fsync=no",)
 
@@ -231,7 +232,7 @@ def test_restore_when_killed_after_a_node_had_lost_its_data_then_old_and_new_are
     host: Host,
 ) -> None:
     """The first node, whose data would be taken for that of the old cluster, or the other way round."""
-    host.found(["node2", "node3"])
+    host.create_old_cluster(["node2", "node3"])
     for step in itertools.count(1):
         killed = host.copy(f"killed-{step}")
         if killed.restore(step):
@@ -239,7 +240,7 @@ def test_restore_when_killed_after_a_node_had_lost_its_data_then_old_and_new_are
         assert killed.start()
 
 
-def test_restore_when_killed_where_no_data_was_then_no_start_founds_a_cluster_without_data(
+def test_restore_when_killed_where_no_data_was_then_no_start_bootstraps_an_empty_cluster(
     host: Host,
 ) -> None:
     """It would look as if the backup had been empty. The restore can be repeated."""
@@ -267,15 +268,15 @@ def test_remove_when_killed_at_any_step_then_a_node_without_data_is_not_recorded
     host: Host,
 ) -> None:
     """The next start would bring it back."""
-    host.found()
+    host.create_old_cluster()
     for step in itertools.count(1):
         killed = host.copy(f"killed-{step}")
         local = LocalNodes(3, None, killed.data_dir, None)
         is_done = False
         with killed_at(step):
-            local.forget(local.node("node3"), "removed")
+            local.unrecord_node(local.node("node3"), "removed")
             is_done = True
-        record = Record.load(killed.data_dir / "cluster.json")
+        record = ClusterRecord.load(killed.data_dir / "cluster.json")
         assert record is not None
         assert "node3" not in record.nodes or clusters(killed.data_dir) == OLD
         if is_done:

@@ -1,4 +1,4 @@
-"""The manager founds, starts, watches and stops clusters of fake nodes."""
+"""The manager bootstraps, starts, monitors and stops clusters of fake nodes."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ from cluster_manager import ClusterBusyError, ManagerError, main
 from kvstore.manager import processes
 from kvstore.manager.node_client import parse_answer
 from kvstore.manager.ports import free_ports
-from kvstore.manager.processes import start_of
+from kvstore.manager.processes import process_start_time
 from kvstore.manager.status import summarize
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
-from tests.manager.managed import FAKE_NODE, Cluster, Patience, command, eventually, run
-from tests.support.cluster import PATIENCE_S
+from tests.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, eventually, run
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.program import ROOT
 
 
@@ -71,18 +71,18 @@ def test_start_when_another_python_is_given_then_the_nodes_run_with_it(make, tmp
     cluster = make(nodes=1, python=str(tmp_path / "missing"))
 
     with pytest.raises(FileNotFoundError, match="missing"):
-        cluster.begin()
+        cluster.connect()
 
 
 @pytest.mark.cluster
 def test_start_when_one_node_is_dead_then_starts_that_one(cluster: Cluster):
     """The nodes that run are left alone."""
-    cluster.begin()
-    cluster.failover("node2", cluster.said.append)
+    cluster.connect()
+    cluster.failover("node2", cluster.output_lines.append)
     pid = cluster.status().nodes[1].pid
     cluster.kill_node("node1")
 
-    said = cluster.begin()
+    said = cluster.connect()
 
     assert said == [
         "2 of 3 nodes run already.",
@@ -117,8 +117,8 @@ def write_pid_file(cluster: Cluster, place: int, pid: int, start: Mapping[str, o
 def test_running_when_the_pid_file_is_of_another_start_then_the_process_is_not_the_node(
     cluster: Cluster, namesake: psutil.Popen, other: Mapping[str, object], monkeypatch
 ):
-    """With another boot, or another moment, the file means a process that has ended."""
-    start = start_of(namesake)
+    """With another boot or start time, the file refers to a process that has exited."""
+    start = process_start_time(namesake)
     up_s = float(Path("/proc/uptime").read_text().split()[0])
     assert isinstance(ticks := start["start_ticks"], int)
     assert up_s - 3600 < ticks / os.sysconf("SC_CLK_TCK") <= up_s  # no test takes an hour
@@ -138,7 +138,7 @@ def test_running_when_a_pid_file_is_stale_or_torn_then_no_process_is_taken_for_t
 ):
     """Another process may have the pid by now, with other flags."""
     own = psutil.Process()
-    write_pid_file(cluster, 1, own.pid, start_of(own))
+    write_pid_file(cluster, 1, own.pid, process_start_time(own))
     cluster.nodes[2].pid_file.write_text("torn {")
 
     assert cluster.running() == []
@@ -158,7 +158,7 @@ def test_running_when_there_is_no_proc_then_the_creation_time_counts(
     monkeypatch.setattr(processes, "PROC", tmp_path / "missing")
     # The real one moves with the clock.
     monkeypatch.setattr(psutil.Process, "create_time", lambda _: 1000.0)
-    assert start_of(namesake) == {"create_time": 1000.0}
+    assert process_start_time(namesake) == {"create_time": 1000.0}
     write_pid_file(cluster, 0, namesake.pid, {"create_time": 1000.0 + off_s})
 
     assert cluster.running() == running
@@ -174,7 +174,7 @@ def test_start_when_a_port_is_in_use_then_names_who_uses_it(cluster: Cluster, of
         socket.create_server(("127.0.0.1", port)),
         pytest.raises(ManagerError, match=rf"port {port} \(node2.* is in use by pid {os.getpid()}"),
     ):
-        cluster.begin()
+        cluster.connect()
 
     assert not cluster.data_dir.exists()
 
@@ -187,7 +187,7 @@ def test_start_when_a_node_dies_then_shows_its_last_lines_and_stops_the_others(
     monkeypatch.setenv("FAKE_DIES", "node2")
 
     with pytest.raises(ManagerError) as caught:
-        cluster.begin()
+        cluster.connect()
 
     lines = str(caught.value).splitlines()
     assert lines[0].startswith("node2 exited with status 3 while it was starting.")
@@ -203,10 +203,10 @@ def test_start_when_a_cluster_is_brought_back_too_slowly_then_its_nodes_are_left
     cluster: Cluster, make, monkeypatch, is_interrupted: bool
 ):
     """To read a long log takes time. Stopping the nodes would make it longer."""
-    cluster.begin()
+    cluster.connect()
     cluster.end()
     monkeypatch.setenv("FAKE_BEHIND", "node3")
-    patience = Patience("node3 has applied", is_interrupted)
+    patience = FakeTimeoutClock("node3 has applied", is_interrupted)
 
     with pytest.raises(patience.error):
         make(clock=patience).start(print, patience.progress)
@@ -227,12 +227,12 @@ def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_runnin
     cluster: Cluster, monkeypatch, behaviour, said
 ):
     """One bad node is no reason to stop serving the data."""
-    cluster.begin()
+    cluster.connect()
     cluster.end()
     monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
 
     with pytest.raises(ManagerError, match=said):
-        cluster.begin()
+        cluster.connect()
 
     assert cluster.running() == ["node1", "node3"]
     assert cluster.status().healthy
@@ -252,11 +252,11 @@ def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster
 ):
     """A node is ready when it votes and has applied what was committed. The error names the reason."""
     monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
-    patience = Patience(said, is_interrupted)
+    patience = FakeTimeoutClock(said, is_interrupted)
     cluster = make(nodes=2, clock=patience)
 
     with pytest.raises(patience.error, match=None if is_interrupted else f"in time: {said}"):
-        cluster.start(cluster.said.append, patience.progress)
+        cluster.start(cluster.output_lines.append, patience.progress)
 
     assert cluster.running() == []
     assert not list(cluster.data_dir.glob("*.pid"))
@@ -266,22 +266,22 @@ def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster
 def test_start_when_more_nodes_are_asked_for_then_the_new_ones_join(make):
     """A higher --nodes makes the cluster larger. A lower one never makes it smaller."""
     two = make(nodes=2)
-    two.begin()
+    two.connect()
     three = make(nodes=3, base_port=two.base_port)
 
-    said = three.begin()
+    said = three.connect()
 
     assert said[0] == "2 of 3 nodes run already."
     assert three.status().failures_tolerated == 1
     with pytest.raises(ManagerError, match="has 3 nodes from port"):
-        two.begin()
+        two.connect()
     # To start a cluster twice is no error.
     again = run("--action", "start", "--data-dir", two.data_dir)
     assert again.stdout == "The cluster is already running (3 nodes, primary node1).\n"
     assert again.returncode == 0
 
 
-# ---- Founding ------------------------------------------------------------------------------------
+# ---- Bootstrap -----------------------------------------------------------------------------------
 
 
 RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
@@ -302,7 +302,7 @@ RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
         ('{"format": 3, "nodes": []}', 0, "has format 3, but .* knows format 2"),
     ],
 )
-def test_founding_when_the_record_does_not_fit_then_says_what_to_do(
+def test_bootstrap_when_the_record_does_not_fit_then_says_what_to_do(
     cluster: Cluster, record: str, offset: int, said: str
 ):
     port = str(cluster.base_port + offset)
@@ -310,20 +310,20 @@ def test_founding_when_the_record_does_not_fit_then_says_what_to_do(
     (cluster.data_dir / "cluster.json").write_text(record.replace("PORT", port))
 
     with pytest.raises(ManagerError, match=said.replace("PORT", port)):
-        cluster.begin()
+        cluster.connect()
 
 
 @pytest.mark.cluster
-def test_founding_when_started_again_then_is_not_repeated(cluster: Cluster):
+def test_bootstrap_when_started_again_then_is_not_repeated(cluster: Cluster):
     """Only the very first start passes --primary, and only to node1."""
-    cluster.begin()
+    cluster.connect()
     founded = cluster.cluster_id()
     cluster.end()
     # The manager may have died before it wrote the record.
     (cluster.data_dir / "cluster.json").unlink()
     shutil.rmtree(cluster.node("node1").directory)
 
-    cluster.begin()
+    cluster.connect()
 
     assert cluster.cluster_id() == founded
     starts = {node.node_id: cluster.argv(node.node_id) for node in cluster.nodes}
@@ -337,7 +337,7 @@ def test_founding_when_started_again_then_is_not_repeated(cluster: Cluster):
 def test_in_memory_when_there_is_data_on_disk_then_is_refused(make):
     """The store would be empty, and the way back would look like a mix-up of two clusters."""
     cluster = make(nodes=1)
-    cluster.begin()
+    cluster.connect()
     in_memory = make(nodes=None, server_args=["--in-memory"])
 
     with pytest.raises(ManagerError, match=r"has its data on disk.* Leave out --in-memory, or"):
@@ -345,16 +345,16 @@ def test_in_memory_when_there_is_data_on_disk_then_is_refused(make):
     assert cluster.running() == ["node1"]
     cluster.end()
     with pytest.raises(ManagerError, match=r"has its data on disk.* Leave out --in-memory, or"):
-        in_memory.begin()
+        in_memory.connect()
 
-    assert cluster.begin()[-1] == "Cluster started successfully!"
+    assert cluster.connect()[-1] == "Cluster started successfully!"
 
 
 @pytest.mark.cluster
 def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(make):
     """If no node fits the record, the record is wrong, and not the data of all nodes."""
     cluster = make(nodes=2)
-    cluster.begin()
+    cluster.connect()
     cluster.end()
     founded = cluster.cluster_id()
     path = cluster.data_dir / "cluster.json"
@@ -363,11 +363,11 @@ def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(ma
     with pytest.raises(
         ManagerError, match=rf"names cluster elsewhere, but .* of {founded}\. Leave the"
     ):
-        cluster.begin()
+        cluster.connect()
 
     assert cluster.running() == []
     path.unlink()
-    assert cluster.begin()[-1] == "Cluster started successfully!"
+    assert cluster.connect()[-1] == "Cluster started successfully!"
 
 
 # ---- Stop ----------------------------------------------------------------------------------------
@@ -376,7 +376,7 @@ def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(ma
 @pytest.mark.cluster
 def test_stop_when_all_run_then_stops_the_primary_last(cluster: Cluster):
     """Otherwise nodes that are about to stop would hold an election."""
-    cluster.begin()
+    cluster.connect()
     pids = {node.node_id: node.pid for node in cluster.status().nodes}
 
     said = cluster.end()
@@ -391,7 +391,7 @@ def test_stop_when_all_run_then_stops_the_primary_last(cluster: Cluster):
 
 def test_stop_when_there_was_never_a_cluster_then_succeeds_and_leaves_no_trace(cluster: Cluster):
     """To stop what does not run is no error."""
-    arguments = ["--action", "stop", *map(str, cluster.shape)]
+    arguments = ["--action", "stop", *map(str, cluster.layout_args)]
     # A program that nobody runs. With the real one, other clusters on this host would count.
     assert main(arguments, cluster.data_dir / "nobody.py") == 0
     assert not cluster.data_dir.exists()
@@ -402,7 +402,7 @@ def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make,
     """The output says that SIGKILL was needed."""
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster = make(nodes=2, stop_timeout_s=0.5)
-    cluster.begin()
+    cluster.connect()
 
     said = cluster.end()
 
@@ -414,9 +414,9 @@ def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make,
 def test_stop_when_the_kernel_frees_the_ports_late_then_waits_for_that(make, monkeypatch):
     """Otherwise a start right after the stop would find them in use."""
     cluster = make(nodes=1)
-    cluster.begin()
+    cluster.connect()
     answers = [True, True, False, False]
-    monkeypatch.setattr(processes, "is_free", lambda host, port: answers.pop())
+    monkeypatch.setattr(processes, "is_port_free", lambda host, port: answers.pop())
 
     cluster.end()
 
@@ -435,7 +435,7 @@ def test_action_when_there_is_no_cluster_then_says_so_and_leaves_no_trace(
 ):
     """Perhaps the name of the directory is mistyped. Nobody has asked for a new cluster."""
     cluster = make(nodes=1)
-    argv = ["--action", *action.replace("NOBODY", nobody).split(), *map(str, cluster.shape)]
+    argv = ["--action", *action.replace("NOBODY", nobody).split(), *map(str, cluster.layout_args)]
 
     assert main(argv, FAKE_NODE) == 1
 
@@ -488,8 +488,8 @@ def test_lock_when_another_manager_holds_it_then_waits_and_gives_up(make):
     """Two managers never start or stop nodes of one directory at the same time."""
     one, other = make(), make(clock=itertools.count().__next__)
 
-    with one._local.exclusively(), pytest.raises(ClusterBusyError, match="another"):
-        other.begin()
+    with one._local.locked(), pytest.raises(ClusterBusyError, match="another"):
+        other.connect()
 
 
 # ---- Status --------------------------------------------------------------------------------------
@@ -501,10 +501,10 @@ DESIGN_FIELDS = [
 
 
 @pytest.mark.cluster
-def test_status_when_nodes_fail_then_tells_the_majority_by_its_exit_status(cluster: Cluster):
+def test_status_when_nodes_fail_then_reports_the_majority_by_its_exit_status(cluster: Cluster):
     """0 means that a majority is healthy. Scripts rely on the names of the fields in the JSON."""
     argv = ("--action", "status", "--data-dir", cluster.data_dir)
-    cluster.begin()
+    cluster.connect()
     # On a busy machine a node may answer late.
     eventually(lambda: cluster.status().failures_tolerated == 1)
 
@@ -535,7 +535,7 @@ def test_status_when_nodes_fail_then_tells_the_majority_by_its_exit_status(clust
 def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
     """A suspended process does not notice SIGTERM either, so the manager wakes it to stop it."""
     cluster = make(nodes=2)
-    cluster.begin()
+    cluster.connect()
     cluster.suspend("node2")
 
     status = cluster.status()
@@ -557,7 +557,7 @@ def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):
     """The ports are left, where the nodes would be. The way out is named, --endpoints too."""
     cluster = make(nodes=1)
 
-    assert main(["--action", "status", *map(str, cluster.shape)]) == 1
+    assert main(["--action", "status", *map(str, cluster.layout_args)]) == 1
 
     shown = capsys.readouterr().out
     assert [line.split() for line in shown.splitlines()[:2]] == [
@@ -575,7 +575,7 @@ def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):
 def test_monitor_when_interrupted_then_the_nodes_that_it_restarted_keep_running(make):
     """A node that dies is back at once. Ctrl-C ends the monitor, not the nodes."""
     cluster = make(nodes=1)
-    cluster.begin()
+    cluster.connect()
     cluster.end()
     watching = subprocess.Popen(
         command("--action", "monitor", "--data-dir", cluster.data_dir),
@@ -590,7 +590,7 @@ def test_monitor_when_interrupted_then_the_nodes_that_it_restarted_keep_running(
 
     eventually(lambda: cluster.status().healthy)
     watching.send_signal(signal.SIGINT)
-    stdout, _ = watching.communicate(timeout=PATIENCE_S)
+    stdout, _ = watching.communicate(timeout=WAIT_TIMEOUT_S)
 
     assert watching.returncode == 0
     assert stdout.endswith("the nodes keep running (--action stop stops them).\n")
@@ -598,7 +598,7 @@ def test_monitor_when_interrupted_then_the_nodes_that_it_restarted_keep_running(
 
 
 class Clock:
-    """A clock that stands still until a test sets it."""
+    """A clock that advances only when a test sets it."""
 
     now = 1000.0
 
@@ -626,7 +626,7 @@ def watched(
 
 @pytest.mark.slow
 def test_monitor_when_a_node_dies_repeatedly_then_waits_longer_each_time(make):
-    """At once, then after 1, 2, 4 ... 30 s. After a minute's run this begins anew."""
+    """At once, then after 1, 2, 4 ... 30 s. The backoff resets after a minute's run."""
     cluster, clock, starts = watched(make, exit_status=3)
     pauses = []
 
@@ -669,7 +669,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
     """A node that is missing while another manager works has not died. A stop removes the pid file."""
     cluster, _, starts = watched(make, exit_status=1)
 
-    with make(nodes=1)._local.exclusively():
+    with make(nodes=1)._local.locked():
         assert cluster.watch() == []
     cluster.node("node1").pid_file.unlink()
     assert cluster.watch() == []
@@ -732,8 +732,8 @@ def test_command_line_when_wrong_then_exits_with_2_and_says_why(argv, said, caps
     assert not cluster.data_dir.exists()
 
 
-def test_configuration_file_when_it_makes_every_node_a_founder_then_is_refused(make, tmp_path):
-    """Each node would found a cluster of its own."""
+def test_configuration_file_when_it_makes_every_node_bootstrap_then_is_refused(make, tmp_path):
+    """Each node would bootstrap a cluster of its own."""
     (tmp_path / "kv.toml").write_text("primary = true")
 
     with pytest.raises(ConfigError, match=r"remove `primary` from .*kv\.toml"):
@@ -744,7 +744,7 @@ def test_configuration_file_when_it_makes_every_node_a_founder_then_is_refused(m
 def test_server_flags_when_given_once_then_are_given_to_every_later_start(make):
     """A restart without them would silently change the cluster."""
     cluster = make(nodes=1)
-    done = run("--action", "start", *cluster.shape, "--", "--replication", "async")
+    done = run("--action", "start", *cluster.layout_args, "--", "--replication", "async")
     assert done.stdout.splitlines()[0] == (
         "Starting KV Store Cluster (1 node: 1 primary + 0 secondary)..."
     )
@@ -775,7 +775,7 @@ def test_server_flags_when_given_once_then_are_given_to_every_later_start(make):
 def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
     """They would reach none of the nodes, or only those that were down."""
     cluster = make(server_args=["--fsync", "no"])
-    cluster.begin()
+    cluster.connect()
     other = make(nodes=None, server_args=["--backup-every", "6h"])
     hint = r"other flags \(--fsync=no\).* --action restart -- --backup-every 6h$"
 
@@ -784,16 +784,16 @@ def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
             act()
     cluster.kill_node("node2")
     with pytest.raises(ManagerError, match=hint):
-        make(nodes=4, server_args=["--backup-every", "6h"]).begin()
+        make(nodes=4, server_args=["--backup-every", "6h"]).connect()
 
     assert cluster.recorded()["server_args"] == ["--fsync=no"]
     assert list(cluster.recorded()["nodes"]) == ["node1", "node2", "node3"]
-    assert make(nodes=None, server_args=["--fsync=no"]).begin()[-2:] == [
+    assert make(nodes=None, server_args=["--fsync=no"]).connect()[-2:] == [
         "Cluster started successfully!",
         "Flags of all nodes: --fsync=no",
     ]
-    other.restart(other.said.append)
-    assert other.said[-1] == "Flags of all nodes: --fsync=no --backup-every=6h"
+    other.restart(other.output_lines.append)
+    assert other.output_lines[-1] == "Flags of all nodes: --fsync=no --backup-every=6h"
 
 
 def test_server_flags_when_a_file_is_missing_then_nothing_is_stopped_or_started(make):
@@ -801,7 +801,7 @@ def test_server_flags_when_a_file_is_missing_then_nothing_is_stopped_or_started(
     cluster = make(nodes=1, server_args=["--password-file", "missing"])
 
     with pytest.raises(ConfigError, match=r"--password-file: can't read .*/missing: No such"):
-        cluster.begin()
+        cluster.connect()
 
     assert cluster.argv("node1") == []
 
@@ -819,7 +819,7 @@ def test_status_when_a_node_still_waits_for_a_cluster_then_names_none(make, monk
 def test_nodes_when_started_from_elsewhere_then_status_and_stop_say_so(make, tmp_path: Path):
     """With a mistyped directory, the ports of a running cluster look like its own."""
     cluster = make(nodes=1)
-    cluster.begin()
+    cluster.connect()
     other = tmp_path / "other"
     other.mkdir()
     shape = ("--nodes", 1, "--base-port", cluster.base_port, "--data-dir", other)
@@ -851,9 +851,9 @@ def test_start_when_nobody_reads_what_it_says_then_it_goes_on(make):
     os.close(reader)
 
     done = subprocess.run(
-        command("--action", "start", *cluster.shape),
+        command("--action", "start", *cluster.layout_args),
         stdout=writer,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
         check=False,
     )
     os.close(writer)
@@ -862,7 +862,7 @@ def test_start_when_nobody_reads_what_it_says_then_it_goes_on(make):
     assert cluster.running() == ["node1"]
 
 
-def test_free_ports_when_asked_then_gives_a_row_with_room_for_peers():
+def test_free_ports_when_asked_then_gives_a_range_with_space_for_peer_ports():
     """All are below the ports that the kernel gives to outgoing connections."""
     ports = free_ports(5)
 

@@ -13,9 +13,9 @@ import threading
 import pytest
 
 from cluster_manager import ManagerError
-from kvstore.manager.node_client import ask
-from tests.manager.managed import Cluster, Patience, command, eventually, run
-from tests.support.cluster import PATIENCE_S
+from kvstore.manager.node_client import query_node
+from tests.manager.managed import Cluster, FakeTimeoutClock, command, eventually, run
+from tests.support.cluster import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.cluster
 
@@ -57,8 +57,8 @@ def test_change_when_it_does_not_fit_the_members_then_is_refused(cluster: Cluste
 def test_only_voter_is_neither_replaced_as_primary_nor_removed(make):
     """A learner can't lead. To end a cluster, stop it."""
     cluster = make(nodes=1)
-    cluster.begin()
-    cluster.add("copy", True, cluster.said.append)
+    cluster.connect()
+    cluster.add("copy", True, cluster.output_lines.append)
 
     with pytest.raises(
         ManagerError, match="node1 is the only voter: no other node can be the primary"
@@ -79,9 +79,9 @@ def test_restart_when_done_then_rolls_with_the_primary_last_after_handing_over(c
     before = pids(cluster)
     cluster.kill_node("node3")
 
-    cluster.restart(cluster.said.append)
+    cluster.restart(cluster.output_lines.append)
 
-    assert cluster.said == [
+    assert cluster.output_lines == [
         "Restarting node3 (1 of 3)...",
         "Restarting node2 (2 of 3)...",
         "node2 is the primary now, in place of node1.",
@@ -113,11 +113,11 @@ def test_restart_when_a_node_does_not_come_back_then_touches_no_other(
 def test_restart_when_it_would_cost_the_majority_then_refuses_and_says_why(make):
     """Two nodes tolerate no failure. To restart them, stop both."""
     cluster = make(nodes=2)
-    cluster.begin()
+    cluster.connect()
     before = pids(cluster)
 
     with pytest.raises(ManagerError, match="node2 is not restarted now: it takes 2 of 2 voters"):
-        cluster.restart(cluster.said.append)
+        cluster.restart(cluster.output_lines.append)
 
     assert pids(cluster) == before
 
@@ -138,7 +138,7 @@ def test_restart_when_interrupted_then_the_node_is_not_left_down(cluster: Cluste
     eventually(lambda: "ignored" in cluster.node("node2").log.read_text())
 
     restarting.send_signal(signal.SIGINT)
-    restarting.communicate(timeout=PATIENCE_S)
+    restarting.communicate(timeout=WAIT_TIMEOUT_S)
 
     assert restarting.returncode == 130
     eventually(lambda: cluster.status().failures_tolerated == 1)
@@ -148,16 +148,16 @@ def test_restart_when_interrupted_then_the_node_is_not_left_down(cluster: Cluste
 def test_restart_when_nothing_runs_then_starts(make):
     """The same command helps after a reboot. A change of the members needs a majority."""
     cluster = make(nodes=1)
-    cluster.begin()
+    cluster.connect()
     cluster.end()
-    cluster.said.clear()
+    cluster.output_lines.clear()
     with pytest.raises(ManagerError, match="no majority of the voters follows a primary"):
         cluster.add("node4")
 
-    cluster.restart(cluster.said.append)
+    cluster.restart(cluster.output_lines.append)
 
-    assert cluster.said[0] == "The cluster is not running."
-    assert cluster.said[-1] == "Cluster started successfully!"
+    assert cluster.output_lines[0] == "The cluster is not running."
+    assert cluster.output_lines[-1] == "Cluster started successfully!"
 
 
 # ---- Failover ------------------------------------------------------------------------------------
@@ -167,14 +167,14 @@ def test_failover_when_a_node_is_named_then_it_leads(make, monkeypatch):
     """Without a name any other node leads. To name the primary changes nothing."""
     monkeypatch.setenv("FAKE_BUSY", "node1")  # it is asked again
     cluster = make()
-    cluster.begin()
-    cluster.said.clear()
+    cluster.connect()
+    cluster.output_lines.clear()
 
-    cluster.failover("node3", cluster.said.append)
-    cluster.failover("node3", cluster.said.append)
-    cluster.failover(None, cluster.said.append)
+    cluster.failover("node3", cluster.output_lines.append)
+    cluster.failover("node3", cluster.output_lines.append)
+    cluster.failover(None, cluster.output_lines.append)
 
-    assert cluster.said == [
+    assert cluster.output_lines == [
         "node3 is the primary now, in place of node1.",
         "node3 is the primary already.",
         f"{cluster.status().primary} is the primary now, in place of node3.",
@@ -198,22 +198,22 @@ def test_add_when_the_cluster_runs_then_returns_with_a_voter_more(cluster: Clust
     assert "--learner" not in cluster.argv("extra")[0]
     later = make(nodes=None)
     later.end()
-    assert f"Starting extra on port {free} (SECONDARY)..." in later.begin()
+    assert f"Starting extra on port {free} (SECONDARY)..." in later.connect()
     assert later.status().failures_tolerated == 1
 
 
 def test_add_when_a_learner_is_asked_for_then_it_never_votes(cluster: Cluster):
     """Not after a later start either, and the cluster tolerates no further failure."""
-    cluster.add("copy", True, cluster.said.append)
+    cluster.add("copy", True, cluster.output_lines.append)
 
-    assert cluster.said == [
+    assert cluster.output_lines == [
         f"Starting copy on port {cluster.base_port + 3} (LEARNER)...",
         "copy has caught up, and stays a learner; 3 nodes tolerate 1 failure.",
     ]
     cluster.end()
-    assert f"Starting copy on port {cluster.base_port + 3} (LEARNER)..." in cluster.begin()
+    assert f"Starting copy on port {cluster.base_port + 3} (LEARNER)..." in cluster.connect()
     assert ["--learner" in argv for argv in cluster.argv("copy")] == [True, True]
-    row = cluster.status().row("copy")
+    row = cluster.status().node("copy")
     assert (row.role, row.voter, row.learner, row.problem) == ("LEARNER", False, True, None)
 
 
@@ -230,13 +230,13 @@ def test_add_when_it_fails_then_everything_is_as_before(
 ):
     """No member, no process and no record of the node is left."""
     monkeypatch.setenv(f"FAKE_{behaviour}", "node4")
-    patience = Patience("node4 is not a voter yet", is_interrupted)
+    patience = FakeTimeoutClock("node4 is not a voter yet", is_interrupted)
     cluster = make(clock=patience)
-    cluster.begin()
+    cluster.connect()
     before = cluster.recorded()
 
     with pytest.raises(patience.error, match=said):
-        cluster.add("node4", report=cluster.said.append, progress=patience.progress)
+        cluster.add("node4", report=cluster.output_lines.append, progress=patience.progress)
 
     assert members(cluster) == ["node1", "node2", "node3"]
     assert cluster.recorded() == before
@@ -264,7 +264,7 @@ def test_remove_when_done_then_the_node_is_gone_and_its_data_kept(cluster: Clust
     assert aside(cluster) == ["node1.removed"]
     assert not list(cluster.data_dir.glob("node1.pid"))
 
-    cluster.add("node1", report=cluster.said.append)
+    cluster.add("node1", report=cluster.output_lines.append)
 
     added = cluster.status().member("node1")
     assert added is not None
@@ -277,22 +277,22 @@ def test_remove_when_the_rest_would_have_no_majority_then_refuses(cluster: Clust
     cluster.kill_node("node3")
 
     with pytest.raises(ManagerError, match="node2 is not removed now: without it, it takes 2 of 2"):
-        cluster.remove("node2", cluster.said.append)
+        cluster.remove("node2", cluster.output_lines.append)
 
     assert cluster.running() == ["node1", "node2"]
-    cluster.remove("node3", cluster.said.append)
-    assert cluster.said[-1] == "2 nodes tolerate 0 failures."
+    cluster.remove("node3", cluster.output_lines.append)
+    assert cluster.output_lines[-1] == "2 nodes tolerate 0 failures."
 
 
 def test_remove_when_the_node_is_on_another_host_then_only_its_membership_ends(
     cluster: Cluster, nobody: str
 ):
-    """Its machine may be gone for good."""
+    """Its machine may be gone permanently."""
     join_from_elsewhere(cluster, nobody)
 
-    cluster.remove("far", cluster.said.append)
+    cluster.remove("far", cluster.output_lines.append)
 
-    assert cluster.said == ["far is no longer a member.", "3 nodes tolerate 1 failure."]
+    assert cluster.output_lines == ["far is no longer a member.", "3 nodes tolerate 1 failure."]
     with pytest.raises(ManagerError, match="there is no far in this cluster of node1, node2"):
         cluster.remove("far")
 
@@ -320,7 +320,7 @@ def join_from_elsewhere(cluster: Cluster, address: str) -> None:
 
 def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(cluster: Cluster):
     """After MEMBER REMOVE the node ends by itself, and later starts leave it out."""
-    ask(cluster.node("node1").reached_at, "MEMBER REMOVE node3")
+    query_node(cluster.node("node1").local_address, "MEMBER REMOVE node3")
     eventually(lambda: cluster.running() == ["node1", "node2"])
 
     table = run("--action", "status", "--data-dir", cluster.data_dir)
@@ -329,7 +329,7 @@ def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(c
     assert "node3 was removed from the cluster." in table.stdout
     assert "2 nodes tolerate 0 failures." in table.stdout
 
-    said = cluster.begin()
+    said = cluster.connect()
 
     assert said[1] == f"Starting node3 on port {cluster.base_port + 2} (SECONDARY)..."
     assert said[2].startswith("node3 was removed from the cluster. node3 has ended; its data is k")
@@ -337,15 +337,15 @@ def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(c
     assert [node.node_id for node in cluster.nodes] == ["node1", "node2"]
 
 
-def test_status_when_nodes_tell_of_themselves_then_shows_it(make, monkeypatch):
+def test_status_when_nodes_report_alarms_or_progress_then_shows_them(make, monkeypatch):
     """A node with a full disk is healthy, but somebody has to know. A snapshot may take long."""
     monkeypatch.setenv("FAKE_TROUBLED", "node1")
     monkeypatch.setenv("FAKE_INSTALLING", "node2")
-    patience = Patience("node2 is copying the data: 42%")
+    patience = FakeTimeoutClock("node2 is copying the data: 42%")
     cluster = make(nodes=1, clock=patience)
-    cluster.begin()
+    cluster.connect()
     with pytest.raises(ManagerError, match="node2 is copying the data: 42%"):
-        cluster.add("node2", False, cluster.said.append, patience.progress)
+        cluster.add("node2", False, cluster.output_lines.append, patience.progress)
 
     table = run("--action", "status", "--data-dir", cluster.data_dir)
 
@@ -355,10 +355,10 @@ def test_status_when_nodes_tell_of_themselves_then_shows_it(make, monkeypatch):
 
 def test_start_when_nodes_were_removed_and_more_are_asked_for_then_uses_free_names(cluster, make):
     """Recorded nodes keep their names and ports."""
-    cluster.remove("node2", cluster.said.append)
+    cluster.remove("node2", cluster.output_lines.append)
     four = make(nodes=4)
 
-    four.begin()
+    four.connect()
 
     ports = {node.node_id: node.port - four.base_port for node in four.nodes}
     assert ports == {"node1": 0, "node2": 1, "node3": 2, "node4": 3}
@@ -366,9 +366,9 @@ def test_start_when_nodes_were_removed_and_more_are_asked_for_then_uses_free_nam
 
 
 def test_monitor_when_another_manager_adds_a_node_then_watches_it_too(cluster: Cluster, make):
-    """The monitor reads the record at every look."""
+    """The monitor reads the record at every poll."""
     other = make(nodes=None)
-    other.add("node4", report=other.said.append)
+    other.add("node4", report=other.output_lines.append)
     other.kill_node("node4")
 
     events = cluster.watch()
@@ -382,14 +382,14 @@ def test_monitor_when_another_manager_adds_a_node_then_watches_it_too(cluster: C
 
 def test_replace_when_a_directory_is_lost_then_a_new_member_has_the_name(cluster: Cluster):
     """The vote of the old member never counts again."""
-    old = cluster.status().row("node2").member_id
+    old = cluster.status().node("node2").member_id
     cluster.kill_node("node2")
     shutil.rmtree(cluster.node("node2").directory)
 
-    cluster.replace("node2", cluster.said.append)
+    cluster.replace("node2", cluster.output_lines.append)
 
-    assert cluster.status().row("node2").member_id != old
-    assert cluster.said == [
+    assert cluster.status().node("node2").member_id != old
+    assert cluster.output_lines == [
         "node2 is no longer a member.",
         "node2 has ended; it had no data on disk.",
         f"Starting node2 on port {cluster.base_port + 1} (SECONDARY)...",
@@ -405,11 +405,11 @@ def test_replace_when_the_new_one_fails_then_may_be_repeated(cluster: Cluster, m
     with monkeypatch.context() as patched:
         patched.setenv("FAKE_DIES", "node2")
         with pytest.raises(ManagerError, match="node2 exited with status 3"):
-            cluster.replace("node2", cluster.said.append)
+            cluster.replace("node2", cluster.output_lines.append)
 
-    cluster.replace("node2", cluster.said.append)
+    cluster.replace("node2", cluster.output_lines.append)
 
-    assert cluster.said[-1] == "node2 is a voter; 3 nodes tolerate 1 failure."
+    assert cluster.output_lines[-1] == "node2 is a voter; 3 nodes tolerate 1 failure."
     assert aside(cluster) == ["node2.removed"]
 
 
@@ -417,9 +417,9 @@ def test_replace_when_a_machine_is_gone_then_the_node_comes_up_here(cluster: Clu
     """The new node runs on this host."""
     join_from_elsewhere(cluster, nobody)
 
-    cluster.replace("far", cluster.said.append)
+    cluster.replace("far", cluster.output_lines.append)
 
-    assert cluster.said[-1] == "far is a voter; 4 nodes tolerate 1 failure."
+    assert cluster.output_lines[-1] == "far is a voter; 4 nodes tolerate 1 failure."
     assert cluster.node("far").port == cluster.base_port + 3
 
 

@@ -1,4 +1,4 @@
-"""All keys move to a Redis Cluster, and back."""
+"""All keys migrate to a Redis Cluster, and back."""
 
 from __future__ import annotations
 
@@ -22,61 +22,61 @@ from kvstore.data.dump import encode_dump, with_trailer
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
 from kvstore.errors import MovedAwayError
 from kvstore.manager.migration import migrate
-from kvstore.manager.migration.key_copy import NO_KEY, Stored
-from kvstore.manager.migration.preflight import Findings, wrong_host
-from kvstore.manager.migration.target_store import Target
+from kvstore.manager.migration.key_copy import NO_KEY, KeyCopy
+from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
+from kvstore.manager.migration.target_store import TargetStore
 from kvstore.manager.ports import free_ports
 from kvstore.reporting import ManagerError
 from kvstore.shards import SLOTS
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
 
-ENDS_MS = 4_102_444_800_000
+EXPIRY_MS = 4_102_444_800_000
 FRESH = {"shards": [], "keys": 2, "cluster_id": "id", "other_databases": []}
 
 
-def test_keys_are_like_each_other_when_they_hold_the_same_until_the_same_moment() -> None:
+def test_keys_are_equal_when_they_have_the_same_value_and_expiry() -> None:
     now_ms = int(time.time() * 1000)
     one, other = (encode_dump(SetValue(members)) for members in ([b"a", b"b"], [b"b", b"a"]))
 
-    assert Stored(None, one).is_like(Stored(None, other))
-    assert not Stored(None, one).is_like(Stored(None, encode_dump(SetValue([b"a"]))))
-    assert not Stored(None, one).is_like(Stored(b"a"))
-    assert Stored(b"a", b"", ENDS_MS).is_like(Stored(b"a", b"", ENDS_MS + 10))
-    assert not Stored(b"a", b"", ENDS_MS).is_like(Stored(b"a", b"", ENDS_MS + 10_000))
-    assert not Stored(b"a", b"", now_ms).is_like(Stored(b"a"))
-    assert Stored(b"a", b"", now_ms).is_like(NO_KEY), "it expires just now"
-    assert not Stored(b"a", b"", ENDS_MS).is_like(NO_KEY)
-    assert not Stored(b"").is_like(NO_KEY)
+    assert KeyCopy(None, one).is_equivalent(KeyCopy(None, other))
+    assert not KeyCopy(None, one).is_equivalent(KeyCopy(None, encode_dump(SetValue([b"a"]))))
+    assert not KeyCopy(None, one).is_equivalent(KeyCopy(b"a"))
+    assert KeyCopy(b"a", b"", EXPIRY_MS).is_equivalent(KeyCopy(b"a", b"", EXPIRY_MS + 10))
+    assert not KeyCopy(b"a", b"", EXPIRY_MS).is_equivalent(KeyCopy(b"a", b"", EXPIRY_MS + 10_000))
+    assert not KeyCopy(b"a", b"", now_ms).is_equivalent(KeyCopy(b"a"))
+    assert KeyCopy(b"a", b"", now_ms).is_equivalent(NO_KEY), "it expires just now"
+    assert not KeyCopy(b"a", b"", EXPIRY_MS).is_equivalent(NO_KEY)
+    assert not KeyCopy(b"").is_equivalent(NO_KEY)
 
 
 def test_key_when_the_target_has_a_type_that_this_store_lacks_then_it_is_another() -> None:
     """One that nobody here knows may be the same: that has to be said."""
-    ours = Stored(None, encode_dump(SetValue([b"a"])))
+    ours = KeyCopy(None, encode_dump(SetValue([b"a"])))
     array, unknown = bytes.fromhex("1c01000003016b"), b"\x63\x01v"
 
-    assert not ours.is_like(Stored(None, with_trailer(array)))
+    assert not ours.is_equivalent(KeyCopy(None, with_trailer(array)))
     with pytest.raises(RdbError, match="the type 99 is unknown here"):
-        ours.is_like(Stored(None, with_trailer(unknown)))
+        ours.is_equivalent(KeyCopy(None, with_trailer(unknown)))
 
 
 def test_target_is_at_a_loopback_address_then_only_programs_of_one_host_find_it() -> None:
-    assert wrong_host("10.0.0.1", ["10.0.0.2", "127.0.0.1"]) == "127.0.0.1"
-    assert wrong_host("node-1", ["localhost"]) == "localhost"
-    assert wrong_host("127.0.0.1", ["127.0.0.1"]) == ""
-    assert wrong_host("10.0.0.1", ["10.0.0.2", "redis-1"]) == ""
+    assert unreachable_target_host("10.0.0.1", ["10.0.0.2", "127.0.0.1"]) == "127.0.0.1"
+    assert unreachable_target_host("node-1", ["localhost"]) == "localhost"
+    assert unreachable_target_host("127.0.0.1", ["127.0.0.1"]) == ""
+    assert unreachable_target_host("10.0.0.1", ["10.0.0.2", "redis-1"]) == ""
 
 
-def test_move_when_changes_never_fit_into_a_stop_then_writes_do_not_stop(
+def test_migration_when_changes_never_fit_into_a_stop_then_writes_do_not_stop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     source = mock.Mock()
     source.changed.return_value = {b"large"}
     source.read.return_value = []
-    monkeypatch.setattr(migrate, "SHORT_S", 0.0)  # nothing is as short
+    monkeypatch.setattr(migrate, "CATCH_UP_ROUND_S_MAX", 0.0)  # nothing is as short
 
     with pytest.raises(ManagerError, match="too many writes"):
-        migrate._Move(source, mock.Mock(), 1, mock.Mock())._switch([])
+        migrate._Migration(source, mock.Mock(), 1, mock.Mock())._cut_over([])
 
     source.ask.assert_not_called()
 
@@ -88,7 +88,7 @@ def steps() -> list[object]:
 
 
 @pytest.fixture
-def settled_move(steps: list[object]) -> migrate._Move:
+def settled_move(steps: list[object]) -> migrate._Migration:
     """Two keys have changed since the comparison."""
     source, target = mock.Mock(), mock.Mock(shards=[])
     source.changed.side_effect = chain([{b"a", b"b"}], repeat(set()))
@@ -96,57 +96,59 @@ def settled_move(steps: list[object]) -> migrate._Move:
     source.about.return_value = {"other_databases": []}
     source.ask.side_effect = lambda _, step, *words: steps.append(step)
     target.write.side_effect = lambda keys: steps.append(len(keys))
-    target.unlike.return_value = set()
+    target.differing_keys.return_value = set()
     target.processes.return_value = []
-    return migrate._Move(source, target, 2, mock.Mock())
+    return migrate._Migration(source, target, 2, mock.Mock())
 
 
-def test_move_when_many_keys_have_changed_then_they_are_brought_before_writes_stop(
-    settled_move: migrate._Move, steps: list[object]
+def test_migration_when_many_keys_have_changed_then_they_are_copied_before_writes_stop(
+    settled_move: migrate._Migration, steps: list[object]
 ) -> None:
     """Else the stop would be over before all are there, and in vain."""
-    settled_move._switch([])
+    settled_move._cut_over([])
 
     assert steps == [2, "STOP", "DUMP", "FINISH"]
 
 
-def test_move_when_no_replica_has_the_last_writes_then_it_does_not_switch_yet(
-    settled_move: migrate._Move, steps: list[object], monkeypatch: pytest.MonkeyPatch
+def test_migration_when_no_replica_has_the_last_writes_then_it_does_not_switch_yet(
+    settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would be lost if the target's master died now."""
-    monkeypatch.setattr(migrate, "STOP_MS", 0)  # it has waited for so long
+    monkeypatch.setattr(migrate, "WRITE_PAUSE_MS", 0)  # it has waited for so long
     is_replicated = mock.Mock(side_effect=[False, True])
     monkeypatch.setattr(settled_move._target, "is_replicated", is_replicated)
 
-    settled_move._switch([])
+    settled_move._cut_over([])
 
     assert steps == [2, "STOP", "DUMP", "END", "STOP", "DUMP", "FINISH"]
 
 
-def test_move_when_something_fails_after_the_switch_then_no_key_is_written_again(
-    settled_move: migrate._Move, steps: list[object], monkeypatch: pytest.MonkeyPatch
+def test_migration_when_something_fails_after_the_switch_then_no_key_is_written_again(
+    settled_move: migrate._Migration, steps: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Programs write to the target by then."""
     for store in (settled_move._source, settled_move._target):
-        monkeypatch.setattr(store, "pages", list)
-    monkeypatch.setattr(settled_move._target, "end", mock.Mock(side_effect=ConnectionResetError))
+        monkeypatch.setattr(store, "scan_pages", list)
+    monkeypatch.setattr(
+        settled_move._target, "delete_marker", mock.Mock(side_effect=ConnectionResetError)
+    )
 
     settled_move.run()
 
     assert steps == [2, "STOP", "DUMP", "FINISH"]
 
 
-def test_move_when_nothing_can_be_printed_then_that_changes_nothing(
-    steps: list[object], settled_move: migrate._Move, monkeypatch: pytest.MonkeyPatch
+def test_migration_when_nothing_can_be_printed_then_that_changes_nothing(
+    steps: list[object], settled_move: migrate._Migration, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source, target = settled_move._source, settled_move._target
     for store in (source, target):
-        monkeypatch.setattr(store, "pages", list)
-    monkeypatch.setattr(source, "about", lambda: FRESH)
-    monkeypatch.setattr(migrate, "Target", lambda url: target)
-    monkeypatch.setattr(migrate, "look", lambda *stores: Findings([], ["a note"]))
+        monkeypatch.setattr(store, "scan_pages", list)
+    monkeypatch.setattr(source, "migration_info", lambda: FRESH)
+    monkeypatch.setattr(migrate, "TargetStore", lambda url: target)
+    monkeypatch.setattr(migrate, "run_preflight", lambda *stores: PreflightReport([], ["a note"]))
 
-    migrate.move("", source, mock.Mock(side_effect=OSError("No space left on device")))
+    migrate.migrate_keys("", source, mock.Mock(side_effect=OSError("No space left on device")))
 
     assert steps == [2, "STOP", "DUMP", "FINISH"]
 
@@ -227,7 +229,7 @@ def here(nodes: Cluster) -> Any:
 
 
 def run(nodes: Cluster, target: Any, *, back: bool = False, **options: Any) -> str:
-    """What the command says, with the reason why it does not end well, if so."""
+    """The command's output, followed by the reason if it fails."""
     (node, *_) = target.get_primaries()
     said: list[str] = []
     act = nodes.manager.move_back if back else nodes.manager.move
@@ -239,7 +241,7 @@ def run(nodes: Cluster, target: Any, *, back: bool = False, **options: Any) -> s
 
 
 @pytest.mark.slow
-def test_move_when_keys_of_all_types_are_there_then_they_come_and_go_back(
+def test_migration_when_keys_of_all_types_are_there_then_they_come_and_go_back(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     contents = {
@@ -249,16 +251,16 @@ def test_move_when_keys_of_all_types_are_there_then_they_come_and_go_back(
     }
     for key, dump in contents.items():
         here.restore(key, 0, dump)
-    here.set("soon", b"\xff\x00", pxat=ENDS_MS)
+    here.set("soon", b"\xff\x00", pxat=EXPIRY_MS)
     here.rpush("list", "x")
-    here.pexpireat("list", ENDS_MS)
+    here.pexpireat("list", EXPIRY_MS)
     here.function_load("#!lua name=lib\nredis.register_function('one', function() return 1 end)")
     assert f"{len(contents) + 2} keys can move. Nothing" in run(nodes, target, only_look=True)
     assert not names(target)
     assert "Writes stopped for" in run(nodes, target)
     assert names(target) == sorted([*contents, "soon", "list"])
-    assert (target.get("soon"), target.pexpiretime("soon")) == (b"\xff\x00", ENDS_MS)
-    assert (target.lrange("list", 0, -1), target.pexpiretime("list")) == ([b"x"], ENDS_MS)
+    assert (target.get("soon"), target.pexpiretime("soon")) == (b"\xff\x00", EXPIRY_MS)
+    assert (target.lrange("list", 0, -1), target.pexpiretime("list")) == ([b"x"], EXPIRY_MS)
     assert target.fcall("one", 1, "k") == 1
     with pytest.raises(MovedError):
         here.get("soon")
@@ -280,13 +282,13 @@ def test_import_when_one_node_of_a_cluster_is_named_then_the_keys_of_all_shards_
         target.set(f"k{number}", number)
     for node, came in zip(target.get_primaries(), (100, 0), strict=True):
         said: list[str] = []
-        nodes.manager.take_over(f"redis://127.0.0.1:{node.port}", said.append)
+        nodes.manager.import_from_redis(f"redis://127.0.0.1:{node.port}", said.append)
         assert said[-1].startswith(f"{came} keys came"), "the record is of the cluster"
     assert here.dbsize() == 100
 
 
 @pytest.mark.slow
-def test_move_when_programs_write_all_the_time_then_each_write_is_done_once(
+def test_migration_when_clients_write_all_the_time_then_each_write_is_done_once(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     """Also if the primary dies meanwhile. The program goes on in the target."""
@@ -328,21 +330,21 @@ def test_move_when_programs_write_all_the_time_then_each_write_is_done_once(
 
 
 @pytest.mark.slow
-def test_move_when_a_shard_has_forgotten_all_then_its_keys_come_again(
+def test_migration_when_a_shard_has_lost_its_data_then_its_keys_are_copied_again(
     nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As one without a replica that was restarted. It is noticed even after the comparison."""
     keys = {f"key {number}": b"%d" % number for number in range(100)}
     here.mset(keys)
-    switch = migrate._Move._switch
+    switch = migrate._Migration._cut_over
 
-    def restart_and_switch(this: migrate._Move, processes: Collection[str]) -> None:
+    def restart_and_switch(this: migrate._Migration, processes: Collection[str]) -> None:
         monkeypatch.undo()
         with suppress(redis.ConnectionError):
             target.get_node_from_key("key 1").redis_connection.execute_command("DEBUG", "RESTART")
         switch(this, processes)
 
-    monkeypatch.setattr(migrate._Move, "_switch", restart_and_switch)
+    monkeypatch.setattr(migrate._Migration, "_cut_over", restart_and_switch)
     said = run(nodes, target)
     assert "compared again, as" in said and "Writes stopped for" in said
     assert {key: target.get(key) for key in names(target)} == keys
@@ -351,20 +353,20 @@ def test_move_when_a_shard_has_forgotten_all_then_its_keys_come_again(
 def test_mark_was_forgotten_then_it_comes_again_with_the_next_keys(target: Any) -> None:
     """Else the next command would take them for somebody else's."""
     (node, *_) = target.get_primaries()
-    with closing(Target(f"redis://127.0.0.1:{node.port}")) as keys:
-        keys.begin("cluster")
+    with closing(TargetStore(f"redis://127.0.0.1:{node.port}")) as keys:
+        keys.set_marker("cluster")
         target.flushall(target_nodes="primaries")
-        keys.write({b"k": Stored(b"1")})
-        assert (keys.mark(), target.get("k")) == (b"cluster", b"1")
+        keys.write({b"k": KeyCopy(b"1")})
+        assert (keys.read_marker(), target.get("k")) == (b"cluster", b"1")
 
 
 @pytest.mark.slow
-def test_move_when_something_does_not_fit_then_names_it_and_writes_nothing(
+def test_migration_when_something_does_not_fit_then_names_it_and_writes_nothing(
     nodes: Cluster, target: Any, here: Any
 ) -> None:
     target.set("foreign", "x")
     here.hset("hash", "field", "x")
-    here.execute_command("HPEXPIREAT", "hash", ENDS_MS, "FIELDS", 1, "field")
+    here.execute_command("HPEXPIREAT", "hash", EXPIRY_MS, "FIELDS", 1, "field")
     here.set("elsewhere", "x")
     here.move("elsewhere", 3)
     said = run(nodes, target)
@@ -373,26 +375,26 @@ def test_move_when_something_does_not_fit_then_names_it_and_writes_nothing(
 
 
 @pytest.mark.slow
-def test_move_when_another_one_is_under_way_then_it_is_refused(
+def test_migration_when_another_one_is_in_progress_then_it_is_refused(
     nodes: Cluster, target: Any, here: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The slower one would write old values over new ones in the target."""
     here.set("k", 1)
     said: list[str] = []
-    copy = migrate._Move.run
+    copy = migrate._Migration.run
 
-    def begin_again_and_copy(this: migrate._Move) -> None:
+    def begin_again_and_copy(this: migrate._Migration) -> None:
         if not said:
             said.append(run(nodes, target))
         copy(this)
 
-    monkeypatch.setattr(migrate._Move, "run", begin_again_and_copy)
+    monkeypatch.setattr(migrate._Migration, "run", begin_again_and_copy)
     assert "Writes stopped for" in run(nodes, target)
     assert "another move to" in said[0] and "is under way, from 127.0.0.1:" in said[0]
 
 
 @pytest.mark.slow
-def test_move_when_it_was_interrupted_then_writes_go_on_and_the_next_one_ends_it(
+def test_migration_when_it_was_interrupted_then_writes_go_on_and_the_next_one_completes_it(
     nodes: Cluster,
     target: Any,
     here: Any,
@@ -402,7 +404,7 @@ def test_move_when_it_was_interrupted_then_writes_go_on_and_the_next_one_ends_it
     here.mset({"a": 1, "b": 1, "c": 1})
     copy = mock.Mock(side_effect=[None, KeyboardInterrupt])  # before writes stop, and after
     with monkeypatch.context() as patch:
-        patch.setattr(migrate._Move, "_copy", copy)
+        patch.setattr(migrate._Migration, "_copy", copy)
         with pytest.raises(KeyboardInterrupt):
             run(nodes, target)
     here.delete("a")

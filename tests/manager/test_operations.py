@@ -19,11 +19,11 @@ import pytest
 from cluster_manager import ClusterManager, ManagerError, verify
 from kvstore.client import KVStoreClient
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.node_client import ask
+from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
-from tests.support.cluster import ENDLESS_TIMERS, PATIENCE_S, SHORT_TIMERS, Cluster, eventually
+from tests.support.cluster import ENDLESS_TIMERS, SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -46,7 +46,7 @@ def writing(cluster: Cluster) -> Iterator[Callable[[], None]]:
                 client.set(f"key:{written + 1}", written + 1)
                 written += 1
 
-    def goes_on() -> None:
+    def await_more_writes() -> None:
         before = written
         eventually(lambda: written >= before + 20 or writer.done(), "the client writes")
         assert not writer.done(), writer.exception()
@@ -54,16 +54,16 @@ def writing(cluster: Cluster) -> Iterator[Callable[[], None]]:
     with ThreadPoolExecutor(1) as pool:
         writer = pool.submit(write)
         try:
-            goes_on()
-            yield goes_on
-            goes_on()
+            await_more_writes()
+            yield await_more_writes
+            await_more_writes()
         finally:
             enough.set()
     writer.result()
     with cluster.client() as client:
         numbers = range(1, written + 1)
         assert client.mget([f"key:{number}" for number in numbers]) == list(numbers)
-    cluster.in_step()
+    cluster.await_in_sync()
 
 
 @pytest.fixture(scope="module")
@@ -128,7 +128,7 @@ def test_directory_when_it_is_lost_then_the_same_command_brings_back_a_new_membe
     assert new is not None
     assert new.member_id != old.member_id
     assert (new.port, new.voter) == (old.port, True)
-    assert cluster.manager.status().tolerance == "3 nodes tolerate 1 failure"
+    assert cluster.manager.status().tolerance_text == "3 nodes tolerate 1 failure"
 
 
 def test_cluster_when_it_grows_to_five_and_shrinks_to_three_then_a_client_sees_no_error():
@@ -138,12 +138,12 @@ def test_cluster_when_it_grows_to_five_and_shrinks_to_three_then_a_client_sees_n
         with writing(cluster):
             for node_id in ("node2", "node3", "node4", "node5"):
                 manager.add(node_id, report=silent)
-            assert manager.status().tolerance == "5 nodes tolerate 2 failures"
+            assert manager.status().tolerance_text == "5 nodes tolerate 2 failures"
             for node_id in ("node1", "node4"):
                 manager.remove(node_id, silent)
 
         assert sorted(cluster.node_ids) == ["node2", "node3", "node5"]
-        assert manager.status().tolerance == "3 nodes tolerate 1 failure"
+        assert manager.status().tolerance_text == "3 nodes tolerate 1 failure"
 
 
 def test_learner_when_it_was_added_then_it_has_the_data_and_never_a_vote(cluster):
@@ -151,13 +151,13 @@ def test_learner_when_it_was_added_then_it_has_the_data_and_never_a_vote(cluster
     cluster.manager.add("copy", True, report=silent)
     cluster.ask(cluster.primary(), "SET shared value")
 
-    cluster.in_step(("copy", cluster.primary()))
+    cluster.await_in_sync(("copy", cluster.primary()))
     with cluster.resp("copy") as connection:
         assert connection.ask("READONLY") == "OK"
         assert connection.ask("GET", "shared") == b"value"
     status = cluster.manager.status()
     assert (status.row("copy").role, status.row("copy").voter) == ("LEARNER", False)
-    assert status.tolerance == "3 nodes tolerate 1 failure"
+    assert status.tolerance_text == "3 nodes tolerate 1 failure"
     cluster.manager.remove("copy", silent)
 
 
@@ -171,13 +171,13 @@ def test_name_when_two_processes_live_under_it_then_the_second_is_refused(cluste
         [sys.executable, SERVER_SCRIPT, *argv, "--join", join],
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=WAIT_TIMEOUT_S,
         check=False,
     )
 
     assert second.returncode == EXIT_CONFIG
     assert "the name node2 is taken" in second.stderr
-    assert cluster.manager.status().tolerance == "3 nodes tolerate 1 failure"
+    assert cluster.manager.status().tolerance_text == "3 nodes tolerate 1 failure"
 
 
 def test_node_when_a_client_removes_it_then_it_exits_with_79_and_is_not_restarted(cluster):
@@ -200,7 +200,7 @@ def test_node_when_a_client_removes_it_then_it_exits_with_79_and_is_not_restarte
     assert cluster.manager.status().row(victim).removed
 
 
-def test_stop_when_a_client_holds_a_connection_then_all_nodes_end_in_order(cluster):
+def test_stop_when_a_client_holds_a_connection_then_all_nodes_exit_cleanly(cluster):
     """The primary hands over if it can, and waits for nobody else."""
     said: list[str] = []
     with cluster.resp(cluster.primary()) as connection:
@@ -239,14 +239,14 @@ def test_backup_when_all_is_lost_then_a_new_cluster_has_every_key(tmp_path: Path
             ttl_s = connection.ask("TTL", "fleeting")
             assert isinstance(ttl_s, int)
             assert 3000 < ttl_s <= 3600
-        restored.in_step()
+        restored.await_in_sync()
         new = restored.manager.status()
         assert new.cluster_id != old.cluster_id
         assert not {m.member_id for m in new.members} & {m.member_id for m in old.members}
 
 
 @pytest.mark.proof
-def test_rescue_when_two_of_three_are_lost_then_every_answered_write_of_the_log_is_there(tmp_path):
+def test_survivor_backup_when_two_of_three_are_lost_then_has_every_acknowledged_write(tmp_path):
     """The survivor does not know what is committed, and has applied nothing since its restart."""
     path = tmp_path / "rescued.kv"
     with Cluster(*SHORT_TIMERS) as cluster:
@@ -254,10 +254,10 @@ def test_rescue_when_two_of_three_are_lost_then_every_answered_write_of_the_log_
             for number in range(RESCUED_WRITES):
                 assert client.set(f"key:{number}", number)
             client.incr("counter", 5)
-        cluster.in_step()  # so the survivor's log has everything
+        cluster.await_in_sync()  # so the survivor's log has everything
         cluster.kill(*cluster.node_ids)
         cluster.start("node3")
-        address = cluster.node("node3").reached_at
+        address = cluster.node("node3").local_address
         survivor = eventually(lambda: cluster.status("node3"), "the survivor answers")
         assert survivor["keys"] < RESCUED_WRITES
         operator = ClusterOperator([address])
@@ -265,11 +265,11 @@ def test_rescue_when_two_of_three_are_lost_then_every_answered_write_of_the_log_
             operator.backup(path)
         said: list[str] = []
 
-        operator.rescue("node3", path, said.append)
+        operator.backup_from_survivor("node3", path, said.append)
 
         assert f"{path} holds {RESCUED_WRITES + 1} keys" in said[0]
         assert "Writes that only the other nodes had received are missing" in said[0]
-        after = ask(address, "STATUS")
+        after = query_node(address, "STATUS")
         assert (after["keys"], after["last_index"]) == (survivor["keys"], survivor["last_index"])
 
     restored = ClusterManager(3, None, tmp_path / "data", SHORT_TIMERS)

@@ -17,8 +17,8 @@ from cluster_manager import ClusterManager, main
 from kvstore.client import KVStoreClient
 from kvstore.manager import recovery_queries
 from kvstore.manager.local_nodes import LocalNodes
-from kvstore.manager.point_in_time import PastState
-from kvstore.manager.timestamps import shown
+from kvstore.manager.point_in_time import PointInTimeRestore
+from kvstore.manager.timestamps import format_time
 from kvstore.reporting import ManagerError, silent
 from kvstore.state.snapshots import load_copy
 from tests.kvstore.state.test_point_in_time import write_backup
@@ -30,7 +30,7 @@ VALUE: Final = "x" * 400
 
 
 class Accident(NamedTuple):
-    """A cluster in which all keys were deleted, and the last moment before that."""
+    """A cluster in which all keys were deleted, and the last timestamp before that."""
 
     cluster: Cluster
     at: str
@@ -64,15 +64,15 @@ def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
             client.execute("SET", "user:1", "since")
             client.execute("SET", "user:new", "since")
         cluster.heal()
-        at = moment_before_the_deletion(cluster, tmp_path_factory.mktemp("now"))
+        at = time_before_the_deletion(cluster, tmp_path_factory.mktemp("now"))
         yield Accident(cluster, at, killed)
 
 
-def moment_before_the_deletion(cluster: Cluster, directory: Path) -> str:
-    """As a person finds it who does not know when it was: the state of the present tells."""
+def time_before_the_deletion(cluster: Cluster, directory: Path) -> str:
+    """Find the time as an operator would who does not know it: from a restore of the present state."""
     said: list[str] = []
     now = datetime.now(UTC).isoformat()
-    PastState(cluster.manager.restore_places, now, said.append, silent).write(
+    PointInTimeRestore(cluster.manager.restore_places, now, said.append, silent).write_backup(
         directory / "now", said.append
     )
     [found] = re.findall(r"FLUSHALL deleted 6,004 of 6,004 keys.* --at '(.*)'", "\n".join(said))
@@ -89,11 +89,11 @@ def check(client: KVStoreClient) -> None:
         assert third.execute("ZSCORE", "user:z", "m") == b"1.5"
 
 
-def restore(*words: str | Path) -> int:
-    return main(["--action", "restore", *map(str, words)])
+def restore(*args: str | Path) -> int:
+    return main(["--action", "restore", *map(str, args)])
 
 
-def test_restore_when_nothing_runs_then_writes_the_backup_of_the_moment(
+def test_restore_when_nothing_runs_then_writes_the_backup_of_that_time(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """It says what a person wants to check, and takes the place of an older file."""
@@ -101,14 +101,14 @@ def test_restore_when_nothing_runs_then_writes_the_backup_of_the_moment(
         write_member(tmp_path / "data", name, entries(1, 30))
     path = tmp_path / "then.kv"
     path.write_text("an older one")
-    at = shown(second(20))
+    at = format_time(second(20))
 
     assert restore("--at", at, "--from", tmp_path / "data", "--to", path) == 0
 
     said = capsys.readouterr().out.splitlines()
     assert said[0].startswith(f"The moment is {at}, ")
     assert said[1:] == [
-        f"The first write after it was at {shown(second(21))}: SET.",
+        f"The first write after it was at {format_time(second(21))}: SET.",
         f"{path} holds 1 key, the state after entry 20.",
     ]
     assert load_copy(path)[1].keys.get(b"k") == b"20"
@@ -118,12 +118,12 @@ def test_restore_when_another_cluster_has_the_usual_place_then_looks_only_at_its
     tmp_path: Path,
 ) -> None:
     nodes = LocalNodes(None, 7000, tmp_path, ["--backup-every=1h"])
-    assert nodes.restore_places == (tmp_path, tmp_path / "backups")
+    assert nodes.restore_directories == (tmp_path, tmp_path / "backups")
     nodes = LocalNodes(None, 7000, tmp_path, ["--backup-to=/srv/shared"])
-    assert nodes.restore_places == (tmp_path, Path("/srv/shared"))
+    assert nodes.restore_directories == (tmp_path, Path("/srv/shared"))
 
 
-def test_restore_when_the_moment_can_not_be_had_then_says_what_can(
+def test_restore_when_the_time_is_out_of_range_then_says_what_is_available(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """An older file stays as it is."""
@@ -139,9 +139,9 @@ def test_restore_when_the_moment_can_not_be_had_then_says_what_can(
 
     assert "expected a time" in refusal("noon", 2)
     assert "in the future" in refusal("2100-01-01 00:00")
-    early = refusal(shown(second(0) - 10**6))
-    assert f"Covered is:\n  {shown(second(0) - AHEAD_MS)} to " in early
-    assert "a part of the log before that moment is missing" in refusal(shown(second(20)))
+    early = refusal(format_time(second(0) - 10**6))
+    assert f"Covered is:\n  {format_time(second(0) - AHEAD_MS)} to " in early
+    assert "a part of the log before that moment is missing" in refusal(format_time(second(20)))
     assert path.read_text() == "an older one"
     assert sorted(each.name for each in tmp_path.glob("then*")) == ["then.kv"]
 
@@ -160,9 +160,9 @@ def test_restore_when_no_backup_was_made_since_the_last_one_then_says_that_one_i
         os.utime(path, (second(30) / 1000,) * 2)
     where = ("--to", tmp_path / "then.kv", "--from", f"{tmp_path},{old}")
 
-    assert restore("--at", shown(second(35)), *where) == 1
+    assert restore("--at", format_time(second(35)), *where) == 1
     assert "after the next backup will be covered" in capsys.readouterr().err
-    assert restore("--at", shown(second(0) - 10**6), *where) == 1
+    assert restore("--at", format_time(second(0) - 10**6), *where) == 1
     assert "next backup" not in capsys.readouterr().err
 
 
@@ -175,7 +175,7 @@ def test_restore_when_an_older_backup_is_all_there_is_then_names_none_of_another
     for name in "ab":
         write_member(data, name, entries(1, 10), entries(13, 30))
     ours = backups / "kv-20200101T000000Z-c.backup"
-    assert restore("--at", shown(second(5)), "--from", data, "--to", ours) == 0
+    assert restore("--at", format_time(second(5)), "--from", data, "--to", ours) == 0
     for path in data.glob("*/*.kept"):
         path.unlink()
     names = ("20200101T000000Z-x", "20200102T000000Z-x", "20200103T000000Z-y")
@@ -183,15 +183,15 @@ def test_restore_when_an_older_backup_is_all_there_is_then_names_none_of_another
     for path in others:
         path.touch()
 
-    assert restore("--at", shown(second(9)), "--from", f"{data},{backups}") == 1
+    assert restore("--at", format_time(second(9)), "--from", f"{data},{backups}") == 1
     assert f"The last backup before it is {ours}: " in capsys.readouterr().err
 
-    assert restore("--at", shown(second(9)), "--from", backups) == 1
+    assert restore("--at", format_time(second(9)), "--from", backups) == 1
     said = capsys.readouterr().err
     assert said.endswith(f"FILE\n  {ours}\n  {others[1]}\n  {others[2]}\n")
 
 
-def test_restore_when_the_nodes_were_told_by_variables_then_looks_where_they_write_backups(
+def test_restore_when_the_nodes_were_configured_by_variables_then_looks_where_they_write_backups(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nodes get the variables of the manager, but not those for clients."""
@@ -223,14 +223,14 @@ def test_restore_when_one_log_is_at_hand_then_it_must_match_the_primarys(
     monkeypatch.setattr(recovery_queries, "CATCH_UP_S", 0)
     path = tmp_path / "then.kv"
 
-    status = restore("--at", shown(second(40)), "--from", tmp_path / "a", "--to", path)
+    status = restore("--at", format_time(second(40)), "--from", tmp_path / "a", "--to", path)
 
     assert outcome in "".join(capsys.readouterr())
     assert (status == 0) == path.exists() == ((term, index) == (1, 30))
 
 
 @pytest.mark.parametrize("at", [28, 40])
-def test_restore_when_all_nodes_are_dead_then_names_the_latest_moment_that_works(
+def test_restore_when_all_nodes_are_dead_then_names_the_latest_time_that_works(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, at: int
 ) -> None:
     write_member(tmp_path, "a", entries(1, 30))
@@ -241,9 +241,9 @@ def test_restore_when_all_nodes_are_dead_then_names_the_latest_moment_that_works
     )
     files = "--from", tmp_path / "a", "--to", tmp_path / "then.kv"
 
-    assert restore("--at", shown(second(at)), *files) == 1
+    assert restore("--at", format_time(second(at)), *files) == 1
 
-    said, latest = capsys.readouterr().err, shown(second(26) - 1)
+    said, latest = capsys.readouterr().err, format_time(second(26) - 1)
     assert f"--at '{latest}'" in said and "Lost quorum" in said
     assert restore("--at", latest, *files) == 0
 
@@ -282,20 +282,20 @@ def test_restore_when_the_backup_is_on_another_machine_then_names_its_node(
 
 
 @pytest.mark.cluster
-def test_restore_when_only_some_keys_are_wanted_then_puts_them_back_while_the_cluster_runs(
+def test_restore_when_only_some_keys_are_wanted_then_restores_them_while_the_cluster_runs(
     accident: Accident,
 ) -> None:
     """What was written since under other keys stays. Done again, it changes nothing."""
     cluster, at, _ = accident
     said: list[str] = []
     with cluster.client() as client:
-        cluster.manager.put_back("user:*", at, report=said.append)
+        cluster.manager.restore_keys("user:*", at, report=said.append)
         check(client)
         assert client.get("other") is None
         assert client.get("user:new") == "since"
-        cluster.manager.put_back("user:*", at, report=said.append)
+        cluster.manager.restore_keys("user:*", at, report=said.append)
         client.execute("DEL", "user:h")
-        cluster.manager.put_back("user:h", at, report=said.append)
+        cluster.manager.restore_keys("user:h", at, report=said.append)
 
     summary = [line for line in said if "put back" in line]
     rest = "Left as they are: 0 that have expired since, 1 that were not there then."
@@ -305,7 +305,7 @@ def test_restore_when_only_some_keys_are_wanted_then_puts_them_back_while_the_cl
         f"1 key put back; 0 had not changed. {rest.replace('1 that', '0 that')}",
     ]
     with pytest.raises(ManagerError, match="no key matches 'usr:"):
-        cluster.manager.put_back("usr:*", at, report=silent)
+        cluster.manager.restore_keys("usr:*", at, report=silent)
 
 
 @pytest.mark.cluster
@@ -315,11 +315,11 @@ def test_restore_when_all_was_deleted_after_a_failover_then_a_new_cluster_is_as_
     """A second restore can go back further, into the time of the old cluster."""
     cluster, at, _ = accident
     with pytest.raises(ManagerError, match="--action stop"):
-        cluster.manager.restore_past(at, force=True, report=silent)
+        cluster.manager.restore_to_time(at, force=True, report=silent)
     cluster.manager.stop(silent)
 
     for _ in range(2):
-        cluster.manager.restore_past(at, force=True, report=silent)
+        cluster.manager.restore_to_time(at, force=True, report=silent)
         with cluster.client() as client:
             check(client)
             assert client.get("other") == "v"

@@ -17,8 +17,8 @@ from kvstore.client.login import Login
 from kvstore.manager import local_nodes
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.address import Address
-from tests.manager.managed import Cluster, Patience, command, eventually, run
-from tests.support.cluster import PATIENCE_S
+from tests.manager.managed import Cluster, FakeTimeoutClock, command, eventually, run
+from tests.support.cluster import WAIT_TIMEOUT_S
 
 
 def endpoints(cluster: Cluster, *node_ids: str) -> str:
@@ -167,14 +167,14 @@ def test_wait_when_a_node_is_missing_then_returns_once_all_are_back(cluster: Clu
     waiting = subprocess.Popen(
         command("--action", "status", "--wait", "--endpoints", where), stdout=subprocess.PIPE
     )
-    patience = Patience("node2 does not answer")
+    patience = FakeTimeoutClock("node2 does not answer")
     operator = ClusterOperator([cluster.node("node1").address], clock=patience)
     with pytest.raises(ManagerError, match="not ready in time: node2 does not answer"):
         operator.await_ready(progress=patience.progress)
     assert waiting.poll() is None
 
     cluster.start_node("node2")
-    stdout, _ = waiting.communicate(timeout=PATIENCE_S)
+    stdout, _ = waiting.communicate(timeout=WAIT_TIMEOUT_S)
 
     assert waiting.returncode == 0
     assert b"Healthy: " in stdout

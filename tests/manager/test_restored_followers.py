@@ -1,4 +1,4 @@
-"""Those who follow a cluster while its data is restored: watchers, and a redis-server as a replica."""
+"""Watchers and a Redis replica that follow a cluster while its data is restored."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.client import Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
-from kvstore.manager.point_in_time import PastState
+from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.reporting import silent
 from tests.differential.servers import redis_server
 from tests.kvstore.feeds.psync.test_real_replica import connect, contents
@@ -32,7 +32,7 @@ KEYS: Final = (
 
 
 def known_to(kv: KVStoreClient, changes: Changes) -> dict[str, str]:
-    """The types of the keys that one knows who has heard of all changes until now."""
+    """The types of the keys, as known to a watcher that has received all changes so far."""
     kv.delete("mark")
     kv.set("mark", mark := kv.incr("marks"))
     known = {}
@@ -43,7 +43,7 @@ def known_to(kv: KVStoreClient, changes: Changes) -> dict[str, str]:
     return {key: kind for key, kind in known.items() if kind != "none"}
 
 
-def test_followers_when_data_is_restored_then_they_get_every_change_or_begin_anew(
+def test_followers_when_data_is_restored_then_they_get_every_change_or_resync(
     tmp_path: Path,
 ) -> None:
     """Also if the clock is an hour behind, so that the time does not tell the two clusters apart."""
@@ -65,15 +65,15 @@ def test_followers_when_data_is_restored_then_they_get_every_change_or_begin_ane
         check_replica()
         cluster.manager.backup(tmp_path / "backup", silent)
 
-        # Keys are put back while the cluster runs.
+        # Keys are restored while the cluster runs.
         kv.flushall()
         said: list[str] = []
         now = datetime.now(UTC).isoformat()
-        PastState(cluster.manager.restore_places, now, silent, silent).write(
+        PointInTimeRestore(cluster.manager.restore_places, now, silent, silent).write_backup(
             tmp_path / "now", said.append
         )
         [moment] = re.findall("--at '(.*)'", "\n".join(said))
-        cluster.manager.put_back("*", moment, report=silent)
+        cluster.manager.restore_keys("*", moment, report=silent)
         assert known_to(kv, changes) == kinds
         check_replica()
 

@@ -1,4 +1,4 @@
-"""How the status of a cluster is judged, and how it reads. No node runs."""
+"""How a cluster's health is assessed and displayed. No node runs."""
 
 from __future__ import annotations
 
@@ -10,41 +10,41 @@ from rich.console import Console
 
 from cluster_manager import main
 from kvstore import manual
-from kvstore.manager.remote_cluster import ClusterOperator, risk
-from kvstore.manager.status import ClusterStatus, MemberRow, NodeRow, find_primary, summarize
-from kvstore.manager.status_table import picture, verdict
+from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
+from kvstore.manager.status import ClusterStatus, MemberReport, NodeReport, find_primary, summarize
+from kvstore.manager.status_table import health_summary, render_status
 
 COLUMNS = 80
 
 
-def seen(node_id: str, role: str = "SECONDARY", **more) -> NodeRow:
-    """A node that is well."""
+def healthy(node_id: str, role: str = "SECONDARY", **more) -> NodeReport:
+    """A healthy node."""
     known = {"term": 3, "commit_index": 10, "applied_index": 10, "cluster_id": "c", **more}
-    return NodeRow(node_id, 6379, alive=True, role=role, member_id=f"m-{node_id}", **known)
+    return NodeReport(node_id, 6379, alive=True, role=role, member_id=f"m-{node_id}", **known)
 
 
-def down(node_id: str) -> NodeRow:
-    return NodeRow(node_id, 6379, problem="is not running")
+def down(node_id: str) -> NodeReport:
+    return NodeReport(node_id, 6379, problem="is not running")
 
 
-def status_of(*nodes: NodeRow, voters: int = 3) -> ClusterStatus:
+def status_of(*nodes: NodeReport, voters: int = 3) -> ClusterStatus:
     """The status of a cluster whose voters are node1, node2 and so on."""
     primary = find_primary(nodes, "c")
     names = [f"node{number}" for number in range(1, voters + 1)]
-    members = [MemberRow(name, f"m-{name}", "127.0.0.1", 6379, voter=True) for name in names]
+    members = [MemberReport(name, f"m-{name}", "127.0.0.1", 6379, voter=True) for name in names]
     return summarize(nodes, primary, members if primary else ())
 
 
-def partly_well(well: int, voters: int) -> ClusterStatus:
-    """node1 leads, and the first ``well`` voters are well."""
+def partly_healthy(well: int, voters: int) -> ClusterStatus:
+    """node1 leads, and the first ``well`` voters are healthy."""
     names = [f"node{number}" for number in range(2, voters + 1)]
-    others = [*map(seen, names[: well - 1]), *map(down, names[well - 1 :])]
-    return status_of(seen("node1", "PRIMARY"), *others, voters=voters)
+    others = [*map(healthy, names[: well - 1]), *map(down, names[well - 1 :])]
+    return status_of(healthy("node1", "PRIMARY"), *others, voters=voters)
 
 
 def shown(status: ClusterStatus) -> list[str]:
     text = StringIO()
-    Console(file=text, width=COLUMNS).print(picture(status, COLUMNS))
+    Console(file=text, width=COLUMNS).print(render_status(status, COLUMNS))
     return text.getvalue().splitlines()
 
 
@@ -65,7 +65,7 @@ def shown(status: ClusterStatus) -> list[str]:
 )
 def test_tolerance_when_put_in_words_then_says_what_more_may_fail(well, voters, words):
     """A node that is down already does not count twice."""
-    assert partly_well(well, voters).tolerance == words
+    assert partly_healthy(well, voters).tolerance_text == words
 
 
 @pytest.mark.parametrize(
@@ -86,7 +86,7 @@ def test_risk_when_a_node_would_go_then_counts_those_left(
     well, voters, leaving, voters_then, words
 ):
     """A restart keeps the number of voters, a removal makes it smaller."""
-    assert risk(partly_well(well, voters), leaving, voters=voters_then) == words
+    assert quorum_risk(partly_healthy(well, voters), leaving, voters=voters_then) == words
 
 
 # ---- Who counts ----------------------------------------------------------------------------------
@@ -95,9 +95,9 @@ def test_risk_when_a_node_would_go_then_counts_those_left(
 def test_status_when_two_claim_to_be_primary_then_the_higher_term_counts():
     """A deposed primary may not know it yet, but nobody follows it."""
     status = status_of(
-        seen("node1", "PRIMARY", term=3),
-        seen("node2", "PRIMARY", term=4, commit_index=15, applied_index=15),
-        seen("node3", term=4),
+        healthy("node1", "PRIMARY", term=3),
+        healthy("node2", "PRIMARY", term=4, commit_index=15, applied_index=15),
+        healthy("node3", term=4),
     )
 
     assert status.primary == "node2"
@@ -108,9 +108,9 @@ def test_status_when_two_claim_to_be_primary_then_the_higher_term_counts():
 
 def test_status_when_a_node_is_of_another_cluster_then_it_does_not_count():
     """It is neither a voter nor the primary, however high its term is."""
-    stranger = seen("node3", "PRIMARY", term=9, cluster_id="x")
+    foreign_node = healthy("node3", "PRIMARY", term=9, cluster_id="x")
 
-    status = status_of(seen("node1", "PRIMARY"), seen("node2"), stranger)
+    status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), foreign_node)
 
     assert status.primary == "node1"
     assert status.nodes[2].problem == "belongs to another cluster, x"
@@ -120,26 +120,26 @@ def test_status_when_a_node_is_of_another_cluster_then_it_does_not_count():
 
 def test_status_when_a_node_of_another_cluster_is_further_then_nobody_lags():
     """The indexes of two clusters have nothing to do with each other."""
-    stranger = seen("node3", "PRIMARY", cluster_id="x", commit_index=99, applied_index=99)
+    foreign_node = healthy("node3", "PRIMARY", cluster_id="x", commit_index=99, applied_index=99)
 
-    status = status_of(seen("node1", "PRIMARY"), seen("node2"), stranger)
+    status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), foreign_node)
 
-    assert status.judged(status.committed).flaws == ("node3 belongs to another cluster, x",)
+    assert status.with_flaws(status.committed).flaws == ("node3 belongs to another cluster, x",)
 
 
 def test_status_when_a_node_has_just_started_then_it_does_not_follow_yet():
     """It knows the term from its disk. To restart the next node now would leave too few."""
-    starting = seen("node3", knows_primary=False)
+    starting = healthy("node3", knows_primary=False)
 
-    status = status_of(seen("node1", "PRIMARY"), seen("node2"), starting)
+    status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), starting)
 
-    assert status.tolerance == "2 of 3 nodes tolerate 0 failures"
+    assert status.tolerance_text == "2 of 3 nodes tolerate 0 failures"
 
 
 def test_status_when_a_voter_is_down_then_it_still_has_its_vote():
     """Without a primary nobody knows the voters."""
-    assert partly_well(2, 3).nodes[2].voter
-    assert status_of(seen("node1"), seen("node2")).nodes[0].voter is None
+    assert partly_healthy(2, 3).nodes[2].voter
+    assert status_of(healthy("node1"), healthy("node2")).nodes[0].voter is None
 
 
 # ---- The verdict ---------------------------------------------------------------------------------
@@ -148,42 +148,44 @@ def test_status_when_a_voter_is_down_then_it_still_has_its_vote():
 @pytest.mark.parametrize(
     ("third", "flaw"),
     [
-        (seen("node3", trouble="the disk is full"), "node3 reports: the disk is full"),
-        (seen("node3", applied_index=4), "node3 has applied 4 of 10 entries"),
-        (seen("node3", term=2), "node3 does not follow node1 yet"),
-        (seen("node3", "CANDIDATE"), "node3 does not follow node1 yet"),
+        (healthy("node3", trouble="the disk is full"), "node3 reports: the disk is full"),
+        (healthy("node3", applied_index=4), "node3 has applied 4 of 10 entries"),
+        (healthy("node3", term=2), "node3 does not follow node1 yet"),
+        (healthy("node3", "CANDIDATE"), "node3 does not follow node1 yet"),
         (down("node3"), "node3 is not running"),
     ],
 )
-def test_verdict_when_a_node_is_not_well_then_is_degraded_and_yellow(third, flaw):
+def test_verdict_when_a_node_is_unhealthy_then_is_degraded_and_yellow(third, flaw):
     """A majority serves, but somebody has to repair something."""
-    status = status_of(seen("node1", "PRIMARY"), seen("node2"), third).judged(10)
+    status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third).with_flaws(10)
 
     assert status.healthy
     assert status.flaws == (flaw,)
-    assert verdict(status).plain.startswith("Degraded: node1 is primary; ")
-    assert verdict(status).style == "yellow"
+    assert health_summary(status).plain.startswith("Degraded: node1 is primary; ")
+    assert health_summary(status).style == "yellow"
     assert f"{flaw}." in shown(status)
 
 
 def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_it():
     """Machines of programs come and go. A rolling restart of the voters must not wait for them."""
-    trio = (seen("node1", "PRIMARY"), seen("node2"), seen("node3"))
-    voters = [MemberRow(row.node_id, f"m-{row.node_id}", "127.0.0.1", 6379, True) for row in trio]
-    learner = MemberRow("app", "m-app", "10.0.0.9", 6379, voter=False, stays_learner=True)
-    silent = NodeRow("app", 6379, host="10.0.0.9", problem="does not answer at 10.0.0.9:6379")
+    trio = (healthy("node1", "PRIMARY"), healthy("node2"), healthy("node3"))
+    voters = [
+        MemberReport(row.node_id, f"m-{row.node_id}", "127.0.0.1", 6379, True) for row in trio
+    ]
+    learner = MemberReport("app", "m-app", "10.0.0.9", 6379, voter=False, stays_learner=True)
+    silent = NodeReport("app", 6379, host="10.0.0.9", problem="does not answer at 10.0.0.9:6379")
 
-    status = summarize([*trio, silent], trio[0], [*voters, learner]).judged(10)
+    status = summarize([*trio, silent], trio[0], [*voters, learner]).with_flaws(10)
 
     assert status.flaws == ()
-    assert verdict(status).plain == "Healthy: node1 is primary; 3 nodes tolerate 1 failure."
+    assert health_summary(status).plain == "Healthy: node1 is primary; 3 nodes tolerate 1 failure."
     assert "Learners that do not answer: app." in " ".join(shown(status))
-    assert status.missing(10, ["app"]) == ["app does not answer at 10.0.0.9:6379"]
+    assert status.unready_reasons(10, ["app"]) == ["app does not answer at 10.0.0.9:6379"]
 
     locked = replace(
         silent, alive=True, locked=True, problem="refuses access at 10.0.0.9:6379: DENIED"
     )
-    status = summarize([*trio, locked], trio[0], [*voters, learner]).judged(10)
+    status = summarize([*trio, locked], trio[0], [*voters, learner]).with_flaws(10)
 
     assert not status.degraded
     assert "app is a learner, and refuses access at 10.0.0.9:6379: DENIED." in " ".join(
@@ -194,12 +196,12 @@ def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_i
 @pytest.mark.parametrize(
     ("first", "others", "said", "colour"),
     [
-        (seen("node1", "PRIMARY"), {}, "Healthy: node1 is primary", "green"),
-        (seen("node1", "PRIMARY"), {"term": 1}, "Not healthy: ", "red"),  # nobody follows it
-        (seen("node1", "CANDIDATE"), {}, "Not healthy: ", "red"),
+        (healthy("node1", "PRIMARY"), {}, "Healthy: node1 is primary", "green"),
+        (healthy("node1", "PRIMARY"), {"term": 1}, "Not healthy: ", "red"),  # nobody follows it
+        (healthy("node1", "CANDIDATE"), {}, "Not healthy: ", "red"),
         # It says itself that it has no majority.
         (
-            seen("node1", "PRIMARY", serving=False),
+            healthy("node1", "PRIMARY", serving=False),
             {},
             "Not healthy: node1 is primary, but can't serve now.",
             "red",
@@ -209,21 +211,24 @@ def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_i
 def test_verdict_when_all_is_well_or_nothing_then_the_colour_says_the_same(
     first, others, said, colour
 ):
-    status = status_of(first, seen("node2", **others), seen("node3", **others)).judged(10)
+    status = status_of(first, healthy("node2", **others), healthy("node3", **others)).with_flaws(10)
 
     assert status.healthy == (colour == "green")
-    assert verdict(status).plain.startswith(said)
-    assert verdict(status).style == colour
+    assert health_summary(status).plain.startswith(said)
+    assert health_summary(status).style == colour
 
 
 @pytest.mark.parametrize(
     ("others", "section"),
     [
-        ([seen("node2"), seen("node3")], ""),
-        ([seen("node2"), down("node3")], "A node is dead"),
-        ([seen("node2"), seen("node3", trouble="the disk is full")], "Messages, and what to do"),
+        ([healthy("node2"), healthy("node3")], ""),
+        ([healthy("node2"), down("node3")], "A node is dead"),
         (
-            [seen("node2", trouble=f"there are two clusters. See {manual.SPLIT_BRAIN}")],
+            [healthy("node2"), healthy("node3", trouble="the disk is full")],
+            "Messages, and what to do",
+        ),
+        (
+            [healthy("node2", trouble=f"there are two clusters. See {manual.SPLIT_BRAIN}")],
             "Split brain: two clusters",
         ),
         ([down("node2"), down("node3")], "Lost quorum and disaster recovery"),
@@ -231,7 +236,7 @@ def test_verdict_when_all_is_well_or_nothing_then_the_colour_says_the_same(
 )
 def test_table_when_something_is_wrong_then_ends_with_the_section_that_helps(others, section):
     """It is what people see at night."""
-    last = shown(status_of(seen("node1", "PRIMARY"), *others).judged(10))[-1]
+    last = shown(status_of(healthy("node1", "PRIMARY"), *others).with_flaws(10))[-1]
 
     assert last.startswith("What to do: docs/") == bool(section)
     assert section in last
@@ -252,12 +257,12 @@ def test_status_when_only_a_dead_node_is_asked_then_says_to_ask_another(capsys, 
 
 def test_verdict_when_a_new_node_has_not_joined_then_does_not_speak_of_a_lost_majority():
     """The cluster that it is to join may be well."""
-    new = seen(
+    new = healthy(
         "node4", "LEARNER", cluster_id=None, trouble="waiting to join: node1 does not answer"
     )
-    status = status_of(new).judged(0)
+    status = status_of(new).with_flaws(0)
 
-    assert status.missing(0) == ["no node that answers has joined a cluster yet"]
+    assert status.unready_reasons(0) == ["no node that answers has joined a cluster yet"]
     assert status.flaws == ("node4 reports: waiting to join: node1 does not answer",)
     assert shown(status)[-2:] == [
         "Not healthy: no node that answers has joined a cluster yet.",
@@ -267,23 +272,23 @@ def test_verdict_when_a_new_node_has_not_joined_then_does_not_speak_of_a_lost_ma
 
 def test_verdict_when_the_primary_has_not_heard_of_all_then_they_are_not_all_back():
     """To take down the next machine now could cost the majority."""
-    primary = seen("node1", "PRIMARY", tolerates=0)
+    primary = healthy("node1", "PRIMARY", tolerates=0)
 
-    status = status_of(primary, seen("node2"), seen("node3")).judged(10)
+    status = status_of(primary, healthy("node2"), healthy("node3")).with_flaws(10)
 
     assert status.flaws == ("node1 has not reached every voter yet",)
 
 
 @pytest.mark.parametrize("argv", [("status", "--wait"), ("failover", "--to", "node1")])
-def test_action_when_the_primary_has_a_bad_moment_then_looks_again(
+def test_action_when_the_primary_is_briefly_unavailable_then_polls_again(
     argv, monkeypatch, capsys, nobody
 ):
     """It was elected just now, say. The loop of an upgrade would end half-way."""
-    others = seen("node2"), seen("node3")
+    others = healthy("node2"), healthy("node3")
     looks = [
-        status_of(seen("node1"), *others),
-        status_of(seen("node1", "PRIMARY", serving=False), *others),
-        status_of(seen("node1", "PRIMARY"), *others),
+        status_of(healthy("node1"), *others),
+        status_of(healthy("node1", "PRIMARY", serving=False), *others),
+        status_of(healthy("node1", "PRIMARY"), *others),
     ]
     monkeypatch.setattr(
         ClusterOperator, "status", lambda _: looks.pop(0) if len(looks) > 1 else looks[0]
@@ -296,7 +301,7 @@ def test_action_when_the_primary_has_a_bad_moment_then_looks_again(
 # ---- Columns and remarks -------------------------------------------------------------------------
 
 
-def test_picture_when_names_and_figures_are_long_then_fits_80_columns():
+def test_table_when_names_and_figures_are_long_then_fits_80_columns():
     """Long names lose their middle, because most names differ at their ends."""
     figures = {
         "host": "192.168.100.101",
@@ -309,7 +314,7 @@ def test_picture_when_names_and_figures_are_long_then_fits_80_columns():
         "cpu_percent": 123.4,
         "uptime_seconds": 9e6,
     }
-    status = status_of(seen("node1", "PRIMARY", **figures), seen("node2"), seen("node3"))
+    status = status_of(healthy("node1", "PRIMARY", **figures), healthy("node2"), healthy("node3"))
     long = [
         replace(row, node_id=f"kv-production-eu-west-{number}")
         for number, row in enumerate(status.nodes, 11)
@@ -326,59 +331,59 @@ def test_picture_when_names_and_figures_are_long_then_fits_80_columns():
     ]
 
 
-def test_picture_when_an_upgrade_is_under_way_then_says_which_node_runs_what():
+def test_table_when_an_upgrade_is_in_progress_then_says_which_node_runs_what():
     """That is no flaw: nodes are upgraded one after the other."""
     old, new = {"version": "0.1.0"}, {"version": "0.2.0"}
-    nodes = seen("node1", "PRIMARY", **new), seen("node2", **old), seen("node3", **old)
+    nodes = healthy("node1", "PRIMARY", **new), healthy("node2", **old), healthy("node3", **old)
 
-    status = status_of(*nodes).judged(10)
+    status = status_of(*nodes).with_flaws(10)
 
     assert not status.degraded
     assert "Different versions run: 0.1.0 on node2, node3; 0.2.0 on node1." in shown(status)
 
 
-def test_picture_when_config_set_holds_at_all_nodes_then_shows_the_values():
+def test_table_when_config_set_holds_at_all_nodes_then_shows_the_values():
     """Whoever has changed a flag in vain looks here."""
-    primary = seen("node1", "PRIMARY", config_set={"maxmemory": "2gb", "timeout": "60"})
+    primary = healthy("node1", "PRIMARY", config_set={"maxmemory": "2gb", "timeout": "60"})
 
-    text = " ".join(shown(status_of(primary, seen("node2"), seen("node3"))))
+    text = " ".join(shown(status_of(primary, healthy("node2"), healthy("node3"))))
 
     assert "CONFIG SET holds at all nodes, and wins over flags: maxmemory=2gb, timeout=60." in text
 
 
-def test_picture_when_a_node_receives_a_snapshot_then_shows_how_far_it_is():
+def test_table_when_a_node_receives_a_snapshot_then_shows_its_progress():
     """This may take long, and somebody may be waiting."""
-    status = partly_well(3, 3)
+    status = partly_healthy(3, 3)
     loading = replace(status.nodes[2], installing=0.42)
 
     assert "loads 42%" in "".join(shown(replace(status, nodes=(*status.nodes[:2], loading))))
 
 
-def test_lags_when_a_node_has_not_come_as_far_as_the_cluster_was_then_is_told():
-    """Later entries do not count: under load no secondary is ever level."""
-    status = status_of(seen("node1", "PRIMARY"), seen("node2", applied_index=9), voters=2)
+def test_lags_when_a_node_is_behind_the_clusters_index_then_it_is_reported():
+    """Later entries do not count: under load no secondary is ever fully caught up."""
+    status = status_of(healthy("node1", "PRIMARY"), healthy("node2", applied_index=9), voters=2)
 
-    assert status.lags(10)
-    assert not status.lags(9)
-    assert status.judged(9).flaws == ()
+    assert status.has_lagging_node(10)
+    assert not status.has_lagging_node(9)
+    assert status.with_flaws(9).flaws == ()
 
 
 def test_lags_when_the_primary_was_asked_a_moment_earlier_then_it_is_asked_again():
-    """It is level with itself, but the node that was asked last knows of a later entry."""
+    """The primary is not behind itself, but the node that was asked last knows of a later entry."""
     early = {"commit_index": 9, "applied_index": 9}
-    status = status_of(seen("node1", "PRIMARY", **early), seen("node2"))
+    status = status_of(healthy("node1", "PRIMARY", **early), healthy("node2"))
 
     assert status.committed == 10
-    assert status.lags(status.committed)
+    assert status.has_lagging_node(status.committed)
 
 
 # ---- Text of others ------------------------------------------------------------------------------
 
 
-def test_picture_when_nodes_send_markup_or_control_characters_then_shows_them_as_text():
-    odd = seen("[/b]:smile:\x1b[2J", trouble="[red]\x9b\u202e\rfull")
+def test_table_when_nodes_send_markup_or_control_characters_then_shows_them_as_text():
+    odd = healthy("[/b]:smile:\x1b[2J", trouble="[red]\x9b\u202e\rfull")
 
-    text = "\n".join(shown(status_of(seen("node1", "PRIMARY"), odd).judged(10)))
+    text = "\n".join(shown(status_of(healthy("node1", "PRIMARY"), odd).with_flaws(10)))
 
     assert "\n" + r"[/b]:smile:\u001b[2J " in text
     assert r"reports: [red]\u009b\u202e\rfull." in text

@@ -1,4 +1,4 @@
-"""Moments, as people write them."""
+"""Parsing of timestamps as people write them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from datetime import datetime
 
 import pytest
 
-from kvstore.manager.timestamps import parse_moment, shown, unix_ms
+from kvstore.manager.timestamps import format_time, parse_time, to_unix_ms
 
 
 @pytest.fixture(autouse=True)
@@ -23,7 +23,7 @@ def _berlin(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 def parsed(text: str) -> str:
     now = datetime.fromisoformat("2026-12-23T12:00:00.5+01:00")
-    return shown(unix_ms(parse_moment(text, now)))
+    return format_time(to_unix_ms(parse_time(text, now)))
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,7 @@ def parsed(text: str) -> str:
         ("2d ago", "2026-12-21 12:00:00.500+01:00"),
     ],
 )
-def test_moment_when_a_person_writes_it_then_it_is_meant_in_full(text: str, moment: str) -> None:
+def test_timestamp_when_a_person_writes_it_then_it_is_meant_in_full(text: str, moment: str) -> None:
     """What is shown can be given again."""
     assert parsed(text) == moment
     assert parsed(moment) == moment
@@ -54,6 +54,6 @@ def test_moment_when_a_person_writes_it_then_it_is_meant_in_full(text: str, mome
         *("800000d ago", "9999-12-31 23:59-23:00"),
     ],
 )
-def test_moment_when_it_is_none_then_says_how_to_write_one(text: str) -> None:
+def test_timestamp_when_it_is_invalid_then_says_how_to_write_one(text: str) -> None:
     with pytest.raises(ValueError, match="expected a time of today"):
         parsed(text)

@@ -1,10 +1,10 @@
-"""Runs Python modules, each in a fork of this process: ``Programs`` in ``runner.py`` starts it.
+"""Runs Python modules, each in a fork of this process: ``ForkRunner`` in ``runner.py`` starts it.
 
-A fork need not import pytest and its plugins, which takes longer than most tests that catch a mutant.
-Nothing of the store is imported here: each run takes it from its own tree.
+A fork need not import pytest and its plugins, which takes longer than most tests that catch a
+mutant. Nothing of the store is imported here: each run takes it from its own tree.
 
-Each line of the input is a run, as JSON: the tree, a file for the output, and the words that would
-stand behind ``python -m``. The answer is the exit status.
+Each line of the input is a run, as JSON: the tree, a file for the output, and the arguments that
+would follow ``python -m``. The answer is the exit status.
 """
 
 from __future__ import annotations
@@ -28,25 +28,25 @@ def main() -> None:
     for plugin in entry_points(group="pytest11"):
         plugin.load()
     for line in sys.stdin:
-        tree, output, *words = json.loads(line)
+        tree, output, *args = json.loads(line)
         pid = os.fork()
         if pid == 0:
-            run(tree, output, words)
+            run(tree, output, args)
             return
         status = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
         sys.stdout.write(f"{status}\n")
         sys.stdout.flush()
 
 
-def run(tree: str, output: str, words: Sequence[str]) -> None:
+def run(tree: str, output: str, args: Sequence[str]) -> None:
     """What ``python -m`` does in that tree."""
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(os.open(output, os.O_WRONLY), 1)
     os.dup2(1, 2)
     os.chdir(tree)
     sys.path[0] = tree
-    sys.argv = [*words]
-    runpy.run_module(words[0], run_name="__main__", alter_sys=True)
+    sys.argv = [*args]
+    runpy.run_module(args[0], run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":

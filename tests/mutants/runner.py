@@ -1,4 +1,4 @@
-"""Breaks the store on purpose, and looks whether the tests notice: ``make mutants``.
+"""Breaks the store on purpose, and checks that the tests notice: ``make mutants``.
 
     python -m tests.mutants --only vote-not-saved --only truncated-always
 
@@ -91,14 +91,14 @@ def copy_tree(to: Path, tree: Path = ROOT) -> Path:
 # ---- What has to notice it ---------------------------------------------------------------------
 
 
-class Done(NamedTuple):
-    """How a program has ended, and what it said."""
+class RunResult(NamedTuple):
+    """A program's exit status and output."""
 
     status: int
     output: str
 
 
-class Programs:
+class ForkRunner:
     """Runs modules of any tree. Threads may do so at the same time."""
 
     def __init__(self) -> None:
@@ -112,8 +112,8 @@ class Programs:
         for server in self._servers:
             server.communicate()
 
-    def run(self, tree: Path, *words: str) -> Done:
-        """Do as ``python -m`` with these words. A program that does not end fails."""
+    def run(self, tree: Path, *args: str) -> RunResult:
+        """Like ``python -m`` with these arguments. A program that does not exit fails."""
         try:
             server = self._idle.get_nowait()
         except Empty:
@@ -121,7 +121,7 @@ class Programs:
         assert server.stdin is not None
         assert server.stdout is not None
         with tempfile.NamedTemporaryFile("r") as output:
-            server.stdin.write(json.dumps([str(tree), output.name, *words]) + "\n")
+            server.stdin.write(json.dumps([str(tree), output.name, *args]) + "\n")
             server.stdin.flush()
             ends = bool(select.select([server.stdout], [], [], RUN_SECONDS_MAX)[0])
             if not ends:
@@ -130,7 +130,9 @@ class Programs:
             status = int(server.stdout.readline())
             self._idle.put(server)
             return (
-                Done(status, output.read()) if ends else Done(1, f"no end in {RUN_SECONDS_MAX} s")
+                RunResult(status, output.read())
+                if ends
+                else RunResult(1, f"no end in {RUN_SECONDS_MAX} s")
             )
 
     def _start(self) -> subprocess.Popen[str]:
@@ -140,7 +142,7 @@ class Programs:
         return self._servers[-1]
 
 
-def simulated(programs: Programs, tree: Path, seed: int) -> Verdict:
+def run_simulation(programs: ForkRunner, tree: Path, seed: int) -> Verdict:
     """Run the one history that is known to show the mutant, then others."""
     for first, count in ((seed, 1), (0, HISTORIES_MAX)):
         done = programs.run(tree, "tests.simulation", f"--seed={first}", f"--count={count}")
@@ -153,7 +155,7 @@ def simulated(programs: Programs, tree: Path, seed: int) -> Verdict:
     return Verdict(False, f"passed: {HISTORIES_MAX} histories")
 
 
-def tested(programs: Programs, tree: Path, *tests: str) -> Verdict:
+def run_tests(programs: ForkRunner, tree: Path, *tests: str) -> Verdict:
     """Run tests until one fails."""
     options = ["-n0", "-x", "-q", "-m", "", "-p", "no:cacheprovider", "-rf"]
     options += ["-o", f"timeout={TEST_SECONDS_MAX}"]
@@ -173,21 +175,21 @@ def tested(programs: Programs, tree: Path, *tests: str) -> Verdict:
 # ---- All mutants -------------------------------------------------------------------------------
 
 
-def judge(mutant: Mutant, unmutated: Path, programs: Programs) -> list[Verdict]:
+def judge(mutant: Mutant, unmutated: Path, programs: ForkRunner) -> list[Verdict]:
     """Apply a mutant to a copy of this tree beside it, and see what notices it there."""
     tree = unmutated.with_name(mutant.name)
     shutil.copytree(unmutated, tree, copy_function=os.link)
     apply(mutant, tree)
-    verdicts = [simulated(programs, tree, mutant.seed)] if mutant.seed is not None else []
-    verdicts += [tested(programs, tree, mutant.test)] if mutant.test else []
+    verdicts = [run_simulation(programs, tree, mutant.seed)] if mutant.seed is not None else []
+    verdicts += [run_tests(programs, tree, mutant.test)] if mutant.test else []
     shutil.rmtree(tree)
     return verdicts
 
 
-def failure_without_a_mutant(mutants: Sequence[Mutant], tree: Path, programs: Programs) -> str:
+def failure_without_a_mutant(mutants: Sequence[Mutant], tree: Path, programs: ForkRunner) -> str:
     """What fails on an unchanged tree, though only mutants should; "" if nothing does."""
     tests = sorted({mutant.test for mutant in mutants} - {""})
-    if tests and not (verdict := tested(programs, tree, *tests)).by.startswith("passed"):
+    if tests and not (verdict := run_tests(programs, tree, *tests)).by.startswith("passed"):
         return verdict.by
     for seed in sorted({mutant.seed for mutant in mutants if mutant.seed is not None}):
         done = programs.run(tree, "tests.simulation", f"--seed={seed}", "--count=1")
@@ -206,11 +208,11 @@ def main(argv: Sequence[str]) -> int:
     if unknown:
         parser.error(f"no such mutant: {', '.join(sorted(unknown))}")
     chosen = [mutant for mutant in MUTANTS if not options.only or mutant.name in options.only]
-    with tempfile.TemporaryDirectory(prefix="kv-mutants-") as directory, Programs() as programs:
+    with tempfile.TemporaryDirectory(prefix="kv-mutants-") as directory, ForkRunner() as programs:
         return _judge_all(chosen, Path(directory), programs, options.jobs)
 
 
-def _judge_all(chosen: Sequence[Mutant], directory: Path, programs: Programs, jobs: int) -> int:
+def _judge_all(chosen: Sequence[Mutant], directory: Path, programs: ForkRunner, jobs: int) -> int:
     # One copy for all, so that the working tree may change meanwhile.
     unmutated = copy_tree(directory / "unmutated")
     if failure := failure_without_a_mutant(chosen, unmutated, programs):

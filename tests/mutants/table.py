@@ -42,7 +42,7 @@ MUTANTS: Final = (
         "kvstore/state/point_in_time.py",
         "                if moment_ms > self._unix_ms:\n",
         "                if moment_ms >= self._unix_ms:\n",
-        "tests/kvstore/state/test_point_in_time.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_moment",
+        "tests/kvstore/state/test_point_in_time.py::test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time",
     ),
     Mutant(
         "restore-ends-at-a-gap",
@@ -50,7 +50,7 @@ MUTANTS: Final = (
         "kvstore/state/point_in_time.py",
         "        if store.applied_index < self._past.logs[0].last[1]:\n",
         "        if not store.applied_index:\n",
-        "tests/kvstore/state/test_point_in_time.py::test_replay_when_entries_are_missing_before_the_moment_then_refuses",
+        "tests/kvstore/state/test_point_in_time.py::test_replay_when_entries_are_missing_before_the_target_time_then_refuses",
     ),
     Mutant(
         "restore-trusts-one-node",
@@ -555,7 +555,7 @@ MUTANTS: Final = (
         "raft/core/membership.py",
         "        voters = tuple(m.member_id for m in self.members if m.voter)\n",
         "        voters = tuple(m.member_id for m in self.members)\n",
-        "tests/raft/core/test_membership_changes.py::test_learner_and_stranger_never_campaign",
+        "tests/raft/core/test_membership_changes.py::test_learner_and_non_member_never_campaign",
         seed=3,
     ),
     Mutant(
@@ -588,7 +588,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "        if self.leadership.progress[target].match_index == self.log.last_index:\n",
         "        if target:\n",
-        "tests/raft/core/test_leadership_transfer.py::test_target_is_told_only_when_it_has_everything_and_all_is_committed",
+        "tests/raft/core/test_leadership_transfer.py::test_target_is_notified_only_when_it_has_everything_and_all_is_committed",
     ),
     Mutant(
         "transfer-accepts-writes",
@@ -604,7 +604,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                self._go_on_with_transfer()\n",
         "",
-        "tests/raft/core/test_leadership_transfer.py::test_target_is_told_when_the_leaders_own_disk_completes_the_majority",
+        "tests/raft/core/test_leadership_transfer.py::test_target_is_notified_when_the_leaders_own_disk_completes_the_majority",
     ),
     Mutant(
         "transfer-never-given-up",
@@ -654,7 +654,7 @@ MUTANTS: Final = (
         "raft/storage/wal.py",
         "                if error.errno not in NOT_SUPPORTED:\n                    raise\n",
         "",
-        "tests/raft/storage/test_wal.py::test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_done_anew",
+        "tests/raft/storage/test_wal.py::test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_repeated",
     ),
     Mutant(
         "log-name-not-synced",
@@ -737,7 +737,7 @@ MUTANTS: Final = (
         "raft/apply/hash_check.py",
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[0] == index and not state_hash:\n",
-        "tests/raft/test_node.py::test_audit_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so",
+        "tests/raft/test_node.py::test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so",
         seed=1,
     ),
     Mutant(
@@ -846,7 +846,7 @@ MUTANTS: Final = (
         "raft/driver/bootstrap.py",
         "    if index <= disk.last_index and disk.term_at(index) == position.term:\n",
         "    if index <= disk.last_index:\n",
-        "tests/raft/driver/test_step_order.py::test_log_when_it_differs_from_the_state_then_it_begins_anew_behind_it",
+        "tests/raft/driver/test_step_order.py::test_log_when_it_differs_from_the_state_then_it_is_reset_behind_it",
     ),
     Mutant(
         "state-keeps-old-memberships",
@@ -902,7 +902,7 @@ MUTANTS: Final = (
         "raft/driver/snapshots.py",
         "        if incoming is None or incoming.last_chunk.snapshot_id != chunk.snapshot_id:\n",
         "        if incoming is None:\n",
-        "tests/kvstore/state/test_snapshot_order.py::test_chunk_of_another_transfer_begins_anew_and_the_old_one_is_refused",
+        "tests/kvstore/state/test_snapshot_order.py::test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused",
     ),
     Mutant(
         "chunk-of-an-old-leader",
@@ -1110,7 +1110,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/collection.py",
         "    return found if len(found) == len(texts) else [*map(convert, texts)]\n",
         "    return found\n",
-        "tests/kvstore/data/test_large_collections.py::test_texts_are_encoded_together_as_one_by_one",
+        "tests/kvstore/data/test_large_collections.py::test_strings_are_encoded_together_as_one_by_one",
     ),
     Mutant(
         "chance-of-another-revision",
@@ -1197,7 +1197,7 @@ MUTANTS: Final = (
         "kvstore/service/service.py",
         "return is_open and self.shortage() is None",
         "return is_open",
-        "tests/kvstore/server/test_pipelines.py::test_plain_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done",
+        "tests/kvstore/server/test_pipelines.py::test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done",
     ),
     Mutant(
         "plain-writes-in-a-transaction",
@@ -1214,7 +1214,7 @@ MUTANTS: Final = (
         "raft/transport/peer_auth.py",
         "        if must_prove or self.is_required():\n",
         "        if must_prove:\n",
-        "tests/raft/transport/test_peer_auth.py::test_greeting_when_the_secrets_differ_then_it_fails_if_a_proof_is_needed",
+        "tests/raft/transport/test_peer_auth.py::test_greeting_when_the_secrets_differ_then_it_fails_if_authentication_is_required",
     ),
     Mutant(
         "stranger-heard",
@@ -1222,7 +1222,7 @@ MUTANTS: Final = (
         "raft/transport/listener.py",
         "        if not hello.number and self.trust.is_required():\n",
         "        if False:\n",
-        "tests/raft/transport/test_peer_auth.py::test_listener_when_a_caller_proves_nothing_then_it_objects",
+        "tests/raft/transport/test_peer_auth.py::test_listener_when_a_caller_does_not_authenticate_then_it_objects",
     ),
     Mutant(
         "rules-skipped",
@@ -1230,7 +1230,7 @@ MUTANTS: Final = (
         "kvstore/server/batch.py",
         "        if not (way and client.may_all):",
         "        if not way:",
-        "tests/kvstore/access/test_access_control.py::test_request_when_it_takes_the_short_way_then_the_rules_hold_too",
+        "tests/kvstore/access/test_access_control.py::test_request_when_it_takes_the_fast_path_then_the_rules_apply_too",
     ),
     Mutant(
         "names-taken-for-options",
@@ -1280,7 +1280,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "        if offset == begun.received_bytes:\n",
         "        if offset <= begun.received_bytes:\n",
-        "tests/raft/core/test_chunks.py::test_part_counts_only_where_the_last_one_ended",
+        "tests/raft/core/test_chunks.py::test_chunk_counts_only_where_the_last_one_ended",
     ),
     Mutant(
         "end-without-its-parts",
@@ -1288,7 +1288,7 @@ MUTANTS: Final = (
         "raft/core/chunks.py",
         "        return begun is not None and begun.received_bytes == begun.size_bytes\n",
         "        return begun is not None\n",
-        "tests/raft/core/test_chunks.py::test_end_without_all_its_parts_does_nothing",
+        "tests/raft/core/test_chunks.py::test_end_without_all_its_chunks_does_nothing",
     ),
     Mutant(
         "end-within-a-batch",
@@ -1304,7 +1304,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        self.parts = store.parts.saved()\n",
         "        self.parts = []\n",
-        "tests/kvstore/state/test_chunks.py::test_state_that_is_saved_halfway_has_the_parts_until_their_end",
+        "tests/kvstore/state/test_chunks.py::test_state_that_is_saved_halfway_has_the_chunks_until_their_end",
         seed=1,
     ),
     Mutant(
@@ -1321,7 +1321,7 @@ MUTANTS: Final = (
         "raft/requests/chunked_writes.py",
         "OutcomeUnknownError(text) if pending.results else BusyError(text)",
         "BusyError(text)",
-        "tests/raft/requests/test_chunked_writes.py::test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth",
+        "tests/raft/requests/test_chunked_writes.py::test_long_write_that_stalls_is_dropped_and_its_caller_gets_the_right_error",
     ),
     Mutant(
         "long-write-of-a-caller-who-is-gone",
@@ -1337,7 +1337,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        if is_long and self._machine.protocol >= PARTS_PROTOCOL:\n",
         "        if is_long:\n",
-        "tests/raft/requests/test_chunked_writes.py::test_long_command_is_one_entry_until_all_members_know_parts",
+        "tests/raft/requests/test_chunked_writes.py::test_long_command_is_one_entry_until_all_members_know_chunks",
     ),
     Mutant(
         "restore-without-long-commands",
@@ -1345,7 +1345,7 @@ MUTANTS: Final = (
         "kvstore/state/log_replay.py",
         "    store.parts.apply([entry], partial(_apply, store), restamped)\n",
         "    _apply(store, [entry])\n",
-        "tests/kvstore/state/test_chunks.py::test_rescue_joins_parts_in_the_backup_with_those_in_the_log",
+        "tests/kvstore/state/test_chunks.py::test_backup_from_survivor_joins_chunks_in_the_backup_with_those_in_the_log",
     ),
     # ---- The library ----
     Mutant(
@@ -1371,7 +1371,7 @@ MUTANTS: Final = (
         "raft/requests/follower_reads.py",
         "if question is None or (reply.term, reply.number) != (question.term, question.number):",
         "if question is None:",
-        "tests/raft/requests/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
+        "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
     ),
     Mutant(
         "question-that-was-sent-already",
@@ -1379,7 +1379,7 @@ MUTANTS: Final = (
         "raft/requests/follower_reads.py",
         "        return self._number + 1\n",
         "        return self._number + (self._question is None)\n",
-        "tests/raft/requests/test_follower_reads.py::test_question_is_for_all_reads_that_came_before_it_and_no_later_one",
+        "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
         seed=13,
     ),
     # ---- Writes through any node ----
@@ -1390,7 +1390,7 @@ MUTANTS: Final = (
         "            self._term, self._number, self._stream = core.term, 0, 0\n",
         "            self._term, self._number, self._stream = core.term, 0, 0\n"
         "            writes._lose(core.term)\n",
-        "tests/raft/requests/test_forwarding.py::test_parcel_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard",
+        "tests/raft/requests/test_forwarding.py::test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard",
         seed=2,
     ),
     Mutant(
@@ -1417,7 +1417,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "            self._stream += 1\n",
         "            pass\n",
-        "tests/raft/requests/test_forwarding.py::test_parcel_when_its_link_breaks_then_it_is_taken_once",
+        "tests/raft/requests/test_forwarding.py::test_batch_when_its_link_breaks_then_it_is_taken_once",
         seed=21,
     ),
     Mutant(
@@ -1426,7 +1426,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "                if entry.data.startswith(boot):\n",
         "                if entry.data:\n",
-        "tests/raft/requests/test_pending_writes.py::test_parcel_when_another_mark_is_applied_then_it_is_still_on_its_way",
+        "tests/raft/requests/test_pending_writes.py::test_batch_when_another_mark_is_applied_then_it_is_still_in_flight",
         seed=1,
     ),
     Mutant(
@@ -1478,7 +1478,7 @@ MUTANTS: Final = (
         "raft/requests/pending_writes.py",
         "        pending.needs_stamp = True  # the time that it says is old by now\n",
         "",
-        "tests/raft/requests/test_pending_writes.py::test_write_that_has_waited_is_to_say_anew_what_time_it_is",
+        "tests/raft/requests/test_pending_writes.py::test_write_that_has_waited_gets_a_new_timestamp",
     ),
     Mutant(
         "read-index-of-an-earlier-leader",
@@ -1529,7 +1529,7 @@ MUTANTS: Final = (
         "kvstore/service/unacked_pops.py",
         "            if was_reset or not (delivery.is_settled or self._link.has_arrived()):\n",
         "            if not (delivery.is_settled or self._link.has_arrived()):\n",
-        "tests/kvstore/feeds/blocking/test_pop_acks.py::test_reply_that_is_not_read_then_the_element_goes_back",
+        "tests/kvstore/feeds/blocking/test_pop_acks.py::test_reply_that_is_not_read_then_the_element_is_requeued",
     ),
     Mutant(
         "unknown-delivery-kept",
@@ -1538,7 +1538,7 @@ MUTANTS: Final = (
         "            return name not in self._known\n",
         "            return False\n",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::"
-        "test_delivery_that_this_node_does_not_know_then_the_element_goes_back",
+        "test_delivery_that_this_node_does_not_know_then_the_element_is_requeued",
     ),
     # ---- Clients that keep what they read ----
     Mutant(
@@ -1548,7 +1548,7 @@ MUTANTS: Final = (
         "            if reader is None or cache.awaits_reply or not cache.has_ended:\n",
         "            if reader is None or not cache.has_ended:\n",
         "tests/kvstore/feeds/tracking/test_tracker.py::"
-        "test_change_when_a_reply_is_on_its_way_then_it_is_told_after_that",
+        "test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it",
     ),
     Mutant(
         "cache-kept-without-a-primary",
@@ -1557,7 +1557,7 @@ MUTANTS: Final = (
         "        self.feeds.tracking.end_all()\n",
         "",
         "tests/kvstore/feeds/tracking/test_tracker.py::"
-        "test_node_when_it_hears_no_primary_then_its_clients_drop_everything_once",
+        "test_node_when_it_loses_contact_to_the_primary_then_its_clients_drop_everything_once",
     ),
     Mutant(
         "lost-invalidation-unnoticed",
@@ -1575,7 +1575,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/execution_context.py",
         "            raise ExpiredKeysError\n",
         "            return True\n",
-        "tests/kvstore/state/test_store.py::test_read_when_a_key_is_due_asks_for_a_stamp",
+        "tests/kvstore/state/test_store.py::test_read_when_a_key_is_due_needs_a_timestamp",
         seed=7,
     ),
     Mutant(
@@ -1600,7 +1600,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        now_ms = self.last_stamp_ms = max(self.last_stamp_ms, stamp_ms)\n",
         "        self.last_stamp_ms = max(self.last_stamp_ms, now_ms := stamp_ms)\n",
-        "tests/kvstore/state/test_store.py::test_stamp_when_it_goes_backwards_counts_as_the_last_one",
+        "tests/kvstore/state/test_store.py::test_timestamp_when_it_goes_backwards_counts_as_the_last_one",
     ),
     Mutant(
         "purge-of-another-deadline",
@@ -1608,7 +1608,7 @@ MUTANTS: Final = (
         "kvstore/data/keys.py",
         "        if keys.deadline(key) == int(deadline) and not keys.is_alive(key):\n",
         "        if int(deadline) <= keys.moment.now_ms and keys.deadline(key) is not None:\n",
-        "tests/kvstore/state/test_store.py::test_purge_when_the_deadline_is_exactly_the_named_one_deletes",
+        "tests/kvstore/state/test_store.py::test_purge_when_the_expiry_is_exactly_the_named_one_deletes",
     ),
     Mutant(
         "moments-come-back",
@@ -1624,7 +1624,7 @@ MUTANTS: Final = (
         "kvstore/data/engine/keyspace.py",
         "        for key, deadline in self._deadlines.items():\n",
         "        for key, deadline in ():\n",
-        "tests/kvstore/state/test_store.py::test_due_when_deadlines_were_tidied_up_still_names_the_rest",
+        "tests/kvstore/state/test_store.py::test_due_when_expiries_were_tidied_up_still_names_the_rest",
     ),
     Mutant(
         "clock-of-the-primary",
@@ -1666,7 +1666,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        _require_program(self.agreement.level, self.agreement.version)\n",
         "",
-        "tests/kvstore/state/test_on_raft.py::test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead",
+        "tests/kvstore/state/test_on_raft.py::test_restart_with_a_version_below_the_level_of_the_state_then_it_says_so_and_does_not_lead",
     ),
     Mutant(
         "entries-of-many-commands-too-early",

@@ -14,7 +14,7 @@ from typing import cast
 
 import pytest
 
-from tests.mutants.runner import Programs, Verdict, apply, copy_tree, judge
+from tests.mutants.runner import ForkRunner, Verdict, apply, copy_tree, judge
 from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE, Mutant
 from tests.support.program import ROOT
 
@@ -46,8 +46,8 @@ def test_every_mutant_has_its_own_name_and_names_tests_that_exist() -> None:
 
 
 @pytest.fixture(scope="module")
-def programs() -> Iterator[Programs]:
-    with Programs() as programs:
+def programs() -> Iterator[ForkRunner]:
+    with ForkRunner() as programs:
         yield programs
 
 
@@ -58,7 +58,7 @@ def unmutated(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def verdicts(
-    request: pytest.FixtureRequest, unmutated: Path, programs: Programs
+    request: pytest.FixtureRequest, unmutated: Path, programs: ForkRunner
 ) -> Iterator[Mapping[str, Future[list[Verdict]]]]:
     """The verdicts on the mutants that this run of pytest asks for; two are judged at a time."""
     chosen = [
@@ -110,7 +110,7 @@ CORE = Mutant(
     ],
 )  # fmt: skip
 def test_mutant_is_caught_only_by_what_runs_and_fails(
-    unmutated: Path, programs: Programs, mutant: Mutant, new: str, caught: bool, by: str
+    unmutated: Path, programs: ForkRunner, mutant: Mutant, new: str, caught: bool, by: str
 ) -> None:
     """A mutant that can't run proves nothing, and one that does no harm must be reported."""
     mutant = mutant._replace(new=f"        {new}\n")

@@ -3,8 +3,8 @@
     git worktree add ../earlier COMMIT
     python tests/offered/make_data.py ../earlier COMMIT
 
-A cluster of one node is told ``FIRST``. When its state is saved, it is told ``LAST``, writes a backup,
-and is killed. So there is a saved state, and behind it a log that was never closed.
+A cluster of one node is sent ``FIRST``. When its state is saved, it is sent ``LAST``, writes a
+backup, and is killed. So there is a saved state, and behind it a log that was never closed.
 """
 
 from __future__ import annotations
@@ -91,11 +91,11 @@ def main(program: str, commit: str) -> None:
 
         manage("--action=start", "--nodes=1", f"--base-port={PORT}")
         try:
-            session = tell(FIRST + NEWER + COLLECTIONS + LEVEL_7)
+            session = send_lines(FIRST + NEWER + COLLECTIONS + LEVEL_7)
             send(b"FUNCTION", b"LOAD", LIBRARY)
             send(b"SCRIPT", b"LOAD", SCRIPT)
             time.sleep(SAVE_S)
-            tell(LAST, session)
+            send_lines(LAST, session)
             manage("--action=backup", f"--to={data / BACKUP}")
         finally:
             os.kill(int((data / "node1" / "lock").read_text()), signal.SIGKILL)
@@ -104,8 +104,8 @@ def main(program: str, commit: str) -> None:
                 packed.add(data / name, name)
 
 
-def tell(lines: str, session: int = 0) -> int:
-    """Have the node do these lines; returns the session that was opened."""
+def send_lines(lines: str, session: int = 0) -> int:
+    """Have the node execute these lines; returns the session that was opened."""
     with socket.create_connection(("127.0.0.1", PORT)) as sock, sock.makefile("rw") as file:
         for line in filter(None, lines.splitlines()):
             file.write(line.replace("{session}", str(session)) + "\n")

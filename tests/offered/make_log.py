@@ -25,7 +25,7 @@ HASHED: Final = 50
 
 _ENTRIES: Final = 2000  # of random commands
 _BEGIN_MS: Final = 1_700_000_000_000
-Words = Sequence[bytes]
+Args = Sequence[bytes]
 
 
 def recorded(path: Path) -> Iterator[tuple[bytes, int]]:
@@ -37,27 +37,27 @@ def recorded(path: Path) -> Iterator[tuple[bytes, int]]:
         yield data[at - length : at], state_hash
 
 
-def growing(chance: random.Random) -> Iterator[Words]:
+def growing(rng: random.Random) -> Iterator[Args]:
     """Writes to values in blocks: by one element, by many, in order and out of it, and back."""
 
-    def some(count: int, make: Callable[[int], Words]) -> list[bytes]:
-        return [word for _ in range(count) for word in make(chance.randrange(3000))]
+    def some(count: int, make: Callable[[int], Args]) -> list[bytes]:
+        return [word for _ in range(count) for word in make(rng.randrange(3000))]
 
     common = b"name that all have in common " * 9
     for round_number in range(60):
-        count = chance.choice((1, 2, 5, 30, 300))
+        count = rng.choice((1, 2, 5, 30, 300))
         yield b"HSET", b"H", *some(count, lambda n: (b"field %d" % n, b"v" * (n % 50)))
         yield b"SADD", b"S", *some(count, lambda n: (common + b"%d" % n,))
         yield b"ZADD", b"Z", *some(count, lambda n: (b"%d" % (n % 700), b"member \xfe%d" % n))
-        yield chance.choice((b"RPUSH", b"LPUSH")), b"L", *some(count, lambda n: (b"%d" % n * 9,))
-        yield b"LINSERT", b"L", b"BEFORE", b"%d" % chance.randrange(3000) * 9, b"inserted" * 30
-        yield b"LSET", b"L", b"%d" % chance.randrange(30), b"changed" * chance.randrange(300)
+        yield rng.choice((b"RPUSH", b"LPUSH")), b"L", *some(count, lambda n: (b"%d" % n * 9,))
+        yield b"LINSERT", b"L", b"BEFORE", b"%d" % rng.randrange(3000) * 9, b"inserted" * 30
+        yield b"LSET", b"L", b"%d" % rng.randrange(30), b"changed" * rng.randrange(300)
         yield b"XADD", b"X", b"*", b"name", b"%d" % round_number, b"text", b"t" * (count * 7)
-        yield b"SETRANGE", b"long", b"%d" % chance.randrange(200_000), b"piece" * count
+        yield b"SETRANGE", b"long", b"%d" % rng.randrange(200_000), b"piece" * count
         yield b"HDEL", b"H", *some(count // 2 or 1, lambda n: (b"field %d" % n,))
         yield b"SREM", b"S", *some(count // 2 or 1, lambda n: (common + b"%d" % n,))
         yield b"ZREMRANGEBYSCORE", b"Z", b"%d" % (count * 2), b"%d" % (count * 2 + 40)
-        yield b"LREM", b"L", b"0", b"%d" % chance.randrange(3000) * 9
+        yield b"LREM", b"L", b"0", b"%d" % rng.randrange(3000) * 9
         if round_number % 12 == 11:
             yield b"SPOP", b"S", b"%d" % (count * 2)
             yield b"LTRIM", b"L", b"%d" % count, b"-%d" % count
@@ -80,22 +80,22 @@ def main(program: str, commit: str) -> None:
     is_older = Path(program, "kvstore/data/functions.py").exists()
     check = import_module(f"kvstore.{'data.functions' if is_older else 'commands.dispatch'}").check
     from kvstore.errors import KVError
-    from kvstore.state.entry_payload import IN_DATABASE, PLAIN, encode_batch
+    from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, encode_batch
     from kvstore.state.store import KeyValueStore
     from kvstore.state.transactions import encode_exec
     from kvstore.version import PROGRAM
-    from tests.differential.histories import Writer
+    from tests.differential.histories import HistoryGenerator
 
-    chance = random.Random(commit)
+    rng = random.Random(commit)
     store, now_ms, lines = KeyValueStore(), _BEGIN_MS, bytearray()
-    writer = Writer(1, for_redis=False)
+    writer = HistoryGenerator(1, for_redis=False)
 
-    def random_writes() -> Iterator[Words]:
+    def random_writes() -> Iterator[Args]:
         while True:
-            argv = writer.changed(writer.words())
+            argv = writer.mutate(writer.random_args())
             with suppress(KVError):
                 row = check(argv)
-                if "write" in row.flags and (row.name[:5] != "FLUSH" or chance.random() < 0.05):
+                if "write" in row.flags and (row.name[:5] != "FLUSH" or rng.random() < 0.05):
                     yield argv
 
     def apply(payload: bytes) -> None:
@@ -105,22 +105,22 @@ def main(program: str, commit: str) -> None:
         lines.extend(payload)
 
     level = b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode()
-    apply(encode_batch(now_ms, [(PLAIN, [*level])], 1))
-    for argv in growing(chance):
-        now_ms += chance.randrange(50)
-        apply(encode_batch(now_ms, [(PLAIN, [*argv])], PROGRAM.level))
-    draw = [(PLAIN, [b"SPOP", b"S"]), (PLAIN, [b"SADD", b"S", b"back"])]
-    apply(encode_batch(now_ms, [(PLAIN, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, [*level])], 1))
+    for argv in growing(rng):
+        now_ms += rng.randrange(50)
+        apply(encode_batch(now_ms, [(NO_ENVELOPE, [*argv])], PROGRAM.level))
+    draw = [(NO_ENVELOPE, [b"SPOP", b"S"]), (NO_ENVELOPE, [b"SADD", b"S", b"back"])]
+    apply(encode_batch(now_ms, [(NO_ENVELOPE, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
     requests = random_writes()
     for _ in range(_ENTRIES):
-        now_ms += chance.choice((0, 0, 0, 1, 20, 2000))
-        count = chance.choice((1, 1, 1, 3))
-        writes = [(IN_DATABASE[chance.choice((0, 0, 0, 1))], next(requests)) for _ in range(count)]
-        if chance.random() < 0.2:
-            writes = [(PLAIN, encode_exec(writes))]
+        now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
+        count = rng.choice((1, 1, 1, 3))
+        writes = [(IN_DATABASE[rng.choice((0, 0, 0, 1))], next(requests)) for _ in range(count)]
+        if rng.random() < 0.2:
+            writes = [(NO_ENVELOPE, encode_exec(writes))]
         apply(encode_batch(now_ms, writes, PROGRAM.level))
     while store.applied_index % HASHED:
-        apply(encode_batch(now_ms, [(PLAIN, [b"SET", b"end", b"1"])], PROGRAM.level))
+        apply(encode_batch(now_ms, [(NO_ENVELOPE, [b"SET", b"end", b"1"])], PROGRAM.level))
     Path(__file__).with_name(f"{commit}.log.xz").write_bytes(lzma.compress(bytes(lines), preset=9))
 
 

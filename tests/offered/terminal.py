@@ -20,7 +20,7 @@ from typing import Final
 import psutil
 import pytest
 
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import PACKAGES, ROOT
 
 TOOLS: Final = ("unshare", "nsenter", "ip", "nc", "curl", "openssl", "redis-cli", "redis-server")
@@ -85,7 +85,7 @@ class Terminal:
     def run(self, command: str) -> str:
         """The output of a command, which has to succeed."""
         process, output = self.start(command)
-        assert process.wait(2 * PATIENCE_S) == 0, f"{command}\n{output.read_text()}"
+        assert process.wait(2 * WAIT_TIMEOUT_S) == 0, f"{command}\n{output.read_text()}"
         return output.read_text()
 
     def python(self, program: str) -> str:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_level
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.version import PROGRAM
 from tests.support.usages import requests
 
@@ -23,7 +23,7 @@ def options_in(usage: str) -> set[str]:
     return {*re.findall(r"\b[A-Z]+\b", usage)}
 
 
-def level_of(command: Command, option: str) -> int:
+def level_of(command: CommandSpec, option: str) -> int:
     """The lowest level at which a request with this name or option is proposed."""
     if command in INTERNAL_TABLE:
         return command.level

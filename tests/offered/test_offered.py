@@ -1,4 +1,4 @@
-"""Programs, scripts and data of earlier states of this repository go on to work.
+"""Programs, scripts and data from earlier versions of this repository still work.
 
 ``offered.txt`` lists what users were offered. The data directories beside it were written by the
 commits in their names: ``make_data.py`` made them, and shows what is in them.
@@ -89,18 +89,18 @@ def can_be_called(what: str) -> bool:
     function = find(path)
     if function is None:
         return False
-    words = [word for word in text.split(", ") if word]
-    split = next((at for at, word in enumerate(words) if word.startswith("*")), len(words))
-    by_place, by_name = words[:split], [word for word in words[split:] if word[0] != "*"]
+    args = [word for word in text.split(", ") if word]
+    split = next((at for at, word in enumerate(args) if word.startswith("*")), len(args))
+    by_place, by_name = args[:split], [word for word in args[split:] if word[0] != "*"]
     is_method = inspect.isfunction(function) and "." in function.__qualname__
     this = [None] * is_method
-    names = {word.rstrip("="): None for word in words if word[0] != "*"}
+    names = {word.rstrip("="): None for word in args if word[0] != "*"}
     signature = inspect.signature(function)
     try:
         signature.bind(*this, *by_place, **{word.rstrip("="): None for word in by_name})
         required = {word: None for word in by_name if word[-1] != "="}
         signature.bind(*this, *[word for word in by_place if word[-1] != "="], **required)
-        if split == len(words) or words[split] == "*":
+        if split == len(args) or args[split] == "*":
             signature.bind(*this, **names)
     except TypeError:
         return False
@@ -116,17 +116,17 @@ def is_understood(command_line: str) -> bool:
             case "kv_store_server.py":
                 parse_settings(arguments, {})
             case "cluster_manager.py":
-                cluster_manager._parse(arguments)
+                cluster_manager._parse_args(arguments)
             case "example_client.py":
-                example_client._parser().parse_args(arguments)
+                example_client._build_parser().parse_args(arguments)
     except (SystemExit, ConfigError):
         return False
     return True
 
 
-def is_known(words: str) -> bool:
+def is_known(args: str) -> bool:
     """Whether there is a command of this name, with all these options."""
-    name, *options = words.split()
+    name, *options = args.split()
     return name in COMMANDS and {*options} <= {*re.findall(r"\w+", COMMANDS[name].usage)}
 
 
@@ -168,7 +168,7 @@ def test_pages_that_others_may_link_to_lead_on() -> None:
 
 
 def unpack(commit: str, directory: Path) -> float:
-    """Restore the data directory of a cluster; returns the moment when it was killed."""
+    """Restore the data directory of a cluster; returns the time when it was killed."""
     with tarfile.open(HERE / f"{commit}.tar.xz") as packed:
         packed.extractall(directory, filter="data")
         return max(member.mtime for member in packed)
@@ -180,7 +180,7 @@ def earlier(
 ) -> Iterator[tuple[str, Address]]:
     """A commit, and a node of today's program on its data.
 
-    For the node it is the moment when it was killed. Later its session would have ended.
+    The node's clock is set to the time when it was killed. Later its session would have expired.
     """
     data_dir = tmp_path_factory.mktemp(request.param)
     killed_s = unpack(request.param, data_dir)
@@ -351,9 +351,9 @@ def test_monitoring_finds_all_that_was_offered(
 @pytest.mark.cluster
 def test_subcommands_that_were_offered_are_there(node: Address) -> None:
     def are_there(what: str) -> bool:
-        name, *words = what.split()
+        name, *args = what.split()
         usages = cast(list[str], connection.ask(name, "HELP"))
-        return {*words} <= {usage.split()[0] for usage in usages}
+        return {*args} <= {usage.split()[0] for usage in usages}
 
     with RespConnection(node) as connection:
         assert not gone("subcommands", are_there)

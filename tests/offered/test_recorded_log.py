@@ -43,7 +43,7 @@ def test_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
 def test_recorded_log_shows_any_change_of_the_layout(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entries._short_layout.cache_clear()
+    entries._intern_layout_cached.cache_clear()
     number: float = vars(block_layout)[name]
     for module in [m for m in sys.modules.values() if m.__name__.startswith("kvstore.data")]:
         for attribute in (name, "_fill_factor"):
@@ -55,6 +55,6 @@ def test_recorded_log_shows_any_change_of_the_layout(
                     monkeypatch.setattr(owner, attribute, OTHERS.get(name, number * 2))
 
     differs = next(differing_entries(LOGS[0]), None) is not None
-    entries._short_layout.cache_clear()
+    entries._intern_layout_cached.cache_clear()
 
     assert differs

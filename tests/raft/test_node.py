@@ -28,13 +28,13 @@ from raft.core.errors import (
     TooLargeError,
 )
 from raft.core.membership import Member
-from raft.core.messages import FIRST_PROGRAM, AppendReply, HashReport, SnapshotChunk
+from raft.core.messages import FIRST_VERSION, AppendReply, HashReport, SnapshotChunk
 from raft.driver.timer import Ticker
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 from raft.transport.frames import FrameError
 from tests.raft.support.keys import KeysMachine, command
 from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
-from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.proof]
 
@@ -75,11 +75,11 @@ def test_propose_when_a_command_fits_into_no_message_then_it_is_refused(shared_t
     assert node.status().last_index == last_index
 
 
-def test_stamp_when_a_secondary_only_guesses_the_time_then_it_names_the_primary(
+def test_timestamp_when_a_secondary_only_guesses_the_time_then_it_names_the_primary(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """The first programs do not tell each other the time, so one that has just started guesses."""
-    trio = make_trio(replace(ENDLESS, program=FIRST_PROGRAM))
+    """The first versions do not send each other the time, so a node that has just started guesses."""
+    trio = make_trio(replace(ENDLESS, program=FIRST_VERSION))
     follower = trio.others(trio.leader())[0]
     follower.stop()
     follower.start()
@@ -89,7 +89,7 @@ def test_stamp_when_a_secondary_only_guesses_the_time_then_it_names_the_primary(
         follower.node.stamp_ms()
 
 
-def test_upkeep_when_the_leaders_store_wants_something_then_it_is_replicated(
+def test_cron_when_the_leaders_state_machine_wants_something_then_it_is_replicated(
     shared_trio: Trio,
 ) -> None:
     """Only the leader proposes what its state machine wants, such as deleting what has expired."""
@@ -109,10 +109,10 @@ def test_upkeep_when_the_leaders_store_wants_something_then_it_is_replicated(
 
 
 @pytest.mark.parametrize("error", [BusyError, NoLeaderError])
-def test_upkeep_when_the_core_refuses_it_then_the_node_lives_on(
+def test_cron_when_the_core_refuses_it_then_the_node_lives_on(
     shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    """Upkeep can wait: the state machine asks for it again."""
+    """Cron commands can wait: the state machine asks for them again."""
     leader = shared_trio.leader()
     core, refused = leader.driver.core, threading.Event()
     propose = core.propose
@@ -125,7 +125,7 @@ def test_upkeep_when_the_core_refuses_it_then_the_node_lives_on(
 
     monkeypatch.setattr(core, "propose", refuse)
     leader.upkeep = [command("DEL", "old")]
-    assert refused.wait(PATIENCE_S)
+    assert refused.wait(WAIT_TIMEOUT_S)
     leader.upkeep = [command("DEL", "old")]
 
     eventually(lambda: not leader.upkeep, "the applier asks again")
@@ -137,7 +137,7 @@ def test_writes_and_reads_when_the_timer_sleeps_then_none_waits_for_it(
 ) -> None:
     """Whatever makes work due wakes the loop. If it did not, the next tick would hide that."""
     leader = make_trio(NodeConfig(20_000.0, 50_000.0, 60_000.0)).leader()
-    monkeypatch.setattr(Ticker, "_is_calm_locked", lambda ticker: True)
+    monkeypatch.setattr(Ticker, "_is_idle_locked", lambda ticker: True)
 
     def write_and_read(name: str) -> None:
         for number in range(200):
@@ -147,7 +147,7 @@ def test_writes_and_reads_when_the_timer_sleeps_then_none_waits_for_it(
     done = [in_thread(partial(write_and_read, f"k{number}")) for number in range(4)]
 
     for each in done:
-        each.result(PATIENCE_S)
+        each.result(WAIT_TIMEOUT_S)
 
 
 def test_leader_when_its_loop_is_stuck_then_another_leads(make_trio: Callable[..., Trio]) -> None:
@@ -158,11 +158,11 @@ def test_leader_when_its_loop_is_stuck_then_another_leads(make_trio: Callable[..
 
     def hold() -> None:
         stuck.set()
-        assert go_on.wait(PATIENCE_S)
+        assert go_on.wait(WAIT_TIMEOUT_S)
 
-    old.driver.calls.append(hold)
+    old.driver.callbacks.append(hold)
     old.driver.loop.wake()
-    assert stuck.wait(PATIENCE_S)
+    assert stuck.wait(WAIT_TIMEOUT_S)
 
     new = trio.leader(among=trio.others(old))
     assert new.get("k") is None
@@ -219,7 +219,7 @@ def test_propose_when_the_leader_is_cut_off_then_the_outcome_is_unknown(
 # ---- Death -------------------------------------------------------------------------------------
 
 
-def test_client_thread_that_meets_a_bug_of_the_node_tells_the_program(
+def test_client_thread_that_meets_a_bug_of_the_node_notifies_the_application(
     tmp_path: Path,
 ) -> None:
     """An assertion that fails means a damaged core, whichever thread finds out."""
@@ -240,7 +240,7 @@ def test_client_thread_that_meets_a_bug_of_the_node_tells_the_program(
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("during", ["apply", "append", "upkeep"])
-def test_thread_that_dies_tells_the_program(tmp_path: Path, during: str) -> None:
+def test_thread_that_dies_notifies_the_application(tmp_path: Path, during: str) -> None:
     """A node that lives on without one of its threads, or without its disk, harms the cluster."""
     trio = Trio(tmp_path, QUICK, count=1).start()
     server = trio.leader()
@@ -255,7 +255,7 @@ def test_thread_that_dies_tells_the_program(tmp_path: Path, during: str) -> None
         elif during == "append":
             patch.setattr(server.disk, "append", fail)
         else:
-            patch.setattr(server.node._upkeep, "_due_commands", fail)
+            patch.setattr(server.node._cron, "_due_commands", fail)
         threading.Thread(target=lambda: _try_to_set(server), daemon=True).start()
 
         eventually(lambda: server.fatal, "the process is told to end")
@@ -305,7 +305,7 @@ def test_stop_when_a_write_waits_then_its_outcome_is_unknown(
 
     leader.stop()
 
-    assert isinstance(write.exception(timeout=PATIENCE_S), OutcomeUnknownError)
+    assert isinstance(write.exception(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)
 
 
 def test_stop_when_a_read_waits_then_it_ends_once(make_trio: Callable[..., Trio]) -> None:
@@ -315,7 +315,7 @@ def test_stop_when_a_read_waits_then_it_ends_once(make_trio: Callable[..., Trio]
     core = leader.driver.core
     for other in trio.others(leader):
         trio.isolate(other)
-    ended: list[Pending] = []
+    ended: list[PendingRequest] = []
     leader.node.read_later(ended.append)
     leader.node.read_later(ended.append)
     answers = [
@@ -360,11 +360,11 @@ def test_append_that_takes_the_disk_is_left_to_another_thread(
     readers: set[str] = set()
     read = leader.disk.read
 
-    def noted(*args: int) -> list[Entry]:
+    def recording(*args: int) -> list[Entry]:
         readers.add(threading.current_thread().name)
         return read(*args)
 
-    monkeypatch.setattr(leader.disk, "read", noted)
+    monkeypatch.setattr(leader.disk, "read", recording)
     behind.start()
 
     trio.await_applied(index)
@@ -383,13 +383,13 @@ def test_stop_then_no_thread_of_the_node_is_left(tmp_path: Path) -> None:
     eventually(lambda: not any(t.is_alive() for t in ours), "every thread has ended")
 
 
-# ---- The audit of states (promise G6) ----------------------------------------------------------
+# ---- The hash check of states (promise G6) -----------------------------------------------------
 
 
-def test_audit_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so(
+def test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so(
     make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The majority's state counts. Its log was right all along, so a restart mends it."""
+    """The majority's state counts. Its log was right all along, so a restart fixes it."""
     trio = make_trio()
     leader = trio.leader()
     wrong = trio.others(leader)[0]
@@ -406,12 +406,12 @@ def test_audit_when_a_secondarys_state_differs_then_it_stops_serving_and_says_so
         wrong.node.propose([command("SET", "k", "v")])
     with pytest.raises(OSError, match="start it with an empty one"):
         wrong.node.save_state()
-    assert wrong.node.stands_still
+    assert wrong.node.halt_reason
     assert leader.get("k") == b"right"
     # Each says what it has found, once, however often they compare.
-    audits = leader.node._upkeep._next_audit_s
+    audits = leader.node._cron._next_hash_check_s
     eventually(
-        lambda: leader.node._upkeep._next_audit_s > audits + 1.0, "they compare again and again"
+        lambda: leader.node._cron._next_hash_check_s > audits + 1.0, "they compare again and again"
     )
     assert caplog.text.count(told) == 1
     assert caplog.text.count("this node's state differs") == 1
@@ -430,7 +430,7 @@ LEASE = NodeConfig(0.3, 1.0, 1.5, lease_reads=True)
 
 
 class Clock:
-    """A node's time, which stands still until the test moves it or lets it go on."""
+    """A node's clock, which is frozen until the test advances or resumes it."""
 
     def __init__(self) -> None:
         self.now_s = time.monotonic()
@@ -440,7 +440,7 @@ class Clock:
         return self.now_s if self.stands else time.monotonic()
 
 
-def test_async_when_a_write_is_blind_then_ok_comes_from_the_primarys_own_disk(
+def test_async_when_a_write_is_acked_before_apply_then_ok_comes_from_the_leaders_own_disk(
     make_trio: Callable[..., Trio], caplog: pytest.LogCaptureFixture
 ) -> None:
     """The mode's promise and its price: without a majority such a write is answered, and lost."""
@@ -448,10 +448,12 @@ def test_async_when_a_write_is_blind_then_ok_comes_from_the_primarys_own_disk(
     old = trio.leader()
     trio.isolate(old)
 
-    done = old.node.propose([command("SET", "hasty", "1")], blind=True)
+    done = old.node.propose([command("SET", "hasty", "1")], ack_before_apply=True)
 
     assert not done.results
-    assert old.disk.read(done.last, done.last, 1024)[0].data == command("SET", "hasty", "1")
+    assert old.disk.read(done.last_index, done.last_index, 1024)[0].data == command(
+        "SET", "hasty", "1"
+    )
     new = trio.leader(among=trio.others(old))
     index = new.set("kept", "1")
     with caplog.at_level(logging.WARNING):
@@ -467,7 +469,7 @@ def test_async_when_a_read_follows_a_write_then_it_sees_it(make_trio: Callable[.
     leader = trio.leader()
 
     for i in range(200):
-        leader.node.propose([command("SET", "k", str(i))], blind=True)
+        leader.node.propose([command("SET", "k", str(i))], ack_before_apply=True)
         assert leader.get("k") == str(i).encode()
 
 
@@ -479,13 +481,13 @@ def test_async_when_a_write_is_not_committed_then_not_even_the_lease_answers_wit
     leader, clock = _with_lease(trio)
     trio.await_applied(leader.set("k", "old"))
     trio.isolate(leader)
-    leader.node.propose([command("SET", "k", "new")], blind=True)
+    leader.node.propose([command("SET", "k", "new")], ack_before_apply=True)
 
     read = in_thread(lambda: leader.get("k"))
     wait([read], timeout=0.1)  # it would be answered by now
     clock.stands = False
 
-    assert isinstance(read.exception(PATIENCE_S), NoLeaderError | NotLeaderError)
+    assert isinstance(read.exception(WAIT_TIMEOUT_S), NoLeaderError | NotLeaderError)
 
 
 def test_lease_when_it_is_valid_then_a_read_needs_no_round(make_trio: Callable[..., Trio]) -> None:
@@ -520,7 +522,7 @@ def test_lease_when_the_machine_has_slept_then_it_is_over(
 
 
 def _with_lease(trio: Trio) -> tuple[Server, Clock]:
-    """The leader, and the clock of all nodes, which stands still while the lease is valid."""
+    """The leader, and the clock of all nodes, which is frozen while the lease is valid."""
     leader = trio.leader()
 
     def stopped() -> Clock | None:
@@ -564,7 +566,7 @@ def test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_ha
         new.node.read_barrier()
 
     clock.now_s += 0.02 * LEASE.election_timeout_min_s
-    assert new.node.wait_for_leader(PATIENCE_S) == new.member
+    assert new.node.wait_for_leader(WAIT_TIMEOUT_S) == new.member
     assert new.get("k") == b"v"
 
 
@@ -580,12 +582,12 @@ def put_member(leader: Server, member: Member) -> None:
 def test_state_that_is_saved_has_the_membership_of_its_index(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A change that is under way may yet be rolled back."""
+    """A change that is in progress may yet be rolled back."""
     trio = make_trio()
     leader = never_doubting(trio.leader(), monkeypatch)
     founded = leader.node.membership
     trio.isolate(leader)
-    in_thread(lambda: put_member(leader, trio.place("n9")))
+    in_thread(lambda: put_member(leader, trio.new_member("n9")))
     eventually(lambda: len(leader.node.membership.members) == 4, "it is proposed")
 
     leader.node.save_state()
@@ -603,10 +605,10 @@ def test_messages_of_an_old_term_are_not_believed(
     secondary, other = trio.others(leader)
     me, sender, term = secondary.member.member_id, other.member.member_id, leader.status.term
     chunks: list[SnapshotChunk] = []
-    monkeypatch.setattr(secondary.driver.keeper, "on_chunk", chunks.append)
+    monkeypatch.setattr(secondary.driver.snapshotter, "on_chunk", chunks.append)
     index, state_hash = leader.set("k", "v"), leader.machine.state_hash
     trio.await_applied(index)
-    audit = secondary.driver.audit
+    audit = secondary.driver.hash_check
     eventually(lambda: audit._own[0] >= index, "it was asked for its hash")
 
     secondary.inbox.on_messages(
@@ -617,8 +619,10 @@ def test_messages_of_an_old_term_are_not_believed(
     )
 
     moved = threading.Event()
-    secondary.driver.keeper.moves.put(moved.set)  # behind the chunk, if that was taken
-    assert moved.wait(PATIENCE_S)
+    secondary.driver.snapshotter.transfer_tasks.put(
+        moved.set
+    )  # behind the chunk, if that was taken
+    assert moved.wait(WAIT_TIMEOUT_S)
     assert chunks == []
     assert not secondary.status.trouble
 
@@ -630,10 +634,10 @@ def test_change_of_members_when_they_are_others_meanwhile_then_it_is_not_made(
     trio = make_trio(count=1)
     leader = trio.leader()
     before = leader.node.settled_membership()
-    put_member(leader, trio.place("n9"))
+    put_member(leader, trio.new_member("n9"))
 
     with pytest.raises(BusyError, match="have changed"):
-        leader.node.change_members(before, before.with_member(trio.place("n8")))
+        leader.node.change_members(before, before.with_member(trio.new_member("n8")))
 
     assert len(leader.status.members) == 2
 
@@ -646,7 +650,7 @@ def test_member_when_its_new_address_is_in_the_log_then_it_is_dialled_there(
     leader = trio.leader()
     moved = trio.move(trio.others(leader)[0])
     with socket.create_server(("127.0.0.1", moved.member.peer_port)) as there:
-        there.settimeout(PATIENCE_S)
+        there.settimeout(WAIT_TIMEOUT_S)
         put_member(leader, moved.member)
 
         there.accept()[0].close()  # TimeoutError if nobody dials
@@ -658,7 +662,7 @@ def test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_s
     """The entry that promotes it repeats the old address, which is no news: it was found elsewhere."""
     trio = make_trio(count=1)
     leader = trio.leader()
-    announced, here = trio.place("n9"), trio.place("n9")
+    announced, here = trio.new_member("n9"), trio.new_member("n9")
     put_member(leader, announced)
     newcomer = Server(trio, here._replace(member_id=announced.member_id), QUICK)
     trio.servers.append(newcomer)
@@ -666,7 +670,7 @@ def test_learner_when_promoted_before_the_log_knows_its_new_address_then_it_is_s
 
     def is_promoted() -> bool:
         # Again and again, as a node does: it lets go of a link to a server that is no member yet.
-        newcomer.node.peers.meet(leader.member)
+        newcomer.node.peers.connect_to(leader.member)
         return leader.status.voters == 2
 
     eventually(is_promoted, "it is promoted by itself")

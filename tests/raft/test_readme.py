@@ -69,7 +69,7 @@ class Counters:
         return eventually(found, "a leader counts on")
 
     def count_at(self, port: str) -> int:
-        """The last count that this node has told, as a leader or not."""
+        """The last count that this node has printed, as a leader or not."""
         return int((re.findall(r"voters: (\d+)", self.says(port)) or ["0"])[-1])
 
 

@@ -1,4 +1,4 @@
-"""The front door of the library: a state on several nodes, here all in one process."""
+"""``raft.Replica``, the library's main API: a state on several nodes, all in one process."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import StateError
 from raft.driver import snapshots
 from raft.transport.frames import Hello
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import AddressError
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.ports import free_ports
@@ -49,7 +49,7 @@ class Words(raft.State):
         self.all = data.decode().split()
 
 
-class Place:
+class ReplicaFactory:
     """Starts replicas, each at an address and in a directory of its own."""
 
     def __init__(self, directory: Path) -> None:
@@ -72,7 +72,9 @@ class Place:
         self.replicas.append(replica)
         return replica, words
 
-    def founded(self, config: raft.NodeConfig = QUICK, **more: Any) -> tuple[raft.Replica, Words]:
+    def bootstrapped(
+        self, config: raft.NodeConfig = QUICK, **more: Any
+    ) -> tuple[raft.Replica, Words]:
         """The first node of a cluster, which leads."""
         replica, words = self.start(0, found=True, config=config, **more)
         assert replica.wait_for_leader(10.0)
@@ -80,8 +82,8 @@ class Place:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[Place]:
-    place = Place(tmp_path)
+def place(tmp_path: Path) -> Iterator[ReplicaFactory]:
+    place = ReplicaFactory(tmp_path)
     yield place
     for replica in place.replicas:
         replica.close()
@@ -100,7 +102,7 @@ def proposed(replica: raft.Replica, word: str) -> object:
     return eventually(attempt, "it is taken")
 
 
-def let_in(replica: raft.Replica, address: str, voters: int) -> None:
+def admit(replica: raft.Replica, address: str, voters: int) -> None:
     def attempt() -> bool:
         try:
             replica.add_member(address)
@@ -118,7 +120,7 @@ def test_public_names_are_found() -> None:
         raft.Cluster  # noqa: B018
 
 
-def test_errors_that_the_front_door_names_are_public() -> None:
+def test_errors_that_replica_names_are_public() -> None:
     """In its docstrings, and in the README."""
     texts = [Path(raft.__file__).with_name(name) for name in ("replica.py", "node.py", "README.md")]
     named = {name for text in texts for name in re.findall(r"\b[A-Z]\w+Error\b", text.read_text())}
@@ -134,9 +136,11 @@ def test_members_that_a_node_had_in_earlier_versions_are_there(shared_trio: Trio
     assert not hasattr(node, "no_such_member")
 
 
-def test_node_when_it_was_founded_and_starts_again_then_it_goes_on_alone(place: Place) -> None:
-    """To found has no effect on a directory that belongs to a cluster."""
-    first, _ = place.founded()
+def test_node_when_it_was_bootstrapped_and_starts_again_then_it_goes_on_alone(
+    place: ReplicaFactory,
+) -> None:
+    """Bootstrapping has no effect on a directory that belongs to a cluster."""
+    first, _ = place.bootstrapped()
     assert proposed(first, "a") == 1
     first.close()
 
@@ -146,19 +150,19 @@ def test_node_when_it_was_founded_and_starts_again_then_it_goes_on_alone(place: 
     assert again.read(lambda: words.all) == ["a", "b"]
 
 
-def test_start_when_the_port_is_taken_then_it_can_be_tried_again(place: Place) -> None:
+def test_start_when_the_port_is_taken_then_it_can_be_tried_again(place: ReplicaFactory) -> None:
     """The directory must not stay locked by a node that does not run."""
     host, _, port = place.addresses[0].rpartition(":")
     with socket.create_server((host, int(port))), pytest.raises(AddressError, match="in use"):
         place.start(0, found=True)
 
-    replica, _ = place.founded()
+    replica, _ = place.bootstrapped()
 
     assert proposed(replica, "a") == 1
 
 
 def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    place: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its other threads would find the log closed, and fail."""
     start, before = threading.Thread.start, set(threading.enumerate())
@@ -173,13 +177,15 @@ def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
         place.start(0, found=True)
 
     assert not set(threading.enumerate()) - before
-    replica, _ = place.founded()
+    replica, _ = place.bootstrapped()
     assert proposed(replica, "a") == 1
 
 
-def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(place: Place) -> None:
+def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(
+    place: ReplicaFactory,
+) -> None:
     """The node lives on: the same command would end all the others, too."""
-    replica, words = place.founded()
+    replica, words = place.bootstrapped()
     assert proposed(replica, "a") == 1
 
     with pytest.raises(ValueError, match="an empty word"):
@@ -189,8 +195,10 @@ def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(pl
     assert words.all == ["a", "b"]
 
 
-def test_call_from_within_a_read_is_refused_instead_of_waiting_for_itself(place: Place) -> None:
-    replica, _ = place.founded()
+def test_call_from_within_a_read_is_refused_instead_of_waiting_for_itself(
+    place: ReplicaFactory,
+) -> None:
+    replica, _ = place.bootstrapped()
 
     for call in (lambda: replica.propose(b"a"), lambda: replica.read(bool)):
         with pytest.raises(RuntimeError, match="from within read"):
@@ -212,8 +220,10 @@ def test_state_that_could_not_be_saved_and_loaded_is_refused_at_the_start(
         raft.Replica(tmp_path, faulty(), "127.0.0.1:1")
 
 
-def test_new_node_when_nobody_has_let_it_in_then_it_says_what_is_missing(place: Place) -> None:
-    """It waits, and founds nothing by itself."""
+def test_new_node_when_nobody_has_let_it_in_then_it_says_what_is_missing(
+    place: ReplicaFactory,
+) -> None:
+    """It waits, and bootstraps no cluster by itself."""
     replica, _ = place.start(1)
 
     with pytest.raises(raft.NoLeaderError, match=rf"add_member\('{place.addresses[1]}'\)"):
@@ -222,15 +232,17 @@ def test_new_node_when_nobody_has_let_it_in_then_it_says_what_is_missing(place: 
 
 
 @pytest.mark.slow
-def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(place: Place) -> None:
+def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(
+    place: ReplicaFactory,
+) -> None:
     """The state has all that the log has dropped, and travels as a whole."""
-    first, words = place.founded(SHORT_LOG)
+    first, words = place.bootstrapped(SHORT_LOG)
     for number in range(40):
         proposed(first, f"{number}" * 200)
     eventually(lambda: first.status().first_index > 1, "the log lets go of its beginning")
 
     second, copy = place.start(1, config=SHORT_LOG)
-    let_in(first, place.addresses[1], voters=2)
+    admit(first, place.addresses[1], voters=2)
 
     eventually(lambda: copy.all == words.all, "it has the same words")
     assert second.propose(b"a") == 41, "the state has told it that it may hand commands over"
@@ -238,22 +250,22 @@ def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(place: 
 
 @pytest.mark.slow
 def test_member_when_it_has_lost_its_directory_then_it_takes_its_own_place_again(
-    place: Place,
+    place: ReplicaFactory,
 ) -> None:
     """As a new member: the old one's votes and promises are forgotten."""
-    first, words = place.founded()
+    first, words = place.bootstrapped()
     proposed(first, "a")
     place.start(1)
-    let_in(first, place.addresses[1], voters=2)
+    admit(first, place.addresses[1], voters=2)
     third, _ = place.start(2)
-    let_in(first, place.addresses[2], voters=3)
+    admit(first, place.addresses[2], voters=3)
     old = {m.member.member_id for m in first.status().members}
     third.close()
 
     (place.directory / "2").rename(place.directory / "lost")
     _, copy = place.start(2)
     eventually(lambda: not _lives(first, place.addresses[2]), "its death is noticed")
-    let_in(first, place.addresses[2], voters=3)
+    admit(first, place.addresses[2], voters=3)
 
     assert len({m.member.member_id for m in first.status().members} - old) == 1
     eventually(lambda: copy.all == words.all, "it has the words again")
@@ -302,7 +314,7 @@ def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present
         raise OSError(errno.ENOSPC, "no room")
 
     with monkeypatch.context() as full, pytest.raises(OSError, match="no room"):
-        full.setattr(raft.apply.file_state, "write_new", refuse)
+        full.setattr(raft.apply.file_state, "write_new_file", refuse)
         writer.finish()
     writer.abort()
     assert words.all == []
@@ -320,20 +332,20 @@ def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present
 
 
 @pytest.mark.parametrize("secret", ["other", ""])
-def test_node_with_another_secret_is_not_let_in(place: Place, secret: str) -> None:
-    first, _ = place.founded(secret="ours")
-    stranger, _ = place.start(1, secret=secret)
+def test_node_with_another_secret_is_not_let_in(place: ReplicaFactory, secret: str) -> None:
+    first, _ = place.bootstrapped(secret="ours")
+    outsider, _ = place.start(1, secret=secret)
 
     with pytest.raises(ValueError, match="another cluster secret"):
         first.add_member(place.addresses[1])
 
     assert len(first.status().members) == 1
-    assert stranger.wait_for_leader(0.0) is None
+    assert outsider.wait_for_leader(0.0) is None
 
 
-def test_node_of_another_cluster_is_not_let_in(place: Place) -> None:
+def test_node_of_another_cluster_is_not_let_in(place: ReplicaFactory) -> None:
     """Most likely it has lost its directory, and was started as at the very first time."""
-    first, _ = place.founded()
+    first, _ = place.bootstrapped()
     place.start(1, found=True)
 
     with pytest.raises(ValueError, match="founded a cluster by mistake"):
@@ -344,32 +356,32 @@ def test_node_of_another_cluster_is_not_let_in(place: Place) -> None:
 
 @pytest.mark.parametrize("known", [(), (b"other",)])
 def test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret(
-    place: Place, known: tuple[bytes, ...]
+    place: ReplicaFactory, known: tuple[bytes, ...]
 ) -> None:
-    """It would belong to that cluster for good, and its own could never let it in."""
+    """It would belong to that cluster permanently, and its own could never admit it."""
     new, _ = place.start(1, secret="ours")
     identity = new._disk.identity
     assert identity is not None
     hello = Hello("c" * 16, "d" * 16, identity.member_id, "e" * 16, False, "stranger")
     host, _, port = place.addresses[1].rpartition(":")
     with socket.create_connection((host, int(port))) as sock:
-        Trust(lambda: known).greet(sock, hello, 60.0)
+        PeerAuth(lambda: known).client_handshake(sock, hello, 60.0)
         sock.settimeout(60.0)
         assert sock.recv(1) == b""
 
-    first, _ = place.founded(secret="ours")
-    let_in(first, place.addresses[1], voters=2)
+    first, _ = place.bootstrapped(secret="ours")
+    admit(first, place.addresses[1], voters=2)
 
 
 @pytest.mark.slow
 def test_secret_and_tls_are_turned_on_one_node_after_the_other(
-    place: Place, tmp_path: Path
+    place: ReplicaFactory, tmp_path: Path
 ) -> None:
     """In two rounds, as the README says. Afterwards a node without a certificate is refused."""
     tls = make_certificates(tmp_path)
-    nodes = [place.founded()[0], place.start(1)[0], place.start(2)[0]]
-    let_in(nodes[0], place.addresses[1], voters=2)
-    let_in(nodes[0], place.addresses[2], voters=3)
+    nodes = [place.bootstrapped()[0], place.start(1)[0], place.start(2)[0]]
+    admit(nodes[0], place.addresses[1], voters=2)
+    admit(nodes[0], place.addresses[2], voters=3)
     count = 0
 
     for secret, is_optional in ((["ours", ""], True), (["ours"], False)):
@@ -414,11 +426,11 @@ def test_wrong_argument_is_refused_before_anything_is_written(
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("where", ["log", "apply", "save"])
 def test_fault_ends_the_node_and_not_the_process(
-    place: Place, monkeypatch: pytest.MonkeyPatch, where: str
+    place: ReplicaFactory, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     """Its caller hears of it. Half a command is not saved, and the directory can be used again."""
     before = set(threading.enumerate())
-    replica, words = place.founded()
+    replica, words = place.bootstrapped()
     proposed(replica, "a")
     fault = OSError(errno.EIO, "broken") if where == "log" else SystemExit("broken")
 
@@ -443,18 +455,18 @@ def test_fault_ends_the_node_and_not_the_process(
         assert failed.value.__cause__ is fault
     assert not replica.is_leader
     eventually(lambda: not set(threading.enumerate()) - before, "its threads have ended")
-    again, words = place.founded()
+    again, words = place.bootstrapped()
     assert again.read(lambda: words.all) == (["a", "b"] if where == "apply" else ["a"])
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_fault_while_the_node_is_closed_leaves_no_thread(
-    place: Place, monkeypatch: pytest.MonkeyPatch
+    place: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would wait for the command that is being applied."""
     before, is_applying = set(threading.enumerate()), threading.Event()
-    replica, words = place.founded()
+    replica, words = place.bootstrapped()
     node = replica._node
     assert node is not None
 
@@ -489,11 +501,13 @@ def test_saved_state_of_a_later_protocol_is_refused_with_its_number(
 
 
 @pytest.mark.slow
-def test_follower_without_forwarding_raises_not_leader_for_every_call(place: Place) -> None:
+def test_follower_without_forwarding_raises_not_leader_for_every_call(
+    place: ReplicaFactory,
+) -> None:
     """As in 0.5.0, whose programs find the leader by this error."""
-    leader, _ = place.founded(forward=False)
+    leader, _ = place.bootstrapped(forward=False)
     follower, words = place.start(1, forward=False)
-    let_in(leader, place.addresses[1], 2)
+    admit(leader, place.addresses[1], 2)
     assert proposed(leader, "one") == 1
     eventually(lambda: words.all, "the follower applies")
 

@@ -6,7 +6,7 @@ import pytest
 
 from raft.core.consensus import RaftCore
 from raft.requests.tracker import APPLY_LAG_MAX
-from raft.status import failures_tolerated, outage
+from raft.status import failures_tolerated, outage_reason
 from tests.raft.support.raft_servers import acknowledge, append, elect, flush, lead, server
 
 REFUSED = "Connection refused"
@@ -23,8 +23,8 @@ def follower() -> RaftCore:
 def test_outage_when_a_leader_is_there_then_there_is_none() -> None:
     """One that is gone costs the failure that is tolerated, and nothing else."""
     for core in (lead(), follower()):
-        assert outage(core, {}, core.log.commit_index) == ""
-        assert outage(core, {"c": REFUSED}, core.log.commit_index) == ""
+        assert outage_reason(core, {}, core.log.commit_index) == ""
+        assert outage_reason(core, {"c": REFUSED}, core.log.commit_index) == ""
         assert failures_tolerated(core, {}) == 1
         assert failures_tolerated(core, {"c": REFUSED}) == 0
 
@@ -36,20 +36,20 @@ def test_outage_when_two_of_three_are_gone_then_names_them_and_tolerates_nothing
         "no majority of the 3 voters can be reached. Missing: b (Connection refused), c (timed out)"
     )
 
-    assert outage(server(), gone, 0) == f"no leader is known: {text}"
+    assert outage_reason(server(), gone, 0) == f"no leader is known: {text}"
     assert failures_tolerated(server(), gone) == 0
-    assert outage(lead(), gone, 1) == text, "for as long as it believes to lead"
+    assert outage_reason(lead(), gone, 1) == text, "for as long as it believes to lead"
     assert failures_tolerated(lead(), gone) == 0
 
 
 def test_outage_when_no_leader_is_elected_yet_then_nothing_is_tolerated() -> None:
     """All are there, and still nobody serves."""
-    assert outage(server(), {}, 0) == "no leader is known: one is yet to be elected"
+    assert outage_reason(server(), {}, 0) == "no leader is known: one is yet to be elected"
     assert failures_tolerated(server(), {}) == 0
 
 
 def test_outage_when_this_node_never_heard_of_its_cluster_then_says_so() -> None:
-    assert outage(server("d", ""), {}, 0) == "no leader has contacted this node yet"
+    assert outage_reason(server("d", ""), {}, 0) == "no leader has contacted this node yet"
 
 
 def test_outage_when_others_are_silent_though_connected_then_the_leader_says_so() -> None:
@@ -58,9 +58,9 @@ def test_outage_when_others_are_silent_though_connected_then_the_leader_says_so(
     for _ in range(2 * core.config.heartbeat_ticks):
         core.tick()
 
-    assert outage(core, {}, core.log.commit_index) == "no majority of the voters answers"
+    assert outage_reason(core, {}, core.log.commit_index) == "no majority of the voters answers"
     acknowledge(core, "b")
-    assert outage(core, {}, core.log.commit_index) == ""
+    assert outage_reason(core, {}, core.log.commit_index) == ""
 
 
 @pytest.mark.parametrize("state", ["elected", "hands over", "applies"])
@@ -75,4 +75,4 @@ def test_outage_when_a_leader_can_not_serve_yet_then_says_why(state: str) -> Non
 
     assert {"elected": "just now", "hands over": "handed over", "applies": "to be applied"}[
         state
-    ] in outage(core, {}, applied_index)
+    ] in outage_reason(core, {}, applied_index)

@@ -112,7 +112,7 @@ def test_witness_keeps_its_newest_log_when_it_saves_its_position(hosts: Hosts) -
     assert node is not None
     eventually(lambda: node.driver.applied_index == hosts.running["a"].status().last_index, "all")
 
-    node.driver.keeper.save()
+    node.driver.snapshotter.save()
 
     assert node.disk.last_index - node.disk.first_index + 1 >= SHORT_LOG.log_bytes_max // 2 // 4100
 
@@ -124,6 +124,6 @@ def test_second_witness_is_refused(hosts: Hosts) -> None:
         hosts.running["b"].add_member("w2:1")
 
 
-def test_witness_founds_no_cluster(tmp_path: Path) -> None:
+def test_witness_bootstraps_no_cluster(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="can't found"):
         Replica(tmp_path, Keys(), "w:1", found=True, witness=True)

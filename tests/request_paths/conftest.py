@@ -1,4 +1,4 @@
-"""Tries each rule on each road: a test that takes ``road`` is run once for each row of ``ROADS``."""
+"""Runs each test that takes ``request_path`` once for each entry of ``REQUEST_PATHS``."""
 
 from __future__ import annotations
 
@@ -8,7 +8,14 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tests.request_paths.nodes import Nodes
-from tests.request_paths.paths import LIBRARY, MEANINGLESS, PRIMARY, ROADS, Alone, Open
+from tests.request_paths.paths import (
+    LIBRARY,
+    NOT_APPLICABLE,
+    PRIMARY,
+    REQUEST_PATHS,
+    BasicPath,
+    OpenPath,
+)
 
 
 @pytest.fixture(scope="module")
@@ -18,11 +25,11 @@ def nodes() -> Iterator[Nodes]:
         yield nodes
 
 
-@pytest.fixture(params=ROADS, ids=lambda row: f"{row[0].__name__}-{row[1]}")
-def open_road(request: pytest.FixtureRequest, nodes: Nodes) -> Iterator[Open]:
-    """Opens the road, with a ``user`` or a ``database`` if the test gives one."""
+@pytest.fixture(params=REQUEST_PATHS, ids=lambda row: f"{row[0].__name__}-{row[1]}")
+def open_path(request: pytest.FixtureRequest, nodes: Nodes) -> Iterator[OpenPath]:
+    """Opens the request path, with a ``user`` or a ``database`` if the test gives one."""
     kind, place = request.param
-    for each, why in MEANINGLESS.get(request.function.__name__, {}).items():
+    for each, why in NOT_APPLICABLE.get(request.function.__name__, {}).items():
         if issubclass(kind, each):
             request.applymarker(pytest.mark.xfail(reason=why, strict=True))
     node_id = nodes.primary if place == PRIMARY else nodes.secondary
@@ -31,5 +38,5 @@ def open_road(request: pytest.FixtureRequest, nodes: Nodes) -> Iterator[Open]:
 
 
 @pytest.fixture
-def road(open_road: Open) -> Alone:
-    return open_road()
+def request_path(open_path: OpenPath) -> BasicPath:
+    return open_path()

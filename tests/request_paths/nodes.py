@@ -1,6 +1,6 @@
-"""Three nodes, and an operator at each of them: what the tests of roads do beside the road itself.
+"""Three nodes with an operator's connection to each, for the tests of request paths.
 
-No election comes while they run, so each road leads to the same node for a whole module.
+No election happens while they run, so each path leads to the same node for a whole module.
 """
 
 from __future__ import annotations
@@ -65,21 +65,21 @@ class Nodes:
 
     # ---- What operators do ----
 
-    def ask(self, *words: str, at: str = "", database: int = 0) -> Any:
+    def ask(self, *args: str, at: str = "", database: int = 0) -> Any:
         """The reply of a node, or of the primary. Raises an error that it answers."""
         operator = self._operators[at or self.primary]
         if database:
             operator.ask("SELECT", str(database))
-        reply = operator.ask(*words)
+        reply = operator.ask(*args)
         if database:
             operator.ask("SELECT", "0")
         if isinstance(reply, KVError):
             raise reply
         return reply
 
-    def everywhere(self, *words: str) -> None:
+    def everywhere(self, *args: str) -> None:
         for node_id in self.node_ids:
-            self.ask(*words, at=node_id)
+            self.ask(*args, at=node_id)
 
     def exists(self, key: str, database: int = 0) -> bool:
         return bool(self.ask("EXISTS", key, database=database))
@@ -95,7 +95,7 @@ class Nodes:
             self.everywhere("CONFIG", "SET", name, before.decode())
 
     def new_user(self, *rules: str) -> str:
-        """The name of one who may do everything with his own keys, but for these rules."""
+        """Create a user who may do everything with their own keys, but for these rules; return the name."""
         name = f"user{next(_numbers)}"
         common = ("on", f">{PASSWORD}", "~own:*", "&own:*", "+@all")
         self.ask("ACL", "SETUSER", name, *common, *rules)
@@ -109,13 +109,13 @@ class Nodes:
         with ExitStack() as stack:
             listeners = [stack.enter_context(Listener(self, node_id)) for node_id in self.node_ids]
             for listener in listeners:
-                listener.ask("SUBSCRIBE", "roads")
+                listener.ask("SUBSCRIBE", "request_paths")
             self.ask("CLIENT", "PAUSE", "600000", mode, at=at)
             try:
                 yield
             finally:
                 self.ask("CLIENT", "UNPAUSE", at=at)
-                self.ask("PUBLISH", "roads", mark, at=at)
+                self.ask("PUBLISH", "request_paths", mark, at=at)
                 for listener in listeners:
                     listener.until(mark)
 
@@ -169,8 +169,8 @@ class Listener:
         self.connection: RespConnection = nodes.cluster.resp(at)
         self.replies = self.connection.replies()
 
-    def ask(self, *words: str) -> Reply:
-        self.connection.send(*words)
+    def ask(self, *args: str) -> Reply:
+        self.connection.send(*args)
         return next(self.replies)
 
     def until(self, mark: str) -> list[str]:

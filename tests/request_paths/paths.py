@@ -1,7 +1,8 @@
-"""The roads on which a request reaches the data: a class for each, and the table ``ROADS``.
+"""The paths on which a request reaches the data: a class for each, and ``REQUEST_PATHS``.
 
-A class says how a write, a read and any other request is sent that way. Each rule of the modules beside
-this one is tried on each road of the table. Where a rule means nothing, ``MEANINGLESS`` says why.
+A class says how a write, a read and any other request is sent on its path. Each rule of the modules
+beside this one is tested on each path of the table. Where a rule does not apply, ``NOT_APPLICABLE``
+says why.
 """
 
 from __future__ import annotations
@@ -26,10 +27,10 @@ from kvstore.protocol.resp import encode_request
 from tests.request_paths.nodes import PASSWORD, Nodes
 from tests.support.cluster import ANSWER_S, LineConnection, eventually
 
-Words = Sequence[str]
+Args = Sequence[str]
 
-LIBRARY: Final = """#!lua name=roads
-redis.register_function('by_road', function(keys, args) return redis.call(unpack(args)) end)"""
+LIBRARY: Final = """#!lua name=request_paths
+redis.register_function('by_path', function(keys, args) return redis.call(unpack(args)) end)"""
 SCRIPT: Final = "return redis.call(unpack(ARGV))"
 
 
@@ -37,11 +38,11 @@ class ClosedError(KVError):
     """The node has closed the connection instead of an answer."""
 
 
-class Alone:
-    """One request after the other. The other roads differ from this one.
+class BasicPath:
+    """One request after the other. The other paths differ from this one.
 
-    ``do`` has three steps, so that a test can do something between them: ``begin`` does all that comes
-    before the last moment, ``go`` sends what is left, and ``reply`` awaits the answer.
+    ``execute`` has three steps, so that a test can act between them: ``begin`` does all the
+    preparation, ``flush`` sends what is left, and ``reply`` awaits the reply.
     """
 
     writes: ClassVar = "SET"
@@ -53,7 +54,7 @@ class Alone:
     def __init__(self, nodes: Nodes, node_id: str, user: str = "", database: int = 0) -> None:
         self.nodes, self.node_id, self.database = nodes, node_id, database
         self._closing = ExitStack()
-        self._begun: list[Words] = []
+        self._begun: list[Args] = []
         self.connect(user)
 
     def connect(self, user: str) -> None:
@@ -72,54 +73,54 @@ class Alone:
 
     # ---- Any request ----
 
-    def do(self, *words: str, meanwhile: Callable[[], object] = lambda: None) -> Reply:
+    def execute(self, *args: str, meanwhile: Callable[[], object] = lambda: None) -> Reply:
         """The answer to a request, or an error. ``meanwhile`` is called at the last moment before it is done."""
-        self.begin(*words)
+        self.begin(*args)
         meanwhile()
-        self.go()
+        self.send_rest()
         return self.reply()
 
-    def do_all(self, requests: Sequence[Words]) -> list[Reply]:
+    def execute_all(self, requests: Sequence[Args]) -> list[Reply]:
         """The answers to many requests, which are sent together if that is possible."""
-        sent = [self.requests(words) for words in requests]
+        sent = [self.requests(args) for args in requests]
         self.send(*chain.from_iterable(sent))
-        return [self.own([self.next_reply() for _ in each]) for each in sent]
+        return [self.pick_reply([self.next_reply() for _ in each]) for each in sent]
 
-    def begin(self, *words: str) -> None:
-        self._begun = self.requests(words)
+    def begin(self, *args: str) -> None:
+        self._begun = self.requests(args)
 
-    def go(self) -> None:
+    def send_rest(self) -> None:
         self.send(*self._begun)
 
     def reply(self) -> Reply:
-        return self.own([self.next_reply() for _ in self._begun])
+        return self.pick_reply([self.next_reply() for _ in self._begun])
 
     @property
     def is_answered(self) -> bool:
         return bool(select.select([self.connection.sock], [], [], 0)[0])
 
-    def requests(self, words: Words) -> list[Words]:
+    def requests(self, args: Args) -> list[Args]:
         """What is sent for a request."""
-        return [words]
+        return [args]
 
-    def own(self, replies: list[Reply]) -> Reply:
+    def pick_reply(self, replies: list[Reply]) -> Reply:
         """The reply to it, among all."""
         return replies[0]
 
-    def counted(self, words: Words) -> Counter[str]:
+    def counted(self, args: Args) -> Counter[str]:
         """The commands that are done, by name."""
-        return Counter(request[0] for request in self.requests(words))
+        return Counter(request[0] for request in self.requests(args))
 
-    def logged(self, words: Words) -> str:
-        """How the slow log begins to tell it."""
-        return " ".join(words)
+    def logged(self, args: Args) -> str:
+        """The beginning of the request's entry in the slow log."""
+        return " ".join(args)
 
     # ---- A write and a read of a key ----
 
-    def writing(self, key: str) -> Words:
+    def writing(self, key: str) -> Args:
         return "SET", key, "new"
 
-    def reading(self, key: str) -> Words:
+    def reading(self, key: str) -> Args:
         return "GET", key
 
     def feed(self, key: str) -> None:
@@ -130,16 +131,16 @@ class Alone:
         self.nodes.ask("SET", key, value, database=self.database)
 
     def write(self, key: str) -> Reply:
-        return self.do(*self.writing(key), meanwhile=lambda: self.feed(key))
+        return self.execute(*self.writing(key), meanwhile=lambda: self.feed(key))
 
     def read(self, key: str) -> Reply:
-        return self.do(*self.reading(key), meanwhile=lambda: self.fill(key))
+        return self.execute(*self.reading(key), meanwhile=lambda: self.fill(key))
 
     # ---- The connection ----
 
-    def send(self, *requests: Words) -> None:
+    def send(self, *requests: Args) -> None:
         with suppress(ConnectionError):  # the node may have refused the first part already
-            data = [encode_request([word.encode() for word in words]) for words in requests]
+            data = [encode_request([word.encode() for word in args]) for args in requests]
             self.connection.sock.sendall(b"".join(data))
 
     def next_reply(self) -> Reply:
@@ -148,43 +149,43 @@ class Alone:
         except ConnectionError:
             return ClosedError()
 
-    def ask(self, *words: str) -> Reply:
-        """The reply to a request that takes no road, such as CLIENT."""
-        self.send(words)
+    def ask(self, *args: str) -> Reply:
+        """The reply to a request that takes no request path, such as CLIENT."""
+        self.send(args)
         return self.next_reply()
 
 
-class Pipelined(Alone):
-    """Together with others of its kind, which go the same way."""
+class Pipelined(BasicPath):
+    """In a pipeline with other requests of the same kind."""
 
-    def requests(self, words: Words) -> list[Words]:
-        other = ("SET", "own:other", "1") if words[0] == "SET" else ("GET", "own:other")
-        return [other, other, words, other, other]
+    def requests(self, args: Args) -> list[Args]:
+        other = ("SET", "own:other", "1") if args[0] == "SET" else ("GET", "own:other")
+        return [other, other, args, other, other]
 
-    def own(self, replies: list[Reply]) -> Reply:
+    def pick_reply(self, replies: list[Reply]) -> Reply:
         return replies[2]
 
 
-class Mixed(Alone):
+class Mixed(BasicPath):
     """Between writes and reads."""
 
     may_write = True
 
-    def requests(self, words: Words) -> list[Words]:
+    def requests(self, args: Args) -> list[Args]:
         others = ("SET", "own:other", "1"), ("GET", "own:other")
-        return [*others, words, *others]
+        return [*others, args, *others]
 
-    def own(self, replies: list[Reply]) -> Reply:
+    def pick_reply(self, replies: list[Reply]) -> Reply:
         return replies[2]
 
 
-class Transaction(Alone):
+class Transaction(BasicPath):
     """MULTI, the request and EXEC, sent together."""
 
-    def requests(self, words: Words) -> list[Words]:
-        return [("MULTI",), words, ("EXEC",)]
+    def requests(self, args: Args) -> list[Args]:
+        return [("MULTI",), args, ("EXEC",)]
 
-    def own(self, replies: list[Reply]) -> Reply:
+    def pick_reply(self, replies: list[Reply]) -> Reply:
         _, queued, done = replies
         if isinstance(queued, KVError):
             return queued
@@ -192,84 +193,84 @@ class Transaction(Alone):
 
 
 class Queued(Transaction):
-    """The same, one by one."""
+    """MULTI, the request and EXEC, sent one by one."""
 
-    def begin(self, *words: str) -> None:
-        *queued, self._exec = self.requests(words)
+    def begin(self, *args: str) -> None:
+        *queued, self._exec = self.requests(args)
         self._begun_replies = [self.ask(*request) for request in queued]
 
-    def go(self) -> None:
+    def send_rest(self) -> None:
         self.send(self._exec)
 
     def reply(self) -> Reply:
-        return self.own([*self._begun_replies, self.next_reply()])
+        return self.pick_reply([*self._begun_replies, self.next_reply()])
 
 
-class Script(Alone):
+class Script(BasicPath):
     """``redis.call`` in a script."""
 
     start: ClassVar = ("EVAL", SCRIPT)
     refuses = "noscript"
     may_write = True  # as in Redis, unless the script says ``no-writes``
 
-    def requests(self, words: Words) -> list[Words]:
-        keys = words[1:2]
-        return [(*self.start, str(len(keys)), *keys, *words)]
+    def requests(self, args: Args) -> list[Args]:
+        keys = args[1:2]
+        return [(*self.start, str(len(keys)), *keys, *args)]
 
-    def counted(self, words: Words) -> Counter[str]:
-        return super().counted(words) + Counter(words[:1])
+    def counted(self, args: Args) -> Counter[str]:
+        return super().counted(args) + Counter(args[:1])
 
-    def logged(self, words: Words) -> str:
+    def logged(self, args: Args) -> str:
         return self.start[0]
 
 
 class Function(Script):
-    """The same in a function of a library."""
+    """``redis.call`` in a function of a library."""
 
-    start = ("FCALL", "by_road")
+    start = ("FCALL", "by_path")
 
 
-class AmongScripts(Alone):
+class AmongScripts(BasicPath):
     """Between scripts, in a pipeline."""
 
     may_write = True
 
-    def requests(self, words: Words) -> list[Words]:
+    def requests(self, args: Args) -> list[Args]:
         other = "EVAL", "return 1", "0"
-        return [other, other, words, other]
+        return [other, other, args, other]
 
-    def own(self, replies: list[Reply]) -> Reply:
+    def pick_reply(self, replies: list[Reply]) -> Reply:
         return replies[2]
 
 
 class ScriptsTogether(Script):
     """A script between others and reads, in a pipeline."""
 
-    def requests(self, words: Words) -> list[Words]:
+    def requests(self, args: Args) -> list[Args]:
         others = ("EVAL", "return 1", "0"), ("GET", "own:other")
-        return [*others, *super().requests(words), *others]
+        return [*others, *super().requests(args), *others]
 
-    def own(self, replies: list[Reply]) -> Reply:
+    def pick_reply(self, replies: list[Reply]) -> Reply:
         return replies[2]
 
 
 class TransactionsTogether(Transaction):
     """A transaction between others, in a pipeline."""
 
-    def requests(self, words: Words) -> list[Words]:
+    def requests(self, args: Args) -> list[Args]:
         other = [("MULTI",), ("SET", "own:other", "1"), ("EXEC",)]
-        return [*other, *super().requests(words), *other]
+        return [*other, *super().requests(args), *other]
 
-    def own(self, replies: list[Reply]) -> Reply:
-        return super().own(replies[3:6])
+    def pick_reply(self, replies: list[Reply]) -> Reply:
+        return super().pick_reply(replies[3:6])
 
 
 class ScriptInTransaction(Script):
     """A script in a transaction, between reads of a pipeline."""
 
-    def requests(self, words: Words) -> list[Words]:
+    def requests(self, args: Args) -> list[Args]:
         other = "GET", "own:other"
-        return [other, ("MULTI",), *super().requests(words), ("EXEC",), other]
+        return [other, ("MULTI",), *super().requests(args), ("EXEC",), other]
 
     @property
     def is_answered(self) -> bool:
@@ -278,21 +279,21 @@ class ScriptInTransaction(Script):
             return False
         return b"\r\n*" in self.connection.sock.recv(1 << 16, socket.MSG_PEEK)
 
-    def own(self, replies: list[Reply]) -> Reply:
+    def pick_reply(self, replies: list[Reply]) -> Reply:
         _, _, queued, done, _ = replies
         if isinstance(queued, KVError):
             return queued
         return done[0] if isinstance(done, list) else done
 
 
-class Waiting(Alone):
+class Blocking(BasicPath):
     """Requests that find nothing, and are served when somebody else has written."""
 
     writes, reads, event = "BLMOVE", "XREAD", "rpush"
 
-    def do(self, *words: str, meanwhile: Callable[[], object] | None = None) -> Reply:
-        self.begin(*words)
-        self.go()
+    def execute(self, *args: str, meanwhile: Callable[[], object] | None = None) -> Reply:
+        self.begin(*args)
+        self.send_rest()
         if meanwhile is not None:
             eventually(self._waits, "it waits")
             meanwhile()
@@ -301,10 +302,10 @@ class Waiting(Alone):
     def _waits(self) -> bool:
         return self.nodes.info("clients", self.node_id)["blocked_clients"] == "1"
 
-    def writing(self, key: str) -> Words:
+    def writing(self, key: str) -> Args:
         return "BLMOVE", f"{key}:from", key, "LEFT", "RIGHT", "60"
 
-    def reading(self, key: str) -> Words:
+    def reading(self, key: str) -> Args:
         return "XREAD", "BLOCK", "60000", "STREAMS", key, "0"
 
     def feed(self, key: str) -> None:
@@ -314,7 +315,7 @@ class Waiting(Alone):
         self.nodes.ask("XADD", key, "*", "field", value, database=self.database)
 
 
-class Line(Alone):
+class PlainText(BasicPath):
     """Text, as with ``nc``. The answer is JSON."""
 
     def connect(self, user: str) -> None:
@@ -322,7 +323,7 @@ class Line(Alone):
         self.connection = self._closing.enter_context(LineConnection(address))  # type: ignore[assignment]
         self.log_in(user)
 
-    def send(self, *requests: Words) -> None:
+    def send(self, *requests: Args) -> None:
         with suppress(ConnectionError):
             self.connection.send(*map(" ".join, requests))
 
@@ -340,7 +341,7 @@ def reply_of(answer: dict[str, Any] | None) -> Reply:
     return value.encode() if isinstance(value, str) and value != "OK" else value
 
 
-class Http(Alone):
+class Http(BasicPath):
     """``POST /command``, as the page for browsers does it."""
 
     def connect(self, user: str) -> None:
@@ -352,17 +353,17 @@ class Http(Alone):
             login = base64.b64encode(f"{user}:{PASSWORD}".encode()).decode()
             self._headers["Authorization"] = f"Basic {login}"
 
-    def do_all(self, requests: Sequence[Words]) -> list[Reply]:
-        return [self.do(*words) for words in requests]
+    def execute_all(self, requests: Sequence[Args]) -> list[Reply]:
+        return [self.execute(*args) for args in requests]
 
     @property
     def is_answered(self) -> bool:
         return bool(select.select([self._http.sock], [], [], 0)[0])
 
-    def send(self, *requests: Words) -> None:
-        (words,) = requests
+    def send(self, *requests: Args) -> None:
+        (args,) = requests
         with suppress(ConnectionError):
-            self._http.request("POST", "/command", json.dumps(words), self._headers)
+            self._http.request("POST", "/command", json.dumps(args), self._headers)
 
     def next_reply(self) -> Reply:
         try:
@@ -376,7 +377,7 @@ class Http(Alone):
         return reply_of(json.loads(text))
 
 
-class Library(Alone):
+class Library(BasicPath):
     """``KVStoreClient``."""
 
     def connect(self, user: str) -> None:
@@ -387,16 +388,16 @@ class Library(Alone):
         self._thread = self._closing.enter_context(ThreadPoolExecutor(1))
         self._answer: Future[Reply]
 
-    def do_all(self, requests: Sequence[Words]) -> list[Reply]:
+    def execute_all(self, requests: Sequence[Args]) -> list[Reply]:
         return self._client.execute_many(requests)
 
     @property
     def is_answered(self) -> bool:
         return self._answer.done()
 
-    def send(self, *requests: Words) -> None:
-        (words,) = requests
-        self._answer = self._thread.submit(self._client.execute, *words)
+    def send(self, *requests: Args) -> None:
+        (args,) = requests
+        self._answer = self._thread.submit(self._client.execute, *args)
 
     def next_reply(self) -> Reply:
         try:
@@ -405,14 +406,14 @@ class Library(Alone):
             return error
 
 
-Open = Callable[..., Alone]  # opens a road, with a ``user`` or a ``database``
+OpenPath = Callable[..., BasicPath]  # opens a path, with a ``user`` or a ``database``
 
 PRIMARY, SECONDARY = "primary", "secondary"
 
-# Which roads there are, and at which nodes.
-ROADS: Final[Sequence[tuple[type[Alone], str]]] = (
-    (Alone, PRIMARY),
-    (Alone, SECONDARY),
+# The request paths, and the nodes at which they are tested.
+REQUEST_PATHS: Final[Sequence[tuple[type[BasicPath], str]]] = (
+    (BasicPath, PRIMARY),
+    (BasicPath, SECONDARY),
     (Pipelined, PRIMARY),
     (Mixed, PRIMARY),
     (Transaction, PRIMARY),
@@ -430,9 +431,9 @@ ROADS: Final[Sequence[tuple[type[Alone], str]]] = (
     (TransactionsTogether, SECONDARY),
     (ScriptInTransaction, PRIMARY),
     (ScriptInTransaction, SECONDARY),
-    (Waiting, PRIMARY),
-    (Waiting, SECONDARY),
-    (Line, PRIMARY),
+    (Blocking, PRIMARY),
+    (Blocking, SECONDARY),
+    (PlainText, PRIMARY),
     (Http, PRIMARY),
     (Http, SECONDARY),
     (Library, PRIMARY),
@@ -440,7 +441,7 @@ ROADS: Final[Sequence[tuple[type[Alone], str]]] = (
 
 # Where a rule means nothing, and why: by the name of the test. It must fail there, or this row is wrong.
 _NO_CONNECTION: Final = "its requests share no connection that could be told something"
-MEANINGLESS: Final[Mapping[str, Mapping[type[Alone], str]]] = {
+NOT_APPLICABLE: Final[Mapping[str, Mapping[type[BasicPath], str]]] = {
     "test_key_that_the_user_may_only_read_is_read": {
         Script: "who names a key for a script needs the right to write it, as in Redis"
     },
@@ -448,28 +449,28 @@ MEANINGLESS: Final[Mapping[str, Mapping[type[Alone], str]]] = {
         Function: "nothing of a function without the flag allow-oom may run then, as in Redis"
     },
     "test_request_is_done_in_the_database_that_was_chosen": {Http: "it has no SELECT"},
-    "test_cache_is_told_when_what_was_read_on_this_road_changes": {
-        Line: _NO_CONNECTION,
+    "test_cache_is_invalidated_when_what_was_read_on_this_path_changes": {
+        PlainText: _NO_CONNECTION,
         Http: _NO_CONNECTION,
         Library: _NO_CONNECTION,
     },
-    "test_cache_with_noloop_is_not_told_of_its_own_writes": {
+    "test_cache_with_noloop_is_not_notified_of_its_own_writes": {
         Script: "documented: scripts are told. Those of Redis are not",
-        Line: _NO_CONNECTION,
+        PlainText: _NO_CONNECTION,
         Http: _NO_CONNECTION,
         Library: _NO_CONNECTION,
     },
     "test_request_when_replies_are_off_then_it_is_done_in_silence": {
-        Line: "it has no CLIENT REPLY",
+        PlainText: "it has no CLIENT REPLY",
         Http: "it has no CLIENT REPLY",
         Library: "it has no CLIENT REPLY",
     },
     "test_wait_counts_the_nodes_that_have_the_write": {Http: "it has no WAIT"},
     "test_each_command_is_answered_and_counted_as_alone": {
-        Line: "its answers have a form of their own"
+        PlainText: "its answers have a form of their own"
     },
     "test_refused_and_failed_calls_are_counted_by_command": {
-        Line: "there GET also shows collections, so it does not fail"
+        PlainText: "there GET also shows collections, so it does not fail"
     },
     "test_key_that_is_read_after_no_touch_is_not_in_use": {
         Http: _NO_CONNECTION,

@@ -1,4 +1,4 @@
-"""Each command of the table does the same on each road, and is counted there. New ones are tried by themselves."""
+"""Each command behaves and is counted the same on each request path. New ones are included."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ import pytest
 
 from kvstore.commands.registry import COMMANDS
 from kvstore.errors import KVError
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Reply
 from tests.request_paths.nodes import Nodes
-from tests.request_paths.paths import Alone
+from tests.request_paths.paths import BasicPath
 from tests.support.usages import requests
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 _LEFT_OUT: Final = {
     *("CAS", "GETS", "SESSION"),  # versions and ids are never the same again
-    *("DBSIZE", "KEYS", "RANDOMKEY", "SCAN"),  # some roads have keys of their own
+    *("DBSIZE", "KEYS", "RANDOMKEY", "SCAN"),  # some paths have keys of their own
     *("RESTORE", "RESTORE-ASKING"),  # what they take is no text
 }
 # Scripts say it in other words, here and in Redis.
 _TOO_FEW: Final = re.compile(r"wrong number of arg.*", re.IGNORECASE)
 
 
-class Played(NamedTuple):
+class Outcome(NamedTuple):
     """What came of one request for each command, and of one that lacks its arguments."""
 
     answers: dict[str, object]
     counts: dict[tuple[str, str], int]  # by command and kind
 
 
-def requests_of(command: Command) -> Iterator[Sequence[str]]:
+def requests_of(command: CommandSpec) -> Iterator[Sequence[str]]:
     """Each type of values has a key of its own."""
     words = requests(command.usage)[-1]
     yield [command.group if word == "k" else word for word in words]
@@ -43,47 +43,49 @@ def requests_of(command: Command) -> Iterator[Sequence[str]]:
         yield [command.name]
 
 
-def play(nodes: Nodes, road: Alone) -> Played:
+def play(nodes: Nodes, request_path: BasicPath) -> Outcome:
     commands = [
         command
         for command in COMMANDS.values()
         if command.flags & {"read", "write"}
-        if command.name not in _LEFT_OUT and road.refuses not in command.flags
+        if command.name not in _LEFT_OUT and request_path.refuses not in command.flags
     ]
     sent = [words for command in commands for words in requests_of(command)]
     nodes.ask("FLUSHALL")
     before = nodes.calls()
-    answers = dict(zip(map(" ".join, sent), map(plain, road.do_all(sent)), strict=True))
+    answers = dict(
+        zip(map(" ".join, sent), map(normalized, request_path.execute_all(sent)), strict=True)
+    )
 
     for words in sent:
-        before.update((each[0], "calls") for each in road.requests(words) if each != words)
+        before.update((each[0], "calls") for each in request_path.requests(words) if each != words)
     names = {command.name for command in commands}
     counts = {at: n for at, n in (nodes.calls() - before).items() if at[0] in names}
-    return Played(answers, counts)
+    return Outcome(answers, counts)
 
 
-def plain(reply: Reply) -> object:
-    """The reply as all roads can give it."""
+def normalized(reply: Reply) -> object:
+    """The reply in a form that all paths can give."""
     if isinstance(reply, KVError):
         text = re.sub(r" script: .*", "", str(reply)).strip()
         return "an error: " + _TOO_FEW.sub("too few words", text)
     if isinstance(reply, list):
-        return [plain(each) for each in reply]
+        return [normalized(each) for each in reply]
     if isinstance(reply, int) and reply > 1_000_000_000:
         return f"{reply:.2e}"  # a time, which has gone on
     return reply.decode(errors="replace") if isinstance(reply, bytes) else reply
 
 
 @pytest.fixture(scope="module")
-def alone(nodes: Nodes) -> Played:
-    with closing(Alone(nodes, nodes.primary)) as road:
-        return play(nodes, road)
+def alone(nodes: Nodes) -> Outcome:
+    with closing(BasicPath(nodes, nodes.primary)) as request_path:
+        return play(nodes, request_path)
 
 
 def test_each_command_is_answered_and_counted_as_alone(
-    nodes: Nodes, road: Alone, alone: Played
+    nodes: Nodes, request_path: BasicPath, alone: Outcome
 ) -> None:
-    found = play(nodes, road)
+    found = play(nodes, request_path)
 
     answers = {words: alone.answers[words] for words in found.answers}
     assert found.answers == answers

@@ -1,11 +1,11 @@
-"""Which keys are in use: on each road alike, and known at each node."""
+"""Key access (LRU/LFU) is tracked alike on each request path, and known at each node."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.request_paths.nodes import Nodes, fresh, soon
-from tests.request_paths.paths import Alone
+from tests.request_paths.paths import BasicPath
 
 pytestmark = pytest.mark.cluster
 
@@ -18,14 +18,16 @@ def old(nodes: Nodes) -> str:
     return key
 
 
-def test_time_for_which_a_key_is_idle_is_told_on_this_road(
-    nodes: Nodes, road: Alone, old: str
+def test_idle_time_of_a_key_is_reported_on_this_path(
+    nodes: Nodes, request_path: BasicPath, old: str
 ) -> None:
-    """To ask for it is no use of the key."""
+    """Asking for the idle time is no access to the key."""
 
     def idle_s(*, alone: bool = False) -> int:
         words = "OBJECT", "IDLETIME", old
-        found = nodes.ask(*words, at=road.node_id) if alone else road.do(*words)
+        found = (
+            nodes.ask(*words, at=request_path.node_id) if alone else request_path.execute(*words)
+        )
         assert isinstance(found, int), found
         return found
 
@@ -33,32 +35,36 @@ def test_time_for_which_a_key_is_idle_is_told_on_this_road(
     assert idle_s(alone=True) <= idle_s() <= idle_s(alone=True)
 
 
-def test_key_that_is_read_on_this_road_is_in_use_at_each_node(nodes: Nodes, road: Alone) -> None:
-    """Where uses are counted, one more shows without a wait."""
+def test_key_that_is_read_on_this_path_is_in_use_at_each_node(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Where accesses are counted, one more shows without a wait."""
     with nodes.setting("maxmemory-policy", "allkeys-lfu"):
         key = fresh()
 
         def frequencies() -> set[int]:
             return {nodes.ask("OBJECT", "FREQ", key, at=node_id) for node_id in nodes.node_ids}
 
-        road.fill(key)
+        request_path.fill(key)
         before = nodes.ask("OBJECT", "FREQ", key)
-        road.do(*road.reading(key))
+        request_path.execute(*request_path.reading(key))
         soon(lambda: min(frequencies()) > before, "all nodes know it")
         assert len(frequencies()) == 1
 
 
-def test_key_that_is_read_after_no_touch_is_not_in_use(nodes: Nodes, road: Alone) -> None:
+def test_key_that_is_read_after_no_touch_is_not_in_use(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
     """TOUCH alone says that a key is in use, as in Redis."""
     with nodes.setting("maxmemory-policy", "allkeys-lfu"):
         key, other = fresh(), fresh()
-        road.fill(key)
-        road.fill(other)
+        request_path.fill(key)
+        request_path.fill(other)
         before = nodes.ask("OBJECT", "FREQ", key)
 
-        assert road.ask("CLIENT", "NO-TOUCH", "ON") == "OK"
-        road.do(*road.reading(key))
-        road.do("TOUCH", other)
+        assert request_path.ask("CLIENT", "NO-TOUCH", "ON") == "OK"
+        request_path.execute(*request_path.reading(key))
+        request_path.execute("TOUCH", other)
 
         soon(lambda: nodes.ask("OBJECT", "FREQ", other) > before, "it is touched")
         assert nodes.ask("OBJECT", "FREQ", key) == before

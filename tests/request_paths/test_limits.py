@@ -1,4 +1,4 @@
-"""What holds requests up, or makes room for them, on each road."""
+"""Memory limits, size limits, pauses and eviction, on each request path."""
 
 from __future__ import annotations
 
@@ -7,71 +7,75 @@ import pytest
 from kvstore.errors import KVError
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from tests.request_paths.nodes import REQUEST_BYTES_MAX, Nodes, fresh, soon
-from tests.request_paths.paths import Alone
+from tests.request_paths.paths import BasicPath
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
-def test_write_when_memory_has_run_out_then_nothing_is_written(nodes: Nodes, road: Alone) -> None:
+def test_write_when_memory_has_run_out_then_nothing_is_written(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
     """Redis refuses an EXEC too, if its commands were queued before."""
     key = fresh()
-    road.feed(key)
-    road.begin(*road.writing(key))
+    request_path.feed(key)
+    request_path.begin(*request_path.writing(key))
     with nodes.setting("maxmemory", "1"):
-        road.go()
+        request_path.send_rest()
 
-        assert "used memory > 'maxmemory'" in str(road.reply())
+        assert "used memory > 'maxmemory'" in str(request_path.reply())
     assert not nodes.exists(key)
 
 
 def test_read_and_deletion_when_memory_has_run_out_then_they_are_done(
-    nodes: Nodes, road: Alone
+    nodes: Nodes, request_path: BasicPath
 ) -> None:
     """Also as the first requests of a client."""
     key, other = fresh(), fresh()
-    road.fill(key)
-    road.fill(other)
+    request_path.fill(key)
+    request_path.fill(other)
     with nodes.setting("maxmemory", "1"):
-        assert road.do("DEL", other) == 1
-        assert not isinstance(road.do(*road.reading(key)), KVError)
+        assert request_path.execute("DEL", other) == 1
+        assert not isinstance(request_path.execute(*request_path.reading(key)), KVError)
 
 
-def test_key_that_is_too_long_is_refused(nodes: Nodes, road: Alone) -> None:
+def test_key_that_is_too_long_is_refused(nodes: Nodes, request_path: BasicPath) -> None:
     key = fresh() + "k" * KEY_BYTES_MAX
 
-    assert isinstance(road.do(*road.writing(key)), KVError)
+    assert isinstance(request_path.execute(*request_path.writing(key)), KVError)
 
 
-def test_request_that_is_too_large_is_refused(nodes: Nodes, road: Alone) -> None:
+def test_request_that_is_too_large_is_refused(nodes: Nodes, request_path: BasicPath) -> None:
     key = fresh()
 
-    assert isinstance(road.do("SET", key, "v" * REQUEST_BYTES_MAX), KVError)
+    assert isinstance(request_path.execute("SET", key, "v" * REQUEST_BYTES_MAX), KVError)
     assert not nodes.exists(key)
 
 
 @pytest.mark.parametrize(("mode", "what"), [("WRITE", "write"), ("WRITE", "read"), ("ALL", "read")])
 def test_request_when_clients_are_paused_then_it_waits(
-    nodes: Nodes, road: Alone, mode: str, what: str
+    nodes: Nodes, request_path: BasicPath, mode: str, what: str
 ) -> None:
     key = fresh()
-    (road.feed if what == "write" else road.fill)(key)
-    road.begin(*(road.writing if what == "write" else road.reading)(key))
-    with nodes.pause(road.node_id, mode):
-        road.go()
-        if mode == "WRITE" and what == "read" and not road.may_write:
-            soon(lambda: road.is_answered, "it is done at once")
+    (request_path.feed if what == "write" else request_path.fill)(key)
+    request_path.begin(*(request_path.writing if what == "write" else request_path.reading)(key))
+    with nodes.pause(request_path.node_id, mode):
+        request_path.send_rest()
+        if mode == "WRITE" and what == "read" and not request_path.may_write:
+            soon(lambda: request_path.is_answered, "it is done at once")
         for _ in range(100):  # a request that does not wait is done before so many others
-            nodes.ask("MEMBER", "LIST", at=road.node_id)
+            nodes.ask("MEMBER", "LIST", at=request_path.node_id)
         if what == "write":
             assert not nodes.exists(key)
-        elif mode == "ALL" or road.may_write:
-            assert not road.is_answered
+        elif mode == "ALL" or request_path.may_write:
+            assert not request_path.is_answered
 
-    assert not isinstance(road.reply(), KVError)
+    assert not isinstance(request_path.reply(), KVError)
 
 
-def test_key_that_is_read_on_this_road_is_not_evicted(nodes: Nodes, road: Alone) -> None:
-    """A secondary tells the primary of uses now and then, so it may take more reads than one."""
+def test_key_that_is_read_on_this_path_is_not_evicted(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """A secondary reports key accesses only now and then, so it may take more than one read."""
     filler, reads = "f" * 1000, 1
 
     def used_bytes() -> int:
@@ -82,11 +86,11 @@ def test_key_that_is_read_on_this_road_is_not_evicted(nodes: Nodes, road: Alone)
         nodes.ask("FLUSHALL")
         keys = [fresh() for _ in range(5)]
         for key in keys:
-            road.fill(key, filler)
+            request_path.fill(key, filler)
         nodes.ask("MSET", *(word for _ in range(300) for word in (fresh(), filler)))
-        nodes.ask("SET", fresh(), "1")  # uses are told apart by the writes between them
+        nodes.ask("SET", fresh(), "1")  # accesses are told apart by the writes between them
         for key in keys * reads:
-            road.do(*road.reading(key))
+            request_path.execute(*request_path.reading(key))
         reads *= 2
         limit = used_bytes() // 2
         with nodes.setting("maxmemory", str(limit)):

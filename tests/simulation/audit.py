@@ -1,4 +1,4 @@
-"""The audit in a simulated cluster: servers compare their states, by the node's own
+"""The hash check in a simulated cluster: servers compare their states, using the node's own
 ``raft/apply/hash_check.py``.
 
 Rule 1: all states are really equal, as the invariants check. A server that is to differ reports
@@ -26,8 +26,8 @@ RESTART_TICKS = 40
 LATE_TICKS = 100
 
 
-class Audits:
-    """The driver's part in the audit, for all servers."""
+class HashChecks:
+    """The driver's part in the hash check, for all servers."""
 
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
@@ -38,12 +38,12 @@ class Audits:
         """Let a server report a wrong hash from now on. Only a restart ends that."""
         if server.core.is_witness:
             return
-        self._cluster.say(f"the state of {server.name} differs")
+        self._cluster.add_trace(f"the state of {server.name} differs")
         server.lie = self._cluster.rng.choice((1, 1, 2))  # often several in the same way
 
     def compare(self, server: SimServer) -> None:
         """Ask the others, as leader; answer the leader's question, as follower."""
-        core, audit, question = server.core, server.audit, server.audit.question
+        core, audit, question = server.core, server.audit, server.audit.request
         if core.is_witness:
             return
         if server.lie:
@@ -55,7 +55,9 @@ class Audits:
                 state_hash = server.store.hash_at(applied_index)
                 assert state_hash is not None
                 state_hash ^= server.lie
-                reports = audit.ask(core.term, core.leadership.progress, applied_index, state_hash)
+                reports = audit.start_check(
+                    core.term, core.leadership.progress, applied_index, state_hash
+                )
         elif question is not None:
             there = server.store.hash_at(question.applied_index)
             reports = audit.answer(applied_index, None if there is None else there ^ server.lie)
@@ -66,19 +68,19 @@ class Audits:
         core, audit, counts = server.core, server.audit, self._cluster.counts
         if report.term != core.term:
             return
-        was_well, leads = not audit.trouble, core.role is Role.LEADER
+        was_well, leads = not audit.halt_reason, core.role is Role.LEADER
         counts["states compared"] += leads and report.applied_index == audit._own[0]
         self._cluster.send_reports(server, audit.on_report(report, core.membership, leads=leads))
-        if audit.trouble and was_well:
-            self._cluster.say(f"{server.name} serves no more: {audit.trouble}")
+        if audit.halt_reason and was_well:
+            self._cluster.add_trace(f"{server.name} serves no more: {audit.halt_reason}")
             counts["differing states found"] += 1
             if not server.lie:
                 counts["stopped by a majority that differs"] += 1
                 misled = self._is_misled(server)
                 text = f"{server.name} is stopped without a cause"
                 self._cluster.invariants.require(misled, text)
-            core.step_down()
-            server.callers.node.end_all(audit.trouble)
+            core.step_down_permanently()
+            server.callers.node.fail_all(audit.halt_reason)
             self._cluster.at(RESTART_TICKS, self._restart, server)
 
     def _is_misled(self, server: SimServer) -> bool:

@@ -50,7 +50,7 @@ UNREACHABLE = [
     "if entry.index <= self.log.commit_index:|if reply.match_index > self.log.last_index or",
     # The simulation has no signs of life but whole messages, and no disk that runs full.
     "def may_answer_at_once|def hear_bytes|def heir_with_room",
-    # A leader's removal is committed by voters that have just answered, so it has an heir.
+    # A leader's removal is committed by voters that have just answered, so it has a successor.
     r"if \(heir := self.leadership.able_heir",
     # Questions that only a real node asks, and bytes that are no membership.
     "def new_id|def silent_ticks|def found_anew|def objection_to|def just_ended|except .TypeError, AttributeError",

@@ -1,7 +1,7 @@
-"""Those who ask a simulated server, whoever leads: the node's own ``raft/requests/tracker.py``, and what it needs.
+"""Request tracking on a simulated server: the node's own ``raft/requests/tracker.py``, and stubs.
 
-Plain clients have no session, so nothing but the servers sees to it that a write is done once. They ask
-any server. It hands the writes to the leader, and answers from its own state.
+Plain clients have no session, so nothing but the servers sees to it that a write is done once. They
+ask any server. It hands the writes to the leader, and answers from its own state.
 
 Rule: proposals, questions and their answers travel like all messages here. They are lost, late and
 doubled, and overtake each other. One of a connection that has ended may still come.
@@ -18,24 +18,24 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import PLAIN, encode_batch, encode_payload, restamped
+from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
-from kvstore.version import PARTS_LEVEL, SERVING_LEVEL
-from raft.core.chunks import Outcome, Parts
+from kvstore.version import CHUNKS_LEVEL, FORWARDING_LEVEL
+from raft.core.chunks import ChunkAssembler, ChunkOutcome
 from raft.core.entries import Entry
 from raft.core.membership import MemberId
 from raft.core.messages import (
-    FIRST_PROGRAM,
+    FIRST_VERSION,
+    DiskSpace,
     Message,
-    Program,
+    PeerVersion,
     Proposal,
     ProposalReply,
     ReadIndexReply,
-    Room,
 )
 from raft.core.ready import Role
-from raft.requests.pending import Pending
-from raft.requests.tracker import Callers
+from raft.requests.pending import PendingRequest
+from raft.requests.tracker import RequestTracker
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer
@@ -57,16 +57,16 @@ class SimLinks:
             self._cluster.counts[f"sent: {type(message).__name__}"] += 1
             self._cluster.send(self._server, message)
 
-    def program_of(self, member_id: MemberId) -> Program:
+    def program_of(self, member_id: MemberId) -> PeerVersion:
         """The first version for one that has not said."""
         peer = self._server.met.get(member_id)
-        return peer.program.program if peer else FIRST_PROGRAM
+        return peer.program.program if peer else FIRST_VERSION
 
 
 class SimMachine:
     """The state machine of a server, as its callers need it."""
 
-    stamped = staticmethod(restamped)
+    stamped = staticmethod(with_timestamp)
 
     def __init__(self, server: SimServer) -> None:
         self._server = server
@@ -77,21 +77,21 @@ class SimMachine:
 
     @property
     def protocol(self) -> int:
-        return min(self._server.store.agreement.level, PARTS_LEVEL)
+        return min(self._server.store.agreement.level, CHUNKS_LEVEL)
 
     @property
-    def parts(self) -> Parts:
+    def parts(self) -> ChunkAssembler:
         return self._server.store.parts
 
 
-class SimCallers:
-    """Those who wait at one run of a server."""
+class SimRequestTracker:
+    """The pending requests of one run of a server."""
 
     def __init__(self, cluster: SimCluster, server: SimServer) -> None:
         self._cluster = cluster
         self._server = server
         self._calls: deque[Callable[[], object]] = deque()
-        self.full_until = 0.0  # the disk has no room for writes
+        self.full_until = 0.0  # the disk has no space for writes
         self.boot = cluster.rng.getrandbits(64)
         needed: dict[str, Any] = {
             "config": SimpleNamespace(
@@ -100,15 +100,15 @@ class SimCallers:
             "machine": SimMachine(server),
             "links": SimLinks(cluster, server),
             "applier": server,
-            "disk_health": SimpleNamespace(room_trouble=_room_trouble),
+            "disk_health": SimpleNamespace(room_trouble=_disk_alarm),
         }
-        self.node = Callers(
+        self.node = RequestTracker(
             core=server.core,
             clock=server.cluster_clock,
             lease=server.lease,
-            audit=server.audit,
+            hash_check=server.audit,
             boot_id=f"{self.boot:016x}",
-            calls=self._calls,
+            callbacks=self._calls,
             wake=lambda: None,
             now_s=lambda: cluster.now,
             **needed,
@@ -120,75 +120,79 @@ class SimCallers:
     def may_write(self) -> bool:
         """Whether this server takes writes though another leads: all members have to know marks."""
         server = self._server
-        return bool(SERVING_LEVEL <= server.store.agreement.level == server.program.level)
+        return bool(FORWARDING_LEVEL <= server.store.agreement.level == server.program.level)
 
-    def write(self, commands: Sequence[Argv], on_done: Callable[[Pending], None]) -> None:
+    def write(self, commands: Sequence[Argv], on_done: Callable[[PendingRequest], None]) -> None:
         """Have these done, each as an entry. Raises RaftError: then none was, or will be."""
         server, clock = self._server, self._server.cluster_clock
-        knows_time = server.core.role is Role.LEADER and clock.is_sure
+        knows_time = server.core.role is Role.LEADER and clock.is_synchronized
         now_ms, level = clock.now_ms() if knows_time else 0, server.store.agreement.level
-        payloads = [encode_batch(now_ms, [(PLAIN, argv)], level) for argv in commands]
+        payloads = [encode_batch(now_ms, [(NO_ENVELOPE, argv)], level) for argv in commands]
         self._cluster.ledger.on_written(payloads)
-        pending = self._pending(on_done, payloads, needs_stamp=not knows_time)
-        pending.keeps_place = self._cluster.chance(self._cluster.habits.keeps_place)
+        pending = self._pending(on_done, payloads, needs_timestamp=not knows_time)
+        pending.preserve_order = self._cluster.chance(self._cluster.habits.keeps_place)
         self.node.write(pending)
 
-    def read(self, on_done: Callable[[Pending], None], *, needs_stamp: bool) -> None:
+    def read(self, on_done: Callable[[PendingRequest], None], *, needs_timestamp: bool) -> None:
         """See ``RaftNode.read_later``."""
-        self.node.read_anywhere(self._pending(on_done, (), needs_stamp=needs_stamp))
+        self.node.read_anywhere(self._pending(on_done, (), needs_timestamp=needs_timestamp))
 
     def _pending(
         self,
-        on_done: Callable[[Pending], None],
+        on_done: Callable[[PendingRequest], None],
         payloads: Sequence[bytes],
         *,
-        needs_stamp: bool,
-    ) -> Pending:
+        needs_timestamp: bool,
+    ) -> PendingRequest:
         core = self._server.core
         deadline = self._cluster.now + 2 * core.config.election_ticks_max
-        return Pending(
-            *(core.term, deadline, on_done, payloads), may_follow=True, needs_stamp=needs_stamp
+        return PendingRequest(
+            *(core.term, deadline, on_done, payloads),
+            forward_to_leader=True,
+            needs_timestamp=needs_timestamp,
         )
 
     # ---- What the driver does ----
 
     def move(self) -> None:
-        """Bring on its way what is due."""
-        if not self._cluster.chance(self._cluster.weather.late):
-            self.node.move_writes()
-        if (question := self.node.questions.next_question()) is not None:
+        """Send what is due."""
+        if not self._cluster.chance(self._cluster.fault_rates.late):
+            self.node.flush_writes()
+        if (question := self.node.read_index_client.next_request()) is not None:
             self._cluster.send(self._server, question)
 
     def on_message(self, message: ReadIndexReply | Proposal | ProposalReply) -> None:
         """Another server has something to say about reads or writes."""
         match message:
             case ReadIndexReply():
-                self.node.question_answered(message)
+                self.node.on_read_index_reply(message)
             case Proposal():
                 self.node.proposals.append(message)
             case ProposalReply():
-                self.node.proposal_answered(message)
+                self.node.on_proposal_reply(message)
 
     def answer(self) -> None:
-        """Tell those for whom it has ended."""
-        self.node.answer_reads()
+        """Notify the callers whose requests have finished."""
+        self.node.complete_ready_reads()
         while self._calls:
             self._calls.popleft()()
 
     def on_applied(self, entry: Entry, result: object) -> None:
         """The server has applied an entry. The result of a command is its index, and what it came to."""
         writes = self.node.writes
-        waiting_bytes = writes.waiting_bytes
-        self.node.applied([entry], [result])
-        if isinstance(result, Outcome):
+        waiting_bytes = writes.queued_bytes
+        self.node.on_applied([entry], [result])
+        if isinstance(result, ChunkOutcome):
             self._cluster.counts[f"parts: {result.name}"] += 1
-        self._cluster.counts["writes for the next leader"] += writes.waiting_bytes > waiting_bytes
+        self._cluster.counts["writes for the next leader"] += writes.queued_bytes > waiting_bytes
 
     def tick(self) -> None:
         """Time has passed."""
-        self.node.room = Room.NONE if self._cluster.now < self.full_until else Room.PLENTY
+        self.node.disk_space = (
+            DiskSpace.NONE if self._cluster.now < self.full_until else DiskSpace.PLENTY
+        )
         self.node.tick(NODE_TICKS, self._cluster.now)
 
 
-def _room_trouble(room: Room) -> str:
-    return "the disk is full" if room is Room.NONE else ""
+def _disk_alarm(room: DiskSpace) -> str:
+    return "the disk is full" if room is DiskSpace.NONE else ""

@@ -1,5 +1,5 @@
-"""Clients of a simulated cluster: they ask, lose patience, ask another server, and note what they
-saw.
+"""Clients of a simulated cluster: they send requests, time out, try another server, and record what
+they saw.
 
 Rule 1: a client knows only what a real one can know: what it sent, and the answers that reached it.
 Rule 2: a refusal says that nothing was done, so the request may be sent again. Silence says
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
 
 # The kinds of work for clients, by name. They always use registers too.
 WORKLOADS = ("collection", "counter", "expiring", "fork", "other", "session")
-PATIENCE_TICKS = 40  # how long a client waits for an answer
+TIMEOUT_TICKS = 40  # how long a client waits for an answer
 REFUSALS_MAX = 12  # then it gives up, unless the request may have been done
 KEY_OPERATIONS_MAX = 50  # then another key takes its place: longer histories take too long to check
 CHECK_STEPS_MAX = 100_000
@@ -77,10 +77,10 @@ PROBES = 100  # the number of the first client that wants one thing only
 
 
 @dataclass(slots=True)
-class Wanted:
+class ClientRequest:
     """A request, as the client means it."""
 
-    kind: Kind | None  # None: it is not noted in the history
+    kind: Kind | None  # None: it is not recorded in the history
     key: str
     argv: list[bytes]
     called_at: float
@@ -88,7 +88,7 @@ class Wanted:
     expected_version: int | None = None
     seen: str | None = None  # the value that had the expected version, if the client knows it
     until_answered: bool = False  # it may be sent again, because done twice is as good as once
-    may_follow: bool = False  # any server may answer
+    forward_to_leader: bool = False  # any server may answer
     may_be_done: bool = False
     serial: int = 0
     refusals: int = 0
@@ -125,14 +125,14 @@ class Session:
         self.is_forked = child.is_forked = True
         return child
 
-    def begin(self, wanted: Wanted) -> None:
+    def begin(self, wanted: ClientRequest) -> None:
         """Give this request the next serial."""
         self._last_serial = wanted.serial = self._last_serial + 1
         self._unanswered.add(wanted.serial)
         once = b"SESSION DO %d %d %d" % (self.id, wanted.serial, min(self._unanswered))
         wanted.argv[:0] = once.split()
 
-    def end(self, wanted: Wanted) -> None:
+    def end(self, wanted: ClientRequest) -> None:
         """This request will not be sent again."""
         self._unanswered.discard(wanted.serial)
 
@@ -147,7 +147,7 @@ class Client:
         self.in_session = in_session
         self.session: Session | None = None
         self.home: MemberId | None = None  # the server that it takes for the leader
-        self.wanted: Wanted | None = None
+        self.wanted: ClientRequest | None = None
         self._attempt = 0
         self._asleep_until = 0.0
         # The versions of keys as last seen, and the values that had them.
@@ -161,23 +161,23 @@ class Client:
             self.session.end(self.wanted)
         self.wanted = None
         if not self._is_done:
-            cluster.at(cluster.pause(cluster.weather.client_ticks), self._begin)
+            cluster.at(cluster.pause(cluster.fault_rates.client_ticks), self._begin)
 
     def _begin(self) -> None:
         if self._cluster.now < self._asleep_until:
             self._cluster.at_time(self._asleep_until, self._begin)
         elif self.wanted is None and not self._is_done:
-            self.want(self._clients.choose(self))
+            self.submit(self._clients.choose(self))
 
     @property
     def _is_done(self) -> bool:
         return self._cluster.is_over or self.number >= PROBES
 
-    def want(self, wanted: Wanted) -> None:
-        """Ask for this."""
+    def submit(self, wanted: ClientRequest) -> None:
+        """Send this request."""
         if self.session and wanted.argv[0] != b"SESSION" and not wanted.is_read:
             self.session.begin(wanted)
-        wanted.may_follow |= self._clients.is_for_any_server(self, wanted)
+        wanted.forward_to_leader |= self._clients.is_for_any_server(self, wanted)
         self.wanted = wanted
         self._send()
 
@@ -187,16 +187,18 @@ class Client:
             return
         self._attempt += 1
         is_probe = self.number >= PROBES
-        if self.home is None or (wanted.may_follow and not is_probe):
+        if self.home is None or (wanted.forward_to_leader and not is_probe):
             names = cluster.servers.keys() - (cluster.away if is_probe else set())
             self.home = cluster.rng.choice(sorted(names or cluster.disks.keys()))
-        request = Request(self, self._attempt, tuple(wanted.argv), may_follow=wanted.may_follow)
+        request = Request(
+            self, self._attempt, tuple(wanted.argv), forward_to_leader=wanted.forward_to_leader
+        )
         if cluster.tracing:
             words = "_".join(word.decode() for word in wanted.argv)
-            cluster.say(f"client {self.number} asks {self.home} for {words}")
-        if not cluster.chance(cluster.weather.drop):
+            cluster.add_trace(f"client {self.number} asks {self.home} for {words}")
+        if not cluster.chance(cluster.fault_rates.drop):
             cluster.at(cluster.delay(), cluster.service.serve, self.home, request)
-        cluster.at(PATIENCE_TICKS, self.on_silence, self._attempt)
+        cluster.at(TIMEOUT_TICKS, self.on_silence, self._attempt)
 
     def _send_again(self, attempt: int) -> None:
         """Ask once more, unless the client wants something else by now."""
@@ -336,7 +338,7 @@ class Clients:
 
     # ---- What clients want ----
 
-    def choose(self, client: Client) -> Wanted:
+    def choose(self, client: Client) -> ClientRequest:
         """The next thing that it wants."""
         kind = self.cluster.rng.choice(self._kinds)
         if client.in_session and client.session is None:
@@ -385,18 +387,18 @@ class Clients:
         words: bytes,
         argument: str | None = None,
         expected_version: int | None = None,
-    ) -> Wanted:
+    ) -> ClientRequest:
         cluster = self.cluster
-        wanted = Wanted(kind, key, words.split(), cluster.now, argument, expected_version)
-        wanted.may_follow = wanted.is_read and cluster.chance(cluster.habits.reads_anywhere)
+        wanted = ClientRequest(kind, key, words.split(), cluster.now, argument, expected_version)
+        wanted.forward_to_leader = wanted.is_read and cluster.chance(cluster.habits.reads_anywhere)
         return wanted
 
-    def is_for_any_server(self, client: Client, wanted: Wanted) -> bool:
+    def is_for_any_server(self, client: Client, wanted: ClientRequest) -> bool:
         """Whether this is a write without a session that the client sends to any server."""
         is_plain = not (wanted.is_read or client.in_session)
         return is_plain and self.cluster.chance(self._habits.writes_anywhere)
 
-    def _use_register(self, client: Client, key: str) -> Wanted:
+    def _use_register(self, client: Client, key: str) -> ClientRequest:
         name, value, rng = key.encode(), f"v{next(self.cluster.numbers)}", self.cluster.rng
         what = rng.choice(("read", "read", "set", "cas", "cas", "delete"))
         if what == "delete" and client.session is not None and client.session.is_forked:
@@ -415,12 +417,12 @@ class Clients:
             case _:
                 return self._wanted(Kind.DELETE, key, b"DEL %b" % name)
 
-    def _count(self, key: str) -> Wanted:
+    def _count(self, key: str) -> ClientRequest:
         if self.cluster.chance(self._habits.counts_by_reading):
             return self._wanted(Kind.READ, key, b"GETS " + key.encode())
         return self._wanted(Kind.INCREMENT, key, b"INCR " + key.encode())
 
-    def _expire(self, key: str) -> Wanted:
+    def _expire(self, key: str) -> ClientRequest:
         if self.cluster.chance(self._reads):
             return self._wanted(Kind.READ, key, b"GETS " + key.encode())
         value, ttl_ms = (
@@ -430,7 +432,7 @@ class Clients:
         words = b"SET %b %b PX %d" % (key.encode(), value.encode(), ttl_ms)
         return self._wanted(Kind.WRITE, key, words, value)
 
-    def _do_other(self) -> Wanted:
+    def _do_other(self) -> ClientRequest:
         """Any other command. It changes the state, but is not noted in the history."""
         rng = self.cluster.rng
         one, other = rng.choices((b"x0", b"x1", b"x2", b"x3", b"x4", b"x5"), k=2)
@@ -449,7 +451,7 @@ class Clients:
             commands = commands[:-3]
         return self._wanted(None, "", rng.choice(commands))
 
-    def _change_collection(self) -> Wanted:
+    def _change_collection(self) -> ClientRequest:
         """Only the invariants judge what comes of it: all states have to stay equal."""
         rng, numbers = self.cluster.rng, self.cluster.numbers
         some = {
@@ -465,7 +467,12 @@ class Clients:
     # ---- What came of it ----
 
     def _record(
-        self, client: Client, wanted: Wanted, ended_at: float | None, reply: Reply, revision: int
+        self,
+        client: Client,
+        wanted: ClientRequest,
+        ended_at: float | None,
+        reply: Reply,
+        revision: int,
     ) -> None:
         if wanted.kind is None:
             return
@@ -495,14 +502,19 @@ class Clients:
             self.history.append(operation)
 
     def answered(
-        self, client: Client, wanted: Wanted, reply: Reply, revision: int, place: Place | None
+        self,
+        client: Client,
+        wanted: ClientRequest,
+        reply: Reply,
+        revision: int,
+        place: Place | None,
     ) -> None:
         """A client has its answer. Without a place, the write was done by an earlier attempt."""
         cluster = self.cluster
         self.counts["answers"] += 1
         if cluster.tracing:
             where = "" if wanted.is_read else f" at {place}, revision {revision}"
-            cluster.say(f"client {client.number} hears {reply!r}{where}")
+            cluster.add_trace(f"client {client.number} hears {reply!r}{where}")
         if not wanted.is_read:
             done = cluster.ledger.commands.get(revision, [])
             if place is not None:
@@ -534,19 +546,19 @@ class Clients:
             self._shared = None
         client.session = None
 
-    def unknown(self, client: Client, wanted: Wanted) -> None:
+    def unknown(self, client: Client, wanted: ClientRequest) -> None:
         """A client will never know whether this was done."""
         if not wanted.is_read:
             self._record(client, wanted, None, None, 0)
 
-    def refused(self, wanted: Wanted) -> None:
+    def refused(self, wanted: ClientRequest) -> None:
         """A client knows that this was not done."""
         self.counts["refused for good"] += 1
         if wanted.argument is not None:
             self._refused.add(wanted.argument)
 
-    def begin_anew(self, rows: StoredRows) -> None:
-        """Judge what was seen until now; then go on with a new cluster, which has these rows."""
+    def start_new_cluster(self, rows: StoredRows) -> None:
+        """Check what was seen until now; then go on with a new cluster, which has these rows."""
         for client in [*self._clients, *self._probes]:
             client.lose_cluster()
         self.check()
@@ -571,7 +583,7 @@ class Clients:
             client.home = name
             wanted = self._wanted(None, "", b"SET last at-%b" % name.encode())
             wanted.until_answered = True
-            client.want(wanted)
+            client.submit(wanted)
 
     @property
     def have_answers(self) -> bool:
@@ -584,10 +596,10 @@ class Clients:
         for key in sorted({operation.key for operation in self.history}):
             reader = Client(self, PROBES + len(self._probes))
             self._probes.append(reader)
-            reader.want(self._wanted(Kind.READ, key, b"GETS " + key.encode()))
+            reader.submit(self._wanted(Kind.READ, key, b"GETS " + key.encode()))
 
     def check(self) -> None:
-        """Judge all that the clients saw."""
+        """Check all that the clients saw."""
         require = self.cluster.invariants.require
         for key, operations in by_key(self.history).items():
             if key.startswith("n"):

@@ -57,7 +57,7 @@ class SimClock:
 
 
 class WallClock(ClusterClock):
-    """The clock of the first version, which takes its stamps from the wall clock."""
+    """The clock of the first version, which takes its timestamps from the wall clock."""
 
     def now_ms(self) -> int:
         """Unix time, right or wrong."""
@@ -71,10 +71,10 @@ class Clocks:
         self._cluster = cluster
         self._wrong: SimClock | None = None
         self._right_since = -inf  # when the last wrong clock was set right; inf: one is wrong now
-        self.begin_anew()
+        self.start_new_cluster()
 
-    def begin_anew(self) -> None:
-        """A cluster is founded. Its founder's clock sets the time, so it must be right.
+    def start_new_cluster(self) -> None:
+        """A cluster is bootstrapped. Its first server's clock sets the time, so it must be right.
 
         Revisions go on from Unix time: with a clock that is behind, they could repeat.
         """
@@ -85,7 +85,7 @@ class Clocks:
         self._ahead_ms: float | None = None
         self._ahead_ms_max = 0.0
         self.lost_ms = 0.0  # cluster time that was lost with leaders, in all
-        self._report_ms_max = 0.0  # the longest time that a report was under way
+        self._report_ms_max = 0.0  # the longest time that a report was in flight
         self._term = 0  # of the last leader
         self._missed_ms = 0.0  # see ``on_start``
 
@@ -97,18 +97,18 @@ class Clocks:
         if self._wrong is None and any(
             s.core.membership.voters == (s.name,) for s in cluster.servers.values()
         ):
-            return  # see ``heed``
+            return  # see ``fix_if_single_voter``
         if self._wrong is not None:
             self._wrong.wrong_ms, self._wrong, self._right_since = 0, None, cluster.now
-            cluster.say("the clock that was wrong is set right")
+            cluster.add_trace("the clock that was wrong is set right")
             return
         name = cluster.rng.choice(sorted(cluster.disks))
         self._wrong, self._right_since = cluster.machines[name].clock, inf
         self._wrong.wrong_ms = cluster.rng.choice((-1, 1)) * cluster.rng.randint(1000, HOUR_MS)
-        cluster.say(f"the clock of {name} is set wrong by {self._wrong.wrong_ms} ms")
+        cluster.add_trace(f"the clock of {name} is set wrong by {self._wrong.wrong_ms} ms")
         cluster.counts["clocks set wrong"] += 1
 
-    def heed(self, core: RaftCore) -> None:
+    def fix_if_single_voter(self, core: RaftCore) -> None:
         """Set the wrong clock right if there is only one voter, which can ask nobody else."""
         if self._wrong is not None and len(core.membership.voters) == 1:
             self.set_one()
@@ -125,11 +125,11 @@ class Clocks:
 
     # ---- What servers tell each other ----
 
-    def tell_time(self, server: SimServer) -> None:
-        """Tell the others the time, if it is due or if the wall clock was set."""
+    def send_clock_report(self, server: SimServer) -> None:
+        """Send the others the time, if it is due or if the wall clock was set."""
         cluster, clock = self._cluster, server.cluster_clock
-        self.heed(server.core)
-        self.watch(server)
+        self.fix_if_single_voter(server.core)
+        self.check_leader_time(server)
         server.clock_ticks += 1
         if server.clock_ticks < cluster.config.heartbeat_ticks and not clock.has_jumped():
             return
@@ -138,32 +138,38 @@ class Clocks:
             if other is not server and other.met.get(server.name) is server:
                 report = clock.report(other.name, server.core.term)
                 if not cluster.is_lost(server.name, other.name):
-                    cluster.at(cluster.delay(), self._hear, server, other, report, cluster.now)
+                    cluster.at(
+                        cluster.delay(), self._deliver_report, server, other, report, cluster.now
+                    )
 
-    def _hear(self, sender: SimServer, to: SimServer, report: ClockReport, sent_at: float) -> None:
+    def _deliver_report(
+        self, sender: SimServer, to: SimServer, report: ClockReport, sent_at: float
+    ) -> None:
         cluster = self._cluster
         cluster.steps -= 1  # a report does not count as a step, or it would shorten the history
         # A connection ends with the process on either side.
-        if not (sender.up and to.up) or cluster.sleeps(to, self._hear, sender, to, report, sent_at):
+        if not (sender.up and to.up) or cluster.sleeps(
+            to, self._deliver_report, sender, to, report, sent_at
+        ):
             return
-        self.hear(to, report, sent_at)
+        self.on_report(to, report, sent_at)
 
-    def hear(self, server: SimServer, report: ClockReport, sent_at: float) -> None:
+    def on_report(self, server: SimServer, report: ClockReport, sent_at: float) -> None:
         """A report has arrived. The first version neither sends nor understands any."""
         sender = server.met[report.sender]
         if min(server.program.level, sender.program.level) > 1:
             under_way_ms = (self._cluster.now - sent_at) * TICK_MS
             self._report_ms_max = max(self._report_ms_max, under_way_ms)
-            server.cluster_clock.hear(report)
+            server.cluster_clock.on_report(report)
 
     # ---- Compared with the true time ----
 
-    def watch(self, server: SimServer) -> None:
-        """Judge the time of a leader, which is the time that counts."""
+    def check_leader_time(self, server: SimServer) -> None:
+        """Check the time of a leader, which is the time that counts."""
         cluster, core = self._cluster, server.core
-        if not core.leads or core.term < self._term or cluster.has_level_1:
+        if not core.is_serving_leader or core.term < self._term or cluster.has_level_1:
             return
-        if not server.cluster_clock.is_sure:
+        if not server.cluster_clock.is_synchronized:
             return  # it must first apply what earlier leaders have said of the time
         true_ms = STARTED_MS + cluster.now * TICK_MS
         ahead_ms = server.cluster_clock.now_ms() - true_ms

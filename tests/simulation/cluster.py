@@ -5,14 +5,14 @@ one thread: whatever takes time there is an event here, which comes later and ma
 
 Rule 1: after every step of every server the invariants are checked
 (``tests/simulation/invariants.py``).
-Rule 2: a crash loses what the disk has not synced, keeps it, or keeps a part of it, by chance.
+Rule 2: a crash loses what the disk has not synced, keeps it, or keeps a part of it, at random.
 Rule 3: a server meets entries and states that its program does not understand only after a
 downgrade, and never leads with such a state.
 Rule 4: in every fourth history one server is a witness. Its store stays empty.
 
 ``tests/simulation/history.py`` says what happens to the cluster. The parts of the world around it:
 
-    world.py        time and chance
+    world.py        time and randomness
     network.py      links that are cut
     clocks.py       clocks, right and wrong
     faults.py       what goes wrong, and when
@@ -22,7 +22,7 @@ Rule 4: in every fourth history one server is a witness. Its store stays empty.
     service.py      the part of a server that answers clients
     callers.py      the part that serves clients whoever leads
     audit.py        the part that compares states
-    programs.py     programs of other versions
+    programs.py     other versions of the server
     torn_writes.py  what a power cut leaves of a write
 """
 
@@ -35,23 +35,23 @@ from contextlib import nullcontext
 from functools import partial
 from itertools import chain, islice
 
-from kvstore.data.engine.dirty_rows import Slice
-from kvstore.state.entry_payload import decode_payload, restamped
+from kvstore.data.engine.dirty_rows import RowBatch
+from kvstore.state.entry_payload import decode_payload, with_timestamp
 from kvstore.state.store import Flush, Result
 from kvstore.version import PROGRAM, USERS_LEVEL, WITNESS_LEVEL
 from raft.apply.cluster_clock import ClusterClock
-from raft.apply.hash_check import StateAudit
+from raft.apply.hash_check import HashCheck
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.errors import NewerProgramNeededError
 from raft.core.membership import MemberId, Membership, Snapshot
 from raft.core.messages import (
-    FIRST_PROGRAM,
+    FIRST_VERSION,
     AppendEntries,
     ClockReport,
     HashReport,
     Message,
-    Program,
+    PeerVersion,
     Proposal,
     ProposalReply,
     ReadIndexReply,
@@ -63,18 +63,18 @@ from raft.core.messages import (
 from raft.core.ready import EntriesOnDisk, RaftConfig, Ready, Role, SnapshotDue
 from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
-from tests.simulation.audit import Audits
-from tests.simulation.callers import NODE_TICKS, SimCallers
+from tests.simulation.audit import HashChecks
+from tests.simulation.callers import NODE_TICKS, SimRequestTracker
 from tests.simulation.clients import Clients
 from tests.simulation.clocks import Clocks, SimClock, WallClock
 from tests.simulation.faults import Faults
-from tests.simulation.invariants import Invariants, Watched
+from tests.simulation.invariants import Invariants, ObservedServer
 from tests.simulation.ledger import Ledger
 from tests.simulation.members import Members
 from tests.simulation.network import Network
 from tests.simulation.pipelines import Pipelines
 from tests.simulation.programs import NEXT, program_of
-from tests.simulation.service import Desk, Service
+from tests.simulation.service import PendingRequests, Service
 from tests.simulation.torn_writes import is_torn
 from tests.simulation.traces import describe
 from tests.simulation.transfers import Receiving, Sending
@@ -108,20 +108,20 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
         election_ticks_min=timeout_ticks[0],
         election_ticks_max=timeout_ticks[1],
         dead_leader_ticks=5,
-        ask_all_ticks=2,
+        startup_prevote_ticks=2,
         vote_ticks=6,
         append_bytes_max=rng.choice((1, 150, 1000)),  # 1: each entry is a message of its own
         uncommitted_bytes_max=rng.choice((400, 100_000)),
-        long_bytes=rng.choice((45, 80, 80)),  # 45: most commands are long
-        part_bytes=rng.choice((25, 60)),
+        chunk_threshold_bytes=rng.choice((45, 80, 80)),  # 45: most commands are long
+        chunk_bytes=rng.choice((25, 60)),
         stalled_ticks_max=NODE_TICKS * rng.choice((5, 60)),
         learner_ticks_max=rng.choice((40, 6000)),
         catch_up_ticks_max=rng.choice((100, 60_000)),
     )
 
 
-def _founded(name: MemberId, members: Membership, commands: Sequence[bytes]) -> SimDisk:
-    """The disk of a founder, whose log begins with the first membership."""
+def _bootstrapped_disk(name: MemberId, members: Membership, commands: Sequence[bytes]) -> SimDisk:
+    """The disk of a bootstrapping server, whose log begins with the first membership."""
     disk = SimDisk(Membership(), is_witness=name == members.witness_id)
     entries = [Entry(1, 1, EntryKind.MEMBERSHIP, members.encode())]
     entries += [Entry(i, 1, EntryKind.COMMAND, data) for i, data in enumerate(commands, 2)]
@@ -138,10 +138,10 @@ class Machine:
         self.level_max = level_max  # the highest that was ever installed
 
 
-class SimServer(Watched):
+class SimServer(ObservedServer):
     """One run of a server, from its start to its crash."""
 
-    callers: SimCallers
+    callers: SimRequestTracker
 
     def __init__(
         self,
@@ -169,7 +169,7 @@ class SimServer(Watched):
         self.lease = lease
         self.follows = (core.role, core.term, core.leader_id)
         self.led_term = 0  # the last term of which it has heard a leader
-        self.desk = Desk()
+        self.desk = PendingRequests()
         self.readers = Readers(core)
         self.peers = self
         self.up = True
@@ -193,8 +193,8 @@ class SimServer(Watched):
         # not save its own.
         self.installing = ""
         self.last_chunk: SnapshotChunk | None = None  # the last one of the state that is installed
-        # The audit. The reported state hash is wrong by ``lie``.
-        self.audit = StateAudit(name)
+        # The hash check. The reported state hash is wrong by ``lie``.
+        self.audit = HashCheck(name)
         self.next_audit = 0.0
         self.lie = 0
         self.upkeep_ticks = 0
@@ -203,11 +203,11 @@ class SimServer(Watched):
 
     # ---- As kvstore/state/internal_entries.py sees a node ----
 
-    def programs(self) -> Sequence[Program]:
+    def versions(self) -> Sequence[PeerVersion]:
         """The programs of the other members; the first version for one that has not said."""
         others = (m.member_id for m in self.core.membership.members if m.member_id != self.name)
         return [
-            self.met[name].program.program if name in self.met else FIRST_PROGRAM for name in others
+            self.met[name].program.program if name in self.met else FIRST_VERSION for name in others
         ]
 
     @property
@@ -215,7 +215,7 @@ class SimServer(Watched):
         """Nobody: only members get places for the ids of clients, and clients here have none."""
         return Membership(())
 
-    def unproved(self) -> Sequence[str]:
+    def unauthenticated_members(self) -> Sequence[str]:
         """All have the same secret."""
         return ()
 
@@ -254,7 +254,7 @@ class SimCluster(World):
         self.machines = {name: Machine(self, self.levels[0], self.levels[0]) for name in self.names}
         first = self.first_payloads(self.machines["a"], is_restored=False)
         founders = membership(self.names, witness=self.names[-1] * self.has_witness)
-        self.disks = {name: _founded(name, founders, first) for name in self.names}
+        self.disks = {name: _bootstrapped_disk(name, founders, first) for name in self.names}
         self.servers: dict[MemberId, SimServer] = {}
         self.retired: set[MemberId] = set()  # servers that were removed and have ended
         self.invariants = Invariants(self, self.names)
@@ -269,15 +269,15 @@ class SimCluster(World):
         # The chance that a lull ends with the loss of all servers.
         self.disasters = self.rng.choice((0, 0, 0.2, 0.5))
         self.backups: list[SimState] = []
-        self.last_arrival = 0.0  # when the last message that is under way will arrive
-        self.network = Network(self, self._on_mended)
+        self.last_arrival = 0.0  # when the last message in flight will arrive
+        self.network = Network(self, self._on_link_restored)
         self.members: Members = Members(self)
         self.clients = Clients(self)
         self.service = Service(self)
         self.pipelines = Pipelines(self)
         self.ledger = Ledger(self, StoredRows(), 0)
         self.faults = Faults(self)
-        self.audits = Audits(self)
+        self.audits = HashChecks(self)
         self.clocks = Clocks(self)
 
     @property
@@ -290,7 +290,7 @@ class SimCluster(World):
         self.machines[name] = Machine(self, self.levels[1], self.levels[1])
 
     def first_payloads(self, founder: Machine, *, is_restored: bool) -> list[bytes]:
-        """The commands with which a founder begins the log."""
+        """The commands with which a bootstrapping server begins the log."""
         if founder.level == 1:
             return []
         now_ns = founder.clock.wall_ms() * 1_000_000
@@ -315,43 +315,45 @@ class SimCluster(World):
             tail_count=self.rng.choice((0, 3, 1000)),
             window_bytes_max=self.window_bytes_max,
         )
-        are_good = self.reads_by_lease or self.weather is CALM
+        are_good = self.reads_by_lease or self.fault_rates is CALM
         lengths = self.good_lengths if are_good else (1, 1, 1, 0.8, 1.25, 0.5, 2)
         tick_length = self.rng.choice(lengths)
         lease = Lease(
             self.reads_by_lease, self.config.election_ticks_min, lambda: self.now / tick_length
         )
-        self.clocks.heed(core)
+        self.clocks.fix_if_single_voter(core)
         server = self.servers[name] = SimServer(
             *(name, core, disk, self.machines[name], tick_length, lease),
         )
-        server.callers = SimCallers(self, server)
+        server.callers = SimRequestTracker(self, server)
         self.invariants.on_start(server)
         held = f"{core.log.first_index}..{core.log.last_index}"
-        self.say(f"{name} starts in term {core.term}, state at {core.log.commit_index}, log {held}")
-        self._look_at_level(server)
+        self.add_trace(
+            f"{name} starts in term {core.term}, state at {core.log.commit_index}, log {held}"
+        )
+        self._check_level(server)
         self.clocks.on_start(server)
         self.later(self.rng.uniform(0, 1), server, self._tick)
         self.later(self.pause(self.save_ticks), server, self._save)
         for peer in list(self.servers.values()):
             if self.chance(self.habits.links_up):
                 self._link_up(peer, name)
-                self.after(peer)
-            if self.chance(self.needless) and self.weather is not CALM:
+                self.after_step(peer)
+            if self.chance(self.needless) and self.fault_rates is not CALM:
                 self.send_needless_state(peer, name)
 
-    def connect(self, server: SimServer, chance: float) -> None:
+    def connect(self, server: SimServer, rng: float) -> None:
         """Let a server make new connections, to each of the others with this chance."""
         for other in self.servers:
-            if other != server.name and self.chance(chance):
+            if other != server.name and self.chance(rng):
                 self._link_up(server, other)
-        self.after(server)
+        self.after_step(server)
 
     @staticmethod
     def _link_up(server: SimServer, other: MemberId) -> None:
-        server.core.leadership.link_up(other)
+        server.core.leadership.on_connected(other)
         if other == server.core.leader_id:
-            server.callers.node.forwarding.ask()
+            server.callers.node.forwarder.resync()
 
     def sleeps(self, server: SimServer, action: Callable[..., None], *args: object) -> bool:
         """Whether the server is suspended. If so, ``action`` follows when it wakes up."""
@@ -376,20 +378,20 @@ class SimCluster(World):
             server.ticks += 1
             server.core.tick()
         self._watch_disk(server)
-        self.clocks.tell_time(server)
+        self.clocks.send_clock_report(server)
         # A server that was removed can start from a state that no longer has it. Then it only
         # learns of its removal by asking.
         is_led = server.core.leader_id and server.core.membership.get(server.name)
         server.lonely_ticks = 0 if is_led else server.lonely_ticks + 1
         is_lonely = server.lonely_ticks > 2 * self.config.election_ticks_max
-        if is_lonely and self.members.tell_if_removed(server):
+        if is_lonely and self.members.retire_if_removed(server):
             return
         server.upkeep_ticks += 1
         if server.upkeep_ticks % self.upkeep_ticks == 0:
-            self.service.do_upkeep(server)
+            self.service.cron(server)
         self.audits.compare(server)
         server.callers.tick()
-        self.after(server)
+        self.after_step(server)
         self.later(server.tick_length, server, self._tick)
 
     def _watch_disk(self, server: SimServer) -> None:
@@ -397,50 +399,50 @@ class SimCluster(World):
         core = server.core
         server.writing_ticks = server.writing_ticks + 1 if core.is_writing else 0
         hangs = server.writing_ticks > self.config.election_ticks_min
-        core.may_campaign = not (hangs or server.halt or server.audit.trouble)
+        core.may_campaign = not (hangs or server.halt or server.audit.halt_reason)
         if hangs:
             self.counts["way given for a disk"] += core.role is Role.LEADER
-            core.give_way()
+            core.step_down_temporarily()
 
-    def after(self, server: SimServer) -> None:
-        """Look what has changed in a core that was just called, and act on it, as the driver does."""
+    def after_step(self, server: SimServer) -> None:
+        """Act on what has changed in a core that was just called, as the driver does."""
         core = server.core
         if (server.role, server.term) != (core.role, core.term):
             self._follow_role(server)
         if core.leader_id is not None and core.term != server.led_term:
             server.led_term = core.term
-            server.lease.begin()
-        server.lease.follow(core.leadership)
+            server.lease.on_new_leader()
+        server.lease.update(core.leadership)
         follows = core.role, core.term, core.leader_id
         if follows != server.follows:
             led = server.follows[0] is Role.LEADER
             stays = core.role is Role.LEADER and core.term == server.follows[1]
             server.follows = follows
-            server.callers.node.leader_changed(has_stepped_down=led and not stays)
+            server.callers.node.on_leader_change(has_stepped_down=led and not stays)
         server.callers.move()
         self.invariants.observe(server)
         if core.is_removed and not server.is_leaving:
             server.is_leaving = True
             self.at(self.rng.uniform(0, LEAVING_TICKS), self.retire, server)
-        for notice in core.take_notices():
+        for notice in core.take_log_events():
             assert "has lost" not in notice, notice  # no simulated disk forgets what it synced
-            self.say(f"{server.name} says: {notice}")
+            self.add_trace(f"{server.name} says: {notice}")
             self.counts["learners dropped"] += "dropped" in notice
-        if not self.chance(self.weather.late):
+        if not self.chance(self.fault_rates.late):
             self._write(server)
         self._push(server)
-        if not self.chance(self.weather.late):
+        if not self.chance(self.fault_rates.late):
             self._apply(server)
         for index, tokens in server.readers.take():
             for token in tokens:
                 assert isinstance(token, int)
-                self.say(f"{server.name} allows read {token} at {index}")
+                self.add_trace(f"{server.name} allows read {token} at {index}")
                 self.service.on_read_given(server, token, index)
         server.callers.answer()
 
     def _follow_role(self, server: SimServer) -> None:
         core = server.core
-        self.say(f"{server.name} is {core.role.value} of term {core.term}")
+        self.add_trace(f"{server.name} is {core.role.value} of term {core.term}")
         if server.role is Role.LEADER:
             self.counts["steps down"] += server.term == core.term
             self.service.leadership_lost(server)
@@ -459,7 +461,7 @@ class SimCluster(World):
         """End a server that has heard that it is no member any more."""
         if not server.up:
             return
-        self.say(f"{server.name} has heard that it was removed, and ends")
+        self.add_trace(f"{server.name} has heard that it was removed, and ends")
         self.counts["removals heard"] += 1
         self.retired.add(server.name)
         server.up = False
@@ -467,14 +469,14 @@ class SimCluster(World):
         self.pipelines.on_end(server)
 
     def _sync_ticks(self) -> float:
-        ticks = self.rng.uniform(0.01, self.weather.sync_ticks)
-        return ticks * 10 if self.chance(self.weather.stall) else ticks
+        ticks = self.rng.uniform(0.01, self.fault_rates.sync_ticks)
+        return ticks * 10 if self.chance(self.fault_rates.stall) else ticks
 
     def _fails_to_sync(self, server: SimServer) -> bool:
         """Whether the disk fails now. That ends the server: nobody knows what the disk has."""
-        if not self.chance(self.weather.sync_error):
+        if not self.chance(self.fault_rates.sync_error):
             return False
-        self.say(f"the disk of {server.name} fails")
+        self.add_trace(f"the disk of {server.name} fails")
         self.counts["disk errors"] += 1
         self.crash_for_a_while(server)
         return True
@@ -496,7 +498,7 @@ class SimCluster(World):
         server.unsynced = None
         for message in ready.messages:
             self.send(server, message)
-        if self.chance(self.weather.late):  # answers may arrive before the writer goes on
+        if self.chance(self.fault_rates.late):  # answers may arrive before the writer goes on
             self.later(1, server, self._advance, ready)
         else:
             self._advance(server, ready)
@@ -504,7 +506,7 @@ class SimCluster(World):
     def _advance(self, server: SimServer, ready: Ready) -> None:
         server.writing, server.writing_ticks = False, 0
         server.core.advance(ready)
-        self.after(server)
+        self.after_step(server)
 
     def _push(self, server: SimServer) -> None:
         core = server.core
@@ -512,16 +514,16 @@ class SimCluster(World):
         if self.chance(self.habits.looks / 10):  # there are links to servers that are no followers
             peers += [name for name in self.servers if name not in core.leadership.progress]
         for peer in peers:
-            if self.chance(self.weather.late):
+            if self.chance(self.fault_rates.late):
                 continue
             # A link looks for entries by itself, or the core is asked what is due.
             told = self.chance(self.habits.looks) or self.chance(self.habits.commits_told)
             while peer not in server.reading:
-                append = core.leadership.append_for(peer, tells_commit=told)
+                append = core.leadership.append_for(peer, send_commit=told)
                 if append is None:
                     break
                 if isinstance(append, SnapshotDue):
-                    self.say(f"{server.name} has no entry {append.needed_index} for {peer}")
+                    self.add_trace(f"{server.name} has no entry {append.needed_index} for {peer}")
                     server.core.leadership.snapshot_started(peer)
                     self.later(self._sync_ticks(), server, self._open_state, peer, core.term)
                 elif isinstance(append, EntriesOnDisk):
@@ -534,7 +536,7 @@ class SimCluster(World):
 
     def _read_disk(self, server: SimServer, peer: MemberId, wanted: EntriesOnDisk) -> None:
         entries = server.disk.read(wanted.first, wanted.last, self.config.append_bytes_max)
-        ticks = self.rng.uniform(0, 20) if self.chance(self.weather.slow_read) else 0
+        ticks = self.rng.uniform(0, 20) if self.chance(self.fault_rates.slow_read) else 0
         self.later(ticks, server, self._send_read, peer, entries)
 
     def _send_read(self, server: SimServer, peer: MemberId, entries: list[Entry]) -> None:
@@ -544,7 +546,7 @@ class SimCluster(World):
             self.counts["read in vain"] += 1
         else:
             self.send(server, append)
-        self.after(server)
+        self.after_step(server)
 
     def _apply(self, server: SimServer) -> None:
         if server.core.is_witness:
@@ -563,7 +565,7 @@ class SimCluster(World):
                 self.invariants.before_apply(server, entry)
             try:
                 apply = partial(self._apply_entry, server, entry)
-                if not (applied := server.store.parts.apply([entry], apply, restamped)):
+                if not (applied := server.store.parts.apply([entry], apply, with_timestamp)):
                     break
             except NewerProgramNeededError as error:
                 self.invariants.require(not server.results, f"half of {entry.index} was applied")
@@ -605,10 +607,10 @@ class SimCluster(World):
     def _do_commands(self, server: SimServer, entry: Entry) -> bool:
         """Do the commands of an entry, or go on with them; False if some are left for later."""
         if server.begun is None:
-            server.begun = server.store.begin(entry.index, entry.data)
+            server.begun = server.store.apply_steps(entry.index, entry.data)
         writes = decode_payload(entry.data)[1]
         for _, argv in writes[len(server.results) :]:
-            if server.results and self.chance(self.weather.long_entry):
+            if server.results and self.chance(self.fault_rates.long_entry):
                 self.counts["entries left half applied"] += 1
                 return False
             self.invariants.before_command(server, argv)
@@ -623,16 +625,16 @@ class SimCluster(World):
     def _follow_time(self, server: SimServer) -> None:
         """Tell the clock what the applied entries say. A leader is sure once it has applied all."""
         core, clock = server.core, server.cluster_clock
-        clock.reach(server.store.last_stamp_ms)
+        clock.advance_to(server.store.last_stamp_ms)
         clock.agreed_offset_ms = server.store.agreement.clock_offset_ms
         if core.role is Role.LEADER and core.log.term_at(server.applied_index) == core.term:
-            clock.lead(core.membership.voters)
-            self.clocks.watch(server)
+            clock.become_authoritative(core.membership.voters)
+            self.clocks.check_leader_time(server)
 
-    def _look_at_level(self, server: SimServer) -> None:
+    def _check_level(self, server: SimServer) -> None:
         """Halt a server that has just loaded a state which its program does not understand."""
         try:
-            server.store.require_program()
+            server.store.check_version_supported()
         except NewerProgramNeededError as error:
             self._halt(server, str(error))
 
@@ -641,7 +643,7 @@ class SimCluster(World):
 
         The server still stores and acknowledges entries, but it does not lead any more.
         """
-        self.say(f"{server.name} halts: {why}")
+        self.add_trace(f"{server.name} halts: {why}")
         self.counts["halts"] += 1
         machine = self.machines[server.name]
         # The members did not ask a server that they had removed.
@@ -650,8 +652,8 @@ class SimCluster(World):
             f"{server.name} was never downgraded, but does not understand this: {why}",
         )
         server.halt = why
-        server.core.step_down()
-        server.callers.node.end_all(why)
+        server.core.step_down_permanently()
+        server.callers.node.fail_all(why)
 
     def _apply_on(self, server: SimServer) -> None:
         server.applying = False
@@ -662,10 +664,10 @@ class SimCluster(World):
     def _next_step(self, server: SimServer, step: Callable[..., None], *args: object) -> None:
         """Take the next step of a save or an installation, unless the server crashes before it."""
         ticks = self._sync_ticks()
-        if self.chance(self.weather.slow_step):
-            ticks += self.rng.uniform(1, self.weather.slow_ticks)  # a big state
+        if self.chance(self.fault_rates.slow_step):
+            ticks += self.rng.uniform(1, self.fault_rates.slow_ticks)  # a big state
         self.later(ticks, server, step, *args)
-        if self.chance(self.weather.step_crash):
+        if self.chance(self.fault_rates.step_crash):
             self.at(self.rng.uniform(0, ticks), self.crash_for_a_while, server)
 
     def _save(self, server: SimServer) -> None:
@@ -676,7 +678,7 @@ class SimCluster(World):
             return
         self.later(self.pause(self.save_ticks), server, self._save)
         index = server.applied_index
-        is_due = index > server.disk.state.snapshot.index and not server.audit.trouble
+        is_due = index > server.disk.state.snapshot.index and not server.audit.halt_reason
         if is_due and not (server.saving or server.installing):
             membership_index, members = server.core.membership_at(index)
             snapshot = Snapshot(index, server.core.log.term_at(index), members, membership_index)
@@ -692,11 +694,11 @@ class SimCluster(World):
             self._next_step(server, self._saved, state, flush, chain(taken, slices))
 
     def _saved(
-        self, server: SimServer, state: SimState, flush: Flush, slices: Iterable[Slice]
+        self, server: SimServer, state: SimState, flush: Flush, slices: Iterable[RowBatch]
     ) -> None:
         if server.saving is not flush or self._fails_to_sync(server):
             return
-        if self.chance(self.weather.sync_error * 10):  # an error of sqlite, which is not fatal
+        if self.chance(self.fault_rates.sync_error * 10):  # an error of sqlite, which is not fatal
             self._end_saving(server, saved=False)
             return
         rows = rows_of(server.disk.state).with_slices(flush, slices)
@@ -721,8 +723,8 @@ class SimCluster(World):
         saved_index = server.disk.state.snapshot.index
         covered = min(saved_index, server.core.log.stable_index)
         first = min([covered - tail_entries, *needed]) // 3 * 3 + 1
-        if first > server.disk.base[0] + 1 and server.core.may_drop_log:
-            self.say(f"{server.name} drops its log before {first}, state at {saved_index}")
+        if first > server.disk.base[0] + 1 and server.core.may_compact_log:
+            self.add_trace(f"{server.name} drops its log before {first}, state at {saved_index}")
             server.disk.drop_before(first)
             self._next_step(server, self._compacted, first)
 
@@ -735,7 +737,7 @@ class SimCluster(World):
     def _compacted(self, server: SimServer, first: int) -> None:
         self.counts["logs compacted"] += 1
         server.core.compacted_to(first)
-        self.after(server)
+        self.after_step(server)
 
     def send_needless_state(self, server: SimServer, peer: MemberId) -> None:
         """Send a state to a follower that does not need it: a state may come at any time."""
@@ -784,7 +786,7 @@ class SimCluster(World):
         del server.sending[peer]
         self.counts["snapshots given up"] += index is None
         server.core.leadership.snapshot_ended(peer, index)
-        self.after(server)
+        self.after_step(server)
 
     def _on_snapshot_reply(self, server: SimServer, reply: SnapshotReply) -> None:
         peer, sending = reply.sender, server.sending.get(reply.sender)
@@ -802,7 +804,7 @@ class SimCluster(World):
 
     def _on_chunk(self, server: SimServer, chunk: SnapshotChunk) -> None:
         if chunk.term != server.core.term:
-            server.core.answer_chunk(
+            server.core.reply_to_snapshot_chunk(
                 chunk, 0, SnapshotOutcome.REFUSED
             )  # the core sends no such answer
             return
@@ -811,13 +813,13 @@ class SimCluster(World):
             assert server.last_chunk is not None
             if server.last_chunk.snapshot_id == chunk.snapshot_id:
                 received_bytes = server.last_chunk.offset + len(server.last_chunk.data)
-                server.core.answer_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
+                server.core.reply_to_snapshot_chunk(chunk, received_bytes, SnapshotOutcome.MORE)
             return
         result = server.receiving.take(chunk, self.invariants.entries_of(chunk.snapshot_id))
         if not isinstance(result, SimState):
-            server.core.answer_chunk(chunk, *result)
+            server.core.reply_to_snapshot_chunk(chunk, *result)
         elif result.snapshot.index <= server.core.log.commit_index:
-            server.core.answer_chunk(chunk, 0, SnapshotOutcome.INSTALLED)
+            server.core.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.INSTALLED)
         else:
             self._end_saving(server, saved=False)
             if server.core.is_witness:  # a leader that has removed it sends all
@@ -838,16 +840,16 @@ class SimCluster(World):
         if server.begun:
             self.later(APPLY_TICKS, server, self._restore, state)
             return
-        self.say(f"{server.name} restores the state at {state.snapshot.index}")
+        self.add_trace(f"{server.name} restores the state at {state.snapshot.index}")
         assert server.last_chunk is not None
         server.installing = ""
         server.core.restore(state.snapshot)
         self.invariants.on_restore(server, state)
-        self._look_at_level(server)
-        server.callers.node.restored(server.applied_index)
+        self._check_level(server)
+        server.callers.node.on_snapshot_restored(server.applied_index)
         self.service.on_restored(server)
-        server.core.answer_chunk(server.last_chunk, 0, SnapshotOutcome.INSTALLED)
-        self.after(server)
+        server.core.reply_to_snapshot_chunk(server.last_chunk, 0, SnapshotOutcome.INSTALLED)
+        self.after_step(server)
 
     # ---- The network ----
 
@@ -861,7 +863,7 @@ class SimCluster(World):
             # On a new connection, a server first tells the time.
             greeting = server.cluster_clock.report(peer.name, server.core.term)
         copies = 1
-        if self.chance(self.weather.duplicate):
+        if self.chance(self.fault_rates.duplicate):
             copies = 2
             self.counts["duplicated"] += 1
         for _ in range(copies):
@@ -871,13 +873,13 @@ class SimCluster(World):
 
     def is_lost(self, sender: MemberId, to: MemberId) -> bool:
         """Whether a message that is sent now gets lost."""
-        if self.network.is_cut(sender, to) or self.chance(self.weather.drop):
+        if self.network.is_cut(sender, to) or self.chance(self.fault_rates.drop):
             self.counts["lost"] += 1
             return True
         return False
 
     def send_reports(self, server: SimServer, reports: Iterable[HashReport]) -> None:
-        """Send the messages of an audit."""
+        """Send the messages of a hash check."""
         for report in reports:
             self.send(server, report)
 
@@ -889,23 +891,23 @@ class SimCluster(World):
             return
         if greeting is not None and sender.up:
             server.met[sender.name] = sender
-            self.clocks.hear(server, greeting, sent_at)
-        if not server.program.program.knows(message):
+            self.clocks.on_report(server, greeting, sent_at)
+        if not server.program.program.supports(message):
             self.counts["not sent to an older program"] += 1  # see raft/transport/links.py
             return
         if self.tracing:
-            self.say(describe(message))
+            self.add_trace(describe(message))
         if isinstance(message, HashReport):
             self.audits.on_report(server, message)
-            self.after(server)
+            self.after_step(server)
             return
         if isinstance(message, ReadIndexRequest):
-            self.service.on_question(server, message)
-            self.after(server)
+            self.service.on_read_index_request(server, message)
+            self.after_step(server)
             return
         if isinstance(message, ReadIndexReply | Proposal | ProposalReply):
             server.callers.on_message(message)
-            self.after(server)
+            self.after_step(server)
             return
         self.invariants.before_step(server, message)
         server.core.step(message)
@@ -913,9 +915,9 @@ class SimCluster(World):
             self._on_chunk(server, message)
         elif isinstance(message, SnapshotReply):
             self._on_snapshot_reply(server, message)
-        self.after(server)
+        self.after_step(server)
 
-    def _on_mended(self, name: MemberId) -> None:
+    def _on_link_restored(self, name: MemberId) -> None:
         if name in self.servers:
             self.connect(self.servers[name], self.habits.links_up)
 
@@ -929,7 +931,7 @@ class SimCluster(World):
 
     def crash_for_a_while(self, server: SimServer) -> None:
         """Crash a server now, and start it again later."""
-        if server.up and self.weather is not CALM:
+        if server.up and self.fault_rates is not CALM:
             self.crash(server)
             self.at(self.rng.uniform(0.1, 40), self.restart, server.name)
 
@@ -950,15 +952,15 @@ class SimCluster(World):
             self.counts[f"crash with {server.installing}"] += 1
         self.counts["crash halfway through an entry"] += bool(server.results)
         fate = "nothing" if server.unsynced is None else self._lose_power(server, server.unsynced)
-        self.say(f"{server.name} crashes; of what was not synced: {fate}")
+        self.add_trace(f"{server.name} crashes; of what was not synced: {fate}")
         for other in self.servers.values():
             if not self.network.is_cut(server.name, other.name):
                 other.met.pop(server.name, None)  # the connection is closed
-            if self.chance(self.weather.evidence):
-                self.at(self.rng.uniform(0.1, 5), self.hear_of_death, other, server.name)
+            if self.chance(self.fault_rates.evidence):
+                self.at(self.rng.uniform(0.1, 5), self.notify_of_death, other, server.name)
 
     def _lose_power(self, server: SimServer, ready: Ready) -> str:
-        """Decide by chance what the disk keeps of an unsynced write; returns that in words."""
+        """Decide at random what the disk keeps of an unsynced write; returns a description."""
         disk = server.disk
         hard_state, entries = ready.hard_state, ready.entries
         if ready.log_base is not None:
@@ -987,10 +989,10 @@ class SimCluster(World):
         self.counts[f"write {fate}"] += 1
         return fate
 
-    def hear_of_death(self, server: SimServer, dead: MemberId) -> None:
+    def notify_of_death(self, server: SimServer, dead: MemberId) -> None:
         """Give a server evidence, right or wrong, that the process of ``dead`` has ended."""
-        if server.up and not self.sleeps(server, self.hear_of_death, server, dead):
+        if server.up and not self.sleeps(server, self.notify_of_death, server, dead):
             self.counts["evidence"] += server.core.leader_id == dead
             server.has_evidence = True
-            server.core.leader_died(dead)
-            self.after(server)
+            server.core.on_leader_died(dead)
+            self.after_step(server)

@@ -41,12 +41,12 @@ class Faults:
 
     def _next(self) -> None:
         cluster = self._cluster
-        # The trials after the last storm have a weather of their own, and no faults.
-        if cluster.weather is not CALM and not cluster.is_over:
-            self._strike()
+        # The trials after the last storm have conditions of their own, and no faults.
+        if cluster.fault_rates is not CALM and not cluster.is_over:
+            self._inject()
         self.start()
 
-    def _strike(self) -> None:
+    def _inject(self) -> None:
         cluster = self._cluster
         (name,) = cluster.rng.choices([*self._weights], [*self._weights.values()])
         cluster.counts[f"fault {name}"] += 1
@@ -76,7 +76,7 @@ class Faults:
     def _mistake_for_dead(self) -> None:
         for server in list(self._cluster.servers.values()):
             if server.core.leader_id is not None:
-                self._cluster.hear_of_death(server, server.core.leader_id)
+                self._cluster.notify_of_death(server, server.core.leader_id)
 
     def _differ(self) -> None:
         """Let the states of one or two servers differ from what the log makes of them."""
@@ -90,7 +90,7 @@ class Faults:
         cluster, server = self._cluster, self._some_server()
         if server is not None:
             ticks = cluster.rng.uniform(1, 3 * cluster.config.election_ticks_max)
-            cluster.say(f"{server.name} sleeps for {ticks:.1f}")
+            cluster.add_trace(f"{server.name} sleeps for {ticks:.1f}")
             cluster.counts["pauses"] += 1
             server.asleep_until = cluster.now + ticks
             cluster.service.ask_at_once(server.name, ticks)
@@ -100,7 +100,7 @@ class Faults:
         server = self._some_server()
         if server is not None:
             ticks = self._cluster.rng.uniform(5, 3 * self._cluster.config.election_ticks_max)
-            self._cluster.say(f"the disk of {server.name} hangs for {ticks:.1f}")
+            self._cluster.add_trace(f"the disk of {server.name} hangs for {ticks:.1f}")
             server.disk_hangs_until = self._cluster.now + ticks
 
     def _fill_disk(self) -> None:
@@ -131,7 +131,7 @@ class Faults:
         machine.level = first if goes_back else last
         machine.level_max = max(machine.level_max, machine.level)
         cluster.counts["downgrades" if machine.level < machine.level_max else "upgrades"] += 1
-        cluster.say(f"{name} gets a program of level {machine.level}")
+        cluster.add_trace(f"{name} gets a program of level {machine.level}")
         cluster.crash_for_a_while(cluster.servers[name])
 
     # ---- Links ----
@@ -145,7 +145,7 @@ class Faults:
         self._cluster.network.break_somehow(list(self._cluster.servers), self._cut_ticks())
 
     def _cut_ticks(self) -> float:
-        return self._cluster.rng.uniform(1, self._cluster.weather.cut_ticks)
+        return self._cluster.rng.uniform(1, self._cluster.fault_rates.cut_ticks)
 
     def _send_needless_state(self) -> None:
         """Let a leader send a state to a server that does not need it."""
@@ -184,12 +184,12 @@ class Faults:
         except RaftError:
             cluster.counts["transfers refused"] += 1
             return
-        cluster.say(f"{leader.name} hands over to {leader.core.leadership.heir}")
+        cluster.add_trace(f"{leader.name} hands over to {leader.core.leadership.transferee}")
         cluster.counts["transfers"] += 1
         cluster.counts["transfers to the dead"] += (
-            leader.core.leadership.heir not in cluster.servers
+            leader.core.leadership.transferee not in cluster.servers
         )
-        cluster.after(leader)
+        cluster.after_step(leader)
 
     def change_leader(self) -> None:
         """Let another server lead soon, in one of several ways."""
@@ -214,7 +214,7 @@ class Faults:
 
     def _transfer_times(self, times: int) -> None:
         cluster = self._cluster
-        if cluster.weather is CALM or times == 0:
+        if cluster.fault_rates is CALM or times == 0:
             return
         anyone = cluster.rng.choices([*cluster.servers.values()]) if cluster.servers else []
         for leader in anyone if cluster.chance(cluster.habits.picks_anyone) else cluster.leaders():

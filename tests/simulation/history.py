@@ -1,14 +1,13 @@
-"""One simulated history: storms and lulls, then a calm in which the cluster is put to the test.
+"""One simulated history: fault phases (storms), pauses (lulls), and final checks (the calm).
 
-1. Storms. Faults strike as the seed's weather has it (``tests/simulation/faults.py``).
+1. Storms. Faults are injected at the rates that the seed sets (``tests/simulation/faults.py``).
 2. Lulls between them. The faults end for a majority of the servers, and this majority must soon
-have
-   a leader and answer clients, whatever has become of the others. After some lulls all servers are
-   lost, and one machine founds a new cluster, from a backup or from nothing.
+   have a leader and answer clients, whatever has become of the others. After some lulls all
+   servers are lost, and one machine bootstraps a new cluster, from a backup or from nothing.
 3. The calm after the last storm. All servers must agree on one log, and every client must get its
    answers. Then the cluster has to master six trials, one after another: a follower is cut off and
-   returns, one server's state differs, a leader with a lease is mistaken for dead, leaders are lost,
-   leaders come and go while plain clients write, all servers start anew.
+   returns, one server's state differs, a leader with a lease is mistaken for dead, leaders are
+   lost, leaders come and go while plain clients write, all servers restart.
 
 Rule: nothing here waits without a limit. "Soon" is a number of election timeouts.
 
@@ -25,7 +24,7 @@ from typing import cast
 from raft.core.entries import EntryKind, HardState
 from raft.core.membership import MemberId, Membership
 from raft.core.ready import Role
-from raft.driver.bootstrap import found_cluster
+from raft.driver.bootstrap import bootstrap_cluster
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.raft_servers import SimDisk, member
 from tests.simulation.cluster import SimCluster, SimServer
@@ -48,7 +47,7 @@ WRITERS = 10
 
 
 class History(SimCluster):
-    """One cluster, from its founding to its end."""
+    """One cluster, from its bootstrap to its end."""
 
     def run(self, steps: int = STEPS) -> Counter[str]:
         """Play the whole history, with ``steps`` steps of storms; returns what happened."""
@@ -57,7 +56,7 @@ class History(SimCluster):
         self.faults.start()
         self.members.start()
         self.clients.start()
-        self.pipelines.start(self.rng.choice((0, 1, 3)), self.weather.client_ticks)
+        self.pipelines.start(self.rng.choice((0, 1, 3)), self.fault_rates.client_ticks)
         self.run_steps(min(steps, self.storm_steps))
         while self.steps < steps:
             self._lull()
@@ -99,8 +98,8 @@ class History(SimCluster):
         self.counts["lulls"] += 1
         self.counts["lulls of a mere majority"] += bool(self.away)
         self.run_until(self.now + self.lull_ticks)
-        self.say("a storm begins")
-        self.weather = self.storm
+        self.add_trace("a storm begins")
+        self.fault_rates = self.storm
         self.heal()
         away, self.away = self.away, set()
         for name in sorted(away):
@@ -132,14 +131,14 @@ class History(SimCluster):
 
     def _calm_down(self) -> None:
         """End the storm for all servers that are not away."""
-        self.say("the storm ends")
-        self.weather = CALM
+        self.add_trace("the storm ends")
+        self.fault_rates = CALM
         self.network.heal()
         for name in sorted(self.disks.keys() - self.away):
             server, machine = self.servers.get(name), self.machines[name]
             is_downgraded = machine.level < machine.level_max
-            if server is not None and (server.lie or server.audit.trouble or is_downgraded):
-                self.crash(server)  # only a restart mends its state
+            if server is not None and (server.lie or server.audit.halt_reason or is_downgraded):
+                self.crash(server)  # only a restart fixes its state
             machine.level = machine.level_max
             self.restart(name)
         for server in self._present():
@@ -150,7 +149,7 @@ class History(SimCluster):
             self.connect(server, 1)
 
     def _lose_cluster(self) -> None:
-        """Lose all servers. One machine founds a new cluster, from a backup or from nothing.
+        """Lose all servers. One machine bootstraps a new cluster, from a backup or from nothing.
 
         The clients do not know: they go on with their sessions and versions. The clocks go on too.
         """
@@ -171,12 +170,12 @@ class History(SimCluster):
             disk.append(HardState(backup.snapshot.term, None), ())
             disk.reset(backup.snapshot.index, backup.snapshot.term)
         self.counts["clusters founded anew" if backup is None else "clusters restored"] += 1
-        self.clocks.begin_anew()
+        self.clocks.start_new_cluster()
         first = self.first_payloads(self.machines[name], is_restored=backup is not None)
-        found_cluster(cast(ReplicationLog, disk), member(name), first)
+        bootstrap_cluster(cast(ReplicationLog, disk), member(name), first)
         entries = disk.state.entries
-        self.say(f"all is lost; {name} founds a cluster with a state at {len(entries)}")
-        self.clients.begin_anew(rows_of(disk.state))
+        self.add_trace(f"all is lost; {name} founds a cluster with a state at {len(entries)}")
+        self.clients.start_new_cluster(rows_of(disk.state))
         self.ledger = Ledger(self, rows_of(disk.state), len(entries))
         self.invariants = Invariants(self, [name], self.invariants, entries)
         self.disks = {name: disk}
@@ -210,7 +209,7 @@ class History(SimCluster):
         return [server for name, server in self.servers.items() if name not in self.away]
 
     def _is_led(self) -> bool:
-        return any(server.core.leads for server in self._present())
+        return any(server.core.is_serving_leader for server in self._present())
 
     def _is_at_rest(self) -> bool:
         """Whether all logs are equal and applied, and nobody waits for anything.
@@ -221,7 +220,7 @@ class History(SimCluster):
         if len(self.leaders()) != 1:
             return False
         (leader,) = self.leaders()
-        if not leader.core.leads:
+        if not leader.core.is_serving_leader:
             return False
         last_index = leader.core.log.last_index
         members = leader.core.membership.members
@@ -253,7 +252,7 @@ class History(SimCluster):
         return len(longest) - min(shared, default=0)
 
     def _chunks_to_come(self) -> int:
-        """The same for the chunks of a leader's state, if it lacks entries that such a server needs."""
+        """How many chunks a leader's snapshot has, if its log lacks entries that such a server needs."""
         behind = min(server.core.log.commit_index for server in self.servers.values())
         senders = [each for each in self.leaders() if behind + 1 < each.core.log.first_index]
         return sum(size_bytes_of(each.disk.state) // self.chunk_bytes for each in senders)
@@ -289,12 +288,12 @@ class History(SimCluster):
         if server.core.is_witness or not is_outvoted:
             return
         self.audits.lie(server)
-        self._wait(REST_TIMEOUTS, lambda: bool(server.audit.trouble), "a difference stays")
-        stopped = [other.name for other in self.servers.values() if other.audit.trouble]
+        self._wait(REST_TIMEOUTS, lambda: bool(server.audit.halt_reason), "a difference stays")
+        stopped = [other.name for other in self.servers.values() if other.audit.halt_reason]
         differs = f"the state of {server.name} differs"
         self.invariants.require(stopped == [server.name], f"{differs}, but {stopped} stopped")
-        is_named = leader.audit.finding.startswith(differs) or leader not in self.leaders()
-        self.invariants.require(is_named, f"{differs}, but it says {leader.audit.finding!r}")
+        is_named = leader.audit.mismatch.startswith(differs) or leader not in self.leaders()
+        self.invariants.require(is_named, f"{differs}, but it says {leader.audit.mismatch!r}")
         self._wait(REST_TIMEOUTS, lambda: not server.up, "it was not restarted")
         self._settle()
         self.counts["differing states found in the calm"] += 1
@@ -310,16 +309,16 @@ class History(SimCluster):
         if not (self.reads_by_lease and leader.core.membership.has_quorum(others)):
             return
         timeout_ticks = self.config.election_ticks_max
-        self.weather = CALM._replace(slow=0.2, slow_ticks=self.config.election_ticks_min)
-        self.run_until(self.now + timeout_ticks)  # so that answers to the leader are under way
+        self.fault_rates = CALM._replace(slow=0.2, slow_ticks=self.config.election_ticks_min)
+        self.run_until(self.now + timeout_ticks)  # so that replies to the leader are in flight
         self.network.isolate(leader.name, others, 2 * timeout_ticks)
         for name in others:
-            self.hear_of_death(self.servers[name], leader.name)
+            self.notify_of_death(self.servers[name], leader.name)
         for name in sorted(self.servers):
             for ticks in range(2 * timeout_ticks):
                 self.service.ask_at_once(name, ticks)
         self.run_until(self.now + 2 * timeout_ticks)
-        self.weather = CALM
+        self.fault_rates = CALM
         self.heal()
         self._settle()
         self.counts["leaders mistaken for dead"] += 1
@@ -343,9 +342,9 @@ class History(SimCluster):
     def _write_through_changes(self) -> None:
         """Plain clients that hardly pause write on while leaders come and go.
 
-        So there is always something under way that one leader has taken, and the next one may have.
+        So there is always something in flight that one leader has taken, and the next one may have.
         """
-        self.weather = CALM._replace(duplicate=0.2, slow=0.1, slow_ticks=4, late=0.2)
+        self.fault_rates = CALM._replace(duplicate=0.2, slow=0.1, slow_ticks=4, late=0.2)
         self.pipelines.start(WRITERS, pause_ticks=4)
         for _ in range(CHANGES):
             moment = self.now + self.rng.uniform(1, 12)
@@ -356,7 +355,7 @@ class History(SimCluster):
             until = self.now + self.config.election_ticks_max
             while self.now < until and all(s.core.term <= term for s in self.leaders()):
                 self.run_until(self.now + 1)
-        self.weather = CALM
+        self.fault_rates = CALM
         self.heal()
         self.pipelines.stop()
         self._settle()

@@ -18,7 +18,7 @@ Beside that:
 - A state holds what was committed up to its index, no more and no less (section 7 of the paper).
 - Changes of membership follow section 4 of the thesis, reads section 6.4.
 - A witness takes no write, nobody hands the leadership to it, and nobody names it as the leader.
-- Servers that have applied the same index have the same state hash, and the same parts of long commands.
+- Servers that have applied the same index have the same state hash, and the same chunks of long commands.
 - Each write that changes something has the next revision. It is the same on all servers, it is the
   version of the keys that were written, and it never comes again, even in a restored cluster.
 
@@ -75,7 +75,7 @@ class InvalidRunError(Exception):
     """Too little happened in this history to prove anything."""
 
 
-class Watched:
+class ObservedServer:
     """One run of a server as the invariants know it: how it was after its last step."""
 
     def __init__(
@@ -128,8 +128,8 @@ class Watched:
         return self.applied_index + 1, len(self.results)
 
 
-def _named_rows(server: Watched, argv: Argv) -> dict[bytes, KeyRow | None]:
-    """The row of every key that the command may name. Any of its words may be a key."""
+def _named_rows(server: ObservedServer, argv: Argv) -> dict[bytes, KeyRow | None]:
+    """The row of every key that the command may name. Any of its arguments may be a key."""
     keys = server.store._system if argv[0] == b"SYSTEM" else server.store.keys
     return {word: keys.row(word) for word in argv[1:]}
 
@@ -149,7 +149,7 @@ def is_majority(names: Iterable[MemberId], membership: Membership) -> bool:
 
 
 class Invariants:
-    """The history of the whole cluster since it was founded."""
+    """The history of the whole cluster since its bootstrap."""
 
     def __init__(
         self,
@@ -178,7 +178,7 @@ class Invariants:
         # By the id of a transfer: the entries that have led to the state which is sent.
         self._sent: dict[int, tuple[Entry, ...]] = {}
         self._hashes: dict[int, int] = {}  # of the state after each entry
-        self._parts: dict[int, list[bytes]] = {}  # of long commands, in the same
+        self._chunks: dict[int, list[bytes]] = {}  # of long commands, in the same
         self._revisions: dict[Place, int] = {}  # of the state after each command
         # By revision: which cluster made it, and with which command. Lost clusters count too.
         self._life: int = 0 if before is None else before._life + 1
@@ -195,7 +195,7 @@ class Invariants:
 
     # ---- After each step of a server -----------------------------------------------------------
 
-    def observe(self, server: Watched) -> None:
+    def observe(self, server: ObservedServer) -> None:
         """Compare the server with what it was before this step."""
         core = server.core
         core.check_invariants()  # what a server can see of itself
@@ -213,11 +213,11 @@ class Invariants:
         self._follow_start(server)
         server.term, server.role = core.term, core.role
 
-    def _follow_vote(self, server: Watched) -> None:
+    def _follow_vote(self, server: ObservedServer) -> None:
         core, ticks = server.core, server.ticks
         stands = core.role is Role.PRE_CANDIDATE and server.role is Role.FOLLOWER
         waited_ticks = ticks - server.voted_at_ticks
-        config, asks_all = core.config, core._needs_all
+        config, asks_all = core.config, core._needs_unanimous
         if stands and not server.has_evidence and not asks_all:
             self._timeouts_ticks.append(core._timer.timeout_ticks)
         if stands and server.voted_at_ticks and not server.has_evidence:
@@ -228,7 +228,7 @@ class Invariants:
         if core.voted_for not in (None, server.name) and server.vote != (core.term, core.voted_for):
             server.vote, server.voted_at_ticks = (core.term, core.voted_for), ticks
 
-    def _follow_start(self, server: Watched) -> None:
+    def _follow_start(self, server: ObservedServer) -> None:
         """A server that has forgotten a leader by its restart must not end that leadership."""
         core = server.core
         server.has_heard_leader |= core.leader_id not in (None, server.name)
@@ -250,7 +250,7 @@ class Invariants:
         is_random = len(set(self._timeouts_ticks)) > 1
         self.require(is_random or not are_many, "paper 5.2: election timeouts are not random")
 
-    def _follow_log(self, server: Watched) -> None:
+    def _follow_log(self, server: ObservedServer) -> None:
         core, log = server.core, server.log
         cut = core.truncated_count - server.truncated_count
         if cut:
@@ -274,12 +274,12 @@ class Invariants:
             middle = log[(core.log.first_index + len(log) - 1) // 2]
             self.require(core.log.term_at(middle.index) == middle.term, "term_at is wrong")
 
-    def _check_membership(self, server: Watched) -> None:
+    def _check_membership(self, server: ObservedServer) -> None:
         _, last = server.membership_at(len(server.log))
         is_same = server.core.membership == last
         self.require(is_same, f"thesis 4.1: {server.name} has not the membership of its log")
 
-    def _learn(self, server: Watched, entry: Entry) -> None:
+    def _learn(self, server: ObservedServer, entry: Entry) -> None:
         before = server.log[-1].term if server.log else 0
         self.require(before <= entry.term <= server.core.term, "terms in a log decrease")
         key = (entry.index, entry.term)
@@ -290,7 +290,7 @@ class Invariants:
         led = server.core.role is Role.LEADER and server.core.term == entry.term
         if led and server.core.is_witness:
             self.require(entry.kind is EntryKind.NOOP, f"the witness {server.name} takes a write")
-        if led and entry.kind in (EntryKind.COMMAND, EntryKind.PART):
+        if led and entry.kind in (EntryKind.COMMAND, EntryKind.CHUNK):
             self._cluster.ledger.on_proposed(entry.data)
         if entry.kind is EntryKind.MEMBERSHIP and led:
             commit = server.core.log.commit_index
@@ -299,7 +299,7 @@ class Invariants:
             self.require(own, "thesis 4.1: membership changed before an own entry was committed")
             self.require(not pending, "thesis 4.1: two changes of membership under way")
 
-    def _observe_leader(self, server: Watched) -> None:
+    def _observe_leader(self, server: ObservedServer) -> None:
         core = server.core
         if server.role is not Role.LEADER or server.term != core.term:
             first = self._leader_of.setdefault(core.term, server.name)
@@ -329,7 +329,7 @@ class Invariants:
                 progress.acked_round <= core.leadership.round, "thesis 6.4: an answer from before"
             )
 
-    def _follow_commit(self, server: Watched) -> None:
+    def _follow_commit(self, server: ObservedServer) -> None:
         core = server.core
         before, server.commit_index = server.commit_index, core.log.commit_index
         self.require(core.log.commit_index >= before, f"{server.name}'s commit index went back")
@@ -357,7 +357,7 @@ class Invariants:
                     f"{server.name} commits {describe_entry(entry)}, others {others}"
                 )
 
-    def _commit_first(self, server: Watched, entry: Entry) -> None:
+    def _commit_first(self, server: ObservedServer, entry: Entry) -> None:
         term = server.core.term
         self.committed.append(entry)
         if entry.kind is EntryKind.MEMBERSHIP:
@@ -377,8 +377,8 @@ class Invariants:
 
     # ---- What goes in and out ------------------------------------------------------------------
 
-    def before_step(self, server: Watched, message: Message) -> None:
-        """A server is about to take in a message. Note what is needed to judge its answer."""
+    def before_step(self, server: ObservedServer, message: Message) -> None:
+        """A server is about to receive a message. Record what is needed to check its reply."""
         if isinstance(message, TimeoutNow):
             server.has_heard_leader = True  # that one wants it to stand
             self.require(not server.core.is_witness, "the leadership is handed to a witness")
@@ -388,7 +388,7 @@ class Invariants:
                 key = (message.sender, server.name, message.term, message.pre_vote)
                 self._grantable[key] += 1
 
-    def on_send(self, server: Watched, message: Message) -> None:
+    def on_send(self, server: ObservedServer, message: Message) -> None:
         """A message leaves, so what it promises must be on disk at this moment."""
         if isinstance(message, HashReport | Proposal | ProposalReply):
             return  # it promises nothing
@@ -422,7 +422,7 @@ class Invariants:
                 if not message.pre_vote:
                     self._on_vote(server, message.term, message.to)
 
-    def _on_vote(self, server: Watched, term: int, candidate: MemberId) -> None:
+    def _on_vote(self, server: ObservedServer, term: int, candidate: MemberId) -> None:
         saved = server.disk.hard_state
         # Once the term is over, the vote can't be given again, so the disk may have forgotten it.
         self.require(
@@ -432,7 +432,7 @@ class Invariants:
         first = self._vote_of.setdefault((server.name, term), candidate)
         self.require(first == candidate, f"{server.name} votes for {first} and {candidate}")
 
-    def _on_acknowledge(self, server: Watched, message: AppendReply) -> None:
+    def _on_acknowledge(self, server: ObservedServer, message: AppendReply) -> None:
         if server.disk.hard_state.term > message.term:
             return  # a later leader may have replaced these entries
         count, disk = message.match_index, server.disk
@@ -447,7 +447,7 @@ class Invariants:
                 f"what {server.name} acknowledges is not the leader's log",
             )
 
-    def on_proposed(self, server: Watched, payload: bytes) -> None:
+    def on_proposed(self, server: ObservedServer, payload: bytes) -> None:
         """A leader has appended commands of clients."""
         # It has applied this level, so that the log tells it before this entry.
         level = server.store.agreement.level
@@ -456,13 +456,13 @@ class Invariants:
             f"{server.name} proposes an entry of format {payload[0]} at level {level}",
         )
 
-    def on_start(self, server: Watched) -> None:
+    def on_start(self, server: ObservedServer) -> None:
         """A server has loaded its state."""
         server.began = self._cluster.now
         if server.applied_index and not server.core.is_witness:
             self._compare_hash(server, server.applied_index, server.store.state_hash)
 
-    def before_apply(self, server: Watched, entry: Entry) -> None:
+    def before_apply(self, server: ObservedServer, entry: Entry) -> None:
         """An entry is about to reach a state machine."""
         text = f"{server.name} applies {entry.index}"
         self.require(entry.index == server.applied_index + 1, f"{text} out of order")
@@ -470,12 +470,12 @@ class Invariants:
         self.require(is_same, f"{text}, which is not what was committed")
         self.require(entry.index <= server.core.log.commit_index, f"{text} before it is committed")
 
-    def before_command(self, server: Watched, argv: Argv) -> None:
+    def before_command(self, server: ObservedServer, argv: Argv) -> None:
         """The state machine is about to do the next command of an entry."""
         server.revision = server.store.revision
         server.rows_before = _named_rows(server, argv)
 
-    def after_command(self, server: Watched, argv: Argv, result: Result) -> None:
+    def after_command(self, server: ObservedServer, argv: Argv, result: Result) -> None:
         """The command is done. Check its revision."""
         place, store, before = server.next_place, server.store, server.revision
         self.require(result[1] == store.revision, f"the result of {place} has another revision")
@@ -503,19 +503,19 @@ class Invariants:
             text = f"{b' '.join(argv)!r} at {place}, revision {before}"
             raise ViolationError(f"{text}, makes of {server.rows_before} {rows}")
 
-    def after_apply(self, server: Watched, entry: Entry) -> None:
+    def after_apply(self, server: ObservedServer, entry: Entry) -> None:
         """The state machine has applied the entry."""
         server.applied.append(entry)
         server.results = []
         self._compare_hash(server, entry.index, server.store.state_hash)
-        self._compare_parts(server, entry.index, server.store)
+        self._compare_chunks(server, entry.index, server.store)
 
-    def _compare_parts(self, server: Watched, index: int, store: KeyValueStore) -> None:
+    def _compare_chunks(self, server: ObservedServer, index: int, store: KeyValueStore) -> None:
         parts = sorted(store.parts.saved())
-        is_same = self._parts.setdefault(index, parts) == parts
+        is_same = self._chunks.setdefault(index, parts) == parts
         self.require(is_same, f"{server.name} has other parts of long commands at {index}")
 
-    def _compare_hash(self, server: Watched, index: int, state_hash: int) -> None:
+    def _compare_hash(self, server: ObservedServer, index: int, state_hash: int) -> None:
         known = self._hashes.setdefault(index, state_hash)
         self.require(
             known == state_hash,
@@ -524,7 +524,7 @@ class Invariants:
 
     # ---- States (paper section 7) --------------------------------------------------------------
 
-    def on_save(self, server: Watched, state: SimState) -> None:
+    def on_save(self, server: ObservedServer, state: SimState) -> None:
         """A state is about to be saved, the server's own or a received one."""
         index, term, membership, membership_index = state.snapshot
         self.require(
@@ -539,12 +539,12 @@ class Invariants:
         if not server.core.is_witness:
             self._check_rows(server, state)
 
-    def _check_rows(self, server: Watched, state: SimState) -> None:
+    def _check_rows(self, server: ObservedServer, state: SimState) -> None:
         """The saved rows must be those of the store at that index."""
         store = rows_of(state).load(state.snapshot.index)
         self._compare_hash(server, state.snapshot.index, rows_of(state).state_hash)
         self._compare_hash(server, state.snapshot.index, store.recompute_state_hash())
-        self._compare_parts(server, state.snapshot.index, store)
+        self._compare_chunks(server, state.snapshot.index, store)
         self._counts["states saved halfway through a long command"] += bool(store.parts.progress())
 
     def on_open(self, snapshot_id: int, state: SimState) -> None:
@@ -555,7 +555,7 @@ class Invariants:
         """The entries that have led to the state of this transfer."""
         return self._sent[snapshot_id]
 
-    def on_restore(self, server: Watched, state: SimState) -> None:
+    def on_restore(self, server: ObservedServer, state: SimState) -> None:
         """The core has just heard that a received state is in place."""
         index, *_ = state.snapshot
         had_it = server.log[index - 1 : index] == [state.entries[-1]]
@@ -592,7 +592,7 @@ class Invariants:
         """A client gets an answer that shows the state as it was at this index, or later."""
         self._served_index = max(self._served_index, index)
 
-    def on_lease_read(self, server: Watched) -> None:
+    def on_lease_read(self, server: ObservedServer) -> None:
         """A leader answers a read by its lease, without asking the others.
 
         The read may miss what the next leader has committed, as long as no client has seen that.

@@ -1,7 +1,7 @@
 """The effect of the log on the clients' requests, worked out beside the store under test.
 
-Clients are judged by it: an answer must name a command that the log has, what was refused must not
-be in the log, and a key must expire when its time is over, not before or long after.
+Clients are checked against it: an answer must name a command that the log has, what was refused
+must not be in the log, and a key must expire when its time is over, not before or long after.
 
 Used by ``tests/simulation/clients.py`` and ``tests/simulation/service.py``.
 """
@@ -20,7 +20,7 @@ from kvstore.errors import (
     SerialReusedError,
 )
 from kvstore.protocol.replies import RepeatedReply, Reply
-from kvstore.state.entry_payload import decode_payload, restamped
+from kvstore.state.entry_payload import decode_payload, with_timestamp
 from raft.core.entries import Entry
 from raft.core.ready import Role
 from tests.simulation.world import TICK_MS
@@ -62,10 +62,10 @@ class Ledger:
         # When each write was proposed, in true time, and how much cluster time had been lost by
         # then.
         self._proposed: dict[bytes, tuple[float, float]] = {}
-        self._written: set[bytes] = set()  # by callers, without their stamps
+        self._written: set[bytes] = set()  # by callers, without their timestamps
         self.joined: dict[int, Entry] = {}  # the long commands, by index
         self._next_place = applied_index + 1, 0  # of the server that is furthest
-        self._log_ms = rows.last_stamp_ms  # the latest stamp in the log
+        self._log_ms = rows.last_stamp_ms  # the latest timestamp in the log
         self._lifetimes: dict[bytes, list[Lifetime]] = {}  # of each key, in the log's order
 
     def on_proposed(self, payload: bytes) -> None:
@@ -73,15 +73,15 @@ class Ledger:
         self._proposed[payload] = self._cluster.now, self._cluster.clocks.lost_ms
 
     def on_written(self, payloads: Sequence[bytes]) -> None:
-        """A caller wants these in the log. They may travel in parts."""
-        self._written.update(restamped(payload, 0) for payload in payloads)
+        """A caller wants these in the log. They may travel in chunks."""
+        self._written.update(with_timestamp(payload, 0) for payload in payloads)
 
     def on_joined(self, end: Entry, joined: Entry) -> None:
-        """A server has made a command of the parts before this end."""
+        """A server has joined the chunks before this end into a command."""
         require, counts = self._cluster.invariants.require, self._cluster.counts
         counts["long commands joined"] += end.index not in self.joined
         require(self.joined.setdefault(end.index, joined) == joined, f"{end.index} is two commands")
-        require(restamped(joined.data, 0) in self._written, f"nobody wrote {joined}")
+        require(with_timestamp(joined.data, 0) in self._written, f"nobody wrote {joined}")
         if end.data in self._proposed:
             self._proposed[joined.data] = self._proposed[end.data]
 
@@ -91,20 +91,20 @@ class Ledger:
         if place < self._next_place:
             return
         self._next_place = place[0], place[1] + 1
-        words = argv
+        args = argv
         if not isinstance(reply, NOT_DONE):
-            self.commands.setdefault(server.store.moment.next_revision, []).append(words)
+            self.commands.setdefault(server.store.moment.next_revision, []).append(args)
             self._check_once(argv)
             self._cluster.pipelines.on_command(argv)
         if isinstance(reply, KVError | RepeatedReply):
-            words = []  # it did nothing, but its stamp counts
+            args = []  # it did nothing, but its timestamp counts
         revision = server.store.revision
-        if words[:1] == [b"CAS"] and (row := server.rows_before[words[1]]) is not None:
+        if args[:1] == [b"CAS"] and (row := server.rows_before[args[1]]) is not None:
             assert isinstance(row[3], bytes)
-            self.replaced[words[3].decode()] = row[3].decode()
-        self.done |= {word.decode(): revision for word in words if word.startswith(b"v")}
+            self.replaced[args[3].decode()] = row[3].decode()
+        self.done |= {word.decode(): revision for word in args if word.startswith(b"v")}
         self._log_ms = max(self._log_ms, decode_payload(entry.data)[0])
-        self._follow_lifetimes(place, entry, words, revision)
+        self._follow_lifetimes(place, entry, args, revision)
 
     def _check_once(self, argv: Argv) -> None:
         """A client gives each value to one request, and sends it again only if it was not done."""
@@ -116,8 +116,8 @@ class Ledger:
 
     # ---- Keys that expire ----
 
-    def _follow_lifetimes(self, place: Place, entry: Entry, words: Argv, revision: int) -> None:
-        match words:
+    def _follow_lifetimes(self, place: Place, entry: Entry, args: Argv, revision: int) -> None:
+        match args:
             case [b"SET", key, value, b"PX", ttl] if key.startswith(b"t"):
                 ttl_ms, proposed = int(ttl), self._proposed.get(entry.data, (0.0, 0.0))
                 deadline_ms = self._log_ms + ttl_ms
@@ -146,7 +146,7 @@ class Ledger:
         )
         # A follower answers as of the time when its leader did, which may be long ago.
         if reply is not None and server.core.role is Role.LEADER:
-            # A leader may have waited for a stamp in the log. Then it answers as of that time.
+            # A leader may have waited for a timestamp in the log. Then it answers as of that time.
             ago_ms = server.cluster_clock.now_ms() - now_ms
             self._check_duration(life, is_over=False, ago_ms=ago_ms)
 

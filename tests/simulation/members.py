@@ -31,7 +31,7 @@ class Members:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster = cluster
         self._admitted: set[MemberId] = set()  # newcomers that have heard that they are members
-        self.count = 0  # of the servers that came after the founders
+        self.count = 0  # of the servers that came after the initial members
         self.lost: set[MemberId] = (
             set()
         )  # members that have lost their disks, and are not removed yet
@@ -47,7 +47,7 @@ class Members:
         """Start another server, with an empty disk and an id of its own."""
         cluster = self._cluster
         there = cluster.disks.keys() - cluster.retired - self.lost
-        if cluster.weather is CALM or len(there) >= VOTERS_MAX:
+        if cluster.fault_rates is CALM or len(there) >= VOTERS_MAX:
             return
         name = self.next_name()
         stays_learner = cluster.chance(cluster.habits.stays_learner)
@@ -81,7 +81,7 @@ class Members:
         if name not in self._admitted and name not in cluster.retired:
             cluster.at(ASK_AGAIN_TICKS, self._join, newcomer)
 
-    def tell_if_removed(self, server: SimServer) -> bool:
+    def retire_if_removed(self, server: SimServer) -> bool:
         """Let a server that has known no leader for long ask whether it was removed; if so, it
         ends.
 
@@ -104,17 +104,17 @@ class Members:
     def _ask_to_join(self, leader: SimServer, newcomer: Member) -> None:
         core, name = leader.core, newcomer.member_id
         _, members = core.membership_at(core.log.commit_index)
-        is_new = core.membership.get(name) is None and self._has_room(leader)
+        is_new = core.membership.get(name) is None and self._can_add_member(leader)
         is_new &= not (newcomer.witness and core.membership.witness_id)
         if members.get(name) is not None:
             self._admitted.add(name)
         elif is_new and self._change(leader, partial(put_member, core, newcomer)):
             self._cluster.counts["joins"] += 1
-            self._cluster.say(f"{leader.name} adds {name} as a learner")
+            self._cluster.add_trace(f"{leader.name} adds {name} as a learner")
             self._cluster.faults.learner_added()
 
     @staticmethod
-    def _has_room(leader: SimServer) -> bool:
+    def _can_add_member(leader: SimServer) -> bool:
         return len(leader.core.membership.members) < VOTERS_MAX
 
     def mistype_address(self) -> None:
@@ -122,7 +122,7 @@ class Members:
         self.count += 1
         for leader in self._cluster.leaders()[:1]:
             nobody = member(f"nobody{self.count}", voter=False)
-            if self._has_room(leader) and self._change(
+            if self._can_add_member(leader) and self._change(
                 leader, partial(put_member, leader.core, nobody)
             ):
                 self._cluster.counts["addresses mistyped"] += 1
@@ -137,12 +137,12 @@ class Members:
         for leader in anyone if asks_anyone else cluster.leaders():
             core = leader.core
             name = cluster.rng.choice(core.membership.members).member_id
-            if self.lost or core.membership.objection_to_leaving(name):
+            if self.lost or core.membership.reason_not_to_remove(name):
                 continue
             if self._change(leader, partial(remove_member, core, name)):
                 cluster.counts["leader removes itself"] += name == leader.name
                 cluster.counts["removals"] += 1
-                cluster.say(f"{leader.name} removes {name}")
+                cluster.add_trace(f"{leader.name} removes {name}")
                 if cluster.chance(cluster.habits.is_replaced):
                     cluster.at(cluster.rng.uniform(0, 60), self.join_next)
 
@@ -164,7 +164,7 @@ class Members:
         server = cluster.servers.get(name)
         if server is not None:
             cluster.crash(server)
-        cluster.say(f"{name} has lost its disk")
+        cluster.add_trace(f"{name} has lost its disk")
         cluster.counts["disks lost"] += 1
         self.lost.add(name)
         self._remove_lost(name)
@@ -228,5 +228,5 @@ class Members:
         except RaftError:
             self._cluster.counts["change refused"] += 1
             return False
-        self._cluster.after(leader)
+        self._cluster.after_step(leader)
         return True

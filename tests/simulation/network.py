@@ -25,10 +25,10 @@ def both_ways(one: MemberId, others: Iterable[MemberId]) -> list[Link]:
 class Network:
     """Which links work."""
 
-    def __init__(self, world: World, on_mended: Callable[[MemberId], None]) -> None:
-        """``on_mended`` is called with each server of which a link works again."""
+    def __init__(self, world: World, on_restored: Callable[[MemberId], None]) -> None:
+        """``on_restored`` is called with each server of which a link works again."""
         self._world = world
-        self._on_mended = on_mended
+        self._on_mended = on_restored
         self._cuts: dict[Link, float] = {}  # until when
 
     def is_cut(self, sender: MemberId, to: MemberId) -> bool:
@@ -37,7 +37,7 @@ class Network:
 
     def heal(self) -> None:
         """Let all links work again."""
-        self._world.say("all links work")
+        self._world.add_trace("all links work")
         self._cuts.clear()
 
     def cut(self, links: Iterable[Link], ticks: float) -> None:
@@ -46,9 +46,9 @@ class Network:
         until = self._world.now + ticks
         for link in links:
             self._cuts[link] = max(until, self._cuts.get(link, 0))
-        self._world.at(ticks, self._mended, links)
+        self._world.at(ticks, self._end_cut, links)
 
-    def _mended(self, links: list[Link]) -> None:
+    def _end_cut(self, links: list[Link]) -> None:
         """The cut of these links is over. Some may still be cut for another reason."""
         mended = [link for link in links if not self.is_cut(*link) and self._cuts.pop(link, 0)]
         for name in dict.fromkeys(name for link in mended for name in link):
@@ -56,14 +56,14 @@ class Network:
 
     def isolate(self, name: MemberId, names: Iterable[MemberId], ticks: float) -> None:
         """Cut one server off from the others."""
-        self._note("one alone", [name], ticks)
+        self._trace_cut("one alone", [name], ticks)
         self.cut(both_ways(name, names), ticks)
 
     def silence(
         self, name: MemberId, others: Iterable[MemberId], ticks: float, *, is_deaf: bool
     ) -> None:
         """Let a server hear nobody, though the others hear it; or the other way round."""
-        self._note("deaf" if is_deaf else "mute", [name], ticks)
+        self._trace_cut("deaf" if is_deaf else "mute", [name], ticks)
         self.cut([(other, name) if is_deaf else (name, other) for other in others], ticks)
 
     # ---- Shapes ----
@@ -77,12 +77,12 @@ class Network:
         if len(names) > 1:
             self._world.rng.choice(shapes)(self._world.rng.sample(names, len(names)), ticks)
 
-    def _note(self, shape: str, names: Iterable[MemberId], ticks: float) -> None:
-        self._world.say(f"cut: {shape} {' '.join(names)}, for {ticks:.1f}")
+    def _trace_cut(self, shape: str, names: Iterable[MemberId], ticks: float) -> None:
+        self._world.add_trace(f"cut: {shape} {' '.join(names)}, for {ticks:.1f}")
         self._world.counts[f"cut: {shape}"] += 1
 
     def _one_way(self, names: list[MemberId], ticks: float) -> None:
-        self._note("one way", names[:2], ticks)
+        self._trace_cut("one way", names[:2], ticks)
         self.cut([(names[0], names[1])], ticks)
 
     def _deaf(self, names: list[MemberId], ticks: float) -> None:
@@ -92,33 +92,33 @@ class Network:
     def _split(self, names: list[MemberId], ticks: float) -> None:
         """Separate a minority from the majority."""
         left, right = names[: len(names) // 2], names[len(names) // 2 :]
-        self._note("split", left, ticks)
+        self._trace_cut("split", left, ticks)
         for name in left:
             self.cut(both_ways(name, right), ticks)
 
     def _chain(self, names: list[MemberId], ticks: float) -> None:
         """Let each server reach only the one before and the one after it."""
-        self._note("chain", names, ticks)
+        self._trace_cut("chain", names, ticks)
         for place, name in enumerate(names):
             self.cut(both_ways(name, names[place + 2 :]), ticks)
 
     def _ring(self, names: list[MemberId], ticks: float) -> None:
         """As a chain with its ends joined: of five servers, each reaches a different majority."""
-        self._note("ring", names, ticks)
+        self._trace_cut("ring", names, ticks)
         for place, name in enumerate(names):
             far = names[place + 2 : len(names) - (place == 0)]
             self.cut(both_ways(name, far), ticks)
 
     def _bridge(self, names: list[MemberId], ticks: float) -> None:
         """Separate two halves that only the first server reaches."""
-        self._note("bridge", names[:1], ticks)
+        self._trace_cut("bridge", names[:1], ticks)
         middle = len(names) // 2 + 1
         for name in names[1:middle]:
             self.cut(both_ways(name, names[middle:]), ticks)
 
     def _swizzle(self, names: list[MemberId], ticks: float) -> None:
         """Cut servers off one after another, and let them come back in another order."""
-        self._note("swizzle", names, ticks)
+        self._trace_cut("swizzle", names, ticks)
         world = self._world
         for name in names[: world.rng.randint(1, len(names))]:
             cut_after, mended_after = world.rng.uniform(0, ticks / 2), world.rng.uniform(0.5, 1)
@@ -126,5 +126,5 @@ class Network:
             world.at(cut_after, self._cut_later, both_ways(name, names), span)
 
     def _cut_later(self, links: list[Link], ticks: float) -> None:
-        if self._world.weather is not CALM:
+        if self._world.fault_rates is not CALM:
             self.cut(links, ticks)

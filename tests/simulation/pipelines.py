@@ -16,12 +16,12 @@ from typing import TYPE_CHECKING
 
 from kvstore.protocol.replies import Argv
 from raft.core.errors import OutcomeUnknownError, RaftError
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer
 
-RUN_MAX = 3  # writes at a time
+BATCH_MAX = 3  # writes at a time
 LONG_DIGITS = 40, 120  # of a long write's number, with zeros before it
 
 
@@ -52,13 +52,13 @@ class Pipeline:
             self._connection, self._last = next(cluster.numbers), 0
         if cluster.sleeps(server, self._write):
             return
-        first, self._last = self._last + 1, self._last + cluster.rng.randint(1, RUN_MAX)
+        first, self._last = self._last + 1, self._last + cluster.rng.randint(1, BATCH_MAX)
         run = range(first, self._last + 1)
         commands = [b"SET p%d %0*d" % (self._connection, self._digits(), n) for n in run]
         self.waits = True
         connection = self._connection
 
-        def end(pending: Pending) -> None:
+        def end(pending: PendingRequest) -> None:
             assert self.waits, "a second answer"
             self.waits = False
             if pending.error is None:
@@ -76,7 +76,7 @@ class Pipeline:
             self.waits = False
             self._pipelines.on_answer(connection, run, error)
             self.think()
-        cluster.after(server)
+        cluster.after_step(server)
 
     def _digits(self) -> int:
         cluster = self._cluster

@@ -1,5 +1,5 @@
-"""Programs of other versions, so that a simulated cluster can be upgraded: the next one, and an
-older one.
+"""Other versions of the server, so that a simulated cluster can be upgraded: the next one, and
+older ones.
 
 The level of a program says which commands it understands.
 
@@ -23,13 +23,13 @@ import kvstore.commands.registry
 import kvstore.state.internal_entries
 import kvstore.state.store
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.protocol.command_spec import ONE, Command
+from kvstore.protocol.command_spec import ONE_KEY, CommandSpec
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import PROGRAM
-from raft.core.messages import FIRST_PROGRAM, Program
+from raft.core.messages import FIRST_VERSION, PeerVersion
 from tests.support.program import ROOT
 
-NEXT: Final = Program(PROGRAM.level + 1, "next")
+NEXT: Final = PeerVersion(PROGRAM.level + 1, "next")
 # The modules that are copied, in the order in which they import each other.
 _MODULES: Final = (
     *("kvstore.version", "kvstore.commands.registry", "kvstore.commands.dispatch"),
@@ -42,7 +42,7 @@ class SimProgram:
 
     def __init__(
         self,
-        program: Program,
+        program: PeerVersion,
         commands: ModuleType,
         functions: ModuleType,
         store: ModuleType,
@@ -61,7 +61,7 @@ def program_of(level: int) -> SimProgram:
     """The program of this level."""
     if level == PROGRAM.level:
         return SimProgram(PROGRAM, *(sys.modules[name] for name in _MODULES[1:]))
-    program = NEXT if level == NEXT.level else FIRST_PROGRAM._replace(level=level, protocol=level)
+    program = NEXT if level == NEXT.level else FIRST_VERSION._replace(level=level, protocol=level)
     copies = {name: ModuleType(name) for name in _MODULES}
     originals = {name: sys.modules[name] for name in _MODULES}
     sys.modules.update(copies)
@@ -74,18 +74,20 @@ def program_of(level: int) -> SimProgram:
     finally:
         sys.modules.update(originals)
     if level == NEXT.level:
-        _teach(*(copies[name] for name in _MODULES[1:3]))
+        _add_prepend_command(*(copies[name] for name in _MODULES[1:3]))
     return SimProgram(program, *(copies[name] for name in _MODULES[1:]))
 
 
-def _teach(commands: Any, functions: Any) -> None:
+def _add_prepend_command(commands: Any, functions: Any) -> None:
     """Add ``PREPEND key value``."""
-    row = Command("string", "PREPEND key value", 3, "write", ONE, "next", "", level=NEXT.level)
+    row = CommandSpec(
+        "string", "PREPEND key value", 3, "write", ONE_KEY, "next", "", level=NEXT.level
+    )
     commands.REQUESTS[b"PREPEND"] = row
     functions.ENTRIES[b"PREPEND"] = functions.PARTS[b"PREPEND"] = row.arity, _prepend
 
 
 def _prepend(keys: Keyspace, argv: Argv) -> Reply:
-    value = argv[2] + keys.whole(keys.get(argv[1]) or b"")
+    value = argv[2] + keys.string_bytes(keys.get(argv[1]) or b"")
     keys.put(argv[1], value)
     return len(value)

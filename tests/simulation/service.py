@@ -19,15 +19,20 @@ from typing import TYPE_CHECKING
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Reply
-from kvstore.state.entry_payload import decode_payload, enclosed, encode_batches, encode_payload
+from kvstore.state.entry_payload import (
+    decode_payload,
+    encode_batches,
+    encode_payload,
+    split_envelope,
+)
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import Result
 from raft.core.entries import Entry
 from raft.core.errors import BusyError, NoLeaderError, OutcomeUnknownError, RaftError
 from raft.core.membership import MemberId
-from raft.core.messages import ReadIndexReply, ReadIndexRequest, Room
+from raft.core.messages import DiskSpace, ReadIndexReply, ReadIndexRequest
 from raft.core.ready import Role
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 from tests.support.states import read_one
 
 if TYPE_CHECKING:
@@ -43,7 +48,7 @@ class Request:
     client: Client | None  # None: nobody waits for the answer
     attempt: int
     argv: Sequence[bytes]
-    may_follow: bool = False  # any server may answer it, whoever leads
+    forward_to_leader: bool = False  # any server may answer it, whoever leads
     question: ReadIndexRequest | None = None  # it stands for the reads of a follower
     term: int = 0  # of the leadership that took it on
     read_index: int = 0
@@ -52,7 +57,7 @@ class Request:
 
 
 @dataclass(slots=True)
-class Desk:
+class PendingRequests:
     """The requests that a server has not answered yet."""
 
     gathered: list[Request] = field(default_factory=list)  # writes to be proposed together
@@ -65,7 +70,7 @@ class Desk:
     stamps: dict[int, Request] = field(default_factory=dict)
 
     def take_all(self) -> list[Request]:
-        """Empty the desk, but for the writes that are not proposed yet."""
+        """Take all requests, but for the writes that are not proposed yet."""
         reads = [*self.reads.values(), *(request for _, request in self.reads_at)]
         requests = [*chain.from_iterable(self.writes.values()), *reads, *self.stamps.values()]
         for waiting in (self.writes, self.reads, self.reads_at, self.stamps):
@@ -94,15 +99,15 @@ class Service:
         if server is None:
             self._refuse(request, None)
         elif not cluster.sleeps(server, self.serve, name, request):
-            if server.audit.trouble or server.core.is_witness:
+            if server.audit.halt_reason or server.core.is_witness:
                 self._counts["a witness was asked"] += server.core.is_witness
                 self._refuse(request, server.core.serving_id if server.core.is_witness else None)
                 return
             try:
-                self._take_on(server, request)
+                self._accept(server, request)
             except RaftError as error:
                 self._refuse_all(server, [request], error)
-            cluster.after(server)
+            cluster.after_step(server)
 
     def _refuse_all(self, server: SimServer, requests: Sequence[Request], error: RaftError) -> None:
         """Nothing of these was done."""
@@ -111,25 +116,25 @@ class Service:
             self._counts[str(error) if leads else "another than the leader was asked"] += 1
             self._refuse(request, server.name if leads else server.core.serving_id)
 
-    def _take_on(self, server: SimServer, request: Request) -> None:
+    def _accept(self, server: SimServer, request: Request) -> None:
         request.term = server.core.term
-        request.may_follow &= server.program.level > 1
-        if request.argv[0] == b"GETS" and request.may_follow:
+        request.forward_to_leader &= server.program.level > 1
+        if request.argv[0] == b"GETS" and request.forward_to_leader:
             self._read_anywhere(server, request)
         elif request.argv[0] == b"GETS":
             self._wait_for_old_lease(server)
             self._begin_read(server, request)
         elif not self._is_understood_by_all(server, request.argv):
             if request.client is not None:
-                self._tell(request.client.on_mistake, request.attempt)
-        elif request.may_follow and server.callers.may_write:
+                self._notify(request.client.on_mistake, request.attempt)
+        elif request.forward_to_leader and server.callers.may_write:
             server.callers.write([request.argv], partial(self._end_plain, server, request))
         else:
             server.desk.gathered.append(request)
             if len(server.desk.gathered) == 1:
                 self._cluster.at(self._cluster.gather_ticks, self._propose_gathered, server)
 
-    def _end_plain(self, server: SimServer, request: Request, pending: Pending) -> None:
+    def _end_plain(self, server: SimServer, request: Request, pending: PendingRequest) -> None:
         """It is known what has become of a plain client's write."""
         if pending.error is None:
             ((index, ((reply, revision),)),) = pending.results
@@ -140,7 +145,7 @@ class Service:
         elif not isinstance(pending.error, OutcomeUnknownError):
             self._refuse(request, server.core.serving_id)
         elif request.client is not None:
-            self._tell(request.client.on_silence, request.attempt)
+            self._notify(request.client.on_silence, request.attempt)
 
     @staticmethod
     def _wait_for_old_lease(server: SimServer) -> None:
@@ -174,21 +179,21 @@ class Service:
         if not server.up:
             for request in requests:
                 if request.client is not None:
-                    self._tell(request.client.on_silence, request.attempt)
+                    self._notify(request.client.on_silence, request.attempt)
             return
         try:
             self._wait_for_old_lease(server)
-            is_sure = server.program.level == 1 or server.cluster_clock.is_sure
+            is_sure = server.program.level == 1 or server.cluster_clock.is_synchronized
             if server.core.role is Role.LEADER and not is_sure:
                 raise NoLeaderError("writes before the time is known")
             self._propose(server, requests)
         except RaftError as error:
             self._refuse_all(server, requests, error)
-        self._cluster.after(server)
+        self._cluster.after_step(server)
 
     def _propose(self, server: SimServer, requests: Sequence[Request]) -> None:
         level = server.store.agreement.level
-        writes = [enclosed(self._with_id(request.argv, level)) for request in requests]
+        writes = [split_envelope(self._with_id(request.argv, level)) for request in requests]
         batches = encode_batches(server.cluster_clock.now_ms(), writes, level)
         payloads = [payload for payload, _ in batches]
         index, rest = server.core.propose(payloads), [*requests]
@@ -248,7 +253,7 @@ class Service:
 
     def _read(self, server: SimServer, request: Request) -> None:
         if request.question is not None:
-            self._tell_read_index(server, request, request.question)
+            self._send_read_index(server, request, request.question)
             return
         now_ms = server.cluster_clock.now_ms() if request.cluster_ms is None else request.cluster_ms
         if request.has_expired:
@@ -258,10 +263,10 @@ class Service:
         except ExpiredKeysError:
             request.has_expired = True
             try:
-                if request.may_follow:
+                if request.forward_to_leader:
                     self._read_anywhere(server, request)
                 else:
-                    self._stamp(server, request)
+                    self._propose_timestamp(server, request)
             except RaftError:
                 self._refuse(request, server.name)
             return
@@ -280,8 +285,8 @@ class Service:
             self._cluster.ledger.check_read(server, request.argv[1], reply, now_ms)
         self._answer(request, reply, 0)
 
-    def _stamp(self, server: SimServer, request: Request) -> None:
-        """Have the log say what time it is before this read goes on."""
+    def _propose_timestamp(self, server: SimServer, request: Request) -> None:
+        """Propose a timestamp to the log before this read goes on."""
         payload = encode_payload(server.cluster_clock.now_ms(), purge_request(()))
         server.desk.stamps[server.core.propose([payload])] = request
         self._counts["reads that need a stamp"] += 1
@@ -289,16 +294,18 @@ class Service:
     # ---- Reads on any server ----
 
     def _read_anywhere(self, server: SimServer, request: Request) -> None:
-        """Begin a read, or begin it anew, whoever leads."""
+        """Begin or restart a read, whoever leads."""
         token = next(self._cluster.numbers)
         self._cluster.invariants.on_read_asked(token, by_lease=self._cluster.reads_by_lease)
         end = partial(self._end_asking, server, request, token)
-        server.callers.read(end, needs_stamp=request.has_expired)
+        server.callers.read(end, needs_timestamp=request.has_expired)
 
-    def _end_asking(self, server: SimServer, request: Request, token: int, reader: Pending) -> None:
+    def _end_asking(
+        self, server: SimServer, request: Request, token: int, reader: PendingRequest
+    ) -> None:
         """The read may go on, unless there is another term by now."""
         if reader.error is None and reader.term == server.core.term:
-            self._cluster.invariants.on_read_given(token, reader.last)
+            self._cluster.invariants.on_read_given(token, reader.last_index)
             self._counts["reads on followers"] += reader.cluster_ms is not None
             request.cluster_ms = reader.cluster_ms
             self._read(server, request)
@@ -310,17 +317,17 @@ class Service:
         except RaftError:
             self._refuse(request, server.core.serving_id)
 
-    def on_question(self, server: SimServer, question: ReadIndexRequest) -> None:
+    def on_read_index_request(self, server: SimServer, question: ReadIndexRequest) -> None:
         """A follower asks what its reads have to see."""
         core = server.core
-        if question.term != core.term or not core.leads or server.audit.trouble:
+        if question.term != core.term or not core.is_serving_leader or server.audit.halt_reason:
             return
         request = Request(None, 0, (b"GETS", b""), question=question, term=core.term)
         try:
             self._wait_for_old_lease(server)
-            if question.needs_stamp:
-                if server.cluster_clock.is_sure:
-                    self._stamp(server, request)
+            if question.needs_timestamp:
+                if server.cluster_clock.is_synchronized:
+                    self._propose_timestamp(server, request)
             elif core.committed_in_own_term and core.membership.has_quorum(
                 (server.name, question.sender)
             ):
@@ -331,7 +338,7 @@ class Service:
         except RaftError:
             self._counts["questions not answered"] += 1
 
-    def _tell_read_index(
+    def _send_read_index(
         self, server: SimServer, request: Request, question: ReadIndexRequest
     ) -> None:
         ids = question.to, question.sender, question.term, question.number
@@ -339,44 +346,47 @@ class Service:
         self._cluster.send(server, ReadIndexReply(*ids, request.read_index, now_ms))
 
     def leadership_lost(self, server: SimServer) -> None:
-        """Tell all who wait: a write may have been done, a read was not."""
+        """Notify all who wait: a write may have been done, a read was not."""
         for request in server.desk.take_all():
             if request.client is None:
                 continue
             if request.argv[0] == b"GETS":
                 self._refuse(request, None)
             else:
-                self._tell(request.client.on_silence, request.attempt)
+                self._notify(request.client.on_silence, request.attempt)
 
     def _answer(
         self, request: Request, reply: Reply, revision: int, place: Place | None = None
     ) -> None:
         if request.client is not None:
-            self._tell(request.client.on_answer, request.attempt, reply, revision, place)
+            self._notify(request.client.on_answer, request.attempt, reply, revision, place)
 
     def _refuse(self, request: Request, leader: MemberId | None) -> None:
         if request.client is not None:
-            self._tell(request.client.on_refusal, request.attempt, leader)
+            self._notify(request.client.on_refusal, request.attempt, leader)
 
-    def _tell(self, hears: object, *args: object) -> None:
+    def _notify(self, callback: object, *args: object) -> None:
         cluster = self._cluster
-        if not cluster.chance(cluster.weather.drop):
-            cluster.at(cluster.delay(), hears, *args)  # type: ignore[arg-type]
+        if not cluster.chance(cluster.fault_rates.drop):
+            cluster.at(cluster.delay(), callback, *args)  # type: ignore[arg-type]
 
     # ---- What a primary does by itself ----
 
-    def do_upkeep(self, server: SimServer) -> None:
+    def cron(self, server: SimServer) -> None:
         """Propose what is due: the deletion of expired keys, a higher level, a better clock."""
         core = server.core
         most = (len(core.membership.voters) - 1) // 2
         self._cluster.invariants.require(
             0 <= core.failures_tolerated <= max(0, most)
-            and (core.role is not Role.LEADER or core.leadership.room(core.room) is Room.PLENTY),
+            and (
+                core.role is not Role.LEADER
+                or core.leadership.effective_disk_space(core.disk_space) is DiskSpace.PLENTY
+            ),
             f"{server.name} tolerates {core.failures_tolerated} of {most}, or says a disk is full",
         )
-        if not core.leads:
+        if not core.is_serving_leader:
             return
-        if payloads := server.program.upkeep.due_payloads(server, server.store):
+        if payloads := server.program.upkeep.cron_payloads(server, server.store):
             try:
                 core.propose(payloads)
                 for payload in payloads:

@@ -66,7 +66,7 @@ def run(
     history = History(seed, trace)
     replay = f"replay: python -m tests.simulation --seed {seed} --steps {steps}"
     try:
-        with small_blocks(), patch.object(chunks, "BEGUN_BYTES_MAX", BEGUN_BYTES_MAX):
+        with small_blocks(), patch.object(chunks, "INCOMPLETE_BYTES_MAX", BEGUN_BYTES_MAX):
             happened = history.run(steps)
     except Exception as error:  # whatever a node would die of
         raise ViolationError(

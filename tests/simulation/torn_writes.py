@@ -1,7 +1,8 @@
 """The remains of a write to the log after a power cut.
 
-The bytes are those that ``raft/storage/wal.py`` would write. Chance tears them, and then the log's own
-reader looks at them, as it does after a real crash. So nothing here knows what a record looks like.
+The bytes are those that ``raft/storage/wal.py`` would write. They are torn at random, and then the
+log's own reader reads them, as it does after a real crash. So nothing here knows what a record
+looks like.
 
 Used by ``tests/simulation/cluster.py``. ``tests/crash_points/power_loss.py`` does the same to real
 nodes.
@@ -24,7 +25,7 @@ from raft.storage.wal_format import (
     decode_payload,
     encode_record,
     record_start,
-    scan,
+    scan_records,
 )
 
 Written = tuple[HardState | None, Sequence[Entry]]
@@ -48,7 +49,7 @@ def is_torn(write: Written, rng: random.Random) -> bool:
         if rng.random() < 0.5:  # the write made the file longer, but the new length may be lost
             os.ftruncate(fd, rng.randint(start, end))
         try:
-            _, *found = scan(Path("torn"), fd, os.fstat(fd).st_size)
+            _, *found = scan_records(Path("torn"), fd, os.fstat(fd).st_size)
         except TornRecordError:
             return True
     if not found:

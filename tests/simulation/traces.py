@@ -9,7 +9,7 @@ from tests.raft.support import raft_servers
 
 
 def describe_command(data: bytes) -> str:
-    """The words of a payload, with its serial if it has one. Other bytes stay as they are."""
+    """The arguments of a payload, with its serial if it has one. Other bytes stay as they are."""
     try:
         _, writes = decode_payload(data)
     except ValueError:
@@ -20,7 +20,11 @@ def describe_command(data: bytes) -> str:
 def _describe_write(write: Write) -> str:
     envelope, argv = write
     text = "_".join(word.decode(errors="replace") for word in argv)
-    return f"{text}@{envelope.once[0]}#{envelope.once[1]}" if envelope.once else text
+    return (
+        f"{text}@{envelope.session_tag[0]}#{envelope.session_tag[1]}"
+        if envelope.session_tag
+        else text
+    )
 
 
 describe = partial(raft_servers.describe, describe_command=describe_command)

@@ -1,4 +1,4 @@
-"""States on their way from one simulated server to another, in chunks."""
+"""Snapshot transfers from one simulated server to another, in chunks."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Time, chance and weather of a simulated world.
+"""Time, randomness and fault rates of the simulation.
 
 Rule 1: every choice is drawn from the seed, so the same seed gives the same history, to the last
 byte.
@@ -20,8 +20,8 @@ from typing import NamedTuple
 TICK_MS = 100
 
 
-class Weather(NamedTuple):
-    """How bad the world is; by default it is calm. Chances are between 0 and 1, times in ticks."""
+class FaultRates(NamedTuple):
+    """How often faults happen; by default never. Probabilities are from 0 to 1, times in ticks."""
 
     drop: float = 0
     duplicate: float = 0
@@ -43,12 +43,12 @@ class Weather(NamedTuple):
     client_ticks: float = 2  # the mean time between an answer and a client's next request
 
 
-CALM = Weather()
+CALM = FaultRates()
 
 
-def storm(rng: random.Random) -> Weather:
-    """Draw the weather of a seed, in which some faults are frequent and some never happen."""
-    return Weather(
+def draw_fault_rates(rng: random.Random) -> FaultRates:
+    """Draw the fault rates of a seed, in which some faults are frequent and some never happen."""
+    return FaultRates(
         drop=rng.choice((0, 0.02, 0.1, 0.3)),
         duplicate=rng.choice((0, 0.05, 0.3)),
         quick_ticks=rng.choice(((0.3, 0.3), (0.05, 0.8))),
@@ -69,8 +69,8 @@ def storm(rng: random.Random) -> Weather:
     )
 
 
-class Habits(NamedTuple):
-    """The chances of things that may be done in more than one way, each of which is right."""
+class Tendencies(NamedTuple):
+    """The probabilities of choices that may be made in more than one way, each of which is right."""
 
     links_up: float  # a server hears of a new connection to a server that has started or is back
     # A link looks for entries by itself, without asking the core whether there are any.
@@ -89,9 +89,9 @@ class Habits(NamedTuple):
     keeps_place: float  # a long write lets no others pass
 
 
-def habits(rng: random.Random) -> Habits:
-    """Draw the habits of a seed."""
-    return Habits(
+def draw_tendencies(rng: random.Random) -> Tendencies:
+    """Draw the tendencies of a seed."""
+    return Tendencies(
         links_up=rng.choice((0, 0.5, 0.9)),
         looks=rng.choice((0, 0.1, 0.5)),
         commits_told=rng.choice((0, 0.9, 1)),
@@ -110,15 +110,15 @@ def habits(rng: random.Random) -> Habits:
 
 
 class World:
-    """The queue of events, and the only source of chance."""
+    """The queue of events, and the only source of randomness."""
 
     def __init__(self, seed: int, trace: Callable[[str], None] | None) -> None:
         self.rng = random.Random(seed)
         self.now = 0.0
         self.steps = 0
-        self.storm = storm(self.rng)
-        self.weather = self.storm  # or CALM
-        self.habits = habits(self.rng)
+        self.storm = draw_fault_rates(self.rng)
+        self.fault_rates = self.storm  # or CALM
+        self.habits = draw_tendencies(self.rng)
         self.is_over = False  # the last storm has ended: clients begin nothing new
         self.counts: Counter[str] = Counter()  # how often each kind of thing has happened
         self.numbers = count(1)  # for whoever needs a number that nobody else has
@@ -136,9 +136,9 @@ class World:
         heapq.heappush(self._queue, (time, next(self._order), action, args))
 
     def delay(self) -> float:
-        """Draw how long a message is under way."""
-        slow = self.chance(self.weather.slow)
-        span = (1, self.weather.slow_ticks) if slow else self.weather.quick_ticks
+        """Draw how long a message is in flight."""
+        slow = self.chance(self.fault_rates.slow)
+        span = (1, self.fault_rates.slow_ticks) if slow else self.fault_rates.quick_ticks
         return self.rng.uniform(*span)
 
     def run_until(self, end: float) -> None:
@@ -162,11 +162,11 @@ class World:
         """Draw how long it takes until the next of several events that are ``mean`` ticks apart."""
         return self.rng.expovariate(1 / mean)
 
-    def chance(self, chance: float) -> bool:
+    def chance(self, rng: float) -> bool:
         """Draw whether something with this chance happens."""
-        return chance > 0 and self.rng.random() < chance
+        return rng > 0 and self.rng.random() < rng
 
-    def say(self, what: str) -> None:
+    def add_trace(self, what: str) -> None:
         """Add a line to the trace."""
         if self._trace is not None:
             self._trace(f"{self.now:8.2f} {what}")

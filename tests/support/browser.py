@@ -14,7 +14,7 @@ import time
 from typing import Any, Final, Self
 
 CHROMIUM: Final = shutil.which("chromium")
-PATIENCE_S: Final = 60.0
+WAIT_TIMEOUT_S: Final = 60.0
 FLAGS: Final = ("--headless=new", "--no-sandbox", "--disable-gpu", "--remote-debugging-pipe")
 
 
@@ -52,7 +52,7 @@ class Browser:
 
     def __exit__(self, *error: object) -> None:
         self._commands.close()  # which ends the browser and its helpers
-        self._process.wait(PATIENCE_S)
+        self._process.wait(WAIT_TIMEOUT_S)
         self._answers.close()
         self._directory.cleanup()
 
@@ -97,8 +97,8 @@ class Browser:
         return found["result"].get("value")
 
     def wait_for(self, condition: str) -> None:
-        """Until an expression of JavaScript is true. Fails after PATIENCE_S."""
-        deadline = time.monotonic() + PATIENCE_S
+        """Until an expression of JavaScript is true. Fails after WAIT_TIMEOUT_S."""
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not self.run(f"Boolean({condition})"):
             text = self.run("document.body?.innerText")
             assert time.monotonic() < deadline, f"not in time: {condition}\n{text}"

@@ -28,16 +28,16 @@ import psutil
 
 from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
-from kvstore.manager.local_nodes import Node
+from kvstore.manager.local_nodes import LocalNode
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
-from tests.raft.support.waits import PATIENCE_S as PATIENCE_S
+from tests.raft.support.waits import WAIT_TIMEOUT_S as WAIT_TIMEOUT_S
 from tests.raft.support.waits import eventually as eventually
 
 T = TypeVar("T")
-# An object of the line language, as a test reads it.
+# A reply of the plain-text protocol, as a test reads it.
 Answer = dict[str, Any]
 
 ANSWER_S: Final = 30.0
@@ -49,7 +49,7 @@ SHORT_TIMERS: Final = ("--heartbeat-interval", "0.2", "--election-timeout", "1.0
 ENDLESS_TIMERS: Final = ("--heartbeat-interval", "0.2", "--election-timeout", "600-900")
 
 
-def _stands_still(pid: int) -> bool:
+def _is_suspended(pid: int) -> bool:
     """Whether each thread of a process has stopped: on a busy machine some work on for a moment."""
     try:
         stats = [file.read_text() for file in Path(f"/proc/{pid}/task").glob("*/stat")]
@@ -58,7 +58,7 @@ def _stands_still(pid: int) -> bool:
     return all(stat.rpartition(")")[2].split()[0] == "T" for stat in stats)
 
 
-# ---- Two languages, spoken by hand -------------------------------------------------------------
+# ---- Clients for both protocols ----------------------------------------------------------------
 
 
 class _Connection:
@@ -76,7 +76,7 @@ class _Connection:
 
 
 class LineConnection(_Connection):
-    """Speaks the line language, as a person with ``nc``."""
+    """Speaks the plain-text protocol, as a person with ``nc``."""
 
     def __init__(self, address: tuple[str, int], timeout_s: float = ANSWER_S) -> None:
         super().__init__(address, timeout_s)
@@ -173,7 +173,7 @@ class Process:
         """Wait until it has said ``text``."""
         eventually(lambda: text in self.output, f"it says {text!r}", explain=lambda: self.output)
 
-    def exit_status(self, within_s: float = PATIENCE_S) -> int:
+    def exit_status(self, within_s: float = WAIT_TIMEOUT_S) -> int:
         """Wait until it ends by itself; returns its exit status."""
         return self.popen.wait(within_s)
 
@@ -200,8 +200,8 @@ class Cluster:
             server_args,
             witness=witness,
             server_script=server_script,
-            start_timeout_s=PATIENCE_S,
-            stop_timeout_s=PATIENCE_S,
+            start_timeout_s=WAIT_TIMEOUT_S,
+            stop_timeout_s=WAIT_TIMEOUT_S,
         )
         self._suspended: set[str] = set()
 
@@ -264,7 +264,7 @@ class Cluster:
         for node_id in node_ids:
             process = self.process(node_id)
             assert process is not None
-            eventually(partial(_stands_still, process.pid), f"{node_id} stands still")
+            eventually(partial(_is_suspended, process.pid), f"{node_id} stands still")
 
     def resume(self, *node_ids: str) -> None:
         """SIGCONT."""
@@ -278,7 +278,7 @@ class Cluster:
     def node_ids(self) -> tuple[str, ...]:
         return tuple(node.node_id for node in self.manager.nodes)
 
-    def node(self, node_id: str) -> Node:
+    def node(self, node_id: str) -> LocalNode:
         return self.manager.node(node_id)
 
     def address(self, node_id: str) -> Address:
@@ -318,7 +318,7 @@ class Cluster:
         """All nodes but these."""
         return [node_id for node_id in self.node_ids if node_id not in node_ids]
 
-    def primary(self, among: Sequence[str] = (), within_s: float = PATIENCE_S) -> str:
+    def primary(self, among: Sequence[str] = (), within_s: float = WAIT_TIMEOUT_S) -> str:
         """Wait until one of ``among`` (default: any node) says that it is the primary, and answers a read."""
 
         def leads() -> str | None:
@@ -341,22 +341,24 @@ class Cluster:
         """All nodes but the primary."""
         return self.others(self.primary())
 
-    def in_step(self, node_ids: Sequence[str] = (), within_s: float = PATIENCE_S) -> Answer:
+    def await_in_sync(
+        self, node_ids: Sequence[str] = (), within_s: float = WAIT_TIMEOUT_S
+    ) -> Answer:
         """Wait until the nodes have applied the same index. Fails if their states differ then."""
 
-        def level() -> list[Answer] | None:
+        def caught_up() -> list[Answer] | None:
             seen = [self.status(node_id) for node_id in node_ids or self.node_ids]
             statuses = [status for status in seen if status is not None]
-            level = len({status["applied_index"] for status in statuses}) == 1
-            return statuses if level and len(statuses) == len(seen) else None
+            caught_up = len({status["applied_index"] for status in statuses}) == 1
+            return statuses if caught_up and len(statuses) == len(seen) else None
 
-        statuses = self.eventually(level, "all nodes have applied the same index", within_s)
+        statuses = self.eventually(caught_up, "all nodes have applied the same index", within_s)
         hashes = {s["node_id"]: s["state_hash"] for s in statuses if s["role"] != "WITNESS"}
         assert len(set(hashes.values())) == 1, f"equal index, but different states: {hashes}"
         return statuses[0]
 
     def eventually(
-        self, condition: Callable[[], T | None], what: str, within_s: float = PATIENCE_S
+        self, condition: Callable[[], T | None], what: str, within_s: float = WAIT_TIMEOUT_S
     ) -> T:
         """As the function of this name. A failure also shows the last lines of the nodes' logs."""
         return eventually(condition, what, within_s, self.describe)
@@ -371,7 +373,7 @@ class Cluster:
 
 
 class TermWatch:
-    """Asks every node for its STATUS again and again, and notes which node led in which term."""
+    """Polls every node's STATUS, and records which node led in which term."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -400,7 +402,7 @@ class TermWatch:
         return [f"term {term} had the primaries {sorted(seen)}" for term, seen in twice.items()]
 
     def await_primary(self) -> str:
-        """Wait until a primary and its term are noted; returns its name."""
+        """Wait until a primary and its term are recorded; returns its name."""
         node_id = self._cluster.primary()
         term = self._cluster.ask(node_id, "STATUS")["term"]
         self._cluster.eventually(lambda: term in self.primaries, f"term {term} is noted")

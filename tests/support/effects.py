@@ -1,16 +1,16 @@
-"""What replicas of Redis are sent for the entries of a store."""
+"""The commands that Redis replicas are sent for the entries of a store."""
 
 from __future__ import annotations
 
-from kvstore.data.engine.dirty_rows import Touched
-from kvstore.feeds.psync.command_rewrite import Effects
-from kvstore.protocol.fast_path import PlainSets
+from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.feeds.psync.command_rewrite import CommandRewriter
+from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.store import KeyValueStore
 
 
-class HeardEffects:
-    """Follows a store, and writes down the commands for replicas."""
+class RecordedEffects:
+    """Observes a store, and records the commands for replicas."""
 
     def __init__(self, store: KeyValueStore) -> None:
         self._database = 0  # that a replica has selected
@@ -19,21 +19,21 @@ class HeardEffects:
 
     def follow(self, store: KeyValueStore) -> None:
         """Go on with this store, which has the same state."""
-        self._effects = Effects(store)
-        store.follow([self])
+        self._effects = CommandRewriter(store)
+        store.set_observers([self])
 
     def take(self) -> list[Argv]:
         """The commands since the last call."""
         taken, self._heard = self._heard, []
         return taken
 
-    def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
+    def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         self._add(0, [*sets])
 
     def on_command(
-        self, index: int, database: int, argv: Argv, reply: Reply, touched: Touched
+        self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
-        self._add(database, self._effects.commands(database, argv, reply, touched))
+        self._add(database, self._effects.rewrite(database, argv, reply, touched))
 
     def _add(self, database: int, commands: list[Argv]) -> None:
         if commands and database != self._database:
@@ -44,8 +44,8 @@ class HeardEffects:
     def on_transaction(self, *, begins: bool) -> None:
         """Commands are written down one after the other."""
 
-    def on_other_state(self) -> None:
+    def on_state_replaced(self) -> None:
         """No state is replaced here."""
 
-    def applied(self, index: int) -> None:
+    def on_applied(self, index: int) -> None:
         """Whoever applies asks by ``take``."""

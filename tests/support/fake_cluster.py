@@ -20,8 +20,8 @@ from types import TracebackType
 from typing import Self
 
 from kvstore.client.calls import OPEN_SESSION
-from kvstore.commands.dispatch import check
-from kvstore.commands.registry import acting
+from kvstore.commands.dispatch import validate
+from kvstore.commands.registry import unwrap_session
 from kvstore.commands.request_parser import RequestParser
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import (
@@ -33,7 +33,7 @@ from kvstore.errors import (
 )
 from kvstore.protocol.replies import OK, RepeatedReply, Reply, SimpleString
 from kvstore.protocol.resp import encode_reply
-from kvstore.state.entry_payload import enclosed, encode_payload
+from kvstore.state.entry_payload import encode_payload, split_envelope
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
@@ -128,7 +128,7 @@ class FakeNode:
                         reply = SimpleString("QUEUED")
                     elif is_known:
                         argv, queue = (
-                            argv if queue is None else encode_exec(map(enclosed, queue)),
+                            argv if queue is None else encode_exec(map(split_envelope, queue)),
                             None,
                         )
                         reply = self._cluster.answer(self, argv)
@@ -196,7 +196,7 @@ class FakeCluster:
                 return NoPrimaryError()
             if node is not primary:
                 return NotPrimaryError(primary.node_id, *primary.advertised)
-            is_write_or_read = acting(argv)[0] != b"SESSION"
+            is_write_or_read = unwrap_session(argv)[0] != b"SESSION"
             fault = self.faults.popleft() if self.faults and is_write_or_read else None
             if fault is Fault.DROPPED or isinstance(fault, KVError):
                 return fault
@@ -212,10 +212,10 @@ class FakeCluster:
             self.done["EXEC"] += not any(isinstance(reply, RepeatedReply) for reply in replies)
             return replies
         try:
-            flags = check(argv).flags
+            flags = validate(argv).flags
         except KVError as error:
             return error
-        command = acting(argv)[0].decode().upper()
+        command = unwrap_session(argv)[0].decode().upper()
         if "write" in flags:
             if argv == OPEN_SESSION:
                 argv = [*argv, b"%d" % next(self._session_ids)]

@@ -1,6 +1,7 @@
-"""Data directories of members as a cluster has left them, for restores to a moment.
+"""Members' data directories as a cluster has left them, for point-in-time restores.
 
-Its history: three entries that every cluster begins with, and then ``SET k n`` as entry n, each second.
+Its history: three entries that every cluster begins with, and then ``SET k n`` as entry n, each
+second.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ MEMBERS: Final = tuple(Member(name, name, "h", 1, 2, voter=True) for name in "ab
 
 
 def second(number: int) -> int:
-    """The moment of the write ``SET k number``."""
+    """The timestamp of the write ``SET k number``."""
     return NOW + 1000 * number + AHEAD_MS
 
 
@@ -43,7 +44,7 @@ def command(index: int, line: str, number: int) -> Entry:
 
 
 def write_member(directory: Path, name: str, *parts: Sequence[Entry], cluster: str = "c") -> None:
-    """The data directory of a member. Between two parts its log began anew."""
+    """The data directory of a member. Between two parts its log was reset."""
     path = directory / name
     with closing(
         ReplicationLog(path, fsync=False, segment_bytes_max=400, keep_dropped=True)

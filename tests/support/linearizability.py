@@ -183,7 +183,7 @@ def _writes(operation: Operation) -> bool:
     return operation.kind is Kind.WRITE or (operation.kind is Kind.CAS and bool(operation.result))
 
 
-def _only_looks(operation: Operation) -> bool:
+def _is_read_only(operation: Operation) -> bool:
     if operation.kind is Kind.READ:
         return True
     return operation.is_known and operation.kind is not Kind.WRITE and not operation.result
@@ -275,7 +275,7 @@ def check_register(operations: Sequence[Operation], steps_max: int = STEPS_MAX) 
             # If this operation changed nothing, any order that goes on from here could also have it
             # here. So there is no need to try another one in its place, and the search goes back
             # further.
-            if not (told_nothing and _only_looks(event.operation)):
+            if not (told_nothing and _is_read_only(event.operation)):
                 break
         else:
             return Verdict(Outcome.VIOLATION, steps, longest[1])

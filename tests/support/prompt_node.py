@@ -31,11 +31,11 @@ from raft.core.errors import NoLeaderError, OutcomeUnknownError
 from raft.core.membership import Identity, Member, Membership, Snapshot
 from raft.core.ready import Role
 from raft.node import RaftNode
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 from raft.status import NodeStatus
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
-from tests.support.cluster import PATIENCE_S
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.states import write
 
 
@@ -71,14 +71,14 @@ class PromptNode(RaftNode):
             on_fatal=lambda error: None,
         )
         self.machine = machine
-        self.cluster_clock.lead(())
+        self.cluster_clock.become_authoritative(())
 
     @property
     def store(self) -> KeyValueStore:
         return self.machine.store
 
     def propose_later(
-        self, commands: Sequence[bytes], on_done: Callable[[Pending], None], **options: Any
+        self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
     ) -> None:
         if self.refusals:
             self.refusals -= 1
@@ -98,27 +98,27 @@ class PromptNode(RaftNode):
         else:
             pending.finish()
 
-    def _hang(self, pending: Pending) -> None:
+    def _hang(self, pending: PendingRequest) -> None:
         self.hangs.set()
         self.may_go_on.wait()
         pending.finish()
 
     def call_each_turn(self, call: Callable[[], float | None]) -> None:
 
-        def turn() -> float | None:
+        def iteration() -> float | None:
             while self._soon:
                 self._soon[0]()
-                self._soon.popleft()  # not before: it tells that a call is under way
+                self._soon.popleft()  # not before: it shows that a call is in progress
             return call()
 
-        self.loop.on_turn = turn
+        self.loop.on_iteration = iteration
         self.loop.start()
 
     def call_soon(self, call: Callable[[], object]) -> None:
         self._soon.append(call)
-        self.loop.turn_again()
+        self.loop.schedule_iteration()
 
-    def propose(self, commands: Sequence[bytes], **options: Any) -> Pending:
+    def propose(self, commands: Sequence[bytes], **options: Any) -> PendingRequest:
         if self.loses_leadership:
             self.entries += commands
             raise OutcomeUnknownError("leadership was lost")
@@ -127,17 +127,19 @@ class PromptNode(RaftNode):
         if self._soon:
             made = threading.Event()
             self.call_soon(made.set)
-            made.wait(PATIENCE_S)
+            made.wait(WAIT_TIMEOUT_S)
         if pending.error is not None:
             raise pending.error
         return pending
 
-    def _pending(self, last: int, on_done: Callable[[Pending], None] = lambda _: None) -> Pending:
-        pending = Pending(self._core.term, 0.0, on_done)
-        pending.last = last
+    def _pending(
+        self, last: int, on_done: Callable[[PendingRequest], None] = lambda _: None
+    ) -> PendingRequest:
+        pending = PendingRequest(self._core.term, 0.0, on_done)
+        pending.last_index = last
         return pending
 
-    def _apply(self, payloads: Sequence[bytes], pending: Pending) -> None:
+    def _apply(self, payloads: Sequence[bytes], pending: PendingRequest) -> None:
         with self._applying:
             self.entries += payloads
             for payload in payloads:
@@ -145,7 +147,7 @@ class PromptNode(RaftNode):
                 while not (results := self.machine.apply([entry])):
                     pass  # it took long, and goes on
                 pending.results += results
-            pending.commands, pending.last = payloads, self.store.applied_index
+            pending.commands, pending.last_index = payloads, self.store.applied_index
 
     def save_state(self) -> None:
         with self._applying:
@@ -154,10 +156,10 @@ class PromptNode(RaftNode):
 
     def read_later(
         self,
-        on_done: Callable[[Pending], None],
+        on_done: Callable[[PendingRequest], None],
         *,
-        may_follow: bool = False,
-        needs_stamp: bool = False,
+        forward_to_leader: bool = False,
+        needs_timestamp: bool = False,
     ) -> None:
         pending = self._pending(0, on_done)
         pending.error = self.read_errors.pop() if self.read_errors else None
@@ -166,9 +168,11 @@ class PromptNode(RaftNode):
     def wait_until_applied(self) -> int:
         return self._core.term
 
-    def read_barrier(self, *, may_follow: bool = False, needs_stamp: bool = False) -> Pending:
+    def read_barrier(
+        self, *, forward_to_leader: bool = False, needs_timestamp: bool = False
+    ) -> PendingRequest:
         """The store may be read at once."""
-        if needs_stamp:
+        if needs_timestamp:
             self.propose([encode_payload(self.stamp_ms(), purge_request(()))])
         return self._pending(0)
 
@@ -202,7 +206,7 @@ def serving(node: PromptNode, directory: Path, *flags: str) -> Iterator[TCPServe
         if settings.unix_socket is not None:
             server.open_unix_socket(settings.unix_socket)
         service = Service(settings, node, node.machine)
-        cluster_config.begin(service)
+        cluster_config.start(service)
         server.serve(service, failures.append)
         yield server
         server.close_clients()
@@ -216,8 +220,8 @@ def agree_on(store: KeyValueStore, level: int) -> None:
 
 
 def connect(server: TCPServer) -> socket.socket:
-    """A connection that has chosen RESP: its next requests may take the short way."""
-    client = socket.create_connection(server.socket.getsockname(), timeout=PATIENCE_S)
+    """A connection that has chosen RESP: its next requests may take the fast path."""
+    client = socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
     client.sendall(encode_request([b"PING"]))
     assert client.recv(100) == b"+PONG\r\n"
     return client
@@ -239,20 +243,20 @@ def blocked(server: TCPServer) -> int:
     return len({waiter for queue in queues for waiter in [*queue]})
 
 
-class Talk:
-    """A client that says lines and compares the bytes that come."""
+class RawClient:
+    """A client that sends lines and compares the bytes that it receives."""
 
     def __init__(self, server: TCPServer, protocol: int = 2) -> None:
         self.sock = connect(server)
         self.file = self.sock.makefile("rb")
         if protocol == 3:
-            self.say("HELLO 3")
+            self.send_lines("HELLO 3")
             self.sock.recv(1000)
 
-    def say(self, *lines: str) -> None:
+    def send_lines(self, *lines: str) -> None:
         self.sock.sendall(b"".join(encode_request(line.encode().split()) for line in lines))
 
-    def hears(self, wanted: str) -> None:
+    def expect(self, wanted: str) -> None:
         """The next bytes are these; a blank stands for CR LF."""
         data = wanted.replace(" ", "\r\n").encode() + b"\r\n"
         assert self.file.read(len(data)) == data

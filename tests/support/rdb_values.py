@@ -6,12 +6,12 @@ import math
 from typing import Final
 
 from kvstore.data.rdb.serialization import (
-    Content,
     ExpiringHashValue,
-    Group,
     HashValue,
     ListValue,
-    Pending,
+    RdbConsumerGroup,
+    RdbPendingEntry,
+    RdbValue,
     SetValue,
     SortedSetValue,
     StreamValue,
@@ -25,28 +25,28 @@ _SORTED_SET: Final = SortedSetValue([(b"c", -math.inf), (b"a", 1.5), (b"b", 2.0)
 
 def _stream(
     seen_ms: int, deleted_id_max: int, entries_added: int, entries_read: int | None
-) -> Content:
+) -> RdbValue:
     """One after XADD k 5-1 f v, XADD k 5-2 f w, XADD k 7-0 g 1 h 2, XDEL k 5-2, and a read of one."""
     first, last = 5 << 64 | 1, 7 << 64
-    pending = [Pending(first, seen_ms, 1, b"c")]
-    group = Group(b"g", first, entries_read, {b"c": seen_ms}, pending)
+    pending = [RdbPendingEntry(first, seen_ms, 1, b"c")]
+    group = RdbConsumerGroup(b"g", first, entries_read, {b"c": seen_ms}, pending)
     entries = [(first, [b"f", b"v"]), (last, [b"g", b"1", b"h", b"2"])]
     return StreamValue(entries, last, deleted_id_max, entries_added, [group])
 
 
-def _with_nacked() -> Content:
+def _with_nacked() -> RdbValue:
     """The same stream after another read, and XNACK k g FATAL IDS 1 7-0."""
     first, last = 5 << 64 | 1, 7 << 64
     entries = [(first, [b"f", b"v"]), (last, [b"g", b"1", b"h", b"2"])]
-    pending = [Pending(first, 1798063735920, 1, b"c"), Pending(last, 0, 2**62, b"")]
-    group = Group(b"g", last, 3, {b"c": 1798063735922, b"": 0}, pending)
+    pending = [RdbPendingEntry(first, 1798063735920, 1, b"c"), RdbPendingEntry(last, 0, 2**62, b"")]
+    group = RdbConsumerGroup(b"g", last, 3, {b"c": 1798063735922, b"": 0}, pending)
     return StreamValue(entries, last, 5 << 64 | 2, 3, [group])
 
 
 # By the number of the type. Redis 6.2 and 7.0 and Valkey 8.1 have written all from 11 on, and Redis 8.8 (1b).
 # Zipmaps are from the format's description, and the others put together by hand, as those of Redis 7.4 (18, 19),
 # 8.6 (1a, of which only the id of a producer is by hand) and 8.10 (1d, 1f).
-_WRITTEN: Final[dict[str, Content]] = {
+_WRITTEN: Final[dict[str, RdbValue]] = {
     "010201610162": ListValue([b"a", b"b"]),
     "0303016303312e350161ff0162fe": SortedSetValue(
         [(b"c", 1.5), (b"a", -math.inf), (b"b", math.inf)]

@@ -1,4 +1,4 @@
-"""Lets a program say in a sentence what is not installed. Import this before anything else."""
+"""Makes a program report a missing dependency in one sentence. Import this before anything else."""
 
 from __future__ import annotations
 

@@ -9,7 +9,7 @@ from tests.support.cluster import SHORT_TIMERS, Process, ask
 
 
 class SingleNode(Process):
-    """A server that is its own cluster, or waits for others if it founds none."""
+    """A server that is its own cluster, or waits for others if it bootstraps none."""
 
     def __init__(
         self, directory: Path, port: int, *flags: str, founds: bool = True, **more: Any

@@ -10,9 +10,9 @@ from typing import Any, Final
 from unittest.mock import patch
 
 from kvstore.data.engine import block_list, block_map, block_strings, blocks, collection, keyspace
-from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, Table
+from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
 from kvstore.data.stream import entries
-from kvstore.protocol.replies import Later, Reply
+from kvstore.protocol.replies import LazyReply, Reply
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_file import StateDb
@@ -37,7 +37,7 @@ _SIZED: Final = (
     entries,
 )
 
-# Index, stamp, hash, and the rows of both tables.
+# Index, timestamp, hash, and the rows of both tables.
 State = tuple[int, int, int, dict[tuple[int, bytes], KeyRow], dict[int, SessionRow]]
 
 
@@ -68,18 +68,18 @@ def read_one(
 ) -> Reply:
     """The reply to a read at this time."""
     results: list[Result] = []
-    store.read_run([argv], now_ms, results, stale=stale)
+    store.read_commands([argv], now_ms, results, stale=stale)
     return results[0][0]
 
 
 def read_made(store: KeyValueStore, argv: Sequence[bytes], now_ms: int) -> Reply:
-    """The same, if the reply is one that is made later as well."""
+    """Like ``read_one``, but also for a lazy reply."""
     reply = read_one(store, argv, now_ms)
-    return reply.make() if isinstance(reply, Later) else reply
+    return reply.make() if isinstance(reply, LazyReply) else reply
 
 
 def write_lines(store: KeyValueStore, *lines: str) -> None:
-    """The same for lines of words."""
+    """Like ``write``, for lines of arguments."""
     for line in lines:
         write(store, *line.encode().split())
 
@@ -125,7 +125,7 @@ def flush(store: KeyValueStore, db: StateDb) -> None:
     """Save all changes, undisturbed, in as many slices as there are rows."""
     header, begun = header_of(store), store.begin_flush()
     assert StateHeader.of(begun, TERM, MEMBERSHIP, header.membership_index) == header
-    db.save(header, begun.slices(nullcontext(), rows_max=1), begun.parts)
+    db.save(header, begun.slices(nullcontext(), rows_max=1), begun.chunks)
     store.end_flush(saved=True)
 
 
@@ -164,7 +164,7 @@ def snapshot(db: StateDb) -> bytes:
         return read_all(reader)
 
 
-def write_slice(part: Slice, table: dict[Any, Any]) -> None:
+def write_slice(part: RowBatch, table: dict[Any, Any]) -> None:
     """Write a slice to its table: keys by database and name, or sessions by id."""
 
     def place(key: object) -> object:
@@ -193,7 +193,7 @@ class Rows:
         self.keys: dict[tuple[int, bytes], KeyRow] = {}
         self.sessions: dict[int, SessionRow] = {}
 
-    def write(self, part: Slice) -> None:
+    def write(self, part: RowBatch) -> None:
         is_key = part.table == Table.KEY
         for row in part.rows:
             assert len(row) == (4 if is_key else 2)

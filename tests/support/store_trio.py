@@ -34,7 +34,7 @@ class StoreServer(BaseServer):
         """Write through this node; the index."""
         done = self.node.propose([command("SET", key, value)])
         assert [reply for results in done.results for reply, _ in results] == ["OK"]
-        return done.last
+        return done.last_index
 
     def holds(self, key: str) -> Reply:
         """The content of its store, as it stands."""

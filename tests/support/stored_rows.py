@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from types import MappingProxyType
 from typing import NamedTuple
 
-from kvstore.data.engine.dirty_rows import KeyRow, SessionRow, Slice, Table
-from kvstore.state.store import LEVEL_1, Agreement, Flush, KeyValueStore
+from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
+from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
 from tests.raft.support.raft_servers import SimState
 from tests.support.states import by_database, write_slice
 
@@ -20,18 +20,18 @@ class StoredRows(NamedTuple):
     state_hash: int = 0
     keys: Mapping[tuple[int, bytes], KeyRow] = MappingProxyType({})
     sessions: Mapping[int, SessionRow] = MappingProxyType({})
-    agreement: Agreement = LEVEL_1
+    agreement: ClusterLevel = LEVEL_1
     revision: int = 0
     parts: Sequence[bytes] = ()
 
-    def with_slices(self, flush: Flush, slices: Iterable[Slice]) -> StoredRows:
+    def with_slices(self, flush: Flush, slices: Iterable[RowBatch]) -> StoredRows:
         """These rows after this flush."""
         keys, sessions = dict(self.keys), dict(self.sessions)
         for part in slices:
             write_slice(part, keys if part.table == Table.KEY else sessions)
         agreed = flush.agreement, flush.revision
         return StoredRows(
-            flush.last_stamp_ms, flush.state_hash, keys, sessions, *agreed, flush.parts
+            flush.last_stamp_ms, flush.state_hash, keys, sessions, *agreed, flush.chunks
         )
 
     def load(
@@ -61,7 +61,7 @@ class StoredRows(NamedTuple):
             data.decode()
         )
         by_id = {row[0]: row for row in sessions}
-        agreed = Agreement(*agreement), revision
+        agreed = ClusterLevel(*agreement), revision
         return cls(last_stamp_ms, state_hash, keys, by_id, *agreed, parts)
 
 

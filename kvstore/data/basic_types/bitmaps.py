@@ -16,15 +16,15 @@ from kvstore.data.engine.block_strings import (
     require_length,
     save_string,
 )
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import options_of, parse_int, syntax_error
+from kvstore.protocol.arguments import iter_options, parse_int, syntax_error
 from kvstore.protocol.replies import Argv, Reply
 
-commands: Final = Commands("bitmap", level=4)
+commands: Final = CommandGroup("bitmap", level=4)
 
-_NO_OFFSET: Final = "bit offset is not an integer or out of range"
+_BAD_OFFSET: Final = "bit offset is not an integer or out of range"
 
 
 def parse_offset(text: bytes, bits: int = 1) -> int:
@@ -32,9 +32,9 @@ def parse_offset(text: bytes, bits: int = 1) -> int:
     try:
         offset = parse_int(text)
     except BadRequestError:
-        raise BadRequestError(_NO_OFFSET) from None
+        raise BadRequestError(_BAD_OFFSET) from None
     if not 0 <= offset <= 8 * VALUE_BYTES_MAX - bits:
-        raise BadRequestError(_NO_OFFSET)
+        raise BadRequestError(_BAD_OFFSET)
     return offset
 
 
@@ -49,7 +49,7 @@ def parse_getbit(argv: Argv) -> int:
 @commands.read("GETBIT key offset", "2.2.0 fast", parse_getbit)
 def getbit(keys: Keyspace, key: bytes, offset: int) -> Reply:
     """Returns one bit of a value. Bit 0 is the highest of the first byte."""
-    return _field(find_string(keys, key) or b"", offset, 1)
+    return _get_field(find_string(keys, key) or b"", offset, 1)
 
 
 def parse_setbit(argv: Argv) -> tuple[int, int]:
@@ -61,11 +61,11 @@ def parse_setbit(argv: Argv) -> tuple[int, int]:
 
 
 @commands.write("SETBIT key offset bit", "2.2.0", parse_setbit)
-def setbit(keys: Keyspace, key: bytes, asked: tuple[int, int]) -> Reply:
+def setbit(keys: Keyspace, key: bytes, parsed: tuple[int, int]) -> Reply:
     """Sets one bit of a value. Returns the old bit."""
-    offset, bit = asked
+    offset, bit = parsed
     value = edit_string(keys, key)
-    old_bit = _field(value, offset, 1)
+    old_bit = _get_field(value, offset, 1)
     _set_field(value, offset, 1, bit)
     _put_if_changed(keys, key, value)
     return old_bit
@@ -89,22 +89,22 @@ def _chunks(
     """Split a span of bits into chunks: (end position, bit count, the bits as an integer)."""
     for start in span[:: 8 * _CHUNK_BYTES]:
         stop = min(start + 8 * _CHUNK_BYTES, span.stop)
-        keys.blocks.require_few((stop - start) // (8 * _ELEMENT_BYTES))
-        yield stop, stop - start, _field(value, start, stop - start)
+        keys.blocks.charge_read((stop - start) // (8 * _ELEMENT_BYTES))
+        yield stop, stop - start, _get_field(value, start, stop - start)
 
 
-def _range(value: bytes | LongString, words: Sequence[bytes]) -> range:
+def _parse_bit_range(value: bytes | LongString, args: Sequence[bytes]) -> range:
     """The positions of the bits that ``start end BYTE|BIT`` stands for. Raises BadRequestError."""
-    if len(words) > 3:
+    if len(args) > 3:
         raise syntax_error()
-    start = parse_int(words[0]) if words else 0
-    end = parse_int(words[1]) if len(words) > 1 else -1
-    unit = words[2].upper() if len(words) > 2 else b"BYTE"
+    start = parse_int(args[0]) if args else 0
+    end = parse_int(args[1]) if len(args) > 1 else -1
+    unit = args[2].upper() if len(args) > 2 else b"BYTE"
     if unit not in {b"BYTE", b"BIT"}:
         raise syntax_error()
     bits = 8 if unit == b"BYTE" else 1
     length = len(value) * 8 // bits
-    start, end = (max(place + length if place < 0 else place, 0) for place in (start, end))
+    start, end = (max(index + length if index < 0 else index, 0) for index in (start, end))
     end = min(end, length - 1)
     return range(start * bits, (end + 1) * bits)
 
@@ -119,7 +119,9 @@ def bitcount(keys: Keyspace, key: bytes, words: Argv) -> Reply:
         raise syntax_error()
     if len(words) in (2, 3) and parse_int(words[1]) < parse_int(words[0]) < 0:
         return 0  # whatever the unit is, as in Redis
-    return sum(bits.bit_count() for _, _, bits in _chunks(keys, value, _range(value, words)))
+    return sum(
+        bits.bit_count() for _, _, bits in _chunks(keys, value, _parse_bit_range(value, words))
+    )
 
 
 def parse_bitpos(argv: Argv) -> int:
@@ -136,7 +138,7 @@ def bitpos(keys: Keyspace, key: bytes, argv: Argv, bit: int) -> Reply:
     value = find_string(keys, key)
     if value is None:
         return -1 if bit else 0
-    span = _range(value, argv[3:])
+    span = _parse_bit_range(value, argv[3:])
     if not span:
         return -1
     for stop, count, bits in _chunks(keys, value, span):
@@ -203,7 +205,7 @@ class _Operation(NamedTuple):
     amount: int = 0
     overflow: bytes = b"WRAP"  # or SAT or FAIL
 
-    def fitted(self, number: int) -> int | None:
+    def apply_overflow(self, number: int) -> int | None:
         """Apply the overflow policy to ``number``; None if it overflows under FAIL."""
         low = -(1 << (self.bits - 1)) if self.is_signed else 0
         high = low + (1 << self.bits) - 1
@@ -219,35 +221,37 @@ class _Operation(NamedTuple):
 
 def parse_bitfield(argv: Argv) -> Sequence[_Operation]:
     """The operations of BITFIELD or BITFIELD_RO; raises BadRequestError."""
-    operations = list(_operations(argv[2:]))
+    operations = list(_parse_operations(argv[2:]))
     if argv[0].upper() == b"BITFIELD_RO" and any(each.name != b"GET" for each in operations):
         raise BadRequestError("BITFIELD_RO only supports the GET subcommand")
     return operations
 
 
-_WIDTHS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
+_OPERAND_COUNTS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
 
 
-def _operations(words: Argv) -> Iterator[_Operation]:
+def _parse_operations(args: Argv) -> Iterator[_Operation]:
     overflow = b"WRAP"
-    for name, rest in options_of(words, _WIDTHS):
-        if len(rest) != _WIDTHS.get(name):
+    for name, rest in iter_options(args, _OPERAND_COUNTS):
+        if len(rest) != _OPERAND_COUNTS.get(name):
             raise syntax_error()
         if name == b"OVERFLOW":
             overflow = rest[0].upper()
             if overflow not in {b"WRAP", b"SAT", b"FAIL"}:
                 raise BadRequestError("Invalid OVERFLOW type specified")
         elif name == b"GET":
-            yield _Operation(name, *_place(*rest))
+            yield _Operation(name, *_parse_field(*rest))
         else:
-            yield _Operation(name, *_place(*rest[:2]), parse_int(rest[2]), overflow)
+            yield _Operation(name, *_parse_field(*rest[:2]), parse_int(rest[2]), overflow)
 
 
 def _only_reads(argv: Argv) -> bool:
-    return all(name not in (b"SET", b"INCRBY") for name, _ in options_of(argv[2:], _WIDTHS))
+    return all(
+        name not in (b"SET", b"INCRBY") for name, _ in iter_options(argv[2:], _OPERAND_COUNTS)
+    )
 
 
-def _place(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
+def _parse_field(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
     """Parse a field's type and offset into (is_signed, bits, offset)."""
     found = _TYPE.fullmatch(kind)
     if found is None or (bits := int(found[2])) > (64 if found[1] == b"i" else 63):
@@ -280,7 +284,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Re
     value.extend(bytes(max(0, max(ends, default=0) - len(value))))
     replies: list[Reply] = []
     for each in operations:
-        number = _field(value, each.offset, each.bits)
+        number = _get_field(value, each.offset, each.bits)
         if each.is_signed and number >> (each.bits - 1):
             number -= 1 << each.bits
         if each.name == b"GET":
@@ -288,7 +292,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Re
             continue
         # An unsigned field takes a negative number for one of 64 bits.
         amount = each.amount if each.is_signed else each.amount % (1 << 64)
-        new_number = each.fitted(amount if each.name == b"SET" else number + each.amount)
+        new_number = each.apply_overflow(amount if each.name == b"SET" else number + each.amount)
         if new_number is None:
             replies.append(None)
             continue
@@ -302,7 +306,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Re
 # ---- Bits of a string --------------------------------------------------------------------------
 
 
-def _field(value: bytes | bytearray | LongString, offset: int, bits: int) -> int:
+def _get_field(value: bytes | bytearray | LongString, offset: int, bits: int) -> int:
     """Read a bit field as an unsigned integer. The string is padded with zeros."""
     first, end = offset // 8, (offset + bits + 7) // 8
     number = int.from_bytes(value[first:end].ljust(end - first, b"\0"))

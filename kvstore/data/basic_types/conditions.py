@@ -28,17 +28,17 @@ class Condition(NamedTuple):
         if value is None:
             is_equal = False
         elif self.name in (b"IFEQ", b"IFNE"):
-            is_equal = keys.whole(value) == self.operand
+            is_equal = keys.string_bytes(value) == self.operand
         else:
-            data = keys.whole(value)
+            data = keys.string_bytes(value)
             if len(self.operand) != _DIGEST_CHARACTERS:
                 raise BadRequestError(
                     f"must be exactly {_DIGEST_CHARACTERS} hexadecimal characters"
                 )
-            is_equal = digest_of(data) == self.operand.lower()
+            is_equal = hex_digest(data) == self.operand.lower()
         return is_equal == self.name.endswith(b"EQ")
 
 
-def digest_of(data: bytes) -> bytes:
+def hex_digest(data: bytes) -> bytes:
     """The XXH3 hash of a string in hexadecimal, as DIGEST returns it."""
     return b"%016x" % xxh3_64(data)

@@ -8,13 +8,13 @@ from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.strings import add_decimals
 from kvstore.data.engine.block_map import BlockMap
-from kvstore.data.engine.command_declaration import Commands
-from kvstore.data.engine.execution_context import Deadline
+from kvstore.data.engine.command_declaration import CommandGroup
+from kvstore.data.engine.execution_context import ExpiryTime
 from kvstore.data.engine.expire_options import ExpireOptions
 from kvstore.data.engine.expiring_fields import ExpiringFields
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.rng import ranks_to_read
-from kvstore.data.engine.scan_options import check_cursor, parse_scan_options, scan_names
+from kvstore.data.engine.rng import random_ranks_for_read
+from kvstore.data.engine.scan_options import check_cursor, parse_scan_options, scan_collection
 from kvstore.data.engine.value_types import HASH
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
@@ -27,32 +27,32 @@ from kvstore.protocol.arguments import (
     invalid_expiry,
     is_infinite,
     parse_decimal,
-    parse_draw,
     parse_expiry,
     parse_int,
+    parse_random_count,
     printable,
     wrong_arity,
 )
 from kvstore.protocol.replies import OK, Argv, Pairs, Reply
 
-commands: Final = Commands("hash", level=6)
+commands: Final = CommandGroup("hash", level=6)
 
 Fields = BlockMap | ExpiringFields
 
 
-def find_fields(keys: Keyspace, key: bytes) -> Fields:
+def open_hash(keys: Keyspace, key: bytes) -> Fields:
     """The fields that a key holds; none if there is no such key. Raises WrongTypeError."""
-    return keys.open(key, HASH, _opened)
+    return keys.open(key, HASH, _from_parts)
 
 
-def _opened(keys: Keyspace, parts: Sequence[bytes]) -> Fields:
+def _from_parts(keys: Keyspace, parts: Sequence[bytes]) -> Fields:
     if len(parts) == 1:
         return BlockMap(keys.blocks, parts[0])
-    return ExpiringFields(keys.blocks, keys.moment, *parts)
+    return ExpiringFields(keys.blocks, keys.context, *parts)
 
 
 def _save(keys: Keyspace, key: bytes, fields: Fields, event: str) -> None:
-    kept = (HASH, (fields.part,)) if isinstance(fields, BlockMap) else fields.kept()
+    kept = (HASH, (fields.part,)) if isinstance(fields, BlockMap) else fields.to_parts()
     keys.update(key, *kept, event)
 
 
@@ -62,65 +62,65 @@ def _save(keys: Keyspace, key: bytes, fields: Fields, event: str) -> None:
 @commands.read("HGET key field", "2.0.0 fast")
 def hget(keys: Keyspace, key: bytes, field: bytes) -> Reply:
     """Returns the value of a field, or null."""
-    return find_fields(keys, key).get(field)
+    return open_hash(keys, key).get(field)
 
 
 @commands.read("HMGET key field [field ...]", "2.0.0 fast")
 def hmget(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Returns the values of several fields."""
-    return [*map(find_fields(keys, key).get, names)]
+    return [*map(open_hash(keys, key).get, names)]
 
 
 @commands.read("HGETALL key", "2.0.0 brief")
 def hgetall(keys: Keyspace, key: bytes) -> Reply:
     """Returns all fields of a hash with their values."""
-    groups = find_fields(keys, key).word_groups()
-    return keys.blocks.reply(dict(zip(w[::2], w[1::2], strict=True)) for w in groups)
+    groups = open_hash(keys, key).flat_item_chunks()
+    return keys.blocks.build_reply(dict(zip(w[::2], w[1::2], strict=True)) for w in groups)
 
 
 @commands.read("HKEYS key", "2.0.0 brief")
 def hkeys(keys: Keyspace, key: bytes) -> Reply:
     """Returns the names of all fields."""
-    groups = find_fields(keys, key).word_groups()
-    return keys.blocks.reply(words[::2] for words in groups)
+    groups = open_hash(keys, key).flat_item_chunks()
+    return keys.blocks.build_reply(flat[::2] for flat in groups)
 
 
 @commands.read("HVALS key", "2.0.0 brief")
 def hvals(keys: Keyspace, key: bytes) -> Reply:
     """Returns the values of all fields."""
-    groups = find_fields(keys, key).word_groups()
-    return keys.blocks.reply(words[1::2] for words in groups)
+    groups = open_hash(keys, key).flat_item_chunks()
+    return keys.blocks.build_reply(flat[1::2] for flat in groups)
 
 
 @commands.read("HLEN key", "2.0.0 fast: RO")
 def hlen(keys: Keyspace, key: bytes) -> Reply:
     """Returns the number of fields."""
-    return len(find_fields(keys, key))
+    return len(open_hash(keys, key))
 
 
 @commands.read("HEXISTS key field", "2.0.0 fast: RO")
 def hexists(keys: Keyspace, key: bytes, field: bytes) -> Reply:
     """Returns 1 if a field exists, else 0."""
-    return int(field in find_fields(keys, key))
+    return int(field in open_hash(keys, key))
 
 
 @commands.read("HSTRLEN key field", "3.2.0 fast: RO")
 def hstrlen(keys: Keyspace, key: bytes, field: bytes) -> Reply:
     """Returns the length of a field's value in bytes."""
-    return len(find_fields(keys, key).get(field) or b"")
+    return len(open_hash(keys, key).get(field) or b"")
 
 
 def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
     """How many fields to draw, and whether with their values; raises BadRequestError."""
-    return parse_draw(argv, b"WITHVALUES")
+    return parse_random_count(argv, b"WITHVALUES")
 
 
 @commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0", parse_hrandfield)
-def hrandfield(keys: Keyspace, key: bytes, asked: tuple[int | None, bool]) -> Reply:
+def hrandfield(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> Reply:
     """Returns one random field, or several. With a negative count, fields can repeat."""
-    (count, with_values), fields = asked, find_fields(keys, key)
-    ranks = ranks_to_read(keys, len(fields), count)
-    pairs = fields.draw(ranks)
+    (count, with_values), fields = parsed, open_hash(keys, key)
+    ranks = random_ranks_for_read(keys, len(fields), count)
+    pairs = fields.sample(ranks)
     if with_values:
         return Pairs(pairs)
     names = [name for name, _ in pairs]
@@ -135,7 +135,7 @@ def hscan(keys: Keyspace, argv: Argv) -> Reply:
 
     Each field that is there from the first call of a scan to the last is in one of the replies.
     """
-    cursor, pairs = scan_names(find_fields(keys, argv[1]), argv)
+    cursor, pairs = scan_collection(open_hash(keys, argv[1]), argv)
     if pairs and parse_scan_options(argv, 3).no_values:
         return [cursor, [name for name, _ in pairs]]
     return [cursor, Pairs(pairs).flat()]
@@ -144,36 +144,40 @@ def hscan(keys: Keyspace, argv: Argv) -> Reply:
 # ---- Writing -----------------------------------------------------------------------------------
 
 
-def pairs_of(argv: Argv) -> Argv:
+def parse_field_values(argv: Argv) -> Argv:
     """Alternating fields and values. Raises BadRequestError for a field without a value."""
     if len(argv) % 2:
         raise wrong_arity(argv[0].decode())
     return argv[2:]
 
 
-@commands.write("HSET key field value [field value ...]", "2.0.0 fast plain: RW update", pairs_of)
-def hset(keys: Keyspace, key: bytes, words: Argv) -> int:
+@commands.write(
+    "HSET key field value [field value ...]", "2.0.0 fast plain: RW update", parse_field_values
+)
+def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
     """Sets fields of a hash. Returns how many are new."""
-    fields = find_fields(keys, key)
-    if len(words) == 2:  # as most often: one field
-        count = int(fields.put(words[0], words[1]))
+    fields = open_hash(keys, key)
+    if len(flat) == 2:  # as most often: one field
+        count = int(fields.put(flat[0], flat[1]))
     else:
-        count = fields.put_all(zip(words[::2], words[1::2], strict=True))
+        count = fields.put_all(zip(flat[::2], flat[1::2], strict=True))
     _save(keys, key, fields, "hset")
     return count
 
 
-@commands.write("HMSET key field value [field value ...]", "2.0.0 fast plain: RW update", pairs_of)
-def hmset(keys: Keyspace, key: bytes, words: Argv) -> Reply:
+@commands.write(
+    "HMSET key field value [field value ...]", "2.0.0 fast plain: RW update", parse_field_values
+)
+def hmset(keys: Keyspace, key: bytes, flat: Argv) -> Reply:
     """The same as HSET, but returns OK."""
-    hset(keys, key, words)
+    hset(keys, key, flat)
     return OK
 
 
 @commands.write("HSETNX key field value", "2.0.0 fast: RW insert")
 def hsetnx(keys: Keyspace, key: bytes, field: bytes, value: bytes) -> Reply:
     """Sets a field if it does not exist. Returns 1 or 0."""
-    fields = find_fields(keys, key)
+    fields = open_hash(keys, key)
     if field in fields:
         return 0
     fields.put(field, value)
@@ -184,14 +188,14 @@ def hsetnx(keys: Keyspace, key: bytes, field: bytes, value: bytes) -> Reply:
 @commands.write("HDEL key field [field ...]", "2.0.0 fast frees: RW delete")
 def hdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Deletes fields. Returns how many existed."""
-    fields = find_fields(keys, key)
+    fields = open_hash(keys, key)
     count = fields.remove_all(names)
     if count:
         _save(keys, key, fields, "hdel")
     return count
 
 
-def _number(fields: Fields, name: bytes) -> bytes:
+def _value_or_zero(fields: Fields, name: bytes) -> bytes:
     value = fields.get(name)
     return b"0" if value is None else value
 
@@ -211,8 +215,8 @@ def parse_hincrby(argv: Argv) -> int:
 @commands.write("HINCRBY key field increment", "2.0.0 fast numbers", parse_hincrby)
 def hincrby(keys: Keyspace, key: bytes, field: bytes, amount: int) -> Reply:
     """Adds to an integer in a field. Returns the result."""
-    fields = find_fields(keys, key)
-    number = canonical_int(_number(fields, field))
+    fields = open_hash(keys, key)
+    number = canonical_int(_value_or_zero(fields, field))
     if number is None:
         raise BadRequestError("hash value is not an integer")
     number += amount
@@ -233,8 +237,8 @@ def parse_hincrbyfloat(argv: Argv) -> Decimal:
 @commands.write("HINCRBYFLOAT key field increment", "2.6.0 fast", parse_hincrbyfloat)
 def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> Reply:
     """Adds to a number in a field, which can have a fraction. Returns the result."""
-    fields = find_fields(keys, key)
-    old_value = _number(fields, field)
+    fields = open_hash(keys, key)
+    old_value = _value_or_zero(fields, field)
     if is_infinite(old_value):
         raise infinite_result()
     try:
@@ -251,7 +255,7 @@ def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> R
 
 # Redis' replies for one field.
 _NO_FIELD: Final = -2
-_NO_DEADLINE: Final = -1
+_NO_EXPIRY: Final = -1
 _NOT_MET: Final = 0
 _DONE: Final = 1
 _DELETED: Final = 2
@@ -260,10 +264,10 @@ _EXPIRY_MS_MAX: Final = 2**46 - 1  # as in Redis
 
 
 def _expiring_fields(keys: Keyspace, key: bytes) -> ExpiringFields:
-    return ExpiringFields(keys.blocks, keys.moment, *keys.parts(key, HASH))
+    return ExpiringFields(keys.blocks, keys.context, *keys.parts(key, HASH))
 
 
-def parse_names(argv: Argv) -> Argv:
+def parse_field_names(argv: Argv) -> Argv:
     """The names in ``HTTL key FIELDS numfields field ...``. Raises BadRequestError."""
     if argv[2].upper() != b"FIELDS":
         raise BadRequestError("Mandatory argument FIELDS is missing or not at the right position")
@@ -275,21 +279,21 @@ def parse_names(argv: Argv) -> Argv:
     return argv[4:]
 
 
-def _split_fields(words: Argv, width: int = 1) -> tuple[Argv, Argv]:
+def _split_fields(flat: Argv, width: int = 1) -> tuple[Argv, Argv]:
     """Split into the options and the ``width`` arguments per field after ``FIELDS numfields``.
 
     Options may stand on both sides. Raises BadRequestError.
     """
-    at = next((at for at, word in enumerate(words) if word.upper() == b"FIELDS"), None)
+    at = next((at for at, arg in enumerate(flat) if arg.upper() == b"FIELDS"), None)
     if at is None:
         raise BadRequestError("missing FIELDS argument")
-    count = canonical_int(words[at + 1]) if at + 1 < len(words) else None
+    count = canonical_int(flat[at + 1]) if at + 1 < len(flat) else None
     if count is None or count < 1:
         raise BadRequestError("Parameter `numFields` should be greater than 0")
     end = at + 2 + count * width
-    if end > len(words):
+    if end > len(flat):
         raise BadRequestError("wrong number of arguments")
-    return [*words[:at], *words[end:]], words[at + 2 : end]
+    return [*flat[:at], *flat[end:]], flat[at + 2 : end]
 
 
 def _parse_field_expiry(amount: bytes, unit: bytes, command: bytes) -> Expiry:
@@ -317,10 +321,10 @@ def parse_hexpire(argv: Argv) -> ExpireFieldsOptions:
     name = argv[0].upper()
     expiry = _parse_field_expiry(argv[2], name, name)
     options, names = _split_fields(argv[3:])
-    flags = {word.upper() for word in options}
-    for word in options:
-        if word.upper() not in {b"NX", b"XX", b"GT", b"LT"}:
-            raise BadRequestError(f"unknown argument: {printable(word)}")
+    flags = {arg.upper() for arg in options}
+    for arg in options:
+        if arg.upper() not in {b"NX", b"XX", b"GT", b"LT"}:
+            raise BadRequestError(f"unknown argument: {printable(arg)}")
     if len(flags) > 1:
         raise BadRequestError("Multiple condition flags specified")
     conditions = [flag in flags for flag in (b"NX", b"XX", b"GT", b"LT")]
@@ -347,21 +351,23 @@ def parse_hexpire(argv: Argv) -> ExpireFieldsOptions:
     "7.4.0 fast frees: RW update",
     parse_hexpire,
 )
-def hexpire(keys: Keyspace, key: bytes, asked: ExpireFieldsOptions) -> Reply:
+def hexpire(keys: Keyspace, key: bytes, parsed: ExpireFieldsOptions) -> Reply:
     """Sets how long fields live. Returns for each 1, 0 if not changed, 2 if deleted, -2 if missing.
 
     HPEXPIRE: Like HEXPIRE, in milliseconds.
     HEXPIREAT: Sets the Unix time when fields expire. Returns the same as HEXPIRE.
     HPEXPIREAT: Like HEXPIREAT, in milliseconds.
     """
-    options, names = asked
+    options, names = parsed
     fields = _expiring_fields(keys, key)
-    deadline, replies = keys.deadline_after(options.expiry), []
+    expires_at, replies = keys.resolve_expiry(options.expiry), []
     for name in names:
         if name not in fields:
             replies.append(_NO_FIELD)
-        elif options.allow(_deadline_ms(keys, fields, name), keys.moment.deadline_ms(deadline)):
-            replies.append(_expire(keys, fields, name, deadline))
+        elif options.allow(
+            _field_expiry_ms(keys, fields, name), keys.context.to_cluster_ms(expires_at)
+        ):
+            replies.append(_expire_field(keys, fields, name, expires_at))
         else:
             replies.append(_NOT_MET)
     if max(replies) > _NOT_MET:
@@ -369,45 +375,53 @@ def hexpire(keys: Keyspace, key: bytes, asked: ExpireFieldsOptions) -> Reply:
     return replies
 
 
-def _deadline_ms(keys: Keyspace, fields: ExpiringFields, name: bytes) -> int | None:
-    deadline = fields.deadline(name)
-    return None if deadline is None else keys.moment.deadline_ms(deadline)
+def _field_expiry_ms(keys: Keyspace, fields: ExpiringFields, name: bytes) -> int | None:
+    expires_at = fields.expiry_of(name)
+    return None if expires_at is None else keys.context.to_cluster_ms(expires_at)
 
 
-def _expire(keys: Keyspace, fields: ExpiringFields, name: bytes, deadline: Deadline) -> int:
+def _expire_field(
+    keys: Keyspace, fields: ExpiringFields, name: bytes, expires_at: ExpiryTime
+) -> int:
     """Set a field's expiry, or delete the field if that time has passed."""
-    if keys.moment.has_passed(deadline):
+    if keys.context.has_passed(expires_at):
         fields.remove(name)
         return _DELETED
-    fields.set_deadline(name, deadline)
+    fields.set_expiry(name, expires_at)
     return _DONE
 
 
 @commands.write(
-    "HPERSIST key FIELDS numfields field [field ...]", "7.4.0 fast frees: RW update", parse_names
+    "HPERSIST key FIELDS numfields field [field ...]",
+    "7.4.0 fast frees: RW update",
+    parse_field_names,
 )
 def hpersist(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Removes the expiry of fields. Returns for each 1, -1 if it has none, -2 if missing."""
     fields = _expiring_fields(keys, key)
-    replies = [_persist(fields, name) for name in names]
+    replies = [_persist_field(fields, name) for name in names]
     if _DONE in replies:
         _save(keys, key, fields, "hpersist")
     return replies
 
 
-def _persist(fields: ExpiringFields, name: bytes) -> int:
+def _persist_field(fields: ExpiringFields, name: bytes) -> int:
     if name not in fields:
         return _NO_FIELD
-    if fields.deadline(name) is None:
-        return _NO_DEADLINE
-    fields.set_deadline(name, None)
+    if fields.expiry_of(name) is None:
+        return _NO_EXPIRY
+    fields.set_expiry(name, None)
     return _DONE
 
 
-@commands.read("HTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
-@commands.read("HPTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
-@commands.read("HEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
-@commands.read("HPEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_names)
+@commands.read("HTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_field_names)
+@commands.read("HPTTL key FIELDS numfields field [field ...]", "7.4.0 fast", parse_field_names)
+@commands.read(
+    "HEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_field_names
+)
+@commands.read(
+    "HPEXPIRETIME key FIELDS numfields field [field ...]", "7.4.0 fast", parse_field_names
+)
 def httl(keys: Keyspace, key: bytes, argv: Argv, names: Argv) -> Reply:
     """Returns the seconds until fields expire; -1 if never, -2 if missing.
 
@@ -416,29 +430,29 @@ def httl(keys: Keyspace, key: bytes, argv: Argv, names: Argv) -> Reply:
     HPEXPIRETIME: Like HEXPIRETIME, in milliseconds.
     """
     fields = _expiring_fields(keys, key)
-    word, moment = argv[0].upper(), keys.moment
-    from_ms = moment.now_ms if word.endswith(b"TTL") else -moment.clock_offset_ms
-    unit_ms = 1 if word.startswith(b"HP") else 1000
+    arg, context = argv[0].upper(), keys.context
+    from_ms = context.now_ms if arg.endswith(b"TTL") else -context.clock_offset_ms
+    unit_ms = 1 if arg.startswith(b"HP") else 1000
     replies = []
     for name in names:
-        deadline_ms = _deadline_ms(keys, fields, name)
+        expires_at_ms = _field_expiry_ms(keys, fields, name)
         if name not in fields:
             replies.append(_NO_FIELD)
-        elif deadline_ms is None:
-            replies.append(_NO_DEADLINE)
+        elif expires_at_ms is None:
+            replies.append(_NO_EXPIRY)
         else:
-            replies.append(-((from_ms - deadline_ms) // unit_ms))  # rounded up
+            replies.append(-((from_ms - expires_at_ms) // unit_ms))  # rounded up
     return replies
 
 
 @commands.write(
     "HGETDEL key FIELDS numfields field [field ...]",
     "8.0.0 fast frees: RW access delete",
-    parse_names,
+    parse_field_names,
 )
 def hgetdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Deletes fields. Returns their values."""
-    fields = find_fields(keys, key)
+    fields = open_hash(keys, key)
     values: list[Reply] = []
     for name in names:
         values.append(fields.get(name))
@@ -459,21 +473,21 @@ def _parse_field_options(
     expiry = None
     rest = iter(options)
     for option in rest:
-        word = option.upper()
-        if word in EXPIRY_OPTIONS or word == otherwise:
+        arg = option.upper()
+        if arg in EXPIRY_OPTIONS or arg == otherwise:
             if expiry is not None or otherwise in found:
                 raise BadRequestError(
                     f"Only one of EX, PX, EXAT, PXAT or {otherwise.decode()} arguments can be specified"
                 )
-        elif word not in flags:
+        elif arg not in flags:
             raise BadRequestError(f"unknown argument: {printable(option)}")
-        if word in EXPIRY_OPTIONS:
+        if arg in EXPIRY_OPTIONS:
             amount = next(rest, None)
             if amount is None:
                 raise BadRequestError("missing expire time")
-            expiry = _parse_field_expiry(amount, word, command)
+            expiry = _parse_field_expiry(amount, arg, command)
         else:
-            found.add(word)
+            found.add(arg)
     return found, expiry
 
 
@@ -497,18 +511,18 @@ def parse_hgetex(argv: Argv) -> GetFieldsOptions:
     "8.0.0 fast frees: RW access update",
     parse_hgetex,
 )
-def hgetex(keys: Keyspace, key: bytes, asked: GetFieldsOptions) -> Reply:
+def hgetex(keys: Keyspace, key: bytes, parsed: GetFieldsOptions) -> Reply:
     """Returns the values of fields, and sets or removes their expiry."""
-    persists, expiry, names = asked
+    persists, expiry, names = parsed
     fields = _expiring_fields(keys, key)
     values: list[Reply] = []
     changes = set()
     for name in names:
         values.append(fields.get(name))
         if persists:
-            changes.add(_persist(fields, name))
+            changes.add(_persist_field(fields, name))
         elif expiry is not None and name in fields:
-            changes.add(_expire(keys, fields, name, keys.deadline_after(expiry)))
+            changes.add(_expire_field(keys, fields, name, keys.resolve_expiry(expiry)))
     if _DELETED in changes:
         _save(keys, key, fields, "hdel")
     elif _DONE in changes:
@@ -528,12 +542,12 @@ class SetFieldsOptions(NamedTuple):
 
 def parse_hsetex(argv: Argv) -> SetFieldsOptions:
     """Raises BadRequestError."""
-    options, words = _split_fields(argv[2:], 2)
+    options, flat = _split_fields(argv[2:], 2)
     conditions = frozenset((b"FNX", b"FXX"))
     flags, expiry = _parse_field_options(options, b"HSETEX", conditions, b"KEEPTTL")
     if conditions <= flags:
         raise BadRequestError("Only one of FXX or FNX arguments can be specified")
-    pairs = [*zip(words[::2], words[1::2], strict=True)]
+    pairs = [*zip(flat[::2], flat[1::2], strict=True)]
     return SetFieldsOptions(pairs, expiry, b"KEEPTTL" in flags, b"FNX" in flags, b"FXX" in flags)
 
 
@@ -550,8 +564,8 @@ def hsetex(keys: Keyspace, key: bytes, options: SetFieldsOptions) -> Reply:
         options.if_exist and not all(name in fields for name, _ in options.pairs)
     ):
         return 0
-    deadline = None if options.expiry is None else keys.deadline_after(options.expiry)
-    if deadline is not None and keys.moment.has_passed(deadline):
+    expires_at = None if options.expiry is None else keys.resolve_expiry(options.expiry)
+    if expires_at is not None and keys.context.has_passed(expires_at):
         if sum([fields.remove(name) for name, _ in options.pairs]):
             _save(keys, key, fields, "hdel")
         return 1
@@ -560,8 +574,8 @@ def hsetex(keys: Keyspace, key: bytes, options: SetFieldsOptions) -> Reply:
             _replace_value(fields, name, value)
         else:
             fields.put(name, value)
-            fields.set_deadline(name, deadline)
+            fields.set_expiry(name, expires_at)
     _save(keys, key, fields, "hset")
-    if deadline is not None:
-        keys.tell("hexpire", key)
+    if expires_at is not None:
+        keys.notify("hexpire", key)
     return 1

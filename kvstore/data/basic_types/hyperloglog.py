@@ -23,13 +23,13 @@ from math import inf, sqrt
 from typing import Final
 
 from kvstore.data.engine.block_strings import LongString, find_string
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import OK, Argv, Reply, SimpleString
 
-commands: Final = Commands("hyperloglog", level=6)
+commands: Final = CommandGroup("hyperloglog", level=6)
 
 # Its hash is computed in Python, on each node, under the store lock.
 ELEMENT_BYTES_MAX: Final = 64 * 1024
@@ -38,20 +38,20 @@ _INDEX_BITS: Final = 14
 _REGISTERS: Final = 1 << _INDEX_BITS
 _HASH_BITS: Final = 64 - _INDEX_BITS  # that make a run of zeros
 _HEADER_BYTES: Final = 16
-_ENCODING: Final = 4
+_ENCODING_OFFSET: Final = 4
 _DENSE: Final = 0
 _SPARSE: Final = 1
 _DENSE_BYTES: Final = _HEADER_BYTES + _REGISTERS * 6 // 8
 _SPARSE_BYTES_MAX: Final = 3000  # Redis' hll-sparse-max-bytes
 _SPARSE_VALUE_MAX: Final = 32
 # With more elements than this, the sparse encoding is rebuilt rather than edited.
-_MANY: Final = 100
+_SPARSE_EDITS_MAX: Final = 100
 _EMPTY: Final = b"HYLL\x01" + bytes(11) + b"\x7f\xff"
 # In the last byte of the cached count: registers have changed since.
-_IS_OLD: Final = 0x80
+_CACHE_STALE: Final = 0x80
 
 
-class NoHyperLogLogError(BadRequestError):
+class InvalidHyperLogLogError(BadRequestError):
     """The key holds a string that is not a HyperLogLog."""
 
     resp_code = "WRONGTYPE"
@@ -76,7 +76,7 @@ _FACTOR: Final = 0xC6A4A7935BD1E995
 _SEED: Final = 0xADC83B19
 
 
-def _hash(element: bytes) -> int:
+def _murmur_hash(element: bytes) -> int:
     """MurmurHash64A."""
     size = len(element)
     number = _SEED ^ size * _FACTOR & _MASK
@@ -90,9 +90,9 @@ def _hash(element: bytes) -> int:
     return number ^ number >> 47
 
 
-def _place(element: bytes) -> tuple[int, int]:
+def _register_and_rank(element: bytes) -> tuple[int, int]:
     """An element's register index, and its rank: the register's minimum value."""
-    number = _hash(element)
+    number = _murmur_hash(element)
     rest = number >> _INDEX_BITS | 1 << _HASH_BITS
     return number % _REGISTERS, (rest & -rest).bit_length()
 
@@ -132,7 +132,7 @@ def _to_dense(registers: bytes) -> bytes:
     return bytes(packed)
 
 
-def _highest(one: bytes, other: bytes) -> bytes:
+def _max_registers(one: bytes, other: bytes) -> bytes:
     """The element-wise maximum of two register arrays."""
     first, second = int.from_bytes(one), int.from_bytes(other)
     # The top bit of a byte stays if nothing has to be borrowed from it.
@@ -146,7 +146,7 @@ _IS_VALUE: Final = 0x80
 _ZEROS_MAX: Final = 64  # registers that one byte stands for
 _VALUES_MAX: Final = 4
 # A two-byte run of zeros (XZERO), or several one-byte opcodes.
-_WORDS: Final = re.compile(rb"[\x40-\x7f][\x00-\xff]|[^\x40-\x7f]{1,128}")
+_OPCODES: Final = re.compile(rb"[\x40-\x7f][\x00-\xff]|[^\x40-\x7f]{1,128}")
 # By one-byte opcode: how many registers it covers, and their values.
 _SPANS: Final = bytes((byte & 3 if byte & _IS_VALUE else byte & _LOW) + 1 for byte in range(256))
 _VALUES: Final = [
@@ -154,22 +154,22 @@ _VALUES: Final = [
 ]
 
 
-def _is_long(word: int) -> bool:
-    return word & _HIGH == 0x40
+def _is_xzero(opcode: int) -> bool:
+    return opcode & _HIGH == 0x40
 
 
-def _long_span(words: bytes) -> int:
-    return int.from_bytes(words) - 0x4000 + 1
+def _xzero_span(opcodes: bytes) -> int:
+    return int.from_bytes(opcodes) - 0x4000 + 1
 
 
 def _from_sparse(data: bytes) -> bytes:
     parts, size = [], 0
-    for match in _WORDS.finditer(data):
-        words = match[0]
-        if _is_long(words[0]):
-            parts.append(bytes(_long_span(words)))
+    for match in _OPCODES.finditer(data):
+        opcodes = match[0]
+        if _is_xzero(opcodes[0]):
+            parts.append(bytes(_xzero_span(opcodes)))
         else:
-            parts += map(_VALUES.__getitem__, words)
+            parts += map(_VALUES.__getitem__, opcodes)
         size += len(parts[-1])
         if size > _REGISTERS:
             break
@@ -179,7 +179,7 @@ def _from_sparse(data: bytes) -> bytes:
     return registers
 
 
-def _run(value: int, count: int) -> bytes:
+def _encode_run(value: int, count: int) -> bytes:
     """The opcode for ``count`` registers with this value."""
     if not count:
         return b""
@@ -194,19 +194,19 @@ _RUNS: Final = re.compile(rb"\0+|([^\0])\1{0,3}")
 def _to_sparse(registers: bytes) -> bytes:
     """The shortest sparse encoding of the registers."""
     runs = (match[0] for match in _RUNS.finditer(registers))
-    return b"".join([_run(run[0], len(run)) for run in runs])
+    return b"".join([_encode_run(run[0], len(run)) for run in runs])
 
 
-def _find(data: bytearray, index: int) -> tuple[int, int, int, int]:
+def _find_opcode(data: bytearray, index: int) -> tuple[int, int, int, int]:
     """Find the opcode that covers a register.
 
     Returns its offset, its first register, its span, and the offset of the previous opcode.
     """
     first, before = 0, _HEADER_BYTES
-    for match in _WORDS.finditer(data, _HEADER_BYTES):
-        words, at = match[0], match.start()
-        is_long = _is_long(words[0])
-        spans = (_long_span(words),) if is_long else words.translate(_SPANS)
+    for match in _OPCODES.finditer(data, _HEADER_BYTES):
+        opcodes, at = match[0], match.start()
+        is_long = _is_xzero(opcodes[0])
+        spans = (_xzero_span(opcodes),) if is_long else opcodes.translate(_SPANS)
         total = sum(spans)
         if index < first + total:
             for span in spans:
@@ -218,18 +218,18 @@ def _find(data: bytearray, index: int) -> tuple[int, int, int, int]:
     raise CorruptHyperLogLogError
 
 
-def _join(data: bytearray, at: int) -> None:
+def _merge_adjacent(data: bytearray, at: int) -> None:
     """Merge adjacent opcodes with equal values, among the next five."""
     for _ in range(5):
         if at + 1 >= len(data):
             return
-        word, following = data[at : at + 2]
-        if not word & _IS_VALUE:
-            at += 2 if _is_long(word) else 1
+        opcode, following = data[at : at + 2]
+        if not opcode & _IS_VALUE:
+            at += 2 if _is_xzero(opcode) else 1
             continue
-        count = _SPANS[word] + _SPANS[following]
-        if word >> 2 == following >> 2 and count <= _VALUES_MAX:
-            data[at : at + 2] = bytes([word & ~3 | count - 1])
+        count = _SPANS[opcode] + _SPANS[following]
+        if opcode >> 2 == following >> 2 and count <= _VALUES_MAX:
+            data[at : at + 2] = bytes([opcode & ~3 | count - 1])
         else:
             at += 1
 
@@ -244,17 +244,17 @@ class HyperLogLog:
         """None: there is none yet."""
         self._data = bytearray(data or _EMPTY)
 
-    def value(self) -> bytes:
+    def to_bytes(self) -> bytes:
         """What the key has to hold after a change."""
-        self._data[_HEADER_BYTES - 1] |= _IS_OLD
+        self._data[_HEADER_BYTES - 1] |= _CACHE_STALE
         return bytes(self._data)
 
     def registers(self) -> bytes:
-        return _registers(bytes(self._data))
+        return _decode_registers(bytes(self._data))
 
     def raise_register(self, index: int, value: int) -> bool:
         """Raise a register to at least ``value``; returns whether it changed."""
-        if self._data[_ENCODING] == _SPARSE:
+        if self._data[_ENCODING_OFFSET] == _SPARSE:
             return self._raise_sparse(index, value)
         byte, shift = divmod(index * 6, 8)
         byte += _HEADER_BYTES
@@ -269,67 +269,71 @@ class HyperLogLog:
 
     def _raise_sparse(self, index: int, value: int) -> bool:
         data = self._data
-        at, first, span, before = _find(data, index)
+        at, first, span, before = _find_opcode(data, index)
         old = _VALUES[data[at]][0] if data[at] & _IS_VALUE else 0
         if old >= value:
             return False
         if value <= _SPARSE_VALUE_MAX:
             end = first + span
-            words = _run(old, index - first) + _run(value, 1) + _run(old, end - index - 1)
-            size = 2 if _is_long(data[at]) else 1
-            more_bytes = len(words) - size
+            opcodes = (
+                _encode_run(old, index - first)
+                + _encode_run(value, 1)
+                + _encode_run(old, end - index - 1)
+            )
+            size = 2 if _is_xzero(data[at]) else 1
+            more_bytes = len(opcodes) - size
             if more_bytes <= 0 or len(data) + more_bytes <= _SPARSE_BYTES_MAX:
-                data[at : at + size] = words
-                _join(data, before)
+                data[at : at + size] = opcodes
+                _merge_adjacent(data, before)
                 return True
         self.fill(self.registers())
         return self.raise_register(index, value)
 
     def add(self, elements: Sequence[bytes]) -> bool:
         """Add elements; returns whether any register changed."""
-        places = [*map(_place, elements)]
-        if len(places) <= _MANY or self._data[_ENCODING] == _DENSE:
-            return sum([self.raise_register(*place) for place in places]) > 0
+        updates = [*map(_register_and_rank, elements)]
+        if len(updates) <= _SPARSE_EDITS_MAX or self._data[_ENCODING_OFFSET] == _DENSE:
+            return sum([self.raise_register(*update) for update in updates]) > 0
         registers = bytearray(_REGISTERS)
-        for index, value in places:
+        for index, value in updates:
             registers[index] = max(registers[index], value)
         return self.merge(bytes(registers))
 
     def merge(self, registers: bytes) -> bool:
         """Merge other registers into this one; returns whether any changed."""
         own = self.registers()
-        highest = _highest(own, registers)
-        if self._data[_ENCODING] == _SPARSE and max(highest) <= _SPARSE_VALUE_MAX:
-            words = _to_sparse(highest)
-            if _HEADER_BYTES + len(words) <= _SPARSE_BYTES_MAX:
-                self._data[_HEADER_BYTES:] = words
+        highest = _max_registers(own, registers)
+        if self._data[_ENCODING_OFFSET] == _SPARSE and max(highest) <= _SPARSE_VALUE_MAX:
+            opcodes = _to_sparse(highest)
+            if _HEADER_BYTES + len(opcodes) <= _SPARSE_BYTES_MAX:
+                self._data[_HEADER_BYTES:] = opcodes
                 return highest != own
         self.fill(highest)
         return highest != own
 
     def make_dense(self) -> bytes:
         """Convert to the dense encoding and return the value. The cached count stays valid."""
-        if self._data[_ENCODING] == _SPARSE:
+        if self._data[_ENCODING_OFFSET] == _SPARSE:
             self.fill(self.registers())
         return bytes(self._data)
 
     def fill(self, registers: bytes) -> None:
         """Set all registers, and keep them in the dense encoding from now on."""
-        self._data[_ENCODING] = _DENSE
+        self._data[_ENCODING_OFFSET] = _DENSE
         self._data[_HEADER_BYTES:] = _to_dense(registers)
 
 
-def _registers(data: bytes) -> bytes:
+def _decode_registers(data: bytes) -> bytes:
     """All registers of a value, a byte for each. Raises CorruptHyperLogLogError."""
-    words = data[_HEADER_BYTES:]
-    return _from_sparse(words) if data[_ENCODING] == _SPARSE else _from_dense(words)
+    opcodes = data[_HEADER_BYTES:]
+    return _from_sparse(opcodes) if data[_ENCODING_OFFSET] == _SPARSE else _from_dense(opcodes)
 
 
-def _joined(values: Iterable[bytes]) -> bytes:
+def _union_registers(values: Iterable[bytes]) -> bytes:
     """The registers of the union of these HyperLogLogs."""
     registers = bytes(_REGISTERS)
     for data in values:
-        registers = _highest(registers, _registers(data))
+        registers = _max_registers(registers, _decode_registers(data))
     return registers
 
 
@@ -378,15 +382,15 @@ def _tau(x: float) -> float:
 @lru_cache(maxsize=256)
 def _count(data: bytes) -> int:
     """The cardinality of a value. Redis caches it in the value; here a read changes nothing."""
-    if not data[_HEADER_BYTES - 1] & _IS_OLD:
+    if not data[_HEADER_BYTES - 1] & _CACHE_STALE:
         return int.from_bytes(data[_HEADER_BYTES - 8 : _HEADER_BYTES], "little")
-    return _estimate(_registers(data))
+    return _estimate(_decode_registers(data))
 
 
 # ---- Commands ------------------------------------------------------------------------------------
 
 
-def _value(keys: Keyspace, key: bytes) -> bytes | None:
+def _get_hll(keys: Keyspace, key: bytes) -> bytes | None:
     """The HyperLogLog that a key holds. Raises BadRequestError for anything else."""
     value = find_string(keys, key)
     if value is None:
@@ -395,16 +399,16 @@ def _value(keys: Keyspace, key: bytes) -> bytes | None:
         isinstance(value, LongString)
         or len(value) < _HEADER_BYTES
         or not value.startswith(b"HYLL")
-        or value[_ENCODING] not in (_DENSE, _SPARSE)
-        or (value[_ENCODING] == _DENSE and len(value) != _DENSE_BYTES)
+        or value[_ENCODING_OFFSET] not in (_DENSE, _SPARSE)
+        or (value[_ENCODING_OFFSET] == _DENSE and len(value) != _DENSE_BYTES)
     ):
-        raise NoHyperLogLogError
+        raise InvalidHyperLogLogError
     return value
 
 
-def _values(keys: Keyspace, names: Sequence[bytes]) -> list[bytes]:
+def _get_hlls(keys: Keyspace, names: Sequence[bytes]) -> list[bytes]:
     keys.report_expired(names)
-    return [value for name in dict.fromkeys(names) if (value := _value(keys, name)) is not None]
+    return [value for name in dict.fromkeys(names) if (value := _get_hll(keys, name)) is not None]
 
 
 def check_pfadd(argv: Argv) -> None:
@@ -416,34 +420,34 @@ def check_pfadd(argv: Argv) -> None:
 @commands.write("PFADD key [element ...]", "2.8.9 fast: RW insert", check=check_pfadd)
 def pfadd(keys: Keyspace, key: bytes, elements: Argv) -> Reply:
     """Adds elements to a HyperLogLog. Returns 1 if its estimate may have changed, else 0."""
-    old = _value(keys, key)
+    old = _get_hll(keys, key)
     counter = HyperLogLog(old)
     if not counter.add(elements) and old is not None:
         return 0
-    keys.put(key, counter.value(), keys.deadline(key), "pfadd")
+    keys.put(key, counter.to_bytes(), keys.expiry_of(key), "pfadd")
     return 1
 
 
 @commands.read("PFCOUNT key [key ...]", "2.8.9: RW access")
 def pfcount(keys: Keyspace, names: Argv) -> Reply:
     """Estimates how many different elements were added."""
-    values = _values(keys, names)
+    values = _get_hlls(keys, names)
     if len(names) == 1:
         return _count(*values) if values else 0
-    return _estimate(_joined(values))
+    return _estimate(_union_registers(values))
 
 
 @commands.write("PFMERGE destination [source ...]", "2.8.9: RW access insert, RO access")
 def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
     """Merges HyperLogLogs."""
-    values = _values(keys, argv[1:])
-    own = _value(keys, argv[1])
-    counter, registers = HyperLogLog(own), _joined(values)
-    if any(value[_ENCODING] == _DENSE for value in values):
+    values = _get_hlls(keys, argv[1:])
+    own = _get_hll(keys, argv[1])
+    counter, registers = HyperLogLog(own), _union_registers(values)
+    if any(value[_ENCODING_OFFSET] == _DENSE for value in values):
         counter.fill(registers)
     else:
         counter.merge(registers)
-    keys.put(argv[1], counter.value(), keys.deadline(argv[1]), "pfadd")
+    keys.put(argv[1], counter.to_bytes(), keys.expiry_of(argv[1]), "pfadd")
     return OK
 
 
@@ -456,37 +460,37 @@ def pfdebug(keys: Keyspace, argv: Argv) -> Reply:
 
     As in Redis, to read the registers makes it dense.
     """
-    _, word, key = argv
-    value = _value(keys, key)
+    _, subcommand, key = argv
+    value = _get_hll(keys, key)
     if value is None:
         raise BadRequestError("The specified key does not exist")
-    is_sparse = value[_ENCODING] == _SPARSE
-    match word.upper():
+    is_sparse = value[_ENCODING_OFFSET] == _SPARSE
+    match subcommand.upper():
         case b"ENCODING":
             return SimpleString("sparse" if is_sparse else "dense")
         case b"DECODE":
             if not is_sparse:
                 raise BadRequestError("HLL encoding is not sparse")
-            return _shown_words(value)
+            return _format_opcodes(value)
         case b"GETREG" | b"TODENSE" as name:
             if is_sparse:
                 dense = HyperLogLog(value).make_dense()
-                keys.put(key, dense, keys.deadline(key), "", keeps_version=True)
-            return list(_registers(value)) if name == b"GETREG" else int(is_sparse)
-    raise BadRequestError(f"Unknown PFDEBUG subcommand '{printable(word)}'")
+                keys.put(key, dense, keys.expiry_of(key), "", keeps_version=True)
+            return list(_decode_registers(value)) if name == b"GETREG" else int(is_sparse)
+    raise BadRequestError(f"Unknown PFDEBUG subcommand '{printable(subcommand)}'")
 
 
-def _shown_words(data: bytes) -> bytes:
+def _format_opcodes(data: bytes) -> bytes:
     """The opcodes of the sparse encoding as text, such as ``Z:16383 v:1,1``."""
     shown = []
-    for match in _WORDS.finditer(data, _HEADER_BYTES):
-        words = match[0]
-        if _is_long(words[0]):
-            shown.append(f"Z:{_long_span(words)}")
+    for match in _OPCODES.finditer(data, _HEADER_BYTES):
+        opcodes = match[0]
+        if _is_xzero(opcodes[0]):
+            shown.append(f"Z:{_xzero_span(opcodes)}")
             continue
-        for word in words:
-            kind = f"v:{_VALUES[word][0]}," if word & _IS_VALUE else "z:"
-            shown.append(f"{kind}{_SPANS[word]}")
+        for opcode in opcodes:
+            kind = f"v:{_VALUES[opcode][0]}," if opcode & _IS_VALUE else "z:"
+            shown.append(f"{kind}{_SPANS[opcode]}")
     return " ".join(shown).encode()
 
 

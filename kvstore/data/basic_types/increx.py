@@ -5,9 +5,9 @@ from __future__ import annotations
 from decimal import Decimal
 from typing import Final, NamedTuple
 
-from kvstore.data.basic_types.strings import EXACTLY, add_decimals, split_options
+from kvstore.data.basic_types.strings import EXACT_CONTEXT, add_decimals, split_options
 from kvstore.data.engine.block_strings import find_string
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
@@ -23,10 +23,12 @@ from kvstore.protocol.arguments import (
 )
 from kvstore.protocol.replies import Argv, Double, Reply
 
-commands: Final = Commands("string", level=6)
+commands: Final = CommandGroup("string", level=6)
 
 _FLAGS: Final = frozenset((b"SATURATE", b"PERSIST", b"ENX"))
-_VALUED: Final = frozenset((b"BYINT", b"BYFLOAT", b"LBOUND", b"UBOUND", *EXPIRY_OPTIONS))
+_OPTIONS_WITH_VALUE: Final = frozenset(
+    (b"BYINT", b"BYFLOAT", b"LBOUND", b"UBOUND", *EXPIRY_OPTIONS)
+)
 _FLOAT_MAX: Final = Decimal("1.18973149535723176502e4932")  # of C's long double
 
 
@@ -45,7 +47,7 @@ class IncrexOptions(NamedTuple):
 
 def parse_increx(argv: Argv) -> IncrexOptions:
     """Raises BadRequestError."""
-    flags, values = split_options(argv[2:], _FLAGS, _VALUED)
+    flags, values = split_options(argv[2:], _FLAGS, _OPTIONS_WITH_VALUE)
     units = EXPIRY_OPTIONS & values.keys()
     persists, if_none, by_float = b"PERSIST" in flags, b"ENX" in flags, b"BYFLOAT" in values
     if len(units) + persists > 1 or (persists and if_none) or (by_float and b"BYINT" in values):
@@ -90,28 +92,28 @@ def increx(keys: Keyspace, key: bytes, options: IncrexOptions) -> Reply:
     old_value = find_string(keys, key)
     text = b"0" if old_value is None else old_value if isinstance(old_value, bytes) else b""
     number = _parse_number(text, options.by_float)
-    total = EXACTLY.add(number, options.amount)
+    total = EXACT_CONTEXT.add(number, options.amount)
     if not options.lower <= total <= options.upper:
         if not options.saturates:
             return [_as_reply(number, options), _as_reply(Decimal(0), options)]
         total = min(max(total, options.lower), options.upper)
-    added = EXACTLY.subtract(total, number)
+    added = EXACT_CONTEXT.subtract(total, number)
     if not options.by_float and not INT64_MIN <= added <= INT64_MAX:
         raise BadRequestError("applied increment would overflow")
     reply: Reply = [_as_reply(total, options), _as_reply(added, options)]
-    value, deadline = add_decimals(total, Decimal(0)), keys.deadline(key)
+    value, expires_at = add_decimals(total, Decimal(0)), keys.expiry_of(key)
     event = "incrbyfloat" if options.by_float else "incrby"
-    if options.expiry is not None and not (options.if_none and deadline is not None):
-        keys.put(key, value, keys.deadline_after(options.expiry), event)
-        keys.tell("expire", key)
+    if options.expiry is not None and not (options.if_none and expires_at is not None):
+        keys.put(key, value, keys.resolve_expiry(options.expiry), event)
+        keys.notify("expire", key)
     else:
-        keys.put(key, value, None if options.persists else deadline, event)
-        if options.persists and deadline is not None:
-            keys.tell("persist", key)
+        keys.put(key, value, None if options.persists else expires_at, event)
+        if options.persists and expires_at is not None:
+            keys.notify("persist", key)
     return reply
 
 
-class _Digits(Double):
+class _ExactDouble(Double):
     """A Double that keeps its exact decimal digits, of which a float may have fewer."""
 
     text = b""
@@ -123,6 +125,6 @@ class _Digits(Double):
 def _as_reply(number: Decimal, options: IncrexOptions) -> Reply:
     if not options.by_float:
         return int(number)
-    reply = _Digits(number)
+    reply = _ExactDouble(number)
     reply.text = add_decimals(number, Decimal(0))
     return reply

@@ -11,51 +11,51 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.block_strings import find_string
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import parse_int, syntax_error
 from kvstore.protocol.replies import Argv, Reply
 
-commands: Final = Commands("string")
+commands: Final = CommandGroup("string")
 
 # The product of both lengths, as in Redis. The rows briefly take up to 16 MiB.
 CELLS_MAX: Final = 2**27
 
 
-class Options(NamedTuple):
+class LcsOptions(NamedTuple):
     """The options of LCS."""
 
     only_length: bool = False
-    places: bool = False  # IDX: the positions of the matches, instead of their text
+    wants_indexes: bool = False  # IDX: the positions of the matches, instead of their text
     with_lengths: bool = False
     length_min: int = 0  # of the matches that are reported
 
 
-def parse_lcs(argv: Argv) -> Options:
+def parse_lcs(argv: Argv) -> LcsOptions:
     """The options of LCS. Raises BadRequestError."""
-    options = Options()
+    options = LcsOptions()
     rest = iter(argv[3:])
-    for word in rest:
-        match word.upper():
+    for arg in rest:
+        match arg.upper():
             case b"LEN":
                 options = options._replace(only_length=True)
             case b"IDX":
-                options = options._replace(places=True)
+                options = options._replace(wants_indexes=True)
             case b"WITHMATCHLEN":
                 options = options._replace(with_lengths=True)
             case b"MINMATCHLEN" if (length := next(rest, None)) is not None:
                 options = options._replace(length_min=parse_int(length))
             case _:
                 raise syntax_error()
-    if options.only_length and options.places:
+    if options.only_length and options.wants_indexes:
         raise BadRequestError("If you want both the length and indexes, please just use IDX.")
     return options
 
 
 @commands.read("LCS key key [LEN|IDX|MINMATCHLEN length|WITHMATCHLEN ...]", "7.0.0", parse_lcs)
-def lcs(keys: Keyspace, names: Argv, options: Options) -> Reply:
+def lcs(keys: Keyspace, names: Argv, options: LcsOptions) -> Reply:
     """Returns the longest common subsequence of two values, its length, or its positions."""
     try:
         one, another = (find_string(keys, key) or b"" for key in names[:2])
@@ -65,49 +65,49 @@ def lcs(keys: Keyspace, names: Argv, options: Options) -> Reply:
         raise TooLargeError(f"LCS compares values whose lengths multiplied are {CELLS_MAX} at most")
     if not (len(one) and len(another)):
         one = another = b""
-    keys.blocks.require_few(len(one) + len(another))
+    keys.blocks.charge_read(len(one) + len(another))
     one, another = one[:], another[:]
     if options.only_length and len(one) > len(another):  # each byte of the first one makes a row
         one, another = another, one
-    rows = growth(one, another)
+    rows = lcs_rows(one, another)
     length = rows[-1].bit_count()
     if options.only_length:
         return length
-    pairs = list(common_bytes(one, another, rows))
-    if not options.places:
+    pairs = list(backtrack_matches(one, another, rows))
+    if not options.wants_indexes:
         return bytes(one[i] for i, _ in reversed(pairs))
     matches: list[Reply] = []
-    for i, j, count in _parts(pairs):
+    for i, j, count in _contiguous_matches(pairs):
         if count >= options.length_min:
-            place: list[Reply] = [[i, i + count - 1], [j, j + count - 1]]
-            matches.append([*place, count] if options.with_lengths else place)
+            span: list[Reply] = [[i, i + count - 1], [j, j + count - 1]]
+            matches.append([*span, count] if options.with_lengths else span)
     return {b"matches": matches, b"len": length}
 
 
-def growth(one: bytes, another: bytes) -> list[int]:
+def lcs_rows(one: bytes, another: bytes) -> list[int]:
     """The bit-parallel LCS table: one row for each prefix of ``one``, from the empty one on.
 
     Bit j is 1 if the LCS is longer with ``another[: j + 1]`` than with ``another[:j]``.
     """
-    all_places = (1 << len(another)) - 1
-    places = {byte: _places(another, byte) for byte in set(one)}
-    stays = all_places  # the row's bits, inverted
+    all_bits = (1 << len(another)) - 1
+    masks = {byte: _match_mask(another, byte) for byte in set(one)}
+    stays = all_bits  # the row's bits, inverted
     rows = [0]
     for byte in one:
-        matching = stays & places[byte]
-        stays = ((stays + matching) | (stays - matching)) & all_places
-        rows.append(stays ^ all_places)
+        matching = stays & masks[byte]
+        stays = ((stays + matching) | (stays - matching)) & all_bits
+        rows.append(stays ^ all_bits)
     return rows
 
 
-def _places(text: bytes, byte: int) -> int:
+def _match_mask(text: bytes, byte: int) -> int:
     """A bit mask of the positions of ``byte`` in ``text``; bit 0 is the first position."""
     digits = bytearray(b"0" * 256)
     digits[byte] = ord("1")
     return int(text[::-1].translate(digits) or b"0", 2)
 
 
-def common_bytes(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tuple[int, int]]:
+def backtrack_matches(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tuple[int, int]]:
     """The positions of each common byte in both strings, from the last to the first.
 
     There may be several longest common texts. This finds the one that Redis finds.
@@ -124,7 +124,7 @@ def common_bytes(one: bytes, another: bytes, rows: Sequence[int]) -> Iterator[tu
             j = max(grows_at, another.rfind(one[i - 1], grows_at, j) + 1)
 
 
-def _parts(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int, int]]:
+def _contiguous_matches(pairs: Sequence[tuple[int, int]]) -> Iterator[tuple[int, int, int]]:
     """Each contiguous match: its start in both strings, and its length."""
     count = 1
     for (i, j), (next_i, next_j) in pairwise([*pairs, (-2, -2)]):

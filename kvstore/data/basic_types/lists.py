@@ -10,34 +10,34 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.block_list import BlockList
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LIST
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     MultiPop,
     check_timeout,
+    parse_block_timeout_ms,
     parse_int,
     parse_limit,
     parse_multi_pop,
     parse_pop_count,
-    parse_wait_ms,
     syntax_error,
     wrong_arity,
 )
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply
 
-commands: Final = Commands("list", level=6)
+commands: Final = CommandGroup("list", level=6)
 
 _ENDS: Final = frozenset((b"LEFT", b"RIGHT"))
 
 
-def _elements(keys: Keyspace, key: bytes) -> BlockList:
+def _open_list(keys: Keyspace, key: bytes) -> BlockList:
     """The elements that a key holds; none if there is no such key. Raises WrongTypeError."""
-    return keys.open(key, LIST, _opened)
+    return keys.open(key, LIST, _from_parts)
 
 
-def _opened(keys: Keyspace, parts: Sequence[bytes]) -> BlockList:
+def _from_parts(keys: Keyspace, parts: Sequence[bytes]) -> BlockList:
     return BlockList(keys.blocks, parts[0])
 
 
@@ -51,7 +51,7 @@ def _save(keys: Keyspace, key: bytes, elements: BlockList, event: str) -> None:
 @commands.read("LLEN key", "1.0.0 fast: RO")
 def llen(keys: Keyspace, key: bytes) -> Reply:
     """Returns the length of a list."""
-    return len(_elements(keys, key))
+    return len(_open_list(keys, key))
 
 
 def parse_range(argv: Argv) -> tuple[int, int]:
@@ -59,7 +59,7 @@ def parse_range(argv: Argv) -> tuple[int, int]:
     return parse_int(argv[2]), parse_int(argv[3])
 
 
-def _bounds(indexes: tuple[int, int], length: int) -> tuple[int, int]:
+def _slice_bounds(indexes: tuple[int, int], length: int) -> tuple[int, int]:
     """Convert inclusive, possibly negative indexes to the bounds of a Python slice."""
     first, last = (index + length if index < 0 else index for index in indexes)
     return max(first, 0), last + 1
@@ -68,15 +68,15 @@ def _bounds(indexes: tuple[int, int], length: int) -> tuple[int, int]:
 @commands.read("LRANGE key start stop", "1.0.0 brief numbers", parse_range)
 def lrange(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     """Returns the elements from start to stop. -1 is the last element."""
-    elements = _elements(keys, key)
-    start, stop = _bounds(indexes, len(elements))
-    steps = keys.blocks.steps(min(stop, len(elements)) - start)
-    return keys.blocks.reply(elements.slice(start + a, start + b) for a, b in steps)
+    elements = _open_list(keys, key)
+    start, stop = _slice_bounds(indexes, len(elements))
+    steps = keys.blocks.chunk_ranges(min(stop, len(elements)) - start)
+    return keys.blocks.build_reply(elements.slice(start + a, start + b) for a, b in steps)
 
 
-def _index(word: bytes, elements: BlockList) -> int | None:
+def _resolve_index(arg: bytes, elements: BlockList) -> int | None:
     """Resolve an index, which may count from the end; None if it is out of range."""
-    index = parse_int(word)
+    index = parse_int(arg)
     index += len(elements) if index < 0 else 0
     return index if 0 <= index < len(elements) else None
 
@@ -84,8 +84,8 @@ def _index(word: bytes, elements: BlockList) -> int | None:
 @commands.read("LINDEX key index", "1.0.0 brief")
 def lindex(keys: Keyspace, key: bytes, index: bytes) -> Reply:
     """Returns one element, or null."""
-    elements = _elements(keys, key)
-    if not len(elements) or (at := _index(index, elements)) is None:
+    elements = _open_list(keys, key)
+    if not len(elements) or (at := _resolve_index(index, elements)) is None:
         return None
     return elements.slice(at, at + 1)[0]
 
@@ -101,10 +101,10 @@ class LposOptions(NamedTuple):
 def parse_lpos(argv: Argv) -> LposOptions:
     """The options of LPOS; raises BadRequestError."""
     options = LposOptions()
-    words = iter(argv[3:])
-    for word in words:
-        value = next(words, None)
-        match word.upper():
+    args = iter(argv[3:])
+    for arg in args:
+        value = next(args, None)
+        match arg.upper():
             case b"RANK" if value is not None:
                 options = options._replace(rank=parse_int(value))
                 if not options.rank:
@@ -128,8 +128,8 @@ _RANK_ZERO: Final = (
 def lpos(keys: Keyspace, key: bytes, element: bytes, options: LposOptions) -> Reply:
     """Returns the position of an element, or several positions."""
     rank, limit, length = options
-    places = _elements(keys, key).indexes(element, backwards=rank < 0, length=length or None)
-    found = islice(places, abs(rank) - 1, None)
+    positions = _open_list(keys, key).indexes(element, backwards=rank < 0, length=length or None)
+    found = islice(positions, abs(rank) - 1, None)
     return next(found, None) if limit is None else [*islice(found, limit or None)]
 
 
@@ -152,7 +152,7 @@ def push(keys: Keyspace, argv: Argv) -> Reply:
     LPUSHX: Like LPUSH, but only if the list exists.
     RPUSHX: Like RPUSH, but only if the list exists.
     """
-    elements = _elements(keys, argv[1])
+    elements = _open_list(keys, argv[1])
     if argv[0][-1:] in b"xX" and not len(elements):
         return 0
     left = _is_left(argv[0])
@@ -172,7 +172,7 @@ def parse_linsert(argv: Argv) -> int:
 @commands.write("LINSERT key BEFORE|AFTER pivot element", "2.2.0: RW insert", parse_linsert)
 def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: int) -> Reply:
     """Inserts an element before or after another. Returns the new length, or -1 if that one is missing."""
-    elements = _elements(keys, key)
+    elements = _open_list(keys, key)
     if not len(elements):
         return 0
     index = next(elements.indexes(pivot), None)
@@ -186,10 +186,10 @@ def linsert(keys: Keyspace, key: bytes, pivot: bytes, element: bytes, distance: 
 @commands.write("LSET key index element", "1.0.0: RW update")
 def lset(keys: Keyspace, key: bytes, index: bytes, element: bytes) -> Reply:
     """Replaces one element."""
-    elements = _elements(keys, key)
+    elements = _open_list(keys, key)
     if not len(elements):
         raise BadRequestError("no such key")
-    at = _index(index, elements)
+    at = _resolve_index(index, elements)
     if at is None:
         raise BadRequestError("index out of range")
     elements.replace(at, element)
@@ -208,7 +208,7 @@ def parse_lrem(argv: Argv) -> int:
 @commands.write("LREM key count element", "1.0.0 frees: RW delete", parse_lrem)
 def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     """Removes elements with this value, from the tail if count is negative. Returns how many."""
-    elements = _elements(keys, key)
+    elements = _open_list(keys, key)
     count = elements.remove(element, abs(limit) or len(elements), backwards=limit < 0)
     if count:
         _save(keys, key, elements, "lrem")
@@ -218,15 +218,15 @@ def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
 @commands.write("LTRIM key start stop", "1.0.0 frees: RW delete", parse_range)
 def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     """Keeps only the elements from start to stop."""
-    elements = _elements(keys, key)
+    elements = _open_list(keys, key)
     length = len(elements)
-    start, stop = _bounds(indexes, length)
+    start, stop = _slice_bounds(indexes, length)
     elements.delete(max(start, stop), length)
     elements.delete(0, start)
     if len(elements) < length:
         _save(keys, key, elements, "ltrim")
     elif length:
-        keys.tell("ltrim", key)  # as Redis does
+        keys.notify("ltrim", key)  # as Redis does
     return OK
 
 
@@ -261,7 +261,7 @@ def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
 
     RPOP: Removes the last element, or several, and returns them.
     """
-    elements = _elements(keys, key)
+    elements = _open_list(keys, key)
     if not len(elements):
         return None if count is None else NULL_ARRAY
     if count == 0:
@@ -283,7 +283,7 @@ def bpop(keys: Keyspace, argv: Argv) -> Reply:
     BRPOP: Like BLPOP, at the tail.
     """
     for key in argv[1:-1]:
-        if len(elements := _elements(keys, key)):
+        if len(elements := _open_list(keys, key)):
             return [key, *_pop(keys, key, elements, 1, left=_is_left(argv[0][1:]))]
     return NULL_ARRAY
 
@@ -296,7 +296,7 @@ def parse_lmpop(argv: Argv) -> MultiPop:
 def parse_blmpop(argv: Argv) -> MultiPop:
     """The arguments of BLMPOP; raises BadRequestError."""
     options = parse_multi_pop(argv[2:], _ENDS)
-    parse_wait_ms(argv[1])
+    parse_block_timeout_ms(argv[1])
     return options
 
 
@@ -316,7 +316,7 @@ def lmpop(keys: Keyspace, options: MultiPop) -> Reply:
     BLMPOP: Like LMPOP, but waits for an element as BLPOP does.
     """
     for key in options.keys:
-        if len(elements := _elements(keys, key)):
+        if len(elements := _open_list(keys, key)):
             return [key, _pop(keys, key, elements, options.limit, left=options.end == b"LEFT")]
     return NULL_ARRAY
 
@@ -335,7 +335,7 @@ def parse_lmove(argv: Argv) -> tuple[bytes, bytes]:
 def parse_blmove(argv: Argv) -> tuple[bytes, bytes]:
     """Like ``parse_lmove``, and validate the timeout of BLMOVE."""
     ends = parse_lmove(argv)
-    parse_wait_ms(argv[5])
+    parse_block_timeout_ms(argv[5])
     return ends
 
 
@@ -375,16 +375,16 @@ def _move(
     keys: Keyspace, source: bytes, destination: bytes, from_left: bool, to_left: bool
 ) -> Reply:
     """Take an element from an end of a list to an end of another one, or of the same."""
-    elements = _elements(keys, source)
+    elements = _open_list(keys, source)
     if not len(elements):
         return None
-    others = elements if source == destination else _elements(keys, destination)
+    others = elements if source == destination else _open_list(keys, destination)
     value = elements.pop(left=from_left)
     others.push(value, left=to_left)
     _save(keys, destination, others, "lpush" if to_left else "rpush")
     event = "lpop" if from_left else "rpop"
     if elements is others:
-        keys.tell(event, source)
+        keys.notify(event, source)
     else:
         _save(keys, source, elements, event)
     return value

@@ -8,35 +8,35 @@ from itertools import zip_longest
 from typing import Final
 
 from kvstore.data.engine.block_map import BlockMap
-from kvstore.data.engine.blocks import READ_ALONE
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.blocks import SINGLE_READ_COST
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.rng import Chance, ranks_to_read
-from kvstore.data.engine.scan_options import check_cursor, scan_names
+from kvstore.data.engine.rng import DeterministicRng, random_ranks_for_read
+from kvstore.data.engine.scan_options import check_cursor, scan_collection
 from kvstore.data.engine.value_types import SET
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     canonical_int,
-    parse_draw,
     parse_limit,
     parse_numkeys,
     parse_pop_count,
+    parse_random_count,
     syntax_error,
 )
 from kvstore.protocol.replies import Argv, Reply, SetReply
 
-commands: Final = Commands("set", level=6)
+commands: Final = CommandGroup("set", level=6)
 
 # Up to this size Redis keeps integers in their order, and answers them so.
-_ORDERED_MAX: Final = 512
+_INTSET_ENTRIES_MAX: Final = 512
 
 
-def _members(keys: Keyspace, key: bytes) -> BlockMap:
+def _open_set(keys: Keyspace, key: bytes) -> BlockMap:
     """The members that a key holds; none if there is no such key. Raises WrongTypeError."""
-    return keys.open(key, SET, _opened)
+    return keys.open(key, SET, _from_parts)
 
 
-def _opened(keys: Keyspace, parts: Sequence[bytes]) -> BlockMap:
+def _from_parts(keys: Keyspace, parts: Sequence[bytes]) -> BlockMap:
     return BlockMap(keys.blocks, parts[0])
 
 
@@ -45,7 +45,7 @@ def _save(keys: Keyspace, key: bytes, members: BlockMap, event: str) -> None:
 
 
 def _as_reply(names: list[bytes]) -> Reply:
-    if len(names) <= _ORDERED_MAX:
+    if len(names) <= _INTSET_ENTRIES_MAX:
         numbers = []
         for name in names:
             number = canonical_int(name)
@@ -62,26 +62,26 @@ def _as_reply(names: list[bytes]) -> Reply:
 @commands.read("SCARD key", "1.0.0 fast: RO")
 def scard(keys: Keyspace, key: bytes) -> Reply:
     """Returns the number of members."""
-    return len(_members(keys, key))
+    return len(_open_set(keys, key))
 
 
 @commands.read("SMEMBERS key", "1.0.0 brief")
 def smembers(keys: Keyspace, key: bytes) -> Reply:
     """Returns all members of a set."""
-    groups = _members(keys, key).word_groups()
-    return keys.blocks.reply(_as_reply(words[::2]) for words in groups)
+    groups = _open_set(keys, key).flat_item_chunks()
+    return keys.blocks.build_reply(_as_reply(flat[::2]) for flat in groups)
 
 
 @commands.read("SISMEMBER key member", "1.0.0 fast: RO")
 def sismember(keys: Keyspace, key: bytes, member: bytes) -> Reply:
     """Returns 1 if a set has this member, else 0."""
-    return int(member in _members(keys, key))
+    return int(member in _open_set(keys, key))
 
 
 @commands.read("SMISMEMBER key member [member ...]", "6.2.0 fast")
 def smismember(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Like SISMEMBER, for several members."""
-    members = _members(keys, key)
+    members = _open_set(keys, key)
     return [int(name in members) for name in names]
 
 
@@ -91,7 +91,7 @@ def sscan(keys: Keyspace, argv: Argv) -> Reply:
 
     Each member that is there from the first call of a scan to the last is in one of the replies.
     """
-    cursor, pairs = scan_names(_members(keys, argv[1]), argv)
+    cursor, pairs = scan_collection(_open_set(keys, argv[1]), argv)
     return [cursor, [name for name, _ in pairs]]
 
 
@@ -99,22 +99,22 @@ def parse_srandmember(argv: Argv) -> int | None:
     """How many members to draw; None: one, and no list. Raises BadRequestError."""
     if len(argv) > 3:
         raise syntax_error()
-    return parse_draw(argv, b"")[0]
+    return parse_random_count(argv, b"")[0]
 
 
 @commands.read("SRANDMEMBER key [count]", "1.0.0", parse_srandmember)
 def srandmember(keys: Keyspace, key: bytes, count: int | None) -> Reply:
     """Returns one random member, or several. With a negative count, members can repeat."""
-    members = _members(keys, key)
-    ranks = ranks_to_read(keys, len(members), count)
-    names = [name for name, _ in members.draw(ranks)]
+    members = _open_set(keys, key)
+    ranks = random_ranks_for_read(keys, len(members), count)
+    names = [name for name, _ in members.sample(ranks)]
     return names if count is not None else names[0] if names else None
 
 
 @commands.write("SADD key member [member ...]", "1.0.0 fast: RW insert")
 def sadd(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Adds members to a set. Returns how many are new."""
-    members = _members(keys, key)
+    members = _open_set(keys, key)
     if len(names) == 1:  # as most often: one member
         count = int(members.put(names[0]))
     else:
@@ -127,7 +127,7 @@ def sadd(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 @commands.write("SREM key member [member ...]", "1.0.0 fast frees: RW delete")
 def srem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Removes members. Returns how many existed."""
-    members = _members(keys, key)
+    members = _open_set(keys, key)
     count = members.remove_all(names)
     if count:
         _save(keys, key, members, "srem")
@@ -137,10 +137,10 @@ def srem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
 @commands.write("SMOVE source destination member", "1.0.0 fast frees: RW access delete, RW insert")
 def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> Reply:
     """Moves a member to another set. Returns 1, or 0 if it does not exist."""
-    members = _members(keys, source)
+    members = _open_set(keys, source)
     if not len(members):
         return 0
-    others = _members(keys, destination)
+    others = _open_set(keys, destination)
     if source == destination or member not in members:
         return int(member in members)
     members.remove(member)
@@ -153,11 +153,11 @@ def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> R
 @commands.write("SPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop_count)
 def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
     """Removes one random member, or several, and returns them."""
-    members = _members(keys, key)
+    members = _open_set(keys, key)
     names = []
     if len(members) and count != 0:
-        chance = Chance.of_write(keys.moment, key, len(members))
-        names = [name for name, _ in members.take(chance.ranks(len(members), count or 1))]
+        rng = DeterministicRng.for_write(keys.context, key, len(members))
+        names = [name for name, _ in members.pop_sample(rng.sample_ranks(len(members), count or 1))]
         _save(keys, key, members, "spop")
     return SetReply(names) if count is not None else names[0] if names else None
 
@@ -165,37 +165,37 @@ def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
 # ---- Several sets --------------------------------------------------------------------------------
 
 
-def _all_members(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
+def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
     """The members of each key. Those after the first come once: SDIFF needs no more."""
     keys.report_expired(names)
-    return [_members(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
+    return [_open_set(keys, name) for name in (names[0], *dict.fromkeys(names[1:]))]
 
 
-def _held(names: Collection[bytes], members: BlockMap) -> list[bytes]:
+def _filter_members(names: Collection[bytes], members: BlockMap) -> list[bytes]:
     """The names that are members of the set."""
-    if len(members) < READ_ALONE * len(names):
+    if len(members) < SINGLE_READ_COST * len(names):
         held: Collection[bytes] = {*members.names()}
     else:
         held = members.get_all(names)
     return [name for name in names if name in held]
 
 
-def _inter(sets: Sequence[BlockMap]) -> list[bytes]:
+def _intersect(sets: Sequence[BlockMap]) -> list[bytes]:
     smallest, *others = sorted(sets, key=len)
     names = smallest.names()
     for members in others:
-        names = _held(names, members)
+        names = _filter_members(names, members)
     return names
 
 
-def count_common(sets: Sequence[BlockMap], limit: int | None) -> int:
+def intersection_size(sets: Sequence[BlockMap], limit: int | None) -> int:
     """The size of the intersection, or ``limit`` if that is less: then the work ends there."""
     if limit is None:
-        return len(_inter(sets))
+        return len(_intersect(sets))
     smallest, *others = sorted(sets, key=len)
     count = 0
     for names in smallest.name_batches():
-        count += len(reduce(_held, others, names))
+        count += len(reduce(_filter_members, others, names))
         if count >= limit:
             return limit
     return count
@@ -208,7 +208,7 @@ def _union(sets: Sequence[BlockMap]) -> list[bytes]:
 def _diff(sets: Sequence[BlockMap]) -> list[bytes]:
     names = dict.fromkeys(sets[0].names())
     for members in sets[1:]:
-        gone = members.names() if len(members) < len(names) else _held(names, members)
+        gone = members.names() if len(members) < len(names) else _filter_members(names, members)
         for name in gone:
             names.pop(name, None)
     return [*names]
@@ -225,37 +225,37 @@ def _store(keys: Keyspace, key: bytes, event: str, names: list[bytes]) -> Reply:
 @commands.read("SINTER key [key ...]", "1.0.0")
 def sinter(keys: Keyspace, names: Argv) -> Reply:
     """Returns the members that all of these sets have."""
-    return _as_reply(_inter(_all_members(keys, names)))
+    return _as_reply(_intersect(_open_sets(keys, names)))
 
 
 @commands.write("SINTERSTORE destination key [key ...]", "1.0.0: RW update, RO access")
 def sinterstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SINTER in a key. Returns its size."""
-    return _store(keys, destination, "sinterstore", _inter(_all_members(keys, names)))
+    return _store(keys, destination, "sinterstore", _intersect(_open_sets(keys, names)))
 
 
 @commands.read("SUNION key [key ...]", "1.0.0")
 def sunion(keys: Keyspace, names: Argv) -> Reply:
     """Returns the members that any of these sets has."""
-    return _as_reply(_union(_all_members(keys, names)))
+    return _as_reply(_union(_open_sets(keys, names)))
 
 
 @commands.write("SUNIONSTORE destination key [key ...]", "1.0.0: OW update, RO access")
 def sunionstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SUNION in a key. Returns its size."""
-    return _store(keys, destination, "sunionstore", _union(_all_members(keys, names)))
+    return _store(keys, destination, "sunionstore", _union(_open_sets(keys, names)))
 
 
 @commands.read("SDIFF key [key ...]", "1.0.0")
 def sdiff(keys: Keyspace, names: Argv) -> Reply:
     """Returns the members of the first set that no other set has."""
-    return _as_reply(_diff(_all_members(keys, names)))
+    return _as_reply(_diff(_open_sets(keys, names)))
 
 
 @commands.write("SDIFFSTORE destination key [key ...]", "1.0.0: OW update, RO access")
 def sdiffstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SDIFF in a key. Returns its size."""
-    return _store(keys, destination, "sdiffstore", _diff(_all_members(keys, names)))
+    return _store(keys, destination, "sdiffstore", _diff(_open_sets(keys, names)))
 
 
 def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:
@@ -265,15 +265,15 @@ def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:
     if len(names) < count:
         raise BadRequestError("Number of keys can't be greater than number of args")
     limit = 0
-    for word, value in zip_longest(options[::2], options[1::2]):
-        if word.upper() != b"LIMIT" or value is None:
+    for arg, value in zip_longest(options[::2], options[1::2]):
+        if arg.upper() != b"LIMIT" or value is None:
             raise syntax_error()
         limit = parse_limit(value, "LIMIT")
     return names, limit or None
 
 
 @commands.read("SINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_sintercard)
-def sintercard(keys: Keyspace, asked: tuple[Argv, int | None]) -> Reply:
+def sintercard(keys: Keyspace, parsed: tuple[Argv, int | None]) -> Reply:
     """Returns how many members all of these sets have in common."""
-    names, limit = asked
-    return count_common(_all_members(keys, names), limit)
+    names, limit = parsed
+    return intersection_size(_open_sets(keys, names), limit)

@@ -9,16 +9,16 @@ import decimal
 from collections.abc import Set
 from typing import Final, NamedTuple
 
-from kvstore.data.basic_types.conditions import CONDITIONS, NEW_CONDITIONS, Condition, digest_of
+from kvstore.data.basic_types.conditions import CONDITIONS, NEW_CONDITIONS, Condition, hex_digest
 from kvstore.data.engine.block_strings import (
     VALUE_BYTES_MAX,
-    as_reply,
     edit_string,
     find_string,
     require_length,
     save_string,
+    string_reply,
 )
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LONG_STRING, type_of
 from kvstore.errors import BadRequestError, MismatchError, TooLargeError
@@ -31,7 +31,7 @@ from kvstore.protocol.arguments import (
     canonical_int,
     infinite_result,
     is_infinite,
-    options_of,
+    iter_options,
     parse_decimal,
     parse_int,
     parse_positive_expiry,
@@ -41,7 +41,7 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
 from kvstore.version import CONDITIONS_LEVEL
 
-commands: Final = Commands("string")
+commands: Final = CommandGroup("string")
 
 # ---- Reading -----------------------------------------------------------------------------------
 
@@ -51,10 +51,10 @@ def get(keys: Keyspace, key: bytes) -> Reply:
     """Returns the value of a key, or null."""
     value = keys.get(key)
     if value is None:
-        keys.moment.misses += 1
+        keys.context.misses += 1
         return None
-    keys.moment.hits += 1
-    return value if type(value) is bytes else as_reply(keys, value)
+    keys.context.hits += 1
+    return value if type(value) is bytes else string_reply(keys, value)
 
 
 @commands.read("MGET key [key ...]", "1.0.0 fast")
@@ -70,14 +70,14 @@ def mget(keys: Keyspace, names: Argv) -> Reply:
         if type(value) is bytes:
             size_bytes += len(value)
         elif isinstance(value, str):  # one key of another type fails no MGET
-            reply = as_reply(keys, value) if type_of(value) is LONG_STRING else None
+            reply = string_reply(keys, value) if type_of(value) is LONG_STRING else None
             size_bytes += reply_size_bytes(reply)
         if size_bytes > VALUE_BYTES_MAX:
             raise TooLargeError(f"the values of one MGET may have {VALUE_BYTES_MAX} bytes at most")
         values.append(reply)
     misses = values.count(None)
-    keys.moment.misses += misses
-    keys.moment.hits += len(values) - misses
+    keys.context.misses += misses
+    keys.context.hits += len(values) - misses
     return values
 
 
@@ -99,8 +99,8 @@ def digest(keys: Keyspace, key: bytes) -> Reply:
     value = find_string(keys, key)
     if value is None:
         return None
-    keys.blocks.require_few(len(value) // _DIGESTED_BYTES)
-    return digest_of(value[:])
+    keys.blocks.charge_read(len(value) // _DIGESTED_BYTES)
+    return hex_digest(value[:])
 
 
 @commands.read("GETRANGE key start end", "2.4.0")
@@ -118,7 +118,7 @@ def getrange(keys: Keyspace, key: bytes, start: bytes, end: bytes) -> Reply:
         position + len(value) if position < 0 else position for position in (left, right)
     )
     span = range(len(value))[max(first, 0) : max(last, 0) + 1]
-    keys.blocks.require_few(len(span) // _COPIED_BYTES)
+    keys.blocks.charge_read(len(span) // _COPIED_BYTES)
     return value[span.start : span.stop]
 
 
@@ -136,35 +136,37 @@ class SetOptions(NamedTuple):
     expiry: Expiry | None = None
 
 
-_PLAIN_SET = SetOptions()
+_NO_SET_OPTIONS = SetOptions()
 
 
 def parse_set(argv: Argv) -> SetOptions:
     """The options of SET. Raises BadRequestError."""
     if len(argv) == 3:
-        return _PLAIN_SET
+        return _NO_SET_OPTIONS
     if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
         return SetOptions(expiry=parse_positive_expiry(argv[4], argv[3], b"SET"))
-    flags, values = split_options(argv[3:], _SET_FLAGS, _SET_VALUED)
+    flags, values = split_options(argv[3:], _SET_FLAGS, _SET_OPTIONS_WITH_VALUE)
     return _set_options(flags, values, b"SET")
 
 
 _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
-_SET_VALUED: Final = EXPIRY_OPTIONS | CONDITIONS
+_SET_OPTIONS_WITH_VALUE: Final = EXPIRY_OPTIONS | CONDITIONS
 
 
-def _is_blind(argv: Argv) -> bool:
+def _set_always_replies_ok(argv: Argv) -> bool:
     options = parse_set(argv)
     return not (options.if_missing or options.if_exists or options.get or options.condition)
 
 
-def set_reads(argv: Argv) -> bool:
+def set_needs_read_permission(argv: Argv) -> bool:
     """Whether a SET needs read permission. As in Redis and Valkey, a condition does not."""
     return b"GET" in _option_names(argv)
 
 
 def _option_names(argv: Argv) -> set[bytes]:
-    return {option for option, _ in options_of(argv[3:], dict.fromkeys(_SET_VALUED, 1))}
+    return {
+        option for option, _ in iter_options(argv[3:], dict.fromkeys(_SET_OPTIONS_WITH_VALUE, 1))
+    }
 
 
 def _level_of_set(argv: Argv) -> int:
@@ -172,14 +174,14 @@ def _level_of_set(argv: Argv) -> int:
 
 
 def split_options(
-    words: Argv, flags: Set[bytes], valued: Set[bytes]
+    args: Argv, flags: Set[bytes], valued: Set[bytes]
 ) -> tuple[set[bytes], dict[bytes, bytes]]:
     """Split arguments into flags and options with a value. Raises BadRequestError."""
     found: set[bytes] = set()
     values: dict[bytes, bytes] = {}
-    rest = iter(words)
-    for word in rest:
-        option = word.upper()
+    rest = iter(args)
+    for arg in rest:
+        option = arg.upper()
         value = next(rest, None) if option in valued else None
         if value is not None:
             values[option] = value
@@ -214,26 +216,26 @@ def _set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) 
     "[EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
     "1.0.0 plain",
     parse_set,
-    is_blind=_is_blind,
+    acks_before_apply=_set_always_replies_ok,
     level_of=_level_of_set,
     line_help=("SET key value...", "Sets a key to the rest of the line. Removes its expiry."),
     line_rest=2,
 )
 def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply:
     """Sets a key if the condition holds. Removes the key's expiry unless KEEPTTL is given."""
-    if options is _PLAIN_SET:
+    if options is _NO_SET_OPTIONS:
         keys.put(key, value)  # an old value does not matter, expired or not
         return OK
     old_value = keys.get(key)
     if options.get:
-        keys.note_look_up(key)
+        keys.count_lookups(key)
     if (
         (options.if_missing and old_value is not None)
         or (options.if_exists and old_value is None)
         or (options.condition is not None and not options.condition.holds(keys, old_value))
     ):
-        return as_reply(keys, old_value) if options.get else None
-    reply = as_reply(keys, old_value) if options.get else OK
+        return string_reply(keys, old_value) if options.get else None
+    reply = string_reply(keys, old_value) if options.get else OK
     _put(keys, key, value, options)
     return reply
 
@@ -241,10 +243,10 @@ def set_(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> Reply
 def _put(keys: Keyspace, key: bytes, value: bytes, options: SetOptions) -> None:
     """Store SET's value and expiry. The caller has already looked the key up with ``get``."""
     if options.expiry is not None:
-        keys.put(key, value, keys.deadline_after(options.expiry))
-        keys.tell("expire", key)
+        keys.put(key, value, keys.resolve_expiry(options.expiry))
+        keys.notify("expire", key)
     else:
-        keys.put(key, value, keys.deadline(key) if options.keep_ttl else None)
+        keys.put(key, value, keys.expiry_of(key) if options.keep_ttl else None)
 
 
 def parse_setex(argv: Argv) -> Expiry:
@@ -260,8 +262,8 @@ def setex(keys: Keyspace, key: bytes, value: bytes, expiry: Expiry) -> Reply:
 
     PSETEX: Sets a key with an expiry in milliseconds.
     """
-    keys.put(key, value, keys.deadline_after(expiry))
-    keys.tell("expire", key)
+    keys.put(key, value, keys.resolve_expiry(expiry))
+    keys.notify("expire", key)
     return OK
 
 
@@ -307,34 +309,34 @@ def cas(keys: Keyspace, key: bytes, value: bytes, expected: int) -> Reply:
     return keys.version(key)
 
 
-def pairs_of(argv: Argv) -> Argv:
+def parse_key_values(argv: Argv) -> Argv:
     """Alternating keys and values. Raises BadRequestError for a key without a value."""
     if len(argv) % 2 == 0:
         raise wrong_arity(argv[0].decode())
     return argv[1:]
 
 
-@commands.write("MSET key value [key value ...]", "1.0.1 blind: OW update", pairs_of)
-def mset(keys: Keyspace, words: Argv) -> Reply:
+@commands.write("MSET key value [key value ...]", "1.0.1 blind: OW update", parse_key_values)
+def mset(keys: Keyspace, args: Argv) -> Reply:
     """Sets several keys at once."""
-    for key, value in zip(words[::2], words[1::2], strict=True):
+    for key, value in zip(args[::2], args[1::2], strict=True):
         keys.put(key, value)
     return OK
 
 
-@commands.write("MSETNX key value [key value ...]", "1.0.1: OW insert", pairs_of, level=4)
-def msetnx(keys: Keyspace, words: Argv) -> Reply:
+@commands.write("MSETNX key value [key value ...]", "1.0.1: OW insert", parse_key_values, level=4)
+def msetnx(keys: Keyspace, args: Argv) -> Reply:
     """Sets several keys if none of them exists. Returns 1 or 0."""
-    if any(keys.get(key) is not None for key in words[::2]):
+    if any(keys.get(key) is not None for key in args[::2]):
         return 0
-    mset(keys, words)
+    mset(keys, args)
     return 1
 
 
 class MsetexOptions(NamedTuple):
     """The arguments of MSETEX."""
 
-    words: Argv  # alternating
+    key_values: Argv  # alternating
     options: SetOptions
 
     @property
@@ -360,13 +362,13 @@ def parse_msetex(argv: Argv) -> MsetexOptions:
     parse_msetex,
     level=6,
 )
-def msetex(keys: Keyspace, asked: MsetexOptions) -> Reply:
+def msetex(keys: Keyspace, parsed: MsetexOptions) -> Reply:
     """Sets several keys with one expiry, if none (NX) or all (XX) of them exist. Returns 1 or 0."""
-    words, options = asked
-    are_there = {keys.get(key) is not None for key in words[::2]}
+    args, options = parsed
+    are_there = {keys.get(key) is not None for key in args[::2]}
     if are_there & ({True} if options.if_missing else {False} if options.if_exists else set()):
         return 0
-    for key, value in zip(words[::2], words[1::2], strict=True):
+    for key, value in zip(args[::2], args[1::2], strict=True):
         _put(keys, key, value, options)
     return 1
 
@@ -377,7 +379,7 @@ def msetex(keys: Keyspace, asked: MsetexOptions) -> Reply:
 @commands.write("GETSET key value", "1.0.0 fast")
 def getset(keys: Keyspace, key: bytes, value: bytes) -> Reply:
     """Sets a key. Returns its old value."""
-    old_value = as_reply(keys, keys.get(key))
+    old_value = string_reply(keys, keys.get(key))
     keys.put(key, value)
     return old_value
 
@@ -385,7 +387,7 @@ def getset(keys: Keyspace, key: bytes, value: bytes) -> Reply:
 @commands.write("GETDEL key", "6.2.0 fast frees: RW access delete")
 def getdel(keys: Keyspace, key: bytes) -> Reply:
     """Deletes a key. Returns its value."""
-    old_value = as_reply(keys, keys.get(key))
+    old_value = string_reply(keys, keys.get(key))
     if old_value is not None:
         keys.delete(key)
     return old_value
@@ -438,7 +440,7 @@ def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
 
     The time is read only if the key exists, as in Redis.
     """
-    options = [word.upper() for word in argv[2:]]
+    options = [arg.upper() for arg in argv[2:]]
     if not options:
         return None
     if set(options) == {b"PERSIST"}:
@@ -452,20 +454,20 @@ def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
     "GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]",
     "6.2.0 fast frees plain",
     parse_getex,
-    names_unix_time=lambda argv: len(argv) == 4 and argv[2].upper().endswith(b"AT"),
+    has_absolute_expiry=lambda argv: len(argv) == 4 and argv[2].upper().endswith(b"AT"),
     level=4,
 )
 def getex(keys: Keyspace, key: bytes, option: tuple[bytes, bytes] | None) -> Reply:
     """Returns the value of a key, and sets or removes its expiry."""
     value = keys.get(key)
     if value is None or option is None:
-        return as_reply(keys, value)
-    reply = as_reply(keys, value)
-    word, amount = option
-    if word != b"PERSIST":
-        expiry = parse_positive_expiry(amount, word, b"GETEX")
-        keys.put(key, value, keys.deadline_after(expiry), "expire")
-    elif keys.deadline(key) is not None:
+        return string_reply(keys, value)
+    reply = string_reply(keys, value)
+    arg, amount = option
+    if arg != b"PERSIST":
+        expiry = parse_positive_expiry(amount, arg, b"GETEX")
+        keys.put(key, value, keys.resolve_expiry(expiry), "expire")
+    elif keys.expiry_of(key) is not None:
         keys.put(key, value, event="persist")
     return reply
 
@@ -532,22 +534,22 @@ def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:
         number += parse_int(old_value if type(old_value) is bytes else b"")
     if not INT64_MIN <= number <= INT64_MAX:
         raise BadRequestError("increment or decrement would overflow")
-    keys.put(key, b"%d" % number, keys.deadline(key), "incrby")
+    keys.put(key, b"%d" % number, keys.expiry_of(key), "incrby")
     return number
 
 
 # Enough for the longest sum. Python's ``decimal`` gives the same digits on every machine, which no
 # float does; and 0.1 + 0.2 is 0.3.
-EXACTLY: Final = decimal.Context(prec=2 * DECIMAL_DIGITS_MAX)
+EXACT_CONTEXT: Final = decimal.Context(prec=2 * DECIMAL_DIGITS_MAX)
 _LAST_DIGIT: Final = decimal.Decimal("1e-17")  # that is kept, as in Redis
 
 
 def add_decimals(number: decimal.Decimal, amount: decimal.Decimal) -> bytes:
     """The sum as Redis writes a long double. Raises BadRequestError if it is too large."""
-    total = EXACTLY.add(number, amount)
+    total = EXACT_CONTEXT.add(number, amount)
     if total.is_infinite() or total.adjusted() >= DECIMAL_DIGITS_MAX:
         raise infinite_result()
-    text = f"{EXACTLY.quantize(total, _LAST_DIGIT):f}".rstrip("0").rstrip(".")
+    text = f"{EXACT_CONTEXT.quantize(total, _LAST_DIGIT):f}".rstrip("0").rstrip(".")
     return b"0" if text == "-0" else text.encode()
 
 
@@ -564,5 +566,5 @@ def increment_by_float(keys: Keyspace, key: bytes, amount: decimal.Decimal) -> R
         old_value = b"0"
     number = parse_decimal(old_value if type(old_value) is bytes else b"")
     value = add_decimals(number, amount)
-    keys.put(key, value, keys.deadline(key), "incrbyfloat")
+    keys.put(key, value, keys.expiry_of(key), "incrbyfloat")
     return value

@@ -15,18 +15,18 @@ from typing import Final
 # ---- Strings
 
 STRING_BYTES_MAX: Final = 64 * 1024  # of an inline string
-PIECE_BYTES: Final = 16 * 1024  # of a longer one
+STRING_CHUNK_BYTES: Final = 16 * 1024  # of a longer one
 
 # ---- Collections
 
 # A collection is inline up to this size. Its elements then stay in insertion order.
-WHOLE_BYTES_MAX: Final = 4096
+INLINE_BYTES_MAX: Final = 4096
 BLOCK_BYTES_MAX: Final = 1024
 MERGED_BYTES_MAX: Final = 512  # of two neighbours that become one
 # A block whose names share long prefixes may grow to this size. Each boundary is such a prefix, and
 # is in memory twice. So a block must be BOUNDARY_RATIO_MIN times as long as its boundary.
 LONG_BLOCK_BYTES_MAX: Final = 16 * 1024
-BYTES_SERVED: Final = 8
+BOUNDARY_RATIO_MIN: Final = 8
 
 # The share of a block that is filled when elements come in order.
 FILL_FACTOR: Final = 1.0
@@ -34,14 +34,14 @@ MAP_FILL_FACTOR: Final = 0.75  # leaves space for names that are inserted later
 
 # Up to this many are changed one by one, and more block by block, which splits an oversized block
 # differently.
-NAMES_ALONE_MAX: Final = 4
-SCORES_ALONE_MAX: Final = 20
+UNBATCHED_NAMES_MAX: Final = 4
+UNBATCHED_SCORES_MAX: Final = 20
 
 # ---- Lists: the numbers in the boundaries of their blocks
 
-DIGITS: Final = 16
-DIGITS_MAX: Final = 64
-ROOM: Final = 2**32  # between two boundaries after renumbering
+BOUNDARY_DIGITS: Final = 16
+BOUNDARY_DIGITS_MAX: Final = 64
+BOUNDARY_GAP: Final = 2**32  # between two boundaries after renumbering
 
 # ---- Streams: the field names that many entries share are written with each new entry
 

@@ -14,47 +14,51 @@ from typing import Final
 
 from kvstore.data.engine.block_layout import (
     BLOCK_BYTES_MAX,
-    DIGITS,
-    DIGITS_MAX,
-    ROOM,
-    WHOLE_BYTES_MAX,
+    BOUNDARY_DIGITS,
+    BOUNDARY_DIGITS_MAX,
+    BOUNDARY_GAP,
+    INLINE_BYTES_MAX,
 )
-from kvstore.data.engine.blocks import ELEMENT
+from kvstore.data.engine.blocks import ELEMENT_MARK
 from kvstore.data.engine.collection import (
     ESCAPE,
-    Collection,
-    block_of,
+    BlockCollection,
+    encode_block,
     escape,
     escape_all,
-    grouped,
+    group_by_size,
     unescape,
 )
 
-_FIRST: Final = b"8000000000000000"  # in the middle: a list grows to both sides
+_FIRST_BOUNDARY: Final = b"8000000000000000"  # in the middle: a list grows to both sides
 _SEARCH_COST: Final = 5  # elements that are read in the time that the search of one block takes
 
 
-class BlockList(Collection):
+class BlockList(BlockCollection):
     """A list of bytes. Pushes and pops take the same time however long it is."""
 
     def push(self, *values: bytes, left: bool) -> None:
         """Add elements at one end, one after the other."""
         elements = escape_all(values)
-        added = _outwards(elements, left=left) if len(elements) > 1 else ELEMENT + elements[0]
+        added = (
+            _encode_pushed(elements, left=left) if len(elements) > 1 else ELEMENT_MARK + elements[0]
+        )
         directory = self._directory
         if directory is None:
             self._write(0, added + self.part if left else self.part + added, 0)
             return
         at = 0 if left else len(directory.keys) - 1
-        block, first = self._blocks.read(directory, at), directory.firsts[at]
+        block, first = self._blocks.read(directory, at), directory.boundaries[at]
         if len(block) + len(added) <= BLOCK_BYTES_MAX:
             block = first + added + block[len(first) :] if left else block + added
             self._write(at, block, len(elements))
             return
         new = []
-        for group in grouped(elements, BLOCK_BYTES_MAX):
-            first = _beside(first, -1 if left else 1)
-            new.append((0 if left else at + 1, first + _outwards(group, left=left), len(group)))
+        for group in group_by_size(elements, BLOCK_BYTES_MAX):
+            first = _offset_boundary(first, -1 if left else 1)
+            new.append(
+                (0 if left else at + 1, first + _encode_pushed(group, left=left), len(group))
+            )
         self._blocks.add(directory, new[::-1] if left else new)
 
     def pop(self, *, left: bool) -> bytes:
@@ -63,10 +67,10 @@ class BlockList(Collection):
         at = 0 if left or directory is None else len(directory.keys) - 1
         block = self._block(at)
         if left:
-            start = block.index(ELEMENT)
-            end = block.find(ELEMENT, start + 1)
+            start = block.index(ELEMENT_MARK)
+            end = block.find(ELEMENT_MARK, start + 1)
         else:
-            start, end = block.rindex(ELEMENT), -1
+            start, end = block.rindex(ELEMENT_MARK), -1
         if end < 0:
             end = len(block)
         value, rest = block[start + 1 : end], block[:start] + block[end:]
@@ -77,27 +81,27 @@ class BlockList(Collection):
         """Replace the contents with ``values``. Faster than ``push`` for each."""
         elements = escape_all([*values])
         self.clear()
-        if sum(map(len, elements)) + len(elements) <= WHOLE_BYTES_MAX:
-            self.part = b"".join([ELEMENT + element for element in elements])
+        if sum(map(len, elements)) + len(elements) <= INLINE_BYTES_MAX:
+            self.part = b"".join([ELEMENT_MARK + element for element in elements])
         else:
             self._fill(elements)
 
     def insert(self, index: int, value: bytes) -> None:
         """Put an element before the one that has this index."""
         at, index = self._find(index)
-        elements = self._sorted(self._block(at))
+        elements = self._sorted_elements(self._block(at))
         elements.insert(index, escape(value))
-        self._write(at, self._joined(at, elements), 1)
+        self._write(at, self._encode_block_at(at, elements), 1)
 
     def replace(self, index: int, value: bytes) -> None:
         at, index = self._find(index)
-        elements = self._sorted(self._block(at))
+        elements = self._sorted_elements(self._block(at))
         elements[index] = escape(value)
-        self._write(at, self._joined(at, elements), 0)
+        self._write(at, self._encode_block_at(at, elements), 0)
 
     def slice(self, start: int, stop: int) -> list[bytes]:
         """The elements with indexes in [start, stop)."""
-        return self._read(start, stop, _values)
+        return self._read(start, stop, _decode_values)
 
     def indexes(
         self, value: bytes, *, backwards: bool = False, length: int | None = None
@@ -106,24 +110,24 @@ class BlockList(Collection):
         total = len(self)
         length = total if length is None else length
         within = range(total - length, total) if backwards else range(length)
-        for _, start, places in self._matches(value, length, backwards=backwards):
-            yield from (start + place for place in places if start + place in within)
+        for _, start, offsets in self._matches(value, length, backwards=backwards):
+            yield from (start + offset for offset in offsets if start + offset in within)
 
     def remove(self, value: bytes, limit: int, *, backwards: bool = False) -> int:
         """Remove up to ``limit`` occurrences of a value, from either end; returns how many."""
         count = 0
         found: list[tuple[int, list[int]]] = []
-        for at, _, places in self._matches(value, len(self), backwards=backwards):
-            found.append((at, places[: limit - count]))
+        for at, _, offsets in self._matches(value, len(self), backwards=backwards):
+            found.append((at, offsets[: limit - count]))
             count += len(found[-1][1])
             if count == limit:
                 break
         # The last block first: if it is deleted or merged, the indexes before it stay valid.
-        for at, places in sorted(found, reverse=True):
-            elements = self._sorted(self._block(at))
-            gone = {*places}
+        for at, offsets in sorted(found, reverse=True):
+            elements = self._sorted_elements(self._block(at))
+            gone = {*offsets}
             elements = [element for i, element in enumerate(elements) if i not in gone]
-            self._write(at, self._joined(at, elements), -len(gone))
+            self._write(at, self._encode_block_at(at, elements), -len(gone))
         return count
 
     def _matches(
@@ -134,8 +138,8 @@ class BlockList(Collection):
         The search ends with the block in which it has passed ``length`` elements.
         """
         value = escape(value)
-        mark = ELEMENT + value
-        within = mark + ELEMENT
+        mark = ELEMENT_MARK + value
+        within = mark + ELEMENT_MARK
         counts = [len(self)] if self._directory is None else self._directory.counts
         total, passed = len(self), 0
         for at in range(len(counts))[:: -1 if backwards else 1]:
@@ -143,59 +147,63 @@ class BlockList(Collection):
                 return
             start = total - passed - counts[at] if backwards else passed
             passed += counts[at]
-            self._blocks.require_few(_SEARCH_COST)
+            self._blocks.charge_read(_SEARCH_COST)
             block = self._block(at)
             # Most blocks have nothing like it, and take one search.
             if mark in block and (within in block or block.endswith(mark)):
-                self._blocks.require_few(counts[at])
-                places = [i for i, element in enumerate(self._sorted(block)) if element == value]
-                yield at, start, places[::-1] if backwards else places
+                self._blocks.charge_read(counts[at])
+                offsets = [
+                    i for i, element in enumerate(self._sorted_elements(block)) if element == value
+                ]
+                yield at, start, offsets[::-1] if backwards else offsets
 
-    def _joined(self, at: int, elements: list[bytes]) -> bytes:
-        return block_of(b"" if self._directory is None else self._directory.firsts[at], elements)
+    def _encode_block_at(self, at: int, elements: list[bytes]) -> bytes:
+        return encode_block(
+            b"" if self._directory is None else self._directory.boundaries[at], elements
+        )
 
-    def _boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
-        return [_beside(_FIRST, number) for number in range(len(groups))]
+    def _initial_boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
+        return [_offset_boundary(_FIRST_BOUNDARY, number) for number in range(len(groups))]
 
-    def _boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
+    def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
         assert self._directory is not None
-        firsts = self._directory.firsts
-        if not firsts:
-            return _FIRST
-        if at == len(firsts):
-            return _beside(firsts[-1], 1)
-        first = _between(*firsts[at - 1 : at + 1])
-        if len(first) > DIGITS_MAX:
-            self._spread()
-            first = _between(*firsts[at - 1 : at + 1])
+        boundaries = self._directory.boundaries
+        if not boundaries:
+            return _FIRST_BOUNDARY
+        if at == len(boundaries):
+            return _offset_boundary(boundaries[-1], 1)
+        first = _boundary_between(*boundaries[at - 1 : at + 1])
+        if len(first) > BOUNDARY_DIGITS_MAX:
+            self._renumber_blocks()
+            first = _boundary_between(*boundaries[at - 1 : at + 1])
         return first
 
-    def _spread(self) -> None:
+    def _renumber_blocks(self) -> None:
         """Give all blocks new, evenly spaced boundaries."""
         directory = self._directory
         assert directory is not None
-        start = int(_FIRST, 16) - len(directory.keys) // 2 * ROOM
-        for at, first in enumerate(directory.firsts):
-            directory.firsts[at] = b"%0*x" % (DIGITS, start + at * ROOM)
-            block = directory.firsts[at] + self._block(at)[len(first) :]
+        start = int(_FIRST_BOUNDARY, 16) - len(directory.keys) // 2 * BOUNDARY_GAP
+        for at, first in enumerate(directory.boundaries):
+            directory.boundaries[at] = b"%0*x" % (BOUNDARY_DIGITS, start + at * BOUNDARY_GAP)
+            block = directory.boundaries[at] + self._block(at)[len(first) :]
             self._blocks.write(directory, directory.keys[at], block)
 
 
-def _values(block: bytes) -> list[bytes]:
-    values = block.split(ELEMENT)[1:]
+def _decode_values(block: bytes) -> list[bytes]:
+    values = block.split(ELEMENT_MARK)[1:]
     return [*map(unescape, values)] if ESCAPE in block else values
 
 
-def _outwards(elements: Sequence[bytes], *, left: bool) -> bytes:
+def _encode_pushed(elements: Sequence[bytes], *, left: bool) -> bytes:
     """Encode elements in the order that pushing them one by one at this end gives."""
-    return block_of(b"", elements[::-1] if left else elements)
+    return encode_block(b"", elements[::-1] if left else elements)
 
 
-def _beside(boundary: bytes, step: int) -> bytes:
-    return b"%0*x" % (DIGITS, int(boundary[:DIGITS], 16) + step)
+def _offset_boundary(boundary: bytes, step: int) -> bytes:
+    return b"%0*x" % (BOUNDARY_DIGITS, int(boundary[:BOUNDARY_DIGITS], 16) + step)
 
 
-def _between(one: bytes, other: bytes) -> bytes:
+def _boundary_between(one: bytes, other: bytes) -> bytes:
     digits = max(len(one), len(other))
     while True:
         low, high = (int(each.ljust(digits, b"0"), 16) for each in (one, other))

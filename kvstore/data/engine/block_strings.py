@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.data.engine.block_layout import PIECE_BYTES
-from kvstore.data.engine.blocks import Blocks, length_of, piece_key, with_length
+from kvstore.data.engine.block_layout import STRING_CHUNK_BYTES
+from kvstore.data.engine.blocks import Blocks, chunk_key, string_length, with_length
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LONG_STRING, Value
 from kvstore.errors import BadRequestError
-from kvstore.protocol.replies import Pieces, Reply
+from kvstore.protocol.replies import ChunkedBytes, Reply
 
 # Redis' own limit for a string (proto-max-bulk-len).
 VALUE_BYTES_MAX: Final = 512 * 1024 * 1024
@@ -24,7 +24,7 @@ class LongString:
     def __init__(self, blocks: Blocks, pointer: bytes) -> None:
         self._blocks = blocks
         self._pointer = pointer
-        self._size = length_of(pointer)
+        self._size = string_length(pointer)
         self._changed: dict[int, bytes] = {}
 
     def __len__(self) -> int:
@@ -32,16 +32,16 @@ class LongString:
 
     def __getitem__(self, part: slice) -> bytes:
         start, end, _ = part.indices(self._size)
-        first = start // PIECE_BYTES
-        data = b"".join(map(self._piece, range(first, -(-end // PIECE_BYTES))))
-        return data[start - first * PIECE_BYTES : max(end - first * PIECE_BYTES, 0)]
+        first = start // STRING_CHUNK_BYTES
+        data = b"".join(map(self._chunk, range(first, -(-end // STRING_CHUNK_BYTES))))
+        return data[start - first * STRING_CHUNK_BYTES : max(end - first * STRING_CHUNK_BYTES, 0)]
 
     def __setitem__(self, part: slice, data: bytes) -> None:
         """Overwrite from the slice's start on. The string grows if necessary."""
         start, at = part.start, 0
         while at < len(data):
-            number, offset = divmod(start + at, PIECE_BYTES)
-            old, new = self._piece(number), data[at : at + PIECE_BYTES - offset]
+            number, offset = divmod(start + at, STRING_CHUNK_BYTES)
+            old, new = self._chunk(number), data[at : at + STRING_CHUNK_BYTES - offset]
             self._changed[number] = old[:offset] + new + old[offset + len(new) :]
             at += len(new)
         self._size = max(self._size, start + at)
@@ -52,21 +52,21 @@ class LongString:
     @property
     def is_changed(self) -> bool:
         """Whether there is something to save."""
-        return any(block != self._saved(number) for number, block in self._changed.items())
+        return any(block != self._saved_chunk(number) for number, block in self._changed.items())
 
     def save(self) -> bytes:
         """Write the changed chunks. Returns the value's new pointer."""
         pointer = with_length(self._pointer, self._size)
-        for number, piece in self._changed.items():
-            self._blocks.put(piece_key(pointer, number), piece)
+        for number, chunk in self._changed.items():
+            self._blocks.put(chunk_key(pointer, number), chunk)
         return pointer
 
-    def _piece(self, number: int) -> bytes:
+    def _chunk(self, number: int) -> bytes:
         changed = self._changed.get(number)
-        return self._saved(number) if changed is None else changed
+        return self._saved_chunk(number) if changed is None else changed
 
-    def _saved(self, number: int) -> bytes:
-        return self._blocks.get(piece_key(self._pointer, number)) or b""
+    def _saved_chunk(self, number: int) -> bytes:
+        return self._blocks.get(chunk_key(self._pointer, number)) or b""
 
 
 def find_string(keys: Keyspace, key: bytes) -> bytes | LongString | None:
@@ -77,12 +77,12 @@ def find_string(keys: Keyspace, key: bytes) -> bytes | LongString | None:
     return LongString(keys.blocks, *keys.parts(key, LONG_STRING))
 
 
-def as_reply(keys: Keyspace, value: Value | None) -> Reply:
+def string_reply(keys: Keyspace, value: Value | None) -> Reply:
     """The string that a key holds, for the client. Raises WrongTypeError.
 
     Nothing is copied, and no later change shows.
     """
-    return Pieces(keys.pieces(value)) if isinstance(value, str) else value
+    return ChunkedBytes(keys.string_chunks(value)) if isinstance(value, str) else value
 
 
 # ---- Strings that change in part ---------------------------------------------------------------
@@ -99,7 +99,7 @@ def save_string(keys: Keyspace, key: bytes, value: bytearray | LongString, event
     if isinstance(value, LongString):
         keys.update(key, LONG_STRING, (value.save(),), event)
     else:
-        keys.put(key, bytes(value), keys.deadline(key), event)
+        keys.put(key, bytes(value), keys.expiry_of(key), event)
 
 
 def require_length(length_bytes: int) -> None:

@@ -27,9 +27,9 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_layout import PIECE_BYTES
-from kvstore.data.engine.dirty_rows import Changes, KeyRow, Table, TableFlush
-from kvstore.protocol.replies import Parts, Reply
+from kvstore.data.engine.block_layout import STRING_CHUNK_BYTES
+from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
+from kvstore.protocol.replies import ChunkedList, Reply
 
 _T = TypeVar("_T")
 
@@ -39,13 +39,13 @@ BLOCK_OVERHEAD_BYTES: Final = 220
 # A pointer's first byte. An inline collection begins with ELEMENT_MARK instead.
 _COLLECTION: Final = b"\0"
 _STRING: Final = b"\1"
-ELEMENT: Final = b"\xff"
+ELEMENT_MARK: Final = b"\xff"
 
 _COLLECTION_POINTER: Final = struct.Struct(">cQ")  # its id
 _STRING_POINTER: Final = struct.Struct(">cQQ")  # its id, and its length
 # Keys of blocks: the id in the pointer, and the number of the block. They differ in length.
 _BLOCK_KEY: Final = struct.Struct(">QQ")
-_PIECE_KEY: Final = struct.Struct(">QI")
+_CHUNK_KEY: Final = struct.Struct(">QI")
 _ID_BYTES: Final = 8
 _LAST_ID: Final = b""  # the row that counts ids
 _VERSION: Final = 1  # of all rows: a block needs none
@@ -57,10 +57,10 @@ _ONE_BY_ONE_MAX: Final = 200  # below this, deleting blocks one by one beats reb
 
 
 # A block's boundary, key and element count.
-Place = tuple[bytes, bytes, int]
+BlockInfo = tuple[bytes, bytes, int]
 
 
-class Rows:
+class ValueBlocks:
     """The blocks of one value."""
 
     __slots__ = ("blocks", "hash", "id", "memory_bytes")
@@ -77,29 +77,29 @@ class Rows:
         """The block keys, in a sequence that outlives the value."""
         return list(self.blocks)
 
-    def copy(self) -> Rows:
+    def copy(self) -> ValueBlocks:
         """A read-only snapshot."""
-        copy = Rows(self.id)
+        copy = ValueBlocks(self.id)
         copy.blocks = self.blocks.copy()
         return copy
 
 
-class Directory(Rows):
+class BlockDirectory(ValueBlocks):
     """The index of one collection's blocks. It is rebuilt from the blocks on load."""
 
-    __slots__ = ("_groups", "by_age", "count", "counts", "firsts", "keys")
+    __slots__ = ("_groups", "boundaries", "by_age", "count", "counts", "keys")
 
     def __init__(
         self,
         number: int,
-        places: Sequence[Place] = (),
+        infos: Sequence[BlockInfo] = (),
         blocks: dict[bytes, bytes] | None = None,
     ) -> None:
         """``infos`` are in order."""
         super().__init__(number, blocks)
-        self.firsts = [first for first, _, _ in places]
-        self.keys = [key for _, key, _ in places]
-        self.counts = [count for _, _, count in places]
+        self.boundaries = [first for first, _, _ in infos]
+        self.keys = [key for _, key, _ in infos]
+        self.counts = [count for _, _, count in infos]
         self.count = sum(self.counts)  # of all elements
         self.by_age = sorted(self.keys)  # the oldest block first
         self._groups: list[int] | None = None  # the elements of each _GROUP of blocks
@@ -107,64 +107,64 @@ class Directory(Rows):
     def all_keys(self) -> Sequence[bytes]:
         return self.keys
 
-    def copy(self) -> Directory:
-        copy = Directory(self.id)
+    def copy(self) -> BlockDirectory:
+        copy = BlockDirectory(self.id)
         copy.blocks = self.blocks.copy()
-        copy.firsts, copy.keys, copy.counts = self.firsts[:], self.keys[:], self.counts[:]
+        copy.boundaries, copy.keys, copy.counts = self.boundaries[:], self.keys[:], self.counts[:]
         copy.count, copy.by_age = self.count, self.by_age[:]
         return copy
 
-    def place(self, name: bytes) -> int:
+    def block_index(self, name: bytes) -> int:
         """The index of the block for a name. The first block also takes names below its boundary."""
-        return (bisect_right(self.firsts, name) or 1) - 1
+        return (bisect_right(self.boundaries, name) or 1) - 1
 
-    def learn(self, key: bytes, place: Place | None) -> None:
+    def update_block(self, key: bytes, info: BlockInfo | None) -> None:
         """Insert or update a block's entry; with None, remove it."""
-        if place is not None:
-            at = self.place(place[0])
-            if self.keys[at : at + 1] == [key] and self.firsts[at] == place[0]:
-                self.recount(at, place[2])
+        if info is not None:
+            at = self.block_index(info[0])
+            if self.keys[at : at + 1] == [key] and self.boundaries[at] == info[0]:
+                self.set_count(at, info[2])
                 return
         at = bisect_left(self.by_age, key)
         if self.by_age[at : at + 1] == [key]:
             at = self.keys.index(key)
             self.delete(at, at + 1)
-        if place is not None:
-            at = bisect_left(self.firsts, place[0])
-            self.insert(at, place)
+        if info is not None:
+            at = bisect_left(self.boundaries, info[0])
+            self.insert(at, info)
 
-    def insert(self, at: int, place: Place) -> None:
+    def insert(self, at: int, info: BlockInfo) -> None:
         """Insert a new block at index ``at``."""
-        first, key, count = place
-        self.firsts.insert(at, first)
+        first, key, count = info
+        self.boundaries.insert(at, first)
         self.keys.insert(at, key)
         self.counts.insert(at, count)
         self.count += count
         insort(self.by_age, key)
         self._groups = None
 
-    def insert_all(self, places: Sequence[tuple[int, Place]]) -> None:
+    def insert_all(self, infos: Sequence[tuple[int, BlockInfo]]) -> None:
         """Insert new blocks, in order. Each index refers to the directory before any insertion."""
-        if len(places) < _MANY_BLOCKS:
-            for at, place in reversed(places):
-                self.insert(at, place)
+        if len(infos) < _MANY_BLOCKS:
+            for at, info in reversed(infos):
+                self.insert(at, info)
             return
-        firsts, keys, counts, start = self.firsts, self.keys, self.counts, 0
-        self.firsts, self.keys, self.counts = [], [], []
-        for at, (first, key, count) in places:
+        boundaries, keys, counts, start = self.boundaries, self.keys, self.counts, 0
+        self.boundaries, self.keys, self.counts = [], [], []
+        for at, (first, key, count) in infos:
             if start < at:
-                self.firsts += firsts[start:at]
+                self.boundaries += boundaries[start:at]
                 self.keys += keys[start:at]
                 self.counts += counts[start:at]
                 start = at
-            self.firsts.append(first)
+            self.boundaries.append(first)
             self.keys.append(key)
             self.counts.append(count)
             self.count += count
-        self.firsts += firsts[start:]
+        self.boundaries += boundaries[start:]
         self.keys += keys[start:]
         self.counts += counts[start:]
-        self.by_age += [key for _, (_, key, _) in places]  # none is as new as these
+        self.by_age += [key for _, (_, key, _) in infos]  # none is as new as these
         self._groups = None
 
     def delete(self, start: int, stop: int) -> None:
@@ -176,10 +176,10 @@ class Directory(Rows):
             gone = set(self.keys[start:stop])
             self.by_age = [key for key in self.by_age if key not in gone]
         self.count -= sum(self.counts[start:stop])
-        del self.firsts[start:stop], self.keys[start:stop], self.counts[start:stop]
+        del self.boundaries[start:stop], self.keys[start:stop], self.counts[start:stop]
         self._groups = None
 
-    def recount(self, at: int, count: int) -> None:
+    def set_count(self, at: int, count: int) -> None:
         """Set a block's element count."""
         more = count - self.counts[at]
         self.counts[at] = count
@@ -187,10 +187,10 @@ class Directory(Rows):
         if self._groups is not None:
             self._groups[at // _GROUP] += more
 
-    def before(self, at: int) -> int:
+    def count_before(self, at: int) -> int:
         """How many elements the blocks before this one have."""
         group = at // _GROUP
-        return sum(self._sums()[:group]) + sum(self.counts[group * _GROUP : at])
+        return sum(self._group_counts()[:group]) + sum(self.counts[group * _GROUP : at])
 
     def find(self, index: int) -> tuple[int, int]:
         """The block that has the element with this index, and the element's index there."""
@@ -199,7 +199,7 @@ class Directory(Rows):
         last = self.count - self.counts[-1]
         if index >= last:
             return len(self.counts) - 1, index - last
-        group, index = _locate(self._sums(), index)
+        group, index = _locate(self._group_counts(), index)
         at, index = _locate(self.counts[group * _GROUP : (group + 1) * _GROUP], index)
         return group * _GROUP + at, index
 
@@ -210,7 +210,7 @@ class Directory(Rows):
             at = bisect_right(ends, index) - 1
             yield at, index - ends[at]
 
-    def _sums(self) -> list[int]:
+    def _group_counts(self) -> list[int]:
         if self._groups is None:
             starts = range(0, len(self.counts), _GROUP)
             self._groups = [sum(self.counts[start : start + _GROUP]) for start in starts]
@@ -224,10 +224,10 @@ def _locate(counts: list[int], index: int) -> tuple[int, int]:
 
 
 _ALL: Final = 2**62  # as many elements as there are
-PART_MAX: Final = 1000
-SORTED_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
+REPLY_CHUNK_MAX: Final = 1000
+SORT_CHUNK_MAX: Final = 10_000  # items sorted at once, so that other threads can get the GIL
 _HEAP_SHARE: Final = 50  # a heap finds fewer than one in so many items faster than a sort
-READ_ALONE: Final = 10  # elements that are read in bulk in the time of one lookup
+SINGLE_READ_COST: Final = 10  # elements that are read in bulk in the time of one lookup
 
 
 class LongReadError(Exception):
@@ -241,34 +241,34 @@ class Blocks:
         """``number`` is their table number, after those of the databases."""
         self.hash = 0  # the sum of all blocks' hashes
         self.memory_bytes = 0
-        self.changes: Changes[bytes] = Changes(Table.KEY, number)
+        self.dirty: DirtyTracker[bytes] = DirtyTracker(Table.KEY, number)
         # How many elements a command may yet read. To read more raises LongReadError.
-        self.read_max = NO_LIMIT
+        self.read_budget = NO_LIMIT
         # How many elements go into one chunk of a reply: see ``ChunkedList``.
-        self.part_max = _ALL
+        self.reply_chunk_max = _ALL
         # A cache of open collections, by value: see ``Keyspace.open``. Invariant: their directories
         # are in ``_rows``. None disables the cache.
-        self.opened: dict[str, Any] | None = None
+        self.open_collections: dict[str, Any] | None = None
         # By id. 0 has the row that counts ids. Collections have a ``BlockDirectory``.
-        self._rows: dict[int, Rows] = {0: Rows(0)}
+        self._rows: dict[int, ValueBlocks] = {0: ValueBlocks(0)}
 
     def __iter__(self) -> Iterator[bytes]:
         return chain.from_iterable(rows.blocks for rows in self._rows.values())
 
     def get(self, key: bytes) -> bytes | None:
-        rows = self._rows.get(id_of(key))
+        rows = self._rows.get(value_id_of(key))
         return None if rows is None else rows.blocks.get(key)
 
     def put(self, key: bytes, block: bytes) -> None:
-        self.write(self._rows[id_of(key)], key, block)
+        self.write(self._rows[value_id_of(key)], key, block)
 
-    def read(self, directory: Directory, at: int) -> bytes:
+    def read(self, directory: BlockDirectory, at: int) -> bytes:
         """The block at index ``at``."""
         return directory.blocks[directory.keys[at]]
 
-    def write(self, rows: Rows, key: bytes, block: bytes) -> None:
+    def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
         """Add a block to those of a value, or replace it."""
-        self.changes.touch(key)
+        self.dirty.touch(key)
         old, start = rows.blocks.get(key), crc32(key)
         if old is None:
             size_bytes, change = BLOCK_OVERHEAD_BYTES + len(block), crc32(block, start)
@@ -294,17 +294,17 @@ class Blocks:
         if not is_pointer(part):
             return
         rows = self._rows_of(part)
-        if self.opened:
-            self.opened.clear()
+        if self.open_collections:
+            self.open_collections.clear()
         del self._rows[rows.id]
-        self.changes.drop(rows.all_keys(), rows.id, rows.blocks)
+        self.dirty.drop(rows.all_keys(), rows.id, rows.blocks)
         self.memory_bytes -= rows.memory_bytes
         self.hash -= rows.hash
 
     def copy(self, part: bytes) -> bytes:
         """Copy a value's part, with its blocks, for another key."""
         if part.startswith(_STRING):
-            return self.new_string(b"".join(self.pieces(part)))
+            return self.new_string(b"".join(self.string_chunks(part)))
         if not part.startswith(_COLLECTION):
             return part
         old = self.directory(part)
@@ -312,36 +312,36 @@ class Blocks:
         numbers = range(number + 1, number + 1 + len(old.keys))
         keys = [_BLOCK_KEY.pack(number, each) for each in numbers]
         blocks = dict(zip(keys, map(old.blocks.__getitem__, old.keys), strict=True))
-        new = Directory(number, [*zip(old.firsts, keys, old.counts, strict=True)], blocks)
-        self.changes.touch_new(keys)
+        new = BlockDirectory(number, [*zip(old.boundaries, keys, old.counts, strict=True)], blocks)
+        self.dirty.touch_new(keys)
         self._rows[number] = new
         self.memory_bytes += new.memory_bytes
         self.hash += new.hash
         return _COLLECTION_POINTER.pack(_COLLECTION, number)
 
-    def require_few(self, count: int) -> None:
+    def charge_read(self, count: int) -> None:
         """Charge ``count`` elements to the read budget. Raises LongReadError if it runs out.
 
         All reads of one command add up. An element that is looked up or examined singly counts as
         SINGLE_READ_COST.
         """
-        self.read_max -= count
-        if self.read_max < 0:
+        self.read_budget -= count
+        if self.read_budget < 0:
             raise LongReadError
 
-    def is_long(self, count: int) -> bool:
+    def exceeds_read_budget(self, count: int) -> bool:
         """Whether ``charge_read`` would raise. Only then may a command return a ``LazyReply``."""
-        return count > self.read_max
+        return count > self.read_budget
 
-    def steps(self, count: int) -> Iterator[tuple[int, int]]:
+    def chunk_ranges(self, count: int) -> Iterator[tuple[int, int]]:
         """The (start, stop) of each chunk of a reply with ``count`` elements."""
-        if count <= self.part_max:
+        if count <= self.reply_chunk_max:
             yield 0, count
             return
-        for start in range(0, count, self.part_max):
-            yield start, min(start + self.part_max, count)
+        for start in range(0, count, self.reply_chunk_max):
+            yield start, min(start + self.reply_chunk_max, count)
 
-    def in_order(
+    def sort_items(
         self,
         items: Iterable[_T],
         key: Callable[[_T], Any],
@@ -357,10 +357,10 @@ class Blocks:
         items = [*items]
         if limit is not None and limit < len(items) // _HEAP_SHARE:
             return (heapq.nlargest if is_reversed else heapq.nsmallest)(limit, items, key)
-        if self.part_max == _ALL or len(items) <= SORTED_MAX:
+        if self.reply_chunk_max == _ALL or len(items) <= SORT_CHUNK_MAX:
             return sorted(items, key=key, reverse=is_reversed)[:limit]
-        starts = range(0, len(items), SORTED_MAX)
-        parts = [items[start : start + SORTED_MAX] for start in starts]
+        starts = range(0, len(items), SORT_CHUNK_MAX)
+        parts = [items[start : start + SORT_CHUNK_MAX] for start in starts]
         for part in parts:
             part.sort(key=key, reverse=is_reversed)
         return [
@@ -369,25 +369,25 @@ class Blocks:
             )
         ]
 
-    def reply(self, parts: Iterator[Reply]) -> Reply:
+    def build_reply(self, parts: Iterator[Reply]) -> Reply:
         """The reply made of these chunks. There is only one, unless this is a snapshot."""
-        return next(parts) if self.part_max == _ALL else Parts(parts)
+        return next(parts) if self.reply_chunk_max == _ALL else ChunkedList(parts)
 
-    def frozen(self, parts: Iterable[bytes]) -> Blocks:
+    def snapshot(self, parts: Iterable[bytes]) -> Blocks:
         """A snapshot of the blocks that these parts point to.
 
         Blocks are immutable, so a shallow copy is enough.
         """
-        copy = Blocks(self.changes.database)
-        copy.part_max = PART_MAX
+        copy = Blocks(self.dirty.database)
+        copy.reply_chunk_max = REPLY_CHUNK_MAX
         for part in filter(is_pointer, parts):
             rows = self._rows_of(part)
             copy._rows[rows.id] = rows.copy()
         return copy
 
-    def frozen_whole(self) -> Blocks:
+    def snapshot_all(self) -> Blocks:
         """Like ``snapshot``, with the blocks of all values."""
-        copy = self.frozen(())
+        copy = self.snapshot(())
         copy._rows = {number: rows.copy() for number, rows in self._rows.items()}
         return copy
 
@@ -395,7 +395,7 @@ class Blocks:
         """The memory that the blocks behind a part take."""
         return self._rows_of(part).memory_bytes if is_pointer(part) else 0
 
-    def _rows_of(self, pointer: bytes) -> Rows:
+    def _rows_of(self, pointer: bytes) -> ValueBlocks:
         return self._rows[int.from_bytes(pointer[1 : 1 + _ID_BYTES])]
 
     # ---- Strings ----
@@ -404,47 +404,49 @@ class Blocks:
         """Store a string in blocks; returns its pointer."""
         number = self._new_id()
         pointer = _STRING_POINTER.pack(_STRING, number, len(data))
-        self._rows[number] = rows = Rows(number)
-        for at, key in enumerate(self.piece_keys(pointer)):
-            self.write(rows, key, data[at * PIECE_BYTES : (at + 1) * PIECE_BYTES])
+        self._rows[number] = rows = ValueBlocks(number)
+        for at, key in enumerate(self.chunk_keys(pointer)):
+            self.write(rows, key, data[at * STRING_CHUNK_BYTES : (at + 1) * STRING_CHUNK_BYTES])
         return pointer
 
-    def pieces(self, pointer: bytes) -> Iterator[bytes]:
+    def string_chunks(self, pointer: bytes) -> Iterator[bytes]:
         """The chunks of a long string, in order."""
-        return map(self._rows_of(pointer).blocks.__getitem__, self.piece_keys(pointer))
+        return map(self._rows_of(pointer).blocks.__getitem__, self.chunk_keys(pointer))
 
-    def piece_keys(self, pointer: bytes) -> Iterator[bytes]:
-        return (piece_key(pointer, at) for at in range(-(-length_of(pointer) // PIECE_BYTES)))
+    def chunk_keys(self, pointer: bytes) -> Iterator[bytes]:
+        return (
+            chunk_key(pointer, at) for at in range(-(-string_length(pointer) // STRING_CHUNK_BYTES))
+        )
 
     # ---- Collections ----
 
-    def new_collection(self) -> tuple[bytes, Directory]:
+    def new_collection(self) -> tuple[bytes, BlockDirectory]:
         """A pointer for a collection, and its directory. It needs a block at once."""
         number = self._new_id()
-        self._rows[number] = directory = Directory(number)
+        self._rows[number] = directory = BlockDirectory(number)
         return _COLLECTION_POINTER.pack(_COLLECTION, number), directory
 
-    def directory(self, pointer: bytes) -> Directory:
+    def directory(self, pointer: bytes) -> BlockDirectory:
         directory = self._rows[int.from_bytes(pointer[1:])]
-        assert type(directory) is Directory
+        assert type(directory) is BlockDirectory
         return directory
 
-    def add(self, directory: Directory, added: Sequence[tuple[int, bytes, int]]) -> None:
+    def add(self, directory: BlockDirectory, added: Sequence[tuple[int, bytes, int]]) -> None:
         """Add new blocks, each as (index, block, count). See ``BlockDirectory.insert_all``."""
         if not added:
             return
-        places = []
+        infos = []
         for number, (at, block, count) in enumerate(added, self._new_id(len(added))):
             key = _BLOCK_KEY.pack(directory.id, number)
             self.write(directory, key, block)
-            places.append((at, (boundary(block), key, count)))
-        directory.insert_all(places)
+            infos.append((at, (boundary(block), key, count)))
+        directory.insert_all(infos)
 
-    def remove(self, directory: Directory, start: int, stop: int) -> None:
+    def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         """Delete the blocks with indexes in [start, stop)."""
         keys = directory.keys[start:stop]
         for key in keys:
-            self.changes.touch(key)
+            self.dirty.touch(key)
         blocks = [*map(directory.blocks.pop, keys)]
         size_bytes = sum(map(len, blocks)) + len(blocks) * BLOCK_OVERHEAD_BYTES
         change = sum(map(_hash, keys, blocks))
@@ -459,13 +461,13 @@ class Blocks:
     def begin_flush(self) -> TableFlush[bytes]:
         """Start a flush of the dirty blocks: see ``kvstore/data/engine/dirty_rows.py``."""
         lost: dict[int, Mapping[bytes, bytes]] = {}
-        return self.changes.begin_flush(partial(self._row, lost), lost)
+        return self.dirty.begin_flush(partial(self._row, lost), lost)
 
     def _row(self, lost: Mapping[int, Mapping[bytes, bytes]], key: bytes) -> KeyRow | None:
         """A row for the disk, which may be among those that were dropped just now."""
         block = self.get(key)
         if block is None:
-            block = lost.get(id_of(key), {}).get(key)
+            block = lost.get(value_id_of(key), {}).get(key)
         return None if block is None else (key, _VERSION, 0, block)
 
     def load(self, rows: Iterable[KeyRow]) -> None:
@@ -474,13 +476,13 @@ class Blocks:
         for key, _, _, block in rows:
             if type(block) is not bytes:
                 raise ValueError("a text among the blocks")
-            found.setdefault(id_of(key), {})[key] = block
+            found.setdefault(value_id_of(key), {})[key] = block
         for number, blocks in found.items():
             if len(next(iter(blocks))) == _BLOCK_KEY.size:
-                places = sorted(starmap(place_of, blocks.items()), key=itemgetter(0))
-                self._rows[number] = Directory(number, places, blocks)
+                infos = sorted(starmap(block_info, blocks.items()), key=itemgetter(0))
+                self._rows[number] = BlockDirectory(number, infos, blocks)
             else:
-                self._rows[number] = Rows(number, blocks)
+                self._rows[number] = ValueBlocks(number, blocks)
         self.hash = sum(rows.hash for rows in self._rows.values())
         self.memory_bytes = sum(rows.memory_bytes for rows in self._rows.values())
 
@@ -494,7 +496,7 @@ class Blocks:
 # ---- Pointers to strings -------------------------------------------------------------------------
 
 
-def length_of(pointer: bytes) -> int:
+def string_length(pointer: bytes) -> int:
     """How many bytes the string has."""
     length: int = _STRING_POINTER.unpack(pointer)[2]
     return length
@@ -505,9 +507,9 @@ def with_length(pointer: bytes, length: int) -> bytes:
     return _STRING_POINTER.pack(_STRING, _STRING_POINTER.unpack(pointer)[1], length)
 
 
-def piece_key(pointer: bytes, number: int) -> bytes:
+def chunk_key(pointer: bytes, number: int) -> bytes:
     """The key of a string's chunk. Chunks are numbered from 0."""
-    return _PIECE_KEY.pack(_STRING_POINTER.unpack(pointer)[1], number)
+    return _CHUNK_KEY.pack(_STRING_POINTER.unpack(pointer)[1], number)
 
 
 # ---- Blocks of collections -----------------------------------------------------------------------
@@ -515,7 +517,7 @@ def piece_key(pointer: bytes, number: int) -> bytes:
 
 def boundary(block: bytes) -> bytes:
     """The bytes before a block's first element. Raises ValueError if it has no element."""
-    return block[: block.index(ELEMENT)]
+    return block[: block.index(ELEMENT_MARK)]
 
 
 def is_pointer(part: bytes) -> bool:
@@ -528,22 +530,22 @@ def is_collection(part: bytes) -> bool:
     return part.startswith(_COLLECTION)
 
 
-def keys_behind(pointer: bytes) -> tuple[bytes, bytes]:
+def block_key_range(pointer: bytes) -> tuple[bytes, bytes]:
     """The half-open range of the keys of all blocks that a pointer refers to."""
-    number = id_of(pointer[1:])
+    number = value_id_of(pointer[1:])
     return number.to_bytes(_ID_BYTES), (number + 1).to_bytes(_ID_BYTES)
 
 
-def place_of(key: bytes, block: bytes) -> Place:
-    return boundary(block), key, block.count(ELEMENT)
+def block_info(key: bytes, block: bytes) -> BlockInfo:
+    return boundary(block), key, block.count(ELEMENT_MARK)
 
 
-def id_of(key: bytes) -> int:
+def value_id_of(key: bytes) -> int:
     """The id of the value that a block belongs to; 0 for the row that counts ids."""
     return int.from_bytes(key[:_ID_BYTES])
 
 
-def number_of(key: bytes) -> int:
+def block_number_of(key: bytes) -> int:
     """A block's number. It tells which of two blocks is older."""
     number: int = _BLOCK_KEY.unpack(key)[1]
     return number

@@ -16,17 +16,17 @@ from typing import Final, TypeVar
 
 from kvstore.data.engine.block_layout import (
     BLOCK_BYTES_MAX,
-    BYTES_SERVED,
+    BOUNDARY_RATIO_MIN,
     FILL_FACTOR,
+    INLINE_BYTES_MAX,
     LONG_BLOCK_BYTES_MAX,
     MERGED_BYTES_MAX,
-    WHOLE_BYTES_MAX,
 )
-from kvstore.data.engine.blocks import ELEMENT, Blocks, Directory, boundary
+from kvstore.data.engine.blocks import ELEMENT_MARK, BlockDirectory, Blocks, boundary
 
 _T = TypeVar("_T")
 
-_ELEMENT: Final = ELEMENT[0]
+_ELEMENT: Final = ELEMENT_MARK[0]
 # The first of two bytes that stand for one. Python looks ten times as fast for a number as for ``bytes``.
 ESCAPE: Final = 0xFD
 
@@ -42,12 +42,12 @@ def escape(text: bytes) -> bytes:
 
 # Separates strings while they are escaped together. No suffix of it is also a prefix, so it matches
 # nowhere else, unless a string contains it.
-_GAP: Final = b"\x1e\x1d\x1c\x1b"
+_SEPARATOR: Final = b"\x1e\x1d\x1c\x1b"
 
 
 def escape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
     """``escape`` for many. It returns ``texts`` itself if all of them stay as they are."""
-    joined = _GAP.join(texts)
+    joined = _SEPARATOR.join(texts)
     if joined.isascii():
         return texts
     encoded = escape(joined)
@@ -55,14 +55,14 @@ def escape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
 
 
 def unescape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
-    joined = _GAP.join(texts)
+    joined = _SEPARATOR.join(texts)
     return _split(unescape(joined), texts, unescape) if ESCAPE in joined else texts
 
 
 def _split(
     joined: bytes, texts: Sequence[bytes], convert: Callable[[bytes], bytes]
 ) -> Sequence[bytes]:
-    found = joined.split(_GAP)
+    found = joined.split(_SEPARATOR)
     return found if len(found) == len(texts) else [*map(convert, texts)]
 
 
@@ -73,7 +73,7 @@ def unescape(text: bytes) -> bytes:
     return text.replace(b"\xfd\x00", b"\xfd")
 
 
-class Collection:
+class BlockCollection:
     """A collection, inline or in blocks, while a command works on it."""
 
     _fill_factor = FILL_FACTOR
@@ -84,17 +84,17 @@ class Collection:
         self.part = part
         self._blocks = blocks
         # None: the collection is inline, and ``part`` is its only block.
-        self._directory: Directory | None = None
+        self._directory: BlockDirectory | None = None
         if part and part[0] != _ELEMENT:
             self._directory = blocks.directory(part)
 
     def __len__(self) -> int:
         if self._directory is None:
-            return self.part.count(ELEMENT)
+            return self.part.count(ELEMENT_MARK)
         return self._directory.count
 
     @property
-    def is_whole(self) -> bool:
+    def is_inline(self) -> bool:
         """Whether the elements are in the value itself, rather than in blocks."""
         return self._directory is None
 
@@ -112,11 +112,13 @@ class Collection:
             if directory is not None and not index and directory.counts[at] <= stop - start:
                 stop -= self._delete_blocks(at, stop - start)
                 continue
-            elements = self._sorted(self._block(at))
+            elements = self._sorted_elements(self._block(at))
             count = len(elements)
             del elements[index : index + stop - start]
-            first = b"" if directory is None else directory.firsts[at]
-            self._write(at, block_of(first, elements) if elements else b"", len(elements) - count)
+            first = b"" if directory is None else directory.boundaries[at]
+            self._write(
+                at, encode_block(first, elements) if elements else b"", len(elements) - count
+            )
             stop -= count - len(elements)
 
     def _delete_blocks(self, start: int, count: int) -> int:
@@ -148,7 +150,7 @@ class Collection:
         start, stop = max(start, 0), min(stop, len(self))
         if start >= stop:
             return []
-        self._blocks.require_few(stop - start)
+        self._blocks.charge_read(stop - start)
         at, index = self._find(start)
         found: list[_T] = []
         count = index + stop - start
@@ -157,27 +159,27 @@ class Collection:
             at += 1
         return found[index:count]
 
-    def _write(self, at: int, block: bytes, more: int) -> None:
+    def _write(self, at: int, block: bytes, count_delta: int) -> None:
         """Replace a block, whose element count changes by ``count_delta``. May split or merge."""
         directory = self._directory
         if directory is None:
             self.part = block
-            if len(block) > WHOLE_BYTES_MAX:
-                self._fill(self._sorted(block))
+            if len(block) > INLINE_BYTES_MAX:
+                self._fill(self._sorted_elements(block))
             return
-        count = directory.counts[at] + more
+        count = directory.counts[at] + count_delta
         if not count:
             self._blocks.remove(directory, at, at + 1)
             if not directory.keys:
                 self.clear()
             return
         self._blocks.write(directory, directory.keys[at], block)
-        if more:
-            directory.recount(at, count)
+        if count_delta:
+            directory.set_count(at, count)
         if len(block) > BLOCK_BYTES_MAX and count > 1:
-            self._divide(at, self._sorted(block))
-        elif more < 0 and len(block) < MERGED_BYTES_MAX:
-            self._merge(at)
+            self._split_block(at, self._sorted_elements(block))
+        elif count_delta < 0 and len(block) < MERGED_BYTES_MAX:
+            self._merge_with_neighbour(at)
 
     def _write_all(self, written: Mapping[int, tuple[bytes, int]]) -> None:
         """Like ``_write`` for many blocks: (bytes, count) by block index, in order.
@@ -194,7 +196,7 @@ class Collection:
         empty, small = [], []
         for at, (block, count) in written.items():
             if len(block) > BLOCK_BYTES_MAX and 1 < count >= directory.counts[at]:
-                (block, *others), (count, *their_counts) = self._divided(at, block)
+                (block, *others), (count, *their_counts) = self._split_oversized(at, block)
                 added += zip(repeat(at + 1), others, their_counts, strict=False)
             elif not count:
                 empty.append(at)
@@ -202,34 +204,34 @@ class Collection:
             elif len(block) < MERGED_BYTES_MAX and count < directory.counts[at]:
                 small.append(at)
             self._blocks.write(directory, directory.keys[at], block)
-            directory.recount(at, count)
+            directory.set_count(at, count)
         self._blocks.add(directory, added)
         self._remove_blocks(empty)
         for at in reversed(small):  # the last one first, so that the others stay where they are
-            self._merge(at - bisect_left(empty, at))
+            self._merge_with_neighbour(at - bisect_left(empty, at))
 
-    def _remove_blocks(self, places: Sequence[int]) -> None:
+    def _remove_blocks(self, indexes: Sequence[int]) -> None:
         directory = self._directory
         assert directory is not None
-        stop = len(places)
+        stop = len(indexes)
         while stop:  # the last ones first
             start = stop - 1
-            while start and places[start - 1] == places[start] - 1:
+            while start and indexes[start - 1] == indexes[start] - 1:
                 start -= 1
-            self._blocks.remove(directory, places[start], places[stop - 1] + 1)
+            self._blocks.remove(directory, indexes[start], indexes[stop - 1] + 1)
             stop = start
         if not directory.keys:
             self.clear()
 
-    def _divided(self, at: int, block: bytes) -> tuple[list[bytes], list[int]]:
+    def _split_oversized(self, at: int, block: bytes) -> tuple[list[bytes], list[int]]:
         """The blocks that replace an oversized one, and their counts."""
         raise NotImplementedError
 
-    def _sorted(self, block: bytes) -> list[bytes]:
+    def _sorted_elements(self, block: bytes) -> list[bytes]:
         """The encoded elements of a block, in order."""
-        return block.split(ELEMENT)[1:]
+        return block.split(ELEMENT_MARK)[1:]
 
-    def _boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
+    def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
         """The boundary for a new block at ``at``, between two elements. ``before`` may be None."""
         raise NotImplementedError
 
@@ -237,15 +239,17 @@ class Collection:
         """Replace all elements with ``elements``, which are too many to be inline."""
         self._blocks.drop(self.part)
         self.part, self._directory = self._blocks.new_collection()
-        groups = [*grouped(elements, BLOCK_BYTES_MAX * self._fill_factor)]
-        added = zip(repeat(0), *blocks_of(self._boundaries(groups), groups), strict=False)
+        groups = [*group_by_size(elements, BLOCK_BYTES_MAX * self._fill_factor)]
+        added = zip(
+            repeat(0), *encode_blocks(self._initial_boundaries(groups), groups), strict=False
+        )
         self._blocks.add(self._directory, [*added])
 
-    def _boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
+    def _initial_boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
         """The boundaries for a new collection's blocks, which get these groups of elements."""
         raise NotImplementedError
 
-    def _divide(self, at: int, elements: Sequence[bytes]) -> None:
+    def _split_block(self, at: int, elements: Sequence[bytes]) -> None:
         """Move the second half of a block's elements into a new one."""
         directory = self._directory
         assert directory is not None
@@ -254,19 +258,19 @@ class Collection:
         is_last = at == len(directory.keys) - 1
         half = bisect_left(sizes, BLOCK_BYTES_MAX * self._fill_factor if is_last else sizes[-1] / 2)
         half = min(max(half, 1), len(elements) - 1)
-        first = self._boundary(at + 1, elements[half - 1], elements[half])
-        if not _is_worth(first, sizes[-1]):
+        first = self._new_boundary(at + 1, elements[half - 1], elements[half])
+        if not _is_worth_splitting(first, sizes[-1]):
             return
-        if first <= directory.firsts[at]:  # names from before the first boundary are here
-            directory.firsts[at] = b""
-        block = block_of(directory.firsts[at], elements[:half])
+        if first <= directory.boundaries[at]:  # names from before the first boundary are here
+            directory.boundaries[at] = b""
+        block = encode_block(directory.boundaries[at], elements[:half])
         self._blocks.write(directory, directory.keys[at], block)
-        directory.recount(at, half)
+        directory.set_count(at, half)
         self._blocks.add(
-            directory, [(at + 1, block_of(first, elements[half:]), len(elements) - half)]
+            directory, [(at + 1, encode_block(first, elements[half:]), len(elements) - half)]
         )
 
-    def _merge(self, at: int) -> None:
+    def _merge_with_neighbour(self, at: int) -> None:
         """Put a block and a neighbour into one, if both are small."""
         directory = self._directory
         assert directory is not None
@@ -279,8 +283,8 @@ class Collection:
                     if directory.keys[goes] > directory.keys[stays]:
                         stays, goes = goes, stays
                     self._blocks.write(directory, directory.keys[stays], one + _body(other))
-                    directory.recount(stays, sum(directory.counts[left : left + 2]))
-                    directory.firsts[stays] = directory.firsts[left]
+                    directory.set_count(stays, sum(directory.counts[left : left + 2]))
+                    directory.boundaries[stays] = directory.boundaries[left]
                     self._blocks.remove(directory, goes, goes + 1)
                     return
 
@@ -289,36 +293,36 @@ def _body(block: bytes) -> bytes:
     return block[len(boundary(block)) :]
 
 
-def block_of(first: bytes, elements: Sequence[bytes]) -> bytes:
-    return ELEMENT.join((first, *elements))
+def encode_block(first: bytes, elements: Sequence[bytes]) -> bytes:
+    return ELEMENT_MARK.join((first, *elements))
 
 
-def _is_worth(boundary: bytes, block_bytes: int) -> bool:
+def _is_worth_splitting(boundary: bytes, block_bytes: int) -> bool:
     """Whether a block of this size should be split, given the cost of this boundary."""
-    return len(boundary) * BYTES_SERVED <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
+    return len(boundary) * BOUNDARY_RATIO_MIN <= block_bytes or block_bytes > LONG_BLOCK_BYTES_MAX
 
 
-def blocks_of(
-    firsts: Iterable[bytes], groups: Iterable[Sequence[bytes]]
+def encode_blocks(
+    boundaries: Iterable[bytes], groups: Iterable[Sequence[bytes]]
 ) -> tuple[list[bytes], list[int]]:
     """Encode groups of elements as blocks, and count them. Some groups may share a block."""
     blocks: list[bytes] = []
     counts: list[int] = []
-    for first, group in zip(firsts, groups, strict=True):
-        if blocks and not _is_worth(first, len(blocks[-1])):
-            blocks[-1] = block_of(blocks[-1], group)
+    for first, group in zip(boundaries, groups, strict=True):
+        if blocks and not _is_worth_splitting(first, len(blocks[-1])):
+            blocks[-1] = encode_block(blocks[-1], group)
             counts[-1] += len(group)
         else:
-            blocks.append(block_of(first, group))
+            blocks.append(encode_block(first, group))
             counts.append(len(group))
-    if len(blocks) > 1 and not _is_worth(boundary(blocks[-1]), len(blocks[-1])):
+    if len(blocks) > 1 and not _is_worth_splitting(boundary(blocks[-1]), len(blocks[-1])):
         last = blocks.pop()
         blocks[-1] += _body(last)
         counts[-2:] = [sum(counts[-2:])]
     return blocks, counts
 
 
-def grouped(elements: Sequence[bytes], bytes_max: float) -> Iterator[Sequence[bytes]]:
+def group_by_size(elements: Sequence[bytes], bytes_max: float) -> Iterator[Sequence[bytes]]:
     """Split the elements into consecutive groups of up to ``bytes_max`` bytes."""
     ends = [*map(add, accumulate(map(len, elements)), numbers_from(1))]  # with a mark for each
     start = size_bytes = 0

@@ -37,13 +37,13 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.protocol.arguments import canonical_int, parse_wait_ms
-from kvstore.protocol.command_spec import NONE, Command, KeyPositions
+from kvstore.protocol.arguments import canonical_int, parse_block_timeout_ms
+from kvstore.protocol.command_spec import NO_KEYS, CommandSpec, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 
 # A declared function, as the store calls it.
-Function = Callable[[Keyspace, Argv], Reply]
-Parser = Callable[[Argv], object]
+CommandFunction = Callable[[Keyspace, Argv], Reply]
+ArgumentParser = Callable[[Argv], object]
 
 _F = TypeVar("_F", bound=Callable[..., Reply])
 _R = TypeVar("_R", bound=Reply)
@@ -51,7 +51,7 @@ _T = TypeVar("_T")
 _Words = TypeVarTuple("_Words")
 
 
-class _Parsed(Protocol[_T]):
+class _ParsedDecorator(Protocol[_T]):
     """Takes a function whose last parameter is of the type that the parser returns."""
 
     def __call__(
@@ -59,25 +59,27 @@ class _Parsed(Protocol[_T]):
     ) -> Callable[[Keyspace, *_Words, _T], _R]: ...
 
 
-class _Declare(Protocol):
+class _DeclareMethod(Protocol):
     """The signature of ``CommandGroup.read`` and ``write``. ``spec_args`` go to ``CommandSpec``."""
 
     @overload
     def __call__(
-        self, usage: str, notes: str, parse: Callable[[Argv], _T], **more: Any
-    ) -> _Parsed[_T]: ...
+        self, usage: str, notes: str, parse: Callable[[Argv], _T], **spec_args: Any
+    ) -> _ParsedDecorator[_T]: ...
     @overload
-    def __call__(self, usage: str, notes: str, **more: Any) -> Callable[[_F], _F]: ...
+    def __call__(self, usage: str, notes: str, **spec_args: Any) -> Callable[[_F], _F]: ...
 
 
-class Commands:
+class CommandGroup:
     """The commands that a module declares. ``kvstore/commands/registry.py`` names each such module."""
 
     def __init__(self, group: str, level: int = 1) -> None:
         """``level`` is the default cluster level of the writes."""
-        self.declared: list[tuple[Command, Function]] = []  # in the order of the file
-        self.read = cast("_Declare", partial(self._declare, "read", group=group))
-        self.write = cast("_Declare", partial(self._declare, "write", group=group, level=level))
+        self.declared: list[tuple[CommandSpec, CommandFunction]] = []  # in the order of the file
+        self.read = cast("_DeclareMethod", partial(self._declare, "read", group=group))
+        self.write = cast(
+            "_DeclareMethod", partial(self._declare, "write", group=group, level=level)
+        )
         # The function that was declared last, and the index of its first command.
         self._last: tuple[object, int] = None, 0
 
@@ -86,59 +88,59 @@ class Commands:
         kind: str,
         usage: str,
         notes: str,
-        parse: Parser | None = None,
-        **more: Any,
+        parse: ArgumentParser | None = None,
+        **spec_args: Any,
     ) -> Callable[[_F], _F]:
-        before, _, uses = notes.partition(": ")
+        before, _, key_flags = notes.partition(": ")
         since, _, flags = before.partition(" ")
 
         def declare(function: _F) -> _F:
-            summary = _summary(usage, function.__doc__ or "")
-            row = Command(
-                **{**_read_usage(usage, parse), "check": parse, **more},
+            summary = _help_summary(usage, function.__doc__ or "")
+            spec = CommandSpec(
+                **{**_parse_usage(usage, parse), "check": parse, **spec_args},
                 usage=usage,
                 flags=f"{kind} {flags}",
                 since=since,
                 summary=summary,
-                uses=uses,
+                key_flags=key_flags,
             )
-            if mistake := _mistake(row):
+            if mistake := _declaration_error(spec):
                 raise TypeError(f"the declaration of '{usage}' {mistake}")
             if self._last[0] is not function:  # decorators are applied from the lowest one up
                 self._last = function, len(self.declared)
-            self.declared.insert(self._last[1], (row, _bound(row, function, parse)))
+            self.declared.insert(self._last[1], (spec, _bind_arguments(spec, function, parse)))
             return function
 
         return declare
 
 
-_USES: Final = re.compile(r"(RO|RW|OW|RM)( access)?( insert| update)?( delete)?")
+_KEY_FLAGS: Final = re.compile(r"(RO|RW|OW|RM)( access)?( insert| update)?( delete)?")
 _VERSION: Final = re.compile(r"(kv-)?[0-9.]+")
 
 
-def _mistake(row: Command) -> str:
+def _declaration_error(spec: CommandSpec) -> str:
     """What is wrong with a declaration, or "". A typo must not leave a key without ACL checks."""
-    if not (row.name.isupper() and _VERSION.fullmatch(row.since)):
+    if not (spec.name.isupper() and _VERSION.fullmatch(spec.since)):
         return (
             "needs a name in capitals, and notes that begin with a version such as 7.0.0 or kv-0.6"
         )
-    if not (flags := (Command.__doc__ or "").partition("Flags:")[2]):  # python -OO
+    if not (flags := (CommandSpec.__doc__ or "").partition("Flags:")[2]):  # python -OO
         return ""
-    if not row.summary:
+    if not spec.summary:
         return "needs a docstring, for HELP"
-    if unknown := [flag for flag in row.flags if f"``{flag}``" not in flags]:
+    if unknown := [flag for flag in spec.flags if f"``{flag}``" not in flags]:
         return (
             f"has the flag '{unknown[0]}': see kvstore/protocol/command_spec.py for the valid flags"
         )
-    if wrong := [each for each in row.uses if not _USES.fullmatch(each)]:
-        return f"says '{wrong[0]}' of a key, which has to match {_USES.pattern}"
-    has_several = row.more_keys or row.last_key != row.first_key
-    if len(row.uses) > (2 if has_several else bool(row.first_key)):
+    if wrong := [each for each in spec.key_flags if not _KEY_FLAGS.fullmatch(each)]:
+        return f"says '{wrong[0]}' of a key, which has to match {_KEY_FLAGS.pattern}"
+    has_several = spec.more_keys or spec.last_key != spec.first_key
+    if len(spec.key_flags) > (2 if has_several else bool(spec.first_key)):
         return f"says more after the colon than it has keys. Keys are called {', '.join(sorted(_KEYS))}"
     return ""
 
 
-def _summary(usage: str, docstring: str) -> str:
+def _help_summary(usage: str, docstring: str) -> str:
     first, *others = re.split(r"\n\s*\n|\n\s*(?=[A-Z_-]+: )", docstring)
     label = f"{usage.split()[0]}: "
     text = next((each for each in others if each.lstrip().startswith(label)), first)
@@ -153,24 +155,24 @@ _OPTIONAL: Final = re.compile(r"\[[^\[\]]*\]")
 _CHOICE: Final = re.compile(r"<([^|<>]*)[^<>]*>")
 
 
-def _read_usage(usage: str, parse: Parser | None) -> dict[str, object]:
+def _parse_usage(usage: str, parse: ArgumentParser | None) -> dict[str, object]:
     """The arguments of ``CommandSpec`` that follow from a usage."""
     least = usage
     while "[" in least:
         least = _OPTIONAL.sub("", least)
-    words = _CHOICE.sub(r"\1", least).split()
+    tokens = _CHOICE.sub(r"\1", least).split()
     found: dict[str, object] = {
-        "arity": len(words) if least == usage else -len(words),
+        "arity": len(tokens) if least == usage else -len(tokens),
         "key_positions": _key_positions(usage),
     }
-    if "numkeys" in words:
-        step = 2 if "value" in words else 1
-        found["more_keys"] = partial(_counted_keys, words.index("numkeys"), step)
-    if "timeout" in words:
-        at = -1 if words[-1] == "timeout" else words.index("timeout")
-        found["wait_ms"] = lambda argv: parse_wait_ms(argv[at])
+    if "numkeys" in tokens:
+        step = 2 if "value" in tokens else 1
+        found["more_keys"] = partial(_counted_keys, tokens.index("numkeys"), step)
+    if "timeout" in tokens:
+        at = -1 if tokens[-1] == "timeout" else tokens.index("timeout")
+        found["wait_ms"] = lambda argv: parse_block_timeout_ms(argv[at])
     if parse is not None and ("EXAT" in usage or "unix-" in least):
-        found["names_unix_time"] = lambda argv: _is_absolute(parse(argv))
+        found["has_absolute_expiry"] = lambda argv: _is_absolute(parse(argv))
     return found
 
 
@@ -180,14 +182,14 @@ def _is_absolute(parsed: Any) -> bool:
 
 def _key_positions(usage: str) -> KeyPositions:
     """The positions of the keys that start at the first or second argument."""
-    words = [*re.sub(r"\[(?=key|source)|\]", "", usage).split(), ""]
-    first = next((at for at, word in enumerate(words[:3]) if word in _KEYS), 0)
-    if not first or words[first - 1] == "numkeys":
-        return NONE
+    tokens = [*re.sub(r"\[(?=key|source)|\]", "", usage).split(), ""]
+    first = next((at for at, token in enumerate(tokens[:3]) if token in _KEYS), 0)
+    if not first or tokens[first - 1] == "numkeys":
+        return NO_KEYS
     if re.search(r"\[key \w+ \.\.\.\]", usage):  # key-value pairs
         return first, -1, 2
-    end = next(at for at in range(first, len(words)) if words[at] not in _KEYS)
-    return first, end + 1 - len(words) if words[end] == "..." else end - 1, 1
+    end = next(at for at in range(first, len(tokens)) if tokens[at] not in _KEYS)
+    return first, end + 1 - len(tokens) if tokens[end] == "..." else end - 1, 1
 
 
 def _counted_keys(at: int, step: int, argv: Argv) -> Argv:
@@ -199,49 +201,55 @@ def _counted_keys(at: int, step: int, argv: Argv) -> Argv:
 # ---- From a request to the parameters of a function --------------------------------------------
 
 
-def _bound(row: Command, function: Callable[..., Reply], parse: Parser | None) -> Function:
+def _bind_arguments(
+    spec: CommandSpec, function: Callable[..., Reply], parse: ArgumentParser | None
+) -> CommandFunction:
     code = function.__code__
     names = code.co_varnames[1 : code.co_argcount - (parse is not None)]
     if parse is None and names == ("argv",):
         return function
-    places = _places(row, names, function.__annotations__)
+    positions = _parameter_positions(spec, names, function.__annotations__)
     if parse is None:
-        return _WITH_WORDS[min(len(places), 4)](function, *places)
-    return _WITH_PARSED[min(len(places), 4)](function, parse, *places)
+        return _BINDERS[min(len(positions), 4)](function, *positions)
+    return _PARSING_BINDERS[min(len(positions), 4)](function, parse, *positions)
 
 
-def _places(row: Command, names: Sequence[str], types: Mapping[str, object]) -> list[int | slice]:
+def _parameter_positions(
+    spec: CommandSpec, names: Sequence[str], types: Mapping[str, object]
+) -> list[int | slice]:
     """The index or slice of argv for each named parameter."""
-    words = row.usage.partition(" [")[0].replace("-", "_").split()
-    places: list[int | slice] = []
+    tokens = spec.usage.partition(" [")[0].replace("-", "_").split()
+    positions: list[int | slice] = []
     at = 0
     for name in names:
         if name == "argv":
-            places.append(slice(None))
-        elif name in words:
+            positions.append(slice(None))
+        elif name in tokens:
             if types.get(name, "bytes") not in (bytes, "bytes"):
-                raise TypeError(f"'{name}' of '{row.usage}' is bytes: anything else needs a parser")
-            at = words.index(name)
-            places.append(at)
-        elif name == names[-1] and row.arity < 0 and types.get(name) not in (bytes, "bytes"):
-            places.append(slice(at + 1, None))
+                raise TypeError(
+                    f"'{name}' of '{spec.usage}' is bytes: anything else needs a parser"
+                )
+            at = tokens.index(name)
+            positions.append(at)
+        elif name == names[-1] and spec.arity < 0 and types.get(name) not in (bytes, "bytes"):
+            positions.append(slice(at + 1, None))
         else:
             raise TypeError(
-                f"'{row.usage}' has no word for the parameter '{name}'. One in brackets needs a parser"
+                f"'{spec.usage}' has no word for the parameter '{name}'. One in brackets needs a parser"
             )
-    return places
+    return positions
 
 
 # By the number of parameters. The last one takes any number, but a call with ``*`` is three times
 # as slow.
-_WITH_WORDS: Final[Sequence[Callable[..., Function]]] = (
+_BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do: lambda keys, argv: do(keys),
     lambda do, a: lambda keys, argv: do(keys, argv[a]),
     lambda do, a, b: lambda keys, argv: do(keys, argv[a], argv[b]),
     lambda do, a, b, c: lambda keys, argv: do(keys, argv[a], argv[b], argv[c]),
     lambda do, *places: lambda keys, argv: do(keys, *[argv[at] for at in places]),
 )
-_WITH_PARSED: Final[Sequence[Callable[..., Function]]] = (
+_PARSING_BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do, parse: lambda keys, argv: do(keys, parse(argv)),
     lambda do, parse, a: lambda keys, argv: do(keys, argv[a], parse(argv)),
     lambda do, parse, a, b: lambda keys, argv: do(keys, argv[a], argv[b], parse(argv)),

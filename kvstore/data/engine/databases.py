@@ -15,18 +15,18 @@ K = TypeVar("K", covariant=True)
 
 # On-disk table numbers that are not databases. They were assigned before there could be more than
 # DATABASES databases.
-SYSTEM_ROWS: Final = DATABASES  # system keys
-BLOCK_ROWS: Final = DATABASES + 1  # the blocks of all values
+SYSTEM_TABLE: Final = DATABASES  # system keys
+BLOCK_TABLE: Final = DATABASES + 1  # the blocks of all values
 
 
-def rows_number(database: int) -> int:
+def table_number(database: int) -> int:
     """The on-disk table number of a database."""
     return database if database < DATABASES else database + 2
 
 
 def database_of(number: int) -> int | None:
     """The database of an on-disk table number; None for the system and block tables."""
-    if number in (SYSTEM_ROWS, BLOCK_ROWS):
+    if number in (SYSTEM_TABLE, BLOCK_TABLE):
         return None
     return number if number < DATABASES else number - 2
 

@@ -31,7 +31,7 @@ class Table(StrEnum):
     SESSION = "session"
 
 
-class Slice(NamedTuple):
+class RowBatch(NamedTuple):
     """A batch of a flush: rows to insert or replace, and keys to delete."""
 
     table: Table
@@ -48,37 +48,37 @@ _K = TypeVar("_K", bound=bytes | int)
 COPIED_CHANGES_MAX: Final = 5000
 
 
-class Copied:
+class CachedRows:
     """The rows that the script worker has copies of, and which of them have changed since."""
 
     def __init__(self) -> None:
         self.sizes: dict[bytes, int] = {}  # of the copies
         self.changed: dict[bytes, None] = {}
-        self.is_void = False  # so much has changed that all copies are dropped
+        self.is_invalidated = False  # so much has changed that all copies are dropped
 
     def touch(self, key: bytes) -> None:
         if key in self.sizes:
-            self.note(key)
+            self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
         """``touch`` the blocks of one value."""
         for key in keys:
             self.touch(key)
-            if self.is_void:
+            if self.is_invalidated:
                 return
 
-    def note(self, key: bytes) -> None:
+    def mark_changed(self, key: bytes) -> None:
         self.changed[key] = None
         if len(self.changed) > COPIED_CHANGES_MAX:
-            self.end()
+            self.invalidate_all()
 
-    def end(self) -> None:
+    def invalidate_all(self) -> None:
         """Invalidate all copies, and stop tracking."""
-        self.is_void = True
+        self.is_invalidated = True
         self.sizes, self.changed = {}, {}
 
 
-class Touched:
+class ModifiedKeys:
     """The keys that one applied command has modified, for apply observers."""
 
     def __init__(self) -> None:
@@ -103,13 +103,13 @@ class Touched:
         self.trimmed_ids = ()
 
 
-class Changes(Generic[_K]):
+class DirtyTracker(Generic[_K]):
     """The rows of one table that changed since the last flush began."""
 
     def __init__(self, table: Table, database: int = 0) -> None:
         self._table = table
         self.database = database
-        self.rows_number = database  # on the disk: see ``kvstore/data/engine/databases.py``
+        self.table_number = database  # on the disk: see ``kvstore/data/engine/databases.py``
         # A set in the order of changes. Keys and values that were made one after the other lie side
         # by side in memory, so a flush in this order takes half the time.
         self._keys: dict[_K, None] = {}
@@ -117,50 +117,50 @@ class Changes(Generic[_K]):
         # Keys of rows that were deleted together, and never come back.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
-        self.copied: Copied | None = None  # None: nobody has a copy
+        self.cached_rows: CachedRows | None = None  # None: nobody has a copy
         # The keys that clients wait for, and which of them have changed, with the number of their
         # database. Both belong to ``kvstore/feeds/blocking/blocked_clients.py``.
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
-        self.touched: Touched | None = None  # None: there are no apply observers
+        self.modified: ModifiedKeys | None = None  # None: there are no apply observers
 
     def touch(self, key: _K) -> None:
         """The row of ``key`` is about to change."""
-        if self.touched is not None:
+        if self.modified is not None:
             assert isinstance(key, bytes)
-            self.touched.keys[self.database, key] = None
+            self.modified.keys[self.database, key] = None
         if self.awaited:
             self.wake(key)
         if self._flush is not None:
-            self._flush.keep(key)
-        if self.copied is not None:
+            self._flush.preserve(key)
+        if self.cached_rows is not None:
             assert isinstance(key, bytes)
-            self.copied.touch(key)
+            self.cached_rows.touch(key)
         self._keys[key] = None
 
-    def expire(self, key: _K) -> None:
+    def record_expired(self, key: _K) -> None:
         """A command has met a key that has expired, and is about to delete it."""
-        if self.touched is not None:
+        if self.modified is not None:
             assert isinstance(key, bytes)
-            self.touched.expired.append((self.database, key))
+            self.modified.expired.append((self.database, key))
 
-    def expire_fields(self, key: _K, names: Sequence[bytes]) -> None:
+    def record_expired_fields(self, key: _K, names: Sequence[bytes]) -> None:
         """These fields of a hash have expired, and were removed."""
-        if self.touched is not None:
+        if self.modified is not None:
             assert isinstance(key, bytes)
-            self.touched.expired_fields.setdefault((self.database, key), []).extend(names)
+            self.modified.expired_fields.setdefault((self.database, key), []).extend(names)
 
     def touch_blocks(self, key: _K) -> None:
         """A key's blocks are about to change, but not its row."""
-        if self.touched is not None:
+        if self.modified is not None:
             assert isinstance(key, bytes)
-            self.touched.keys[self.database, key] = None
+            self.modified.keys[self.database, key] = None
         self.wake(key)
 
-    def note_trimmed(self, ids: Sequence[int]) -> None:
+    def record_trimmed(self, ids: Sequence[int]) -> None:
         """Record for observers which stream entries were trimmed, where the length does not show it."""
-        if self.touched is not None:
-            self.touched.trimmed_ids = ids
+        if self.modified is not None:
+            self.modified.trimmed_ids = ids
 
     def wake(self, key: _K) -> None:
         """Mark ``key`` as ready if clients are blocked on it."""
@@ -168,7 +168,7 @@ class Changes(Generic[_K]):
             self.woken[self.database, key] = None
 
     def touch_all(self, keys: Collection[_K]) -> None:
-        if self._flush is not None or self.copied is not None:
+        if self._flush is not None or self.cached_rows is not None:
             for key in keys:
                 self.touch(key)
         else:
@@ -184,9 +184,9 @@ class Changes(Generic[_K]):
         Takes the same time for any number of them. Neither ``keys`` nor ``rows`` may change later.
         """
         if self._flush is not None:
-            self._flush.keep_dropped(number, rows)
-        if self.copied is not None:
-            self.copied.touch_all(keys)  # type: ignore[arg-type]  # as in ``touch``
+            self._flush.preserve_dropped(number, rows)
+        if self.cached_rows is not None:
+            self.cached_rows.touch_all(keys)  # type: ignore[arg-type]  # as in ``touch``
         self._dropped.append(keys)
 
     def clear(self, old: Collection[_K]) -> None:
@@ -195,14 +195,14 @@ class Changes(Generic[_K]):
 
     def replace(self, old: Collection[_K], keys: Iterable[_K]) -> None:
         """Record that all rows were replaced by rows with ``keys``."""
-        if self.touched is not None:
-            self.touched.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
+        if self.modified is not None:
+            self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
         self._keys, self._dropped = dict.fromkeys(keys), []
         self._cleared = True
         # Iterate over a copy: another thread may unblock clients meanwhile.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])
-        if self.copied is not None:
-            self.copied.end()
+        if self.cached_rows is not None:
+            self.cached_rows.invalidate_all()
 
     def begin_flush(
         self,
@@ -214,7 +214,7 @@ class Changes(Generic[_K]):
         It finds in ``lost``, by their number, the rows that are dropped while the flush runs.
         """
         self._flush = flush = TableFlush(
-            self._table, self.rows_number, self._keys, self._dropped, self._cleared, row, lost
+            self._table, self.table_number, self._keys, self._dropped, self._cleared, row, lost
         )
         self._keys, self._dropped = {}, []
         self._cleared = False
@@ -256,36 +256,36 @@ class TableFlush(Generic[_K]):
         self._left = chain(keys, also_gone)
         # Rows of ``keys`` that changed since the flush began, as they were before. A key that was
         # already flushed gets one too, which nobody reads: checking for that would cost more.
-        self._kept: dict[_K, KeyRow | SessionRow | None] = {}
+        self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
         self._is_taken = False  # all rows were handed out; to save them may take much longer
 
-    def keep(self, key: _K) -> None:
+    def preserve(self, key: _K) -> None:
         """Copy the row of ``key``, which is about to change, if the flush still needs it."""
-        if not self._is_taken and key in self.keys and key not in self._kept:
-            self._kept[key] = self._row(key)
+        if not self._is_taken and key in self.keys and key not in self._preserved:
+            self._preserved[key] = self._row(key)
 
-    def keep_dropped(self, number: int, rows: Mapping[_K, bytes]) -> None:
+    def preserve_dropped(self, number: int, rows: Mapping[_K, bytes]) -> None:
         """Keep the rows of a dropped value for the flush: see ``DirtyTracker.drop``."""
         if not self._is_taken:
             self._lost[number] = rows
 
-    def slices(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[Slice]:
+    def batches(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowBatch]:
         """Yield all changes in batches. Each batch is read under ``lock``."""
         if self.clear:
-            yield Slice(self._table, (), (), clear=True, database=self._database)
+            yield RowBatch(self._table, (), (), clear=True, database=self._database)
         while True:
             with lock:
-                part = self._take(rows_max)
+                part = self._next_batch(rows_max)
             if part is None:
                 # Without the lock, as this may free much memory.
-                self._kept = {}
+                self._preserved = {}
                 self._lost.clear()
                 return
             yield part
 
-    def _take(self, count: int) -> Slice | None:
-        kept, read = self._kept, self._row
+    def _next_batch(self, count: int) -> RowBatch | None:
+        kept, read = self._preserved, self._row
         rows, gone = [], []
         for key in islice(self._left, count):
             row = kept[key] if key in kept else read(key)
@@ -296,4 +296,4 @@ class TableFlush(Generic[_K]):
         if not rows and not gone:
             self._is_taken = True
             return None
-        return Slice(self._table, rows, gone, database=self._database)
+        return RowBatch(self._table, rows, gone, database=self._database)

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, NewType
 
-from kvstore.data.engine.key_access import KeyUses
-from kvstore.version import IDLE_TIMES_LEVEL, UNIX_DEADLINES_LEVEL
+from kvstore.data.engine.key_access import KeyAccessTracker
+from kvstore.version import IDLE_TIMES_LEVEL, UNIX_EXPIRY_LEVEL
 
 # When a key expires: in cluster time, or, if negative, minus the Unix time.
-Deadline = NewType("Deadline", int)
+ExpiryTime = NewType("ExpiryTime", int)
 
 
 class ExpiredKeysError(Exception):
     """A read met a key that expired after the log's latest timestamp: see the keyspace's rule 2."""
 
 
-class Event(NamedTuple):
+class KeyspaceEvent(NamedTuple):
     """A keyspace notification, with Redis' event name: ``set``, ``incrby``, ``expired``, ..."""
 
     name: str
@@ -27,12 +27,12 @@ class Event(NamedTuple):
     key: bytes
 
 
-class Moment:
+class ExecutionContext:
     """The time, revision and settings of the running command. The store sets them before each."""
 
     def __init__(self) -> None:
         self.now_ms = 0
-        self.stamp_ms = 0  # the latest in the log, for a read
+        self.log_timestamp_ms = 0  # the latest in the log, for a read
         self.next_revision = 1  # of this command, if it changes anything
         # What happens to an expired key that the command meets: an entry of the log deletes it, a
         # read reports it with ExpiredKeysError unless the log says so too, and a stale read hides
@@ -40,41 +40,41 @@ class Moment:
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
         self.clock_offset_ms = 0  # how far Unix time is ahead of cluster time
         self.level = 1  # the cluster level
-        self.keeps_unix_time = False  # whether all members can keep expiries in Unix time
-        self.keeps_idle_times = False  # whether they keep idle times in cluster time
+        self.supports_unix_expiry = False  # whether all members can keep expiries in Unix time
+        self.supports_idle_times = False  # whether they keep idle times in cluster time
         # ---- Maintained by the keyspaces ----
         self.revision = 0  # of the last write that changed something
         # The last revision in which SPOP removed members, and how many SPOPs did so in it.
         self.draws = 0, 0
         # ---- For INFO: counted since this node has had this state ----
-        self.lost_counts = {"expired": 0, "evicted": 0}  # keys that no client has deleted
+        self.removed_counts = {"expired": 0, "evicted": 0}  # keys that no client has deleted
         self.hits = 0  # keyspace_hits
         self.misses = 0
-        self.events: list[Event] | None = None  # None: keyspace notifications are off
-        self.uses = KeyUses()  # not replicated: each node has its own
+        self.events: list[KeyspaceEvent] | None = None  # None: keyspace notifications are off
+        self.key_access = KeyAccessTracker()  # not replicated: each node has its own
 
-    def agree(self, level: int, clock_offset_ms: int) -> None:
+    def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:
         """Set the cluster level and the clock offset that the members have agreed on."""
         self.level, self.clock_offset_ms = level, clock_offset_ms
-        self.keeps_unix_time = level >= UNIX_DEADLINES_LEVEL
-        self.keeps_idle_times = level >= IDLE_TIMES_LEVEL
+        self.supports_unix_expiry = level >= UNIX_EXPIRY_LEVEL
+        self.supports_idle_times = level >= IDLE_TIMES_LEVEL
 
     @property
     def unix_ms(self) -> int:
         """Unix time, the same on every node that applies an entry of the log."""
         return self.now_ms + self.clock_offset_ms
 
-    def deadline_ms(self, deadline: Deadline) -> int:
+    def to_cluster_ms(self, expires_at: ExpiryTime) -> int:
         """Convert an expiry to cluster time, with the current clock offset."""
-        return deadline if deadline >= 0 else -deadline - self.clock_offset_ms
+        return expires_at if expires_at >= 0 else -expires_at - self.clock_offset_ms
 
-    def has_passed(self, deadline: Deadline) -> bool:
-        return deadline <= self.now_ms and self.deadline_ms(deadline) <= self.now_ms
+    def has_passed(self, expires_at: ExpiryTime) -> bool:
+        return expires_at <= self.now_ms and self.to_cluster_ms(expires_at) <= self.now_ms
 
-    def is_over(self, deadline: Deadline) -> bool:
+    def check_expired(self, expires_at: ExpiryTime) -> bool:
         """Like ``has_passed``, but raises ExpiredKeysError if a read is ahead of the log's time."""
-        if not self.has_passed(deadline):
+        if not self.has_passed(expires_at):
             return False
-        if self.if_expired == "report" and self.deadline_ms(deadline) > self.stamp_ms:
+        if self.if_expired == "report" and self.to_cluster_ms(expires_at) > self.log_timestamp_ms:
             raise ExpiredKeysError
         return True

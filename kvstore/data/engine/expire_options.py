@@ -21,12 +21,12 @@ class ExpireOptions:
     if_later: bool = False  # GT: only if the new expiry is later
     if_earlier: bool = False  # LT: only if it is earlier
 
-    def allow(self, present_ms: int | None, deadline_ms: int) -> bool:
+    def allow(self, present_ms: int | None, new_ms: int) -> bool:
         """Whether ``new_ms`` may replace the expiry ``present_ms``; None: the key has none."""
         if present_ms is None:
             return not (self.if_some or self.if_later)
         return not (
             self.if_none
-            or (self.if_later and deadline_ms <= present_ms)
-            or (self.if_earlier and deadline_ms >= present_ms)
+            or (self.if_later and new_ms <= present_ms)
+            or (self.if_earlier and new_ms >= present_ms)
         )

@@ -27,11 +27,11 @@ from zlib import crc32
 from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
 from kvstore.errors import BadRequestError
 
-MARKS_MIN: Final = 100_000
+FINGERPRINTS_MIN: Final = 100_000
 # Flushing a key and gossiping it costs a tenth of a pipelined GET, so the rate is limited.
-SETTLED_PER_S: Final = 10_000
-SETTLED_MS: Final = 500  # the minimum: each flush wakes all nodes
-NEW_BYTES_MAX: Final = 32 << 20
+FLUSHED_KEYS_PER_S: Final = 10_000
+FLUSH_INTERVAL_MS: Final = 500  # the minimum: each flush wakes all nodes
+PENDING_BYTES_MAX: Final = 32 << 20
 _OVERHEAD_BYTES: Final = 100  # of a pending key
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
@@ -40,78 +40,84 @@ _OTHER_POLICY: Final = (
 # Redis' LFU counter: its initial value, its maximum, and lfu-log-factor.
 _FREQUENCY_MIN: Final = 5
 _FREQUENCY_MAX: Final = 255
-_SLOWNESS: Final = 10
+_LFU_LOG_FACTOR: Final = 10
 
 # Keys by database, with access counts under LFU.
 _Keys = set[bytes] | Counter[bytes]
-_Noted = defaultdict[int, _Keys]
+_KeysByDatabase = defaultdict[int, _Keys]
 
 
-class KeyUses:
+class KeyAccessTracker:
     """One node's record of when (LRU) or how often (LFU) each key was accessed.
 
     Any thread may call ``record``. One thread calls ``flush``, and another ``merge_recent`` and
     ``merge_history``.
     """
 
-    def __init__(self, *, counts: bool = False, changes: RevisionTimes | None = None) -> None:
-        self.counts = counts  # track how often keys are accessed, rather than when
-        self.changes = changes or RevisionTimes()
+    def __init__(
+        self, *, is_lfu: bool = False, revision_times: RevisionTimes | None = None
+    ) -> None:
+        self.is_lfu = is_lfu  # track how often keys are accessed, rather than when
+        self.revision_times = revision_times or RevisionTimes()
         # All accesses since this time are known. JUST_NOW: none are.
         self.since_ms = JUST_NOW
         self._began_ms = JUST_NOW  # the younger generation
-        self._left = MARKS_MIN  # under LFU, accesses until the next generation
+        self._left = FINGERPRINTS_MIN  # under LFU, accesses until the next generation
         # By fingerprint: the time of the last access in ms, or the number of accesses.
         self._recent: dict[int, int] = {}
         self._older: dict[int, int] = {}
         # Local accesses that are not flushed yet, double-buffered: another thread may still be
         # adding to the buffer that was just closed.
-        self._new: _Noted = defaultdict(self._no_keys)
-        self._closed: _Noted = defaultdict(self._no_keys)
+        self._pending: _KeysByDatabase = defaultdict(self._new_key_set)
+        self._closed: _KeysByDatabase = defaultdict(self._new_key_set)
         self._closed_ms = 0
 
-    def _no_keys(self) -> _Keys:
-        return Counter() if self.counts else set()
+    def _new_key_set(self) -> _Keys:
+        return Counter() if self.is_lfu else set()
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Stop relying on the accesses that were recorded so far."""
         self.since_ms = self._began_ms = JUST_NOW
 
     # ---- Recording ----
 
-    def note(self, database: int, keys: Iterable[bytes]) -> None:
+    def record(self, database: int, keys: Iterable[bytes]) -> None:
         """Record that this node has just accessed ``keys``."""
-        self._new[database].update(keys)
+        self._pending[database].update(keys)
 
-    def settle(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
+    def flush(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
         """Merge buffered accesses into the record. Returns them for the peers' ``merge_recent``.
 
         Call it several times a second. If very many keys are in use, it waits until most were
         accessed again, which amortizes the cost.
         """
-        self.changes.note(revision, now_ms)
+        self.revision_times.record(revision, now_ms)
         if self.since_ms == JUST_NOW:
             self.since_ms = self._began_ms = now_ms
         used: dict[int, int] = {}
         for database, keys in [*self._closed.items()]:
-            marks = map(crc32, [*keys], repeat(database))
+            fingerprints = map(crc32, [*keys], repeat(database))
             if isinstance(keys, Counter):
-                used.update(zip(marks, [*keys.values()], strict=False))
+                used.update(zip(fingerprints, [*keys.values()], strict=False))
             else:
-                used.update(dict.fromkeys(marks, now_ms))
-        self.hear(used)
-        self._closed = defaultdict(self._no_keys)
-        if self._may_close(now_ms):
-            self._closed, self._new = self._new, self._closed
+                used.update(dict.fromkeys(fingerprints, now_ms))
+        self.merge_recent(used)
+        self._closed = defaultdict(self._new_key_set)
+        if self._should_swap_buffers(now_ms):
+            self._closed, self._pending = self._pending, self._closed
             self._closed_ms = now_ms
-        if self._left <= 0 if self.counts else len(self._recent) >= max(MARKS_MIN, keys_count):
+        if (
+            self._left <= 0
+            if self.is_lfu
+            else len(self._recent) >= max(FINGERPRINTS_MIN, keys_count)
+        ):
             self._end_generation(now_ms, keys_count)
         return used
 
-    def _may_close(self, now_ms: int) -> bool:
+    def _should_swap_buffers(self, now_ms: int) -> bool:
         """Whether the pending keys are to be merged at the next ``flush``."""
         count = size_bytes = 0
-        for keys in [*self._new.values()]:
+        for keys in [*self._pending.values()]:
             try:
                 some = [*map(len, islice(keys, 100))]
             except RuntimeError:  # another thread has added a key since the first step
@@ -119,88 +125,90 @@ class KeyUses:
             count += len(keys)
             size_bytes += len(keys) * (_OVERHEAD_BYTES + sum(some) // max(1, len(some)))
         passed_ms = now_ms - self._closed_ms
-        is_due = passed_ms >= SETTLED_MS and count * 1000 <= SETTLED_PER_S * passed_ms
-        return is_due or size_bytes > NEW_BYTES_MAX
+        is_due = passed_ms >= FLUSH_INTERVAL_MS and count * 1000 <= FLUSHED_KEYS_PER_S * passed_ms
+        return is_due or size_bytes > PENDING_BYTES_MAX
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
         if self._older:  # what is forgotten now was used before the others
             self.since_ms = max(self.since_ms, self._began_ms)
-        self._began_ms, self._left = now_ms, max(MARKS_MIN, keys_count)
+        self._began_ms, self._left = now_ms, max(FINGERPRINTS_MIN, keys_count)
         self._recent, self._older = {}, self._recent
 
-    def hear(self, used: Mapping[int, int]) -> None:
+    def merge_recent(self, used: Mapping[int, int]) -> None:
         """Merge fresh accesses from any node: a time or a count by fingerprint."""
         recent = self._recent
-        if not self.counts:
+        if not self.is_lfu:
             recent.update(used)
             return
-        for mark, count in used.items():
-            recent[mark] = recent.get(mark, 0) + count
+        for fingerprint, count in used.items():
+            recent[fingerprint] = recent.get(fingerprint, 0) + count
             self._left -= count
 
     # ---- Catching up a peer ----
 
-    def marks(self) -> Sequence[int]:
+    def all_fingerprints(self) -> Sequence[int]:
         """All known fingerprints, some of them twice."""
         return [*self._older, *self._recent]
 
-    def known(self, marks: Iterable[int]) -> Sequence[int]:
+    def export_history(self, fingerprints: Iterable[int]) -> Sequence[int]:
         """The time or count of each fingerprint, for a peer's ``merge_history``."""
-        return [*map(self._settled_count if self.counts else self._settled_ms, marks)]
+        return [*map(self._flushed_count if self.is_lfu else self._flushed_ms, fingerprints)]
 
-    def learn(self, marks: Iterable[int], known: Iterable[int]) -> None:
+    def merge_history(self, fingerprints: Iterable[int], known: Iterable[int]) -> None:
         """Merge the history of a peer that has the same policy (LRU or LFU)."""
         older = self._older  # which nobody else changes
-        for mark, value in zip(marks, known, strict=True):
-            if self.counts:
-                value -= 2 * self._recent.get(mark, 0)
-            if value > older.get(mark, 0):
-                older[mark] = value
+        for fingerprint, value in zip(fingerprints, known, strict=True):
+            if self.is_lfu:
+                value -= 2 * self._recent.get(fingerprint, 0)
+            if value > older.get(fingerprint, 0):
+                older[fingerprint] = value
 
-    def learn_since(self, since_ms: int) -> None:
+    def extend_history_to(self, since_ms: int) -> None:
         """Record that a peer has sent all accesses since ``since_ms``."""
         self.since_ms = min(self.since_ms, since_ms)
 
     # ---- What is known of a key ----
 
-    def _settled_ms(self, mark: int) -> int:
-        return max(self._recent.get(mark, 0), self._older.get(mark, 0))
+    def _flushed_ms(self, fingerprint: int) -> int:
+        return max(self._recent.get(fingerprint, 0), self._older.get(fingerprint, 0))
 
-    def _settled_count(self, mark: int) -> int:
+    def _flushed_count(self, fingerprint: int) -> int:
         """Twice the number of accesses. Those of the older generation count half."""
-        return 2 * self._recent.get(mark, 0) + self._older.get(mark, 0)
+        return 2 * self._recent.get(fingerprint, 0) + self._older.get(fingerprint, 0)
 
-    def _new_count(self, database: int, key: bytes) -> int:
+    def _pending_count(self, database: int, key: bytes) -> int:
         """The number of unflushed accesses under LFU; under LRU, above 0 if there were any."""
-        noted = (self._new.get(database, ()), self._closed.get(database, ()))
+        noted = (self._pending.get(database, ()), self._closed.get(database, ()))
         return sum(keys[key] if isinstance(keys, Counter) else key in keys for keys in noted)
 
-    def worth(self, database: int, key: bytes, version: int) -> tuple[int, int]:
+    def eviction_rank(self, database: int, key: bytes, version: int) -> tuple[int, int]:
         """A key's sort key for eviction: the lowest is evicted first."""
-        mark, new_count = crc32(key, database), self._new_count(database, key)
-        if self.counts:
-            return self._settled_count(mark) + 2 * new_count, 0
-        last_ms = JUST_NOW if new_count else self._settled_ms(mark)
+        fingerprint, new_count = crc32(key, database), self._pending_count(database, key)
+        if self.is_lfu:
+            return self._flushed_count(fingerprint) + 2 * new_count, 0
+        last_ms = JUST_NOW if new_count else self._flushed_ms(fingerprint)
         # With high churn many keys have the same time: keep those that were read.
-        return max(last_ms, self.changes.at(version)), last_ms
+        return max(last_ms, self.revision_times.time_of(version)), last_ms
 
     def idle_s(self, database: int, key: bytes, version: int, now_ms: int) -> int:
         """For how long no client has used a key, as far as is known. Raises BadRequestError."""
-        if self.counts:
+        if self.is_lfu:
             raise BadRequestError(
                 f"An LFU maxmemory policy is selected, idle time not tracked. {_OTHER_POLICY}"
             )
-        last_ms = max(self.worth(database, key, version)[0], self.since_ms)
+        last_ms = max(self.eviction_rank(database, key, version)[0], self.since_ms)
         return max(0, now_ms - last_ms) // 1000
 
     def frequency(self, database: int, key: bytes) -> int:
         """How often a key is used, on Redis' scale from 0 to 255. Raises BadRequestError."""
-        if not self.counts:
+        if not self.is_lfu:
             raise BadRequestError(
                 "An LFU maxmemory policy is not selected, access frequency not tracked. "
                 + _OTHER_POLICY
             )
         # Redis' counter goes up with a chance of 1 / (10 * steps + 1). So n steps take 5n² - 4n uses.
-        uses = max(0, self.worth(database, key, 0)[0] // 2 - 1)  # the first one has made the key
-        steps = (4 + isqrt(16 + 2 * _SLOWNESS * uses)) // _SLOWNESS
+        uses = max(
+            0, self.eviction_rank(database, key, 0)[0] // 2 - 1
+        )  # the first one has made the key
+        steps = (4 + isqrt(16 + 2 * _LFU_LOG_FACTOR * uses)) // _LFU_LOG_FACTOR
         return min(_FREQUENCY_MIN + steps, _FREQUENCY_MAX)

@@ -43,12 +43,12 @@ from typing import Any, Final, TypeVar
 from zlib import crc32
 
 from kvstore.data.engine.block_layout import STRING_BYTES_MAX
-from kvstore.data.engine.blocks import ELEMENT, Blocks, is_collection
-from kvstore.data.engine.databases import SYSTEM_ROWS, Databases, rows_number
-from kvstore.data.engine.dirty_rows import Changes, KeyRow, Table, TableFlush
-from kvstore.data.engine.execution_context import Deadline, Event, Moment
-from kvstore.data.engine.expiring_fields import ExpiringFields, next_deadlines
-from kvstore.data.engine.scan_order import KeyOrder
+from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection
+from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
+from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
+from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
+from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
+from kvstore.data.engine.scan_order import ScanOrder
 from kvstore.data.engine.value_types import (
     EXPIRING_HASH,
     LONG_STRING,
@@ -63,7 +63,7 @@ from kvstore.protocol.arguments import Expiry
 
 Heap = list[tuple[int, bytes]]
 # In rows and hashes. A real expiry is later than some entry's timestamp, so it is never 0.
-_NO_DEADLINE: Final = 0
+_NO_EXPIRY: Final = 0
 
 # The most that one PURGE deletes. Keys may be long, and an entry of the log has to fit into a frame.
 # One key always does: it came in a request.
@@ -76,18 +76,18 @@ RECORD_OVERHEAD_BYTES: Final = 240
 # The extra memory of a str over bytes of the same length.
 TEXT_OVERHEAD_BYTES: Final = 40
 # The memory that an expiry takes: an int, its share of a third dict, and a tuple in the heap.
-DEADLINE_OVERHEAD_BYTES: Final = 165
+EXPIRY_OVERHEAD_BYTES: Final = 165
 
 _HEAP_SLACK: Final = 1000
 _TTL_SAMPLES: Final = 50
 # The size of a batch in ``put_all``.
-_TOGETHER_MIN: Final = 4
-_TOGETHER_MAX: Final = 64
-_LOADED_TOGETHER: Final = 500
+_PUT_BATCH_MIN: Final = 4
+_PUT_BATCH_MAX: Final = 64
+_LOAD_BATCH: Final = 500
 _EXPIRING: Final = EXPIRING_HASH.letter
 _ALL_FIELDS: Final = 2**62  # as the most that are removed
 
-_OPENED_MAX: Final = 100  # collections that are kept open
+_OPEN_COLLECTIONS_MAX: Final = 100  # collections that are kept open
 _Collection = TypeVar("_Collection")
 
 _NO_BLOCKS: Final = 2**62  # as the largest size of an inline string
@@ -108,21 +108,21 @@ class Keyspace:
     """One database: its keys and values, as the running command sees them."""
 
     def __init__(
-        self, moment: Moment, number: int, databases: Databases[Keyspace], blocks: Blocks
+        self, context: ExecutionContext, number: int, databases: Databases[Keyspace], blocks: Blocks
     ) -> None:
-        self.moment = moment
+        self.context = context
         self.number = number
         self.databases = databases  # all of them, for commands on more than one
         # Invariant: it has the blocks of all values in ``databases``, and no others.
         self.blocks = blocks
         self.hash = 0  # the sum of all records' hashes: it does not depend on their order
         self.memory_bytes = 0  # an estimate
-        self._record_hash: Callable[[bytes, Value, int, int], int] = _first_record_hash
-        self.changes: Changes[bytes] = Changes(Table.KEY, number)
-        self.changes.rows_number = rows_number(number)
+        self._record_hash: Callable[[bytes, Value, int, int], int] = _legacy_record_hash
+        self.dirty: DirtyTracker[bytes] = DirtyTracker(Table.KEY, number)
+        self.dirty.table_number = table_number(number)
         # Rows with a later version are in ``dirty``.
         self._flushed_revision = 0
-        self._whole_bytes_max = _NO_BLOCKS
+        self._inline_bytes_max = _NO_BLOCKS
         # Invariant: both have the same keys. They are two dicts of bytes and int, and not one of
         # pairs, because the garbage collector skips such dicts (since Python 3.14: those that were
         # there at the start). It would need a tenth of a second for a million pairs, and 30 ms for
@@ -130,14 +130,14 @@ class Keyspace:
         self._values: dict[bytes, Value] = {}
         self._versions: dict[bytes, int] = {}
         # Invariant: its keys are in ``_values`` too.
-        self._deadlines: dict[bytes, Deadline] = {}
+        self._expiries: dict[bytes, ExpiryTime] = {}
         # Hashes with fields that expire. No set, because the garbage collector skips such dicts.
         self._expiring_hashes: dict[bytes, None] = {}
         # (time, key), the earliest first: expiries in cluster time, and those in Unix time.
         # Together they have every pair of ``_expiries``, the ``next_field_expiries`` of all hashes,
         # and stale pairs: at most as many again plus _HEAP_SLACK.
         self._heaps: tuple[Heap, Heap] = ([], [])
-        self._order: KeyOrder | None = None  # made when somebody scans
+        self._scan_order: ScanOrder | None = None  # made when somebody scans
         self.watches: dict[bytes, set[WatchedKeys]] = {}  # of this node's clients, by key
 
     def __len__(self) -> int:
@@ -150,13 +150,13 @@ class Keyspace:
         """Whether a key is stored, even if it has expired."""
         return key in self._values
 
-    def expiring(self) -> Iterator[bytes]:
-        return iter(self._deadlines)
+    def keys_with_expiry(self) -> Iterator[bytes]:
+        return iter(self._expiries)
 
     @property
     def expiring_count(self) -> int:
         """The number of keys with an expiry."""
-        return len(self._deadlines)
+        return len(self._expiries)
 
     @property
     def expiring_hashes_count(self) -> int:
@@ -165,12 +165,12 @@ class Keyspace:
 
     def mean_ttl_ms(self, now_ms: int) -> int:
         """The mean TTL of keys with an expiry, from a sample. Any thread may call it, without a lock."""
-        heaps, deadlines = self._heaps, self._deadlines
+        heaps, expiries = self._heaps, self._expiries
         step = sum(map(len, heaps)) // _TTL_SAMPLES + 1
-        ends_ms = [ms for ms, key in heaps[0][step // 2 :: step] if deadlines.get(key) == ms]
-        offset_ms = self.moment.clock_offset_ms
+        ends_ms = [ms for ms, key in heaps[0][step // 2 :: step] if expiries.get(key) == ms]
+        offset_ms = self.context.clock_offset_ms
         ends_ms += (
-            ms - offset_ms for ms, key in heaps[1][step // 2 :: step] if deadlines.get(key) == -ms
+            ms - offset_ms for ms, key in heaps[1][step // 2 :: step] if expiries.get(key) == -ms
         )
         return max(0, sum(ends_ms) // len(ends_ms) - now_ms) if ends_ms else 0
 
@@ -180,8 +180,8 @@ class Keyspace:
         size_bytes = RECORD_OVERHEAD_BYTES + len(key) + _size_bytes(value)
         if isinstance(value, str):
             size_bytes += sum(map(self.blocks.size_bytes, unpack(value)))
-        deadlines = (key in self._deadlines) + (key in self._expiring_hashes)
-        return size_bytes + deadlines * DEADLINE_OVERHEAD_BYTES
+        expiries = (key in self._expiries) + (key in self._expiring_hashes)
+        return size_bytes + expiries * EXPIRY_OVERHEAD_BYTES
 
     # ---- What commands see ----
 
@@ -191,43 +191,47 @@ class Keyspace:
         ``kvstore/data/engine/block_strings.py`` reads a string, inline or in blocks. ``parts`` is
         for all other types.
         """
-        if key in self._deadlines and self.moment.is_over(self._deadlines[key]):
-            if self.moment.if_expired == "delete":
-                self.changes.expire(key)
+        if key in self._expiries and self.context.check_expired(self._expiries[key]):
+            if self.context.if_expired == "delete":
+                self.dirty.record_expired(key)
                 self.delete(key, "expired")
             return None
         value = self._values.get(key)
-        if type(value) is str and value[0] == _EXPIRING and self._is_over(value):
-            if self.moment.if_expired == "delete":
-                self.changes.expire(key)
-                self.tell("hexpired", key)
+        if type(value) is str and value[0] == _EXPIRING and self._all_fields_expired(value):
+            if self.context.if_expired == "delete":
+                self.dirty.record_expired(key)
+                self.notify("hexpired", key)
                 self.delete(key)
             return None
         return value
 
-    def strings(self, names: Sequence[bytes], now_ms: int) -> Sequence[bytes | None] | None:
+    def get_strings(self, names: Sequence[bytes], now_ms: int) -> Sequence[bytes | None] | None:
         """Fast path: GET's reply for each key. None if one has expired, or is no inline string."""
-        if self._deadlines:
-            deadlines = [*filter(None, map(self._deadlines.get, names))]
+        if self._expiries:
+            expiries = [*filter(None, map(self._expiries.get, names))]
             # Expiries in Unix time are negative, so they are converted one by one.
-            is_near = min(deadlines, default=now_ms + 1) <= now_ms
-            if is_near and min(map(self.moment.deadline_ms, deadlines)) <= now_ms:
+            is_near = min(expiries, default=now_ms + 1) <= now_ms
+            if is_near and min(map(self.context.to_cluster_ms, expiries)) <= now_ms:
                 return None
         found: list[Any] = [*map(self._values.get, names)]
         types = {*map(type, found)}
         if str in types:
             return None
         misses = found.count(None) if NoneType in types else 0
-        self.moment.misses += misses
-        self.moment.hits += len(found) - misses
+        self.context.misses += misses
+        self.context.hits += len(found) - misses
         return found
 
-    def _is_over(self, value: Value) -> bool:
+    def _all_fields_expired(self, value: Value) -> bool:
         """Whether this is a hash of which all fields have expired. Raises ExpiredKeysError."""
-        return type(value) is str and value[0] == _EXPIRING and not self._fields(value).exist()
+        return (
+            type(value) is str
+            and value[0] == _EXPIRING
+            and not self._fields(value).has_live_fields()
+        )
 
     def _fields(self, value: str) -> ExpiringFields:
-        return ExpiringFields(self.blocks, self.moment, *unpack(value))
+        return ExpiringFields(self.blocks, self.context, *unpack(value))
 
     def parts(self, key: bytes, kind: ValueType) -> Sequence[bytes]:
         """The parts of a key's value, all empty if there is no such key. Raises WrongTypeError.
@@ -249,7 +253,7 @@ class Keyspace:
         If all parts are in blocks, the value stays the same while they change, so the object is
         cached for the next commands. Raises WrongTypeError.
         """
-        value, opened = self.get(key), self.blocks.opened
+        value, opened = self.get(key), self.blocks.open_collections
         if type(value) is not str or value[0] != kind.letter:
             return make(self, self.parts(key, kind))
         if opened and value in opened:
@@ -257,8 +261,8 @@ class Keyspace:
             return found
         parts = unpack(value)
         made = make(self, parts)
-        if opened is not None and parts[0][:1] != ELEMENT and all(map(is_collection, parts)):
-            if len(opened) == _OPENED_MAX:
+        if opened is not None and parts[0][:1] != ELEMENT_MARK and all(map(is_collection, parts)):
+            if len(opened) == _OPEN_COLLECTIONS_MAX:
                 opened.clear()
             opened[value] = made
         return made
@@ -267,97 +271,97 @@ class Keyspace:
         """The version of a key that ``get`` found."""
         return self._versions[key]
 
-    def deadline(self, key: bytes) -> Deadline | None:
+    def expiry_of(self, key: bytes) -> ExpiryTime | None:
         """When a key that ``get`` found expires; None: never."""
-        return self._deadlines.get(key)
+        return self._expiries.get(key)
 
-    def deadline_ms(self, key: bytes) -> int | None:
+    def expiry_ms(self, key: bytes) -> int | None:
         """A key's expiry in cluster time; None: never."""
-        deadline = self._deadlines.get(key)
-        return None if deadline is None else self.moment.deadline_ms(deadline)
+        expires_at = self._expiries.get(key)
+        return None if expires_at is None else self.context.to_cluster_ms(expires_at)
 
     def is_alive(self, key: bytes) -> bool:
         """Whether a key is there and has not expired. Unlike ``get``, this never deletes it."""
-        deadline, value = self._deadlines.get(key), self._values.get(key)
-        if value is None or (deadline is not None and self.moment.has_passed(deadline)):
+        expires_at, value = self._expiries.get(key), self._values.get(key)
+        if value is None or (expires_at is not None and self.context.has_passed(expires_at)):
             return False
-        return not self._is_over(value)
+        return not self._all_fields_expired(value)
 
-    def note_look_up(self, *names: bytes) -> None:
+    def count_lookups(self, *names: bytes) -> None:
         """Count a keyspace hit or miss for each key."""
-        moment, may_be_over = self.moment, self._deadlines or self._expiring_hashes
+        context, may_be_over = self.context, self._expiries or self._expiring_hashes
         for key in names:
             if key in self._values and (not may_be_over or self.is_alive(key)):
-                moment.hits += 1
+                context.hits += 1
             else:
-                moment.misses += 1
+                context.misses += 1
 
-    def held(self, key: bytes) -> Value:
+    def peek(self, key: bytes) -> Value:
         """The value of a key that ``is_alive``, without an expiry check."""
         return self._values[key]
 
-    def order(self) -> KeyOrder:
+    def scan_order(self) -> ScanOrder:
         """The keys in SCAN order. Buckets differ between nodes, so never ``get`` a key taken from it."""
-        if self._order is None:
-            self._order = KeyOrder(self._values)
-        return self._order
+        if self._scan_order is None:
+            self._scan_order = ScanOrder(self._values)
+        return self._scan_order
 
-    def frozen(self, names: Iterable[bytes]) -> Keyspace:
+    def snapshot(self, names: Iterable[bytes]) -> Keyspace:
         """A snapshot of these keys, to be read while others change the store.
 
         Its clock is the log's latest timestamp, by which no reader has seen more fields expire.
         """
         values = {name: value for name in names if (value := self.get(name)) is not None}
         texts = [value for value in values.values() if isinstance(value, str)]
-        blocks = self.blocks.frozen(part for text in texts for part in unpack(text))
-        keys = self._frozen(values, blocks)
+        blocks = self.blocks.snapshot(part for text in texts for part in unpack(text))
+        keys = self._make_snapshot(values, blocks)
         keys._versions = {name: self._versions[name] for name in values}
         return keys
 
-    def frozen_whole(self) -> Keyspace:
+    def snapshot_all(self) -> Keyspace:
         """Like ``snapshot`` for all keys, without their versions. Takes about 20 ms per million."""
-        gone = [key for key in self.overdue() if self.get(key) is None]
+        gone = [key for key in self.expiry_candidates() if self.get(key) is None]
         values = self._values.copy()
         for key in gone:
             del values[key]
-        return self._frozen(values, self.blocks.frozen_whole())
+        return self._make_snapshot(values, self.blocks.snapshot_all())
 
-    def _frozen(self, values: dict[bytes, Value], blocks: Blocks) -> Keyspace:
-        moment = copy(self.moment)
-        moment.now_ms = moment.stamp_ms
-        moment.hits = moment.misses = 0
-        keys = Keyspace(moment, self.number, self.databases, blocks)
+    def _make_snapshot(self, values: dict[bytes, Value], blocks: Blocks) -> Keyspace:
+        context = copy(self.context)
+        context.now_ms = context.log_timestamp_ms
+        context.hits = context.misses = 0
+        keys = Keyspace(context, self.number, self.databases, blocks)
         keys._values = values
         return keys
 
-    def stored(self, names: Iterable[bytes]) -> list[Value | None]:
+    def stored_values(self, names: Iterable[bytes]) -> list[Value | None]:
         """What each of these keys holds, even if it has expired."""
         return [*map(self._values.get, names)]
 
-    def overdue(self) -> set[bytes]:
+    def expiry_candidates(self) -> set[bytes]:
         """A superset of the stored keys that have expired. Visits no other keys."""
         found = set()
-        for heap, offset_ms in zip(self._heaps, (0, self.moment.clock_offset_ms), strict=True):
+        for heap, offset_ms in zip(self._heaps, (0, self.context.clock_offset_ms), strict=True):
             nodes = [0]
             while nodes:
                 at = nodes.pop()
-                if at < len(heap) and heap[at][0] <= self.moment.now_ms + offset_ms:
+                if at < len(heap) and heap[at][0] <= self.context.now_ms + offset_ms:
                     found.add(heap[at][1])
                     nodes += (2 * at + 1, 2 * at + 2)
         return {key for key in found if key in self._values}
 
-    def deadline_after(self, expiry: Expiry) -> Deadline:
+    def resolve_expiry(self, expiry: Expiry) -> ExpiryTime:
         """Convert a command's TTL or Unix time to an expiry; it may have passed already."""
-        moment = self.moment
-        if expiry.is_absolute and moment.keeps_unix_time:
-            return Deadline(-max(1, expiry.ms))
-        return Deadline(max(0, expiry.deadline_ms(moment.now_ms, moment.clock_offset_ms)))
+        context = self.context
+        if expiry.is_absolute and context.supports_unix_expiry:
+            return ExpiryTime(-max(1, expiry.ms))
+        return ExpiryTime(max(0, expiry.deadline_ms(context.now_ms, context.clock_offset_ms)))
 
     def report_expired(self, keys: Iterable[bytes]) -> None:
         """Raises ExpiredKeysError if one of ``keys`` expired after the log's latest timestamp."""
-        if self.moment.if_expired == "report" and (self._deadlines or self._expiring_hashes):
+        if self.context.if_expired == "report" and (self._expiries or self._expiring_hashes):
             for key in keys:
-                if key in self._deadlines or key in self._expiring_hashes:
+                if key in self._expiries or key in self._expiring_hashes:
                     self.get(key)
 
     # ---- What commands change ----
@@ -366,7 +370,7 @@ class Keyspace:
         self,
         key: bytes,
         value: Value,
-        deadline: Deadline | None = None,
+        expires_at: ExpiryTime | None = None,
         event: str = "set",
         *,
         keeps_blocks: bool = False,
@@ -377,94 +381,94 @@ class Keyspace:
         The blocks of the former value are deleted, unless the new one is made of them
         (``keeps_blocks``). A key that ``keeps_version`` has not changed for those who watch it.
         """
-        moment = self.moment
+        context = self.context
         keeps_version = keeps_version and key in self._values
         if key in self.watches and not keeps_version:
             self._touch_watches((key,))
-        if deadline is not None and moment.has_passed(deadline):
-            self._end(key, "del" if event == "expire" else "expired")
+        if expires_at is not None and context.has_passed(expires_at):
+            self._delete_if_present(key, "del" if event == "expire" else "expired")
             return
-        self.changes.touch(key)
-        version = self._versions[key] if keeps_version else moment.next_revision
-        if type(value) is bytes and len(value) > self._whole_bytes_max:
+        self.dirty.touch(key)
+        version = self._versions[key] if keeps_version else context.next_revision
+        if type(value) is bytes and len(value) > self._inline_bytes_max:
             value = pack(LONG_STRING, (self.blocks.new_string(value),))
-        change = self._record_hash(key, value, version, deadline or _NO_DEADLINE)
+        change = self._record_hash(key, value, version, expires_at or _NO_EXPIRY)
         old_value = self._values.get(key)
         old_deadline = None
         if old_value is None:
             self.memory_bytes += RECORD_OVERHEAD_BYTES + len(key) + _size_bytes(value)
-            if self._order is not None and not self._order.touch(key):
-                self._order = None
-            self.tell("new", key)
+            if self._scan_order is not None and not self._scan_order.touch(key):
+                self._scan_order = None
+            self.notify("new", key)
         else:
-            if key in self._deadlines:
-                old_deadline = self._deadlines[key]
+            if key in self._expiries:
+                old_deadline = self._expiries[key]
             self.memory_bytes += _size_bytes(value) - _size_bytes(old_value)
             change -= self._record_hash(
-                key, old_value, self._versions[key], old_deadline or _NO_DEADLINE
+                key, old_value, self._versions[key], old_deadline or _NO_EXPIRY
             )
             if type(old_value) is str and old_value is not value and not keeps_blocks:
-                self._drop(old_value)
+                self._drop_blocks(old_value)
         self.hash += change
         self._values[key] = value
         self._versions[key] = version
-        moment.revision = moment.next_revision
-        if deadline is not None:
-            self._set_deadline(key, deadline)
+        context.revision = context.next_revision
+        if expires_at is not None:
+            self._set_expiry(key, expires_at)
         elif old_deadline is not None:
-            self._clear_deadline(key)
+            self._clear_expiry(key)
         if self._expiring_hashes or (type(value) is str and value[0] == _EXPIRING):
-            self._follow_fields(key, old_value, value)
-        if moment.events is not None:
-            self.tell(event, key)
+            self._track_field_expiries(key, old_value, value)
+        if context.events is not None:
+            self.notify(event, key)
 
     def put_all(self, names: Sequence[bytes], values: Sequence[bytes]) -> None:
         """``put`` each of these short strings in order, with one revision each."""
         # A few at a time, so that their rows stay in the processor's cache.
-        for at in range(0, len(names), _TOGETHER_MAX):
-            some = names[at : at + _TOGETHER_MAX], values[at : at + _TOGETHER_MAX]
-            if len(some[0]) < _TOGETHER_MIN or not self._put_together(*some):
-                for name, value in zip(*some, strict=True):
-                    self.moment.next_revision = self.moment.revision + 1
+        for at in range(0, len(names), _PUT_BATCH_MAX):
+            batch = names[at : at + _PUT_BATCH_MAX], values[at : at + _PUT_BATCH_MAX]
+            if len(batch[0]) < _PUT_BATCH_MIN or not self._put_batch(*batch):
+                for name, value in zip(*batch, strict=True):
+                    self.context.next_revision = self.context.revision + 1
                     self.put(name, value)
 
-    def _put_together(self, names: Sequence[bytes], values: Sequence[bytes]) -> bool:
+    def _put_batch(self, names: Sequence[bytes], values: Sequence[bytes]) -> bool:
         """``put_all`` without a Python loop. Returns False, with nothing done, if that is impossible.
 
         For a repeated key only the last value counts.
         """
-        moment, new = self.moment, dict(zip(names, values, strict=True))
+        context, new = self.context, dict(zip(names, values, strict=True))
         old: list[Any] = [*map(self._values.get, new)]
         types = {*map(type, old)}
-        if str in types or moment.events is not None:  # blocks to drop, or events to emit
+        if str in types or context.events is not None:  # blocks to drop, or events to emit
             return False
         if self.watches:
             self._touch_watches(self.watches.keys() & new.keys())
         known: Collection[bytes] = new
-        versions = dict(zip(names, itertools.count(moment.revision + 1)))
+        versions = dict(zip(names, itertools.count(context.revision + 1)))
         old_versions = [*map(self._versions.get, new, itertools.repeat(0))]
         # Cached rows must be invalidated on every change.
-        since = moment.revision if self.changes.copied else self._flushed_revision
-        self.changes.touch_all([n for n, v in zip(new, old_versions, strict=True) if v <= since])
+        since = context.revision if self.dirty.cached_rows else self._flushed_revision
+        self.dirty.touch_all([n for n, v in zip(new, old_versions, strict=True) if v <= since])
         if NoneType in types:
             added = [name for name, value in zip(new, old, strict=True) if value is None]
             self.memory_bytes += len(added) * RECORD_OVERHEAD_BYTES + sum(map(len, added))
-            if self._order is not None and not all(map(self._order.touch, added)):
-                self._order = None
+            if self._scan_order is not None and not all(map(self._scan_order.touch, added)):
+                self._scan_order = None
             known = [name for name, value in zip(new, old, strict=True) if value is not None]
             old, old_versions = [v for v in old if v is not None], [v for v in old_versions if v]
         self.memory_bytes += sum(map(len, new.values())) - sum(map(len, old))
         self.hash += _hash_of_strings(new, new.values(), versions.values())
         self.hash -= _hash_of_strings(known, old, old_versions)
-        for name in self._deadlines.keys() & new.keys():
-            self.hash -= self._deadlines[name]
-            self._clear_deadline(name)
+        for name in self._expiries.keys() & new.keys():
+            self.hash -= self._expiries[name]
+            self._clear_expiry(name)
         self._values.update(new)
         self._versions.update(versions)
-        moment.revision += len(names)
+        context.revision += len(names)
         return True
 
-    def _end(self, key: bytes, event: str) -> None:
+    def _delete_if_present(self, key: bytes, event: str) -> None:
         if key in self._values:
             self.delete(key, event)
 
@@ -484,7 +488,7 @@ class Keyspace:
         old = self._values.get(key)
         if not any(parts):
             if old is not None:
-                self.tell(event, key)
+                self.notify(event, key)
                 self.delete(key, keeps_blocks=True)
         elif (
             type(old) is not str
@@ -492,25 +496,25 @@ class Keyspace:
             or old[0] != kind.letter
             or unpack(old) != parts
         ):
-            value, deadline = pack(kind, parts), self._deadlines.get(key)
-            self.put(key, value, deadline, event, keeps_blocks=True, keeps_version=keeps_version)
+            value, expires_at = pack(kind, parts), self._expiries.get(key)
+            self.put(key, value, expires_at, event, keeps_blocks=True, keeps_version=keeps_version)
         elif keeps_version:
-            self.changes.touch_blocks(key)
-            self.moment.revision = self.moment.next_revision
-            self.tell(event, key)
+            self.dirty.touch_blocks(key)
+            self.context.revision = self.context.next_revision
+            self.notify(event, key)
         else:
-            self._renew(key, event)
+            self._bump_version(key, event)
 
-    def _renew(self, key: bytes, event: str) -> None:
+    def _bump_version(self, key: bytes, event: str) -> None:
         """Give a key a new version when only its blocks have changed. Equivalent to ``put``."""
         if key in self.watches:
             self._touch_watches((key,))
-        self.changes.touch(key)
-        moment, old_version = self.moment, self._versions[key]
-        version = self._versions[key] = moment.revision = moment.next_revision
-        self.hash += (version - old_version) * _weight(key)
-        if moment.events is not None:
-            self.tell(event, key)
+        self.dirty.touch(key)
+        context, old_version = self.context, self._versions[key]
+        version = self._versions[key] = context.revision = context.next_revision
+        self.hash += (version - old_version) * _version_weight(key)
+        if context.events is not None:
+            self.notify(event, key)
 
     def replace(self, key: bytes, kind: ValueType, parts: Sequence[bytes], event: str) -> None:
         """Set a key to a new value with these parts, or delete it if they are all empty."""
@@ -521,44 +525,44 @@ class Keyspace:
 
     def delete(self, key: bytes, event: str = "del", *, keeps_blocks: bool = False) -> None:
         """Delete a key that is there. The blocks stay if another key gets the pointer to them."""
-        self.changes.touch(key)
-        self.moment.revision = self.moment.next_revision
+        self.dirty.touch(key)
+        self.context.revision = self.context.next_revision
         value, version = self._values.pop(key), self._versions.pop(key)
         if type(value) is str and not keeps_blocks:
-            self._drop(value)
-        deadline = self._deadlines.get(key)
+            self._drop_blocks(value)
+        expires_at = self._expiries.get(key)
         self.memory_bytes -= RECORD_OVERHEAD_BYTES + len(key) + _size_bytes(value)
-        self.hash -= self._record_hash(key, value, version, deadline or _NO_DEADLINE)
-        if deadline is not None:
-            self._clear_deadline(key)
+        self.hash -= self._record_hash(key, value, version, expires_at or _NO_EXPIRY)
+        if expires_at is not None:
+            self._clear_expiry(key)
         if self._expiring_hashes:
-            self._follow_fields(key, value, None)
-        if event in self.moment.lost_counts:
-            self.moment.lost_counts[event] += 1
-        if self._order is not None and not self._order.touch(key):
-            self._order = None
-        self.tell(event, key)
+            self._track_field_expiries(key, value, None)
+        if event in self.context.removed_counts:
+            self.context.removed_counts[event] += 1
+        if self._scan_order is not None and not self._scan_order.touch(key):
+            self._scan_order = None
+        self.notify(event, key)
 
-    def tell(self, event: str, key: bytes) -> None:
+    def notify(self, event: str, key: bytes) -> None:
         """Emit a keyspace event, such as ``expire`` after ``set``.
 
         An empty event name emits nothing.
         """
-        if event and self.moment.events is not None:
-            self.moment.events.append(Event(event, self.number, key))
+        if event and self.context.events is not None:
+            self.context.events.append(KeyspaceEvent(event, self.number, key))
 
     def clear(self) -> None:
         """Delete all keys. This takes a revision, even if there were none."""
         for value in self._values.values():
             if isinstance(value, str):
-                self._drop(value)
+                self._drop_blocks(value)
         old = self._values
         # New dicts: a flush in flight continues with the old ones.
-        self._values, self._versions, self._deadlines, self._heaps = {}, {}, {}, ([], [])
+        self._values, self._versions, self._expiries, self._heaps = {}, {}, {}, ([], [])
         self._expiring_hashes = {}
-        self._order = None
-        self.changes.clear(old)
-        self.moment.revision = self.moment.next_revision
+        self._scan_order = None
+        self.dirty.clear(old)
+        self.context.revision = self.context.next_revision
         self.hash = self.memory_bytes = 0
 
     def swap(self, other: Keyspace) -> None:
@@ -569,7 +573,7 @@ class Keyspace:
         # milliseconds per million keys.
         self._values, other._values = other._values.copy(), self._values.copy()
         self._versions, other._versions = other._versions.copy(), self._versions.copy()
-        self._deadlines, other._deadlines = other._deadlines.copy(), self._deadlines.copy()
+        self._expiries, other._expiries = other._expiries.copy(), self._expiries.copy()
         self._expiring_hashes, other._expiring_hashes = (
             other._expiring_hashes,
             self._expiring_hashes,
@@ -577,11 +581,11 @@ class Keyspace:
         self._heaps, other._heaps = other._heaps, self._heaps
         self.hash, other.hash = other.hash, self.hash
         self.memory_bytes, other.memory_bytes = other.memory_bytes, self.memory_bytes
-        self.moment.uses.forget()  # it knows keys by their database
+        self.context.key_access.invalidate()  # it knows keys by their database
         for keys, old in ((self, other), (other, self)):
-            keys._order = None
-            keys.changes.replace(old._values, keys._values)
-        self.moment.revision = self.moment.next_revision
+            keys._scan_order = None
+            keys.dirty.replace(old._values, keys._values)
+        self.context.revision = self.context.next_revision
 
     def touch_all_watches(self) -> None:
         """Invalidate every WATCH, because another state is about to replace this one."""
@@ -592,91 +596,91 @@ class Keyspace:
             for watched in self.watches[key]:
                 watched.is_touched = True
 
-    def _set_deadline(self, key: bytes, deadline: Deadline) -> None:
-        if key not in self._deadlines:
-            self.memory_bytes += DEADLINE_OVERHEAD_BYTES
-        self._deadlines[key] = deadline
-        heapq.heappush(self._heaps[deadline < 0], (abs(deadline), key))
+    def _set_expiry(self, key: bytes, expires_at: ExpiryTime) -> None:
+        if key not in self._expiries:
+            self.memory_bytes += EXPIRY_OVERHEAD_BYTES
+        self._expiries[key] = expires_at
+        heapq.heappush(self._heaps[expires_at < 0], (abs(expires_at), key))
         self._trim_heaps()
 
-    def _clear_deadline(self, key: bytes) -> None:
-        del self._deadlines[key]
-        self.memory_bytes -= DEADLINE_OVERHEAD_BYTES
+    def _clear_expiry(self, key: bytes) -> None:
+        del self._expiries[key]
+        self.memory_bytes -= EXPIRY_OVERHEAD_BYTES
         self._trim_heaps()
 
-    def _follow_fields(self, key: bytes, old: Value | None, new: Value | None) -> None:
+    def _track_field_expiries(self, key: bytes, old: Value | None, new: Value | None) -> None:
         """Update the heaps if a hash's next field expiries have changed."""
-        before, after = next_deadlines(old), next_deadlines(new)
+        before, after = next_field_expiries(old), next_field_expiries(new)
         if before == after:
             return
         if not after:
             self._expiring_hashes.pop(key, None)
-            self.memory_bytes -= DEADLINE_OVERHEAD_BYTES
+            self.memory_bytes -= EXPIRY_OVERHEAD_BYTES
         elif not before:
             self._expiring_hashes[key] = None
-            self.memory_bytes += DEADLINE_OVERHEAD_BYTES
-        for deadline in after:
-            if deadline not in before:
-                heapq.heappush(self._heaps[deadline < 0], (abs(deadline), key))
+            self.memory_bytes += EXPIRY_OVERHEAD_BYTES
+        for expires_at in after:
+            if expires_at not in before:
+                heapq.heappush(self._heaps[expires_at < 0], (abs(expires_at), key))
         self._trim_heaps()
 
     def _trim_heaps(self) -> None:
-        count = len(self._deadlines) + 2 * len(self._expiring_hashes)
+        count = len(self._expiries) + 2 * len(self._expiring_hashes)
         if sum(map(len, self._heaps)) > 2 * count + _HEAP_SLACK:
-            self._make_heaps()
+            self._rebuild_heaps()
 
-    def _make_heaps(self) -> None:
+    def _rebuild_heaps(self) -> None:
         self._heaps = ([], [])
-        for key, deadline in self._deadlines.items():
-            self._heaps[deadline < 0].append((abs(deadline), key))
+        for key, expires_at in self._expiries.items():
+            self._heaps[expires_at < 0].append((abs(expires_at), key))
         for key in self._expiring_hashes:
-            for deadline in next_deadlines(self._values[key]):
-                self._heaps[deadline < 0].append((abs(deadline), key))
+            for expires_at in next_field_expiries(self._values[key]):
+                self._heaps[expires_at < 0].append((abs(expires_at), key))
         for heap in self._heaps:
             heapq.heapify(heap)
 
     # ---- Long strings ----
 
-    def keep_in_blocks(self) -> None:
+    def enable_string_blocks(self) -> None:
         """Store long strings in blocks from now on. Called when the cluster reaches level 6."""
-        self._whole_bytes_max = STRING_BYTES_MAX
+        self._inline_bytes_max = STRING_BYTES_MAX
         # Sorted, because the order of a dict depends on how this node got its state.
         for key in sorted(k for k, v in self._values.items() if len(v) > STRING_BYTES_MAX):
-            self.changes.touch(key)
+            self.dirty.touch(key)
             value, version = self._values[key], self._versions[key]
-            deadline = self._deadlines.get(key, _NO_DEADLINE)
+            expires_at = self._expiries.get(key, _NO_EXPIRY)
             assert type(value) is bytes
             short = self._values[key] = pack(LONG_STRING, (self.blocks.new_string(value),))
             self.memory_bytes += _size_bytes(short) - len(value)
-            self.hash += self._record_hash(key, short, version, deadline)
-            self.hash -= self._record_hash(key, value, version, deadline)
+            self.hash += self._record_hash(key, short, version, expires_at)
+            self.hash -= self._record_hash(key, value, version, expires_at)
 
-    def whole(self, value: Value) -> bytes:
+    def string_bytes(self, value: Value) -> bytes:
         """All bytes of a string. Raises WrongTypeError."""
-        return value if type(value) is bytes else b"".join(self.pieces(value))
+        return value if type(value) is bytes else b"".join(self.string_chunks(value))
 
-    def pieces(self, value: Value) -> Iterator[bytes]:
+    def string_chunks(self, value: Value) -> Iterator[bytes]:
         """A string's chunks, in order. Raises WrongTypeError."""
         if isinstance(value, bytes):
             return iter((value,))
         if type_of(value) is not LONG_STRING:
             raise WrongTypeError
-        return self.blocks.pieces(*unpack(value))
+        return self.blocks.string_chunks(*unpack(value))
 
-    def copied(self, value: Value) -> Value:
+    def copy_value(self, value: Value) -> Value:
         """A copy of a value, with its own blocks."""
         if isinstance(value, bytes):
             return value
         return pack(type_of(value), [*map(self.blocks.copy, unpack(value))])
 
-    def _drop(self, value: str) -> None:
+    def _drop_blocks(self, value: str) -> None:
         """Delete the blocks of a value that is gone."""
         for part in unpack(value):
             self.blocks.drop(part)
 
     # ---- Expired keys ----
 
-    def due(self, now_ms: int, limit: int) -> list[tuple[bytes, Deadline]]:
+    def expired_keys(self, now_ms: int, limit: int) -> list[tuple[bytes, ExpiryTime]]:
         """The expired keys for one PURGE, with their expiries, the earliest first.
 
         A hash with an expired field comes with that field's expiry. There are at most ``limit``
@@ -684,21 +688,21 @@ class Keyspace:
         """
         if not any(self._heaps):  # the common case, ten times a second
             return []
-        found: list[tuple[int, bytes, Deadline]] = []
-        for sign, ahead_ms in ((1, 0), (-1, self.moment.clock_offset_ms)):
-            pairs = self._due_in(self._heaps[sign < 0], sign, now_ms + ahead_ms, limit)
-            found += ((ms - ahead_ms, key, Deadline(sign * ms)) for ms, key in pairs)
+        found: list[tuple[int, bytes, ExpiryTime]] = []
+        for sign, ahead_ms in ((1, 0), (-1, self.context.clock_offset_ms)):
+            pairs = self._expired_in_heap(self._heaps[sign < 0], sign, now_ms + ahead_ms, limit)
+            found += ((ms - ahead_ms, key, ExpiryTime(sign * ms)) for ms, key in pairs)
         found.sort()
-        return _for_one_purge((key, deadline) for _, key, deadline in found[:limit])
+        return _limit_to_one_entry((key, expires_at) for _, key, expires_at in found[:limit])
 
-    def _due_in(self, heap: Heap, sign: int, now_ms: int, limit: int) -> Heap:
+    def _expired_in_heap(self, heap: Heap, sign: int, now_ms: int, limit: int) -> Heap:
         found: Heap = []
         while heap and heap[0][0] <= now_ms and len(found) < limit:
             pair = heapq.heappop(heap)
-            moment_ms, key = pair
-            is_there = self._deadlines.get(key) == sign * moment_ms
+            time_ms, key = pair
+            is_there = self._expiries.get(key) == sign * time_ms
             if key in self._expiring_hashes:
-                is_there = is_there or sign * moment_ms in next_deadlines(self._values[key])
+                is_there = is_there or sign * time_ms in next_field_expiries(self._values[key])
             # A pair that was pushed twice comes twice in a row.
             if is_there and (not found or found[-1] != pair):
                 found.append(pair)
@@ -717,24 +721,24 @@ class Keyspace:
         fields = self._fields(str(value))
         names = fields.purge(count_max)
         if names:
-            self.changes.expire_fields(key, names)
-            self.update(key, *fields.kept(), "hexpired")
+            self.dirty.record_expired_fields(key, names)
+            self.update(key, *fields.to_parts(), "hexpired")
         return len(names)
 
-    def end_moments(self) -> None:
+    def purge_unix_expiries(self) -> None:
         """Delete the keys and fields whose expiry in Unix time has passed."""
-        has_passed = self.moment.has_passed
+        has_passed = self.context.has_passed
         ended = [
             key
-            for key, deadline in self._deadlines.items()
-            if deadline < 0 and has_passed(deadline)
+            for key, expires_at in self._expiries.items()
+            if expires_at < 0 and has_passed(expires_at)
         ]
         for key in ended:
             self.delete(key, "expired")
         ended = [
             key
             for key in self._expiring_hashes
-            if any(d < 0 and has_passed(d) for d in next_deadlines(self._values[key]))
+            if any(d < 0 and has_passed(d) for d in next_field_expiries(self._values[key]))
         ]
         # Sorted, because the order of a dict depends on how this node got its state.
         for key in sorted(ended):
@@ -744,13 +748,13 @@ class Keyspace:
 
     def row(self, key: bytes) -> KeyRow | None:
         """The row of a key for the disk; None if there is no such key."""
-        return _row(self._values, self._versions, self._deadlines, key)
+        return _row(self._values, self._versions, self._expiries, key)
 
     def begin_flush(self) -> TableFlush[bytes]:
         """Start a flush of the dirty keys: see ``kvstore/data/engine/dirty_rows.py``."""
-        self._flushed_revision = self.moment.revision
-        row = partial(_row, self._values, self._versions, self._deadlines)
-        return self.changes.begin_flush(row)
+        self._flushed_revision = self.context.revision
+        row = partial(_row, self._values, self._versions, self._expiries)
+        return self.dirty.begin_flush(row)
 
     def load(self, rows: Iterable[KeyRow]) -> None:
         """Fill an empty keyspace with what ``row`` gave.
@@ -758,52 +762,54 @@ class Keyspace:
         Many rows at a time, without a loop in Python: it would take twice as long.
         """
         rows, size_bytes = iter(rows), 0
-        while some := list(itertools.islice(rows, _LOADED_TOGETHER)):
-            names, versions, deadlines, values = zip(*some, strict=True)
+        while batch := list(itertools.islice(rows, _LOAD_BATCH)):
+            names, versions, expiries, values = zip(*batch, strict=True)
             self._values.update(zip(names, values, strict=True))
             self._versions.update(zip(names, versions, strict=True))
-            if any(deadlines):
-                pairs = zip(names, deadlines, strict=True)
-                self._deadlines.update((name, Deadline(ms)) for name, ms in pairs if ms)
+            if any(expiries):
+                pairs = zip(names, expiries, strict=True)
+                self._expiries.update((name, ExpiryTime(ms)) for name, ms in pairs if ms)
             if self._record_hash is _record_hash and {*map(type, values)} == {bytes}:
-                self.hash += _hash_of_strings(names, values, versions) + sum(deadlines)
+                self.hash += _hash_of_strings(names, values, versions) + sum(expiries)
                 size_bytes += sum(map(len, values))
             else:
-                self.hash += sum(map(self._record_hash, names, values, versions, deadlines))
+                self.hash += sum(map(self._record_hash, names, values, versions, expiries))
                 size_bytes += sum(map(_size_bytes, values))
-                hashes = (n for n, v in zip(names, values, strict=True) if next_deadlines(v))
+                hashes = (n for n, v in zip(names, values, strict=True) if next_field_expiries(v))
                 self._expiring_hashes.update(dict.fromkeys(hashes))
             size_bytes += sum(map(len, names))
         self._flushed_revision = max(self._versions.values(), default=0)
         self.memory_bytes = (
             size_bytes
             + len(self._values) * RECORD_OVERHEAD_BYTES
-            + (len(self._deadlines) + len(self._expiring_hashes)) * DEADLINE_OVERHEAD_BYTES
+            + (len(self._expiries) + len(self._expiring_hashes)) * EXPIRY_OVERHEAD_BYTES
         )
-        self._make_heaps()
+        self._rebuild_heaps()
 
-    def hash_cheaply(self) -> None:
+    def enable_crc_hash(self) -> None:
         """Switch to the CRC record hash, at cluster level 4. Takes a second per million keys."""
         self._record_hash = _record_hash
         self.hash = self.recompute_hash()
 
     def recompute_hash(self) -> int:
         """Compute ``hash`` from scratch, for hash checks; takes about a second per million keys."""
-        versions, deadlines, record_hash = self._versions, self._deadlines, self._record_hash
+        versions, expiries, record_hash = self._versions, self._expiries, self._record_hash
         return sum(
-            record_hash(key, value, versions[key], deadlines.get(key, _NO_DEADLINE))
+            record_hash(key, value, versions[key], expiries.get(key, _NO_EXPIRY))
             for key, value in self._values.items()
         )
 
 
-class HiddenKeyspace(Keyspace):
+class SystemKeyspace(Keyspace):
     """The system keys, which clients can't name. It emits no keyspace events."""
 
-    def __init__(self, moment: Moment, databases: Databases[Keyspace], blocks: Blocks) -> None:
-        super().__init__(moment, SYSTEM_ROWS, databases, blocks)
-        self.changes.rows_number = SYSTEM_ROWS
+    def __init__(
+        self, context: ExecutionContext, databases: Databases[Keyspace], blocks: Blocks
+    ) -> None:
+        super().__init__(context, SYSTEM_TABLE, databases, blocks)
+        self.dirty.table_number = SYSTEM_TABLE
 
-    def tell(self, event: str, key: bytes) -> None:
+    def notify(self, event: str, key: bytes) -> None:
         """Do nothing."""
 
 
@@ -814,22 +820,24 @@ def _size_bytes(value: Value) -> int:
 def _row(
     values: dict[bytes, Value],
     versions: dict[bytes, int],
-    deadlines: dict[bytes, Deadline],
+    expiries: dict[bytes, ExpiryTime],
     key: bytes,
 ) -> KeyRow | None:
     value = values.get(key)
     if value is None:
         return None
-    return key, versions[key], deadlines.get(key, _NO_DEADLINE), value
+    return key, versions[key], expiries.get(key, _NO_EXPIRY), value
 
 
-def _for_one_purge(pairs: Iterable[tuple[bytes, Deadline]]) -> list[tuple[bytes, Deadline]]:
+def _limit_to_one_entry(
+    pairs: Iterable[tuple[bytes, ExpiryTime]],
+) -> list[tuple[bytes, ExpiryTime]]:
     """The leading pairs that fit into one log entry, but at least one."""
-    taken: list[tuple[bytes, Deadline]] = []
-    room_bytes = EXPIRED_KEYS_BYTES_MAX
+    taken: list[tuple[bytes, ExpiryTime]] = []
+    budget_bytes = EXPIRED_KEYS_BYTES_MAX
     for pair in pairs:
-        room_bytes -= len(pair[0])
-        if taken and room_bytes < 0:
+        budget_bytes -= len(pair[0])
+        if taken and budget_bytes < 0:
             break
         taken.append(pair)
     return taken
@@ -838,16 +846,16 @@ def _for_one_purge(pairs: Iterable[tuple[bytes, Deadline]]) -> list[tuple[bytes,
 # ---- The hash of one record --------------------------------------------------------------------
 
 
-def _record_hash(key: bytes, value: Any, version: int, deadline: int) -> int:
+def _record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
     """The record hash from level 4 on. It detects bugs and bad memory, not attacks.
 
     The length of the key is in it: without it, ``ab`` + ``c`` and ``a`` + ``bc`` would look the
     same.
     """
     if type(value) is str:  # the version enters linearly, so that it is cheap to update
-        weight = _weight(key)
-        return crc32(value.encode("latin-1"), weight) + version * weight + deadline
-    return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + deadline
+        weight = _version_weight(key)
+        return crc32(value.encode("latin-1"), weight) + version * weight + expires_at
+    return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + expires_at
 
 
 def _hash_of_strings(
@@ -859,7 +867,7 @@ def _hash_of_strings(
     return sum(map(crc32, values, hashes)) + sum(versions)
 
 
-def _weight(key: bytes) -> int:
+def _version_weight(key: bytes) -> int:
     """An odd number for each key, so that two versions that were mixed up show."""
     return crc32(key, len(key)) | 1
 
@@ -868,9 +876,9 @@ _pack_hash_header = struct.Struct(">IQQ").pack
 _unpack_hash = struct.Struct(">Q").unpack
 
 
-def _first_record_hash(key: bytes, value: Value, version: int, deadline: int) -> int:
+def _legacy_record_hash(key: bytes, value: Value, version: int, expires_at: int) -> int:
     """The hash before level 3, which takes five times as long."""
-    hashed = blake2b(_pack_hash_header(len(key), version, deadline) + key, digest_size=8)
+    hashed = blake2b(_pack_hash_header(len(key), version, expires_at) + key, digest_size=8)
     if isinstance(value, str):
         raise TypeError("there are no blocks before level 6")
     hashed.update(value)

@@ -24,26 +24,26 @@ class RevisionTimes:
         # Revisions, and their times. Invariant: both grow from one point to the next.
         self._points: tuple[list[int], list[int]] = [], []
 
-    def note(self, revision: int, now_ms: int) -> None:
+    def record(self, revision: int, now_ms: int) -> None:
         """Record that the store had reached ``revision`` at ``now_ms``."""
         if len(self._points[0]) >= _POINTS_MAX:
-            self.learn(())
+            self.merge(())
         revisions, times_ms = self._points
         if not revisions or revision > revisions[-1]:
             times_ms.append(now_ms)  # first, so that nobody finds a revision without a time
             revisions.append(revision)
 
-    def at(self, revision: int) -> int:
+    def time_of(self, revision: int) -> int:
         """A time by which ``revision`` existed; JUST_NOW if it is newer than the last sample."""
         revisions, times_ms = self._points
-        place = bisect_left(revisions, revision)
-        return times_ms[place] if place < len(revisions) else JUST_NOW
+        index = bisect_left(revisions, revision)
+        return times_ms[index] if index < len(revisions) else JUST_NOW
 
     def points(self) -> list[tuple[int, int]]:
         """All samples, as (revision, time)."""
         return [*zip(*self._points, strict=False)]
 
-    def learn(self, points: Iterable[tuple[int, int]]) -> None:
+    def merge(self, points: Iterable[tuple[int, int]]) -> None:
         """Merge another node's samples, and drop those that the error bound does not need."""
         every = sorted({*self.points(), *points}, reverse=True)
         kept = every[:1]

@@ -10,7 +10,7 @@ from itertools import count
 from typing import Final
 from zlib import crc32
 
-from kvstore.data.engine.execution_context import Moment
+from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import TooLargeError
 from kvstore.version import DRAWS_LEVEL
@@ -22,30 +22,30 @@ _MASK: Final = 2**64 - 1
 _reads: Final = count()
 
 
-class Chance:
+class DeterministicRng:
     """A seeded SplitMix64 generator."""
 
     def __init__(self, seed: int) -> None:
         self._state = seed
 
     @classmethod
-    def of_read(cls, moment: Moment) -> Chance:
+    def for_read(cls, context: ExecutionContext) -> DeterministicRng:
         """A generator with a new seed for each read."""
-        return cls(crc32(b"%d %d" % (moment.now_ms, next(_reads))))
+        return cls(crc32(b"%d %d" % (context.now_ms, next(_reads))))
 
     @classmethod
-    def of_write(cls, moment: Moment, key: bytes, length: int) -> Chance:
+    def for_write(cls, context: ExecutionContext, key: bytes, length: int) -> DeterministicRng:
         """The generator for a write that is about to remove members of a key with this length.
 
         All commands of a transaction or script have the same revision, so their draws are numbered.
         Call this only if the write changes the key: a script's other calls are not in the log.
         """
-        seed = crc32(b"%d %d %b" % (moment.next_revision, length, key))
-        if moment.level < DRAWS_LEVEL:
+        seed = crc32(b"%d %d %b" % (context.next_revision, length, key))
+        if context.level < DRAWS_LEVEL:
             return cls(seed)
-        revision, count = moment.draws
-        number = count if revision == moment.next_revision else 0
-        moment.draws = moment.next_revision, number + 1
+        revision, count = context.draws
+        number = count if revision == context.next_revision else 0
+        context.draws = context.next_revision, number + 1
         return cls(number << 32 | seed)
 
     def below(self, limit: int) -> int:
@@ -56,7 +56,7 @@ class Chance:
         number = (number ^ number >> 27) * 0x94D049BB133111EB & _MASK
         return (number ^ number >> 31) * limit >> 64
 
-    def ranks(self, length: int, count: int) -> list[int]:
+    def sample_ranks(self, length: int, count: int) -> list[int]:
         """Draw ``count`` ranks below ``length``. As in Redis, a negative count allows repeats.
 
         Raises TooLargeError.
@@ -75,9 +75,9 @@ class Chance:
         return [*taken]
 
 
-def ranks_to_read(keys: Keyspace, length: int, count: int | None) -> list[int]:
+def random_ranks_for_read(keys: Keyspace, length: int, count: int | None) -> list[int]:
     """``DeterministicRng.sample_ranks`` for a read; None: one rank. Raises LongReadError."""
     count = 1 if count is None else count
     drawn_count = 0 if count >= length else abs(count)
-    keys.blocks.require_few(drawn_count)  # drawing the ranks alone could stall others
-    return Chance.of_read(keys.moment).ranks(length, count)
+    keys.blocks.charge_read(drawn_count)  # drawing the ranks alone could stall others
+    return DeterministicRng.for_read(keys.context).sample_ranks(length, count)

@@ -42,8 +42,8 @@ def parse_scan_options(argv: Argv, start: int) -> ScanOptions:
     """Parse the options from ``argv[start]`` on. Raises BadRequestError."""
     name, options = argv[0].upper(), ScanOptions()
     rest = iter(argv[start:])
-    for word in rest:
-        option = word.upper()
+    for arg in rest:
+        option = arg.upper()
         if option == b"NOVALUES" and name == b"HSCAN":
             options = options._replace(no_values=True)
             continue
@@ -69,7 +69,7 @@ class Scannable(Protocol[Value]):
         """At least ``count`` pairs, and the next cursor (0 at the start and the end)."""
 
 
-def scan_names(names: Scannable[Value], argv: Argv) -> tuple[bytes, list[tuple[bytes, Value]]]:
+def scan_collection(names: Scannable[Value], argv: Argv) -> tuple[bytes, list[tuple[bytes, Value]]]:
     """The next cursor of HSCAN, SSCAN or ZSCAN, and the pairs that match.
 
     Raises BadRequestError for wrong options, but as in Redis only if there is a collection.

@@ -22,7 +22,7 @@ _CHANGES_MIN: Final = 1000
 PAGE_BYTES_MAX: Final = 1 << 20
 
 
-class KeyOrder:
+class ScanOrder:
     """The keys in buckets, each of which covers a range of positions."""
 
     def __init__(self, keys: Collection[bytes]) -> None:
@@ -40,7 +40,7 @@ class KeyOrder:
         self._changes_left -= 1
         return self._changes_left > 0
 
-    def sort(self, keys_max: int) -> bool:
+    def sort_pending(self, keys_max: int) -> bool:
         """Sort up to ``keys_max`` new keys into buckets; True if none remain. A million take 1 s."""
         part = self._unsorted[-keys_max:]
         del self._unsorted[-keys_max:]
@@ -55,7 +55,7 @@ class KeyOrder:
         There may be deleted keys among them, and some that lie before ``position``. If the keys are
         long there are fewer than ``keys_min``: they will be compared with a pattern.
         """
-        self.sort(len(self._unsorted) + 1)
+        self.sort_pending(len(self._unsorted) + 1)
         found: list[bytes] = []
         size_bytes = 0
         number = position >> self._shift

@@ -26,7 +26,7 @@ _NODE_DIGITS: Final = 10 - _SCRIPT_DIGITS
 ASK_FOR_TIME: Final = -1
 # If Unix time was set back by more than this, the timestamps follow it, as in Redis. Otherwise they
 # would stand still for that long.
-SET_BACK_US: Final = 1_000_000
+CLOCK_STEP_BACK_US: Final = 1_000_000
 
 
 def digit_of_term(term: int) -> int:
@@ -34,7 +34,7 @@ def digit_of_term(term: int) -> int:
     return term % _SCRIPT_DIGITS
 
 
-def slot_of_node(position: int, members_count: int) -> tuple[int, int]:
+def node_time_residue(position: int, members_count: int) -> tuple[int, int]:
     """The remainder and the modulus of a node's timestamps, by its position among the members.
 
     With up to seven members these are a last digit and 10, as in older versions.
@@ -44,7 +44,7 @@ def slot_of_node(position: int, members_count: int) -> tuple[int, int]:
     return 10 * group + _SCRIPT_DIGITS + digit, 10 * groups_count
 
 
-class UniqueTimes:
+class UniqueTimestamps:
     """Generates one source's strictly increasing timestamps, in microseconds."""
 
     def __init__(self) -> None:
@@ -53,7 +53,7 @@ class UniqueTimes:
 
     def next(self, now_us: int, remainder: int, modulus: int = 10) -> int:
         """The first unused timestamp from ``now_us`` on that has this remainder."""
-        if now_us <= self._latest_clock_us - SET_BACK_US:
+        if now_us <= self._latest_clock_us - CLOCK_STEP_BACK_US:
             self._last_us = self._latest_clock_us = 0
         self._latest_clock_us = max(self._latest_clock_us, now_us)
         free_us = max(now_us, self._last_us + 1)

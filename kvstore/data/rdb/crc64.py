@@ -15,33 +15,33 @@ _REVERSED_BYTES: Final = bytes(int(f"{byte:08b}"[::-1], 2) for byte in range(256
 # The generator divides x**6953 + x**3171 + ... + 1, found by a search among such short sums. So a
 # bit at the highest exponent can be moved to the other exponents instead. It also divides the
 # squares of that sum, whose exponents are twice as high.
-_TOP: Final = 6953
-_OTHERS: Final = (3171, 2341, 1203, 716, 497, 329, 0)
+_TOP_EXPONENT: Final = 6953
+_OTHER_EXPONENTS: Final = (3171, 2341, 1203, 716, 497, 329, 0)
 _SQUARES: Final = 6
-_PIECE_BYTES: Final = 32 * 1024  # fits into the processor's cache
+_CHUNK_BYTES: Final = 32 * 1024  # fits into the processor's cache
 
 
 def crc64(data: bytes, before: int = 0) -> int:
     """The checksum of data, which may follow other data with the checksum ``before``."""
-    number = _reversed(before)
-    for start in range(0, len(data), _PIECE_BYTES):
+    number = _reverse_bits(before)
+    for start in range(0, len(data), _CHUNK_BYTES):
         # The lowest bit of each byte goes first.
-        piece = data[start : start + _PIECE_BYTES].translate(_REVERSED_BYTES)
+        chunk = data[start : start + _CHUNK_BYTES].translate(_REVERSED_BYTES)
         # A checksum is the remainder of the data with 64 zeros behind it.
-        bits = int.from_bytes(piece, "big") << 64
-        number = _folded(number << 8 * len(piece) ^ bits, _SQUARES)
+        bits = int.from_bytes(chunk, "big") << 64
+        number = _fold(number << 8 * len(chunk) ^ bits, _SQUARES)
     for squares in reversed(range(_SQUARES)):
-        number = _folded(number, squares)
-    return _reversed(_remainder(number))
+        number = _fold(number, squares)
+    return _reverse_bits(_remainder(number))
 
 
-def _folded(number: int, squares: int) -> int:
+def _fold(number: int, squares: int) -> int:
     """A number with the same remainder, and at most ``_TOP_EXPONENT << squares`` bits."""
-    top = _TOP << squares
+    top = _TOP_EXPONENT << squares
     while high := number >> top:
         number ^= high << top
-        for place in _OTHERS:
-            number ^= high << (place << squares)
+        for exponent in _OTHER_EXPONENTS:
+            number ^= high << (exponent << squares)
     return number
 
 
@@ -62,5 +62,5 @@ def _remainder_of_byte(byte: int) -> int:
 _REMAINDERS: Final = tuple(map(_remainder_of_byte, range(256)))
 
 
-def _reversed(number: int) -> int:
+def _reverse_bits(number: int) -> int:
     return int(f"{number:064b}"[::-1], 2)

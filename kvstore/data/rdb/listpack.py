@@ -24,11 +24,11 @@ _SIZE: Final = struct.Struct("<I")
 _UNCOUNTED: Final = 0xFFFF  # so many elements, or more
 
 
-def _signed(data: bytes) -> bytes:
+def _signed_digits(data: bytes) -> bytes:
     return b"%d" % int.from_bytes(data, "little", signed=True)
 
 
-def _part(data: bytes, start: int, size_bytes: int) -> bytes:
+def _slice_exactly(data: bytes, start: int, size_bytes: int) -> bytes:
     part = data[start : start + size_bytes]
     if len(part) < size_bytes:
         raise IndexError
@@ -66,10 +66,10 @@ def read_listpack(data: bytes) -> list[bytes]:
             found.append(data[start + 5 : at])
         elif first in _INTEGER_BYTES:
             at += 1 + _INTEGER_BYTES[first]
-            found.append(_signed(data[start + 1 : at]))
+            found.append(_signed_digits(data[start + 1 : at]))
         else:
             raise ValueError
-        at += 1 if at - start < 0x80 else _length_bytes(at - start)
+        at += 1 if at - start < 0x80 else _backlen_bytes(at - start)
     if at != len(data) - 1:
         raise ValueError
     return found
@@ -80,7 +80,7 @@ def read_listpack(data: bytes) -> list[bytes]:
 _LENGTH_STEPS: Final = (1 << 7, (1 << 14) - 1, (1 << 21) - 1, (1 << 28) - 1)
 
 
-def _length_bytes(size_bytes: int) -> int:
+def _backlen_bytes(size_bytes: int) -> int:
     """The size of the backlen that follows an element of this size."""
     return 1 + bisect_right(_LENGTH_STEPS, size_bytes)
 
@@ -96,15 +96,15 @@ def write_listpack(elements: Iterable[bytes | int]) -> bytes:
             part = bytes([element])
         else:
             part = b"\xf4" + element.to_bytes(8, "little", signed=True)
-        parts.append(part + _length_behind(len(part)))
+        parts.append(part + _encode_backlen(len(part)))
     body = b"".join(parts)
     size_bytes = _HEADER.size + len(body) + 1
     return _HEADER.pack(size_bytes, min(len(parts), _UNCOUNTED)) + body + bytes([_END])
 
 
-def _length_behind(size_bytes: int) -> bytes:
+def _encode_backlen(size_bytes: int) -> bytes:
     """Encode a backlen, which is read backwards: seven bits a byte, the top bit set if more follow."""
-    first, *others = reversed(range(0, 7 * _length_bytes(size_bytes), 7))
+    first, *others = reversed(range(0, 7 * _backlen_bytes(size_bytes), 7))
     return bytes([size_bytes >> first, *(size_bytes >> at & 0x7F | 0x80 for at in others)])
 
 
@@ -131,11 +131,11 @@ def read_ziplist(data: bytes) -> list[bytes]:
                 at, size_bytes = at + 2, (first & 0x3F) << 8 | data[at + 1]
             else:
                 at, size_bytes = at + 5, int.from_bytes(data[at + 1 : at + 5], "big")
-            found.append(_part(data, at, size_bytes))
+            found.append(_slice_exactly(data, at, size_bytes))
             at += size_bytes
         elif first in _ZIPLIST_INTEGER_BYTES:
             size_bytes = _ZIPLIST_INTEGER_BYTES[first]
-            found.append(_signed(_part(data, at + 1, size_bytes)))
+            found.append(_signed_digits(_slice_exactly(data, at + 1, size_bytes)))
             at += 1 + size_bytes
         elif 0xF1 <= first <= 0xFD:
             found.append(b"%d" % (first - 0xF1))
@@ -163,7 +163,7 @@ def read_zipmap(data: bytes) -> list[bytes]:
                 at += 4
             unused = data[at] if free_bytes else 0
             at += free_bytes
-            found.append(_part(data, at, size_bytes))
+            found.append(_slice_exactly(data, at, size_bytes))
             at += size_bytes + unused
     if at != len(data) - 1:
         raise ValueError
@@ -186,7 +186,7 @@ def read_intset(data: bytes) -> list[bytes]:
 # ---- Compression ---------------------------------------------------------------------------------
 
 
-def decompress(data: bytes, size_bytes: int) -> bytes:
+def lzf_decompress(data: bytes, size_bytes: int) -> bytes:
     """Decompress LZF data to exactly ``size_bytes`` bytes.
 
     A byte below 32 says how many bytes follow as they are, less one. Any other begins a reference

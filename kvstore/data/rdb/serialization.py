@@ -22,7 +22,7 @@ from mmap import mmap
 from typing import Final, NamedTuple
 
 from kvstore.data.rdb.listpack import (
-    decompress,
+    lzf_decompress,
     read_intset,
     read_listpack,
     read_ziplist,
@@ -36,7 +36,7 @@ class RdbError(ValueError):
     """The data is malformed, or is a value that this version can't read."""
 
 
-class ForeignTypeError(RdbError):
+class UnsupportedTypeError(RdbError):
     """This store lacks the value's type. The reader has skipped the value."""
 
     def __init__(self, name: str) -> None:
@@ -80,7 +80,7 @@ StreamId = int
 StreamEntry = tuple[StreamId, list[bytes]]  # with alternating fields and values
 
 
-class Pending(NamedTuple):
+class RdbPendingEntry(NamedTuple):
     """An entry that a consumer has got, and not acknowledged."""
 
     id: StreamId
@@ -89,14 +89,14 @@ class Pending(NamedTuple):
     consumer: bytes
 
 
-class Group(NamedTuple):
+class RdbConsumerGroup(NamedTuple):
     """A consumer group."""
 
     name: bytes
     last_id: StreamId  # the last one that was delivered
     entries_read: int | None  # None: Redis does not know
     consumers: dict[bytes, int]  # when each was last seen, in Unix time
-    pending: list[Pending]  # the lowest id first
+    pending: list[RdbPendingEntry]  # the lowest id first
 
 
 class StreamValue(NamedTuple):
@@ -106,15 +106,15 @@ class StreamValue(NamedTuple):
     last_id: StreamId
     deleted_id_max: StreamId
     entries_added: int
-    groups: list[Group]
+    groups: list[RdbConsumerGroup]
 
 
-Content = (
+RdbValue = (
     bytes | ListValue | SetValue | HashValue | ExpiringHashValue | SortedSetValue | StreamValue
 )
 
 
-def in_order(content: Content) -> Content:
+def canonical_form(content: RdbValue) -> RdbValue:
     """Normalize a value, so that equal values compare equal.
 
     They may differ in the order of unordered elements, and in the type of a hash without expiring
@@ -127,7 +127,7 @@ def in_order(content: Content) -> Content:
     return content
 
 
-def for_redis_7(content: Content) -> Content:
+def for_redis_7(content: RdbValue) -> RdbValue:
     """The value without field expiries, which Redis 7.0 lacks."""
     if isinstance(content, ExpiringHashValue):
         return HashValue((field, value) for field, value, _ in content)
@@ -147,13 +147,13 @@ _UNKNOWN: Final = 2**64 - 1  # how many entries a group has read
 _COUNT_MAX: Final = 2**63  # counting up from here never overflows 64 bits
 
 
-class Reader:
+class RdbReader:
     """Reads RDB primitives in sequence. Raises IndexError if the data ends too early."""
 
-    def __init__(self, data: bytes | mmap, room_bytes: int) -> None:
+    def __init__(self, data: bytes | mmap, decompress_budget: int) -> None:
         self.data = data
         self.at = 0
-        self.room_bytes = room_bytes  # in bytes
+        self.decompress_budget = decompress_budget  # in bytes
         self.templates: dict[int, list[bytes]] = {}  # names of fields that many hashes share
         self.dropped: set[str] = set()  # warnings about data that this store drops
 
@@ -168,11 +168,11 @@ class Reader:
         self.at += count
         return part
 
-    def number(self, size_bytes: int) -> int:
+    def read_uint(self, size_bytes: int) -> int:
         """Read a little-endian unsigned integer."""
         return int.from_bytes(self.take(size_bytes), "little")
 
-    def length(self) -> int:
+    def read_length(self) -> int:
         first = self.data[self.at]
         self.at += 1
         if first & _SPECIAL == 0:
@@ -183,10 +183,10 @@ class Reader:
             return int.from_bytes(self.take(4 if first == _LENGTH_32 else 8), "big")
         raise ValueError
 
-    def string(self) -> bytes:
+    def read_string(self) -> bytes:
         first = self.data[self.at]
         if first & _SPECIAL != _SPECIAL:
-            return self.take(self.length())
+            return self.take(self.read_length())
         self.at += 1
         kind = first & 0x3F
         if kind < len(_INTEGER_BYTES):
@@ -194,13 +194,13 @@ class Reader:
             return b"%d" % int.from_bytes(digits, "little", signed=True)
         if kind != _COMPRESSED:
             raise ValueError
-        compressed_bytes, size_bytes = self.length(), self.length()
-        self.room_bytes -= size_bytes
-        if self.room_bytes < 0:
+        compressed_bytes, size_bytes = self.read_length(), self.read_length()
+        self.decompress_budget -= size_bytes
+        if self.decompress_budget < 0:
             raise ValueError
-        return decompress(self.take(compressed_bytes), size_bytes)
+        return lzf_decompress(self.take(compressed_bytes), size_bytes)
 
-    def strings(self, count: int, tail_bytes: int = 0) -> list[bytes]:
+    def read_strings(self, count: int, tail_bytes: int = 0) -> list[bytes]:
         """Read ``count`` strings, each with the ``tail_bytes`` bytes that follow it.
 
         Short strings, as most are, are read inline to save a call.
@@ -215,18 +215,18 @@ class Reader:
                 at = end
             else:
                 self.at = at
-                found.append(self.string() + self.take(tail_bytes))
+                found.append(self.read_string() + self.take(tail_bytes))
                 at = self.at
         if at > len(data):
             raise IndexError
         self.at = at
         return found
 
-    def stream_id(self) -> StreamId:
+    def read_raw_stream_id(self) -> StreamId:
         return int.from_bytes(self.take(_ID_BYTES), "big")
 
-    def stream_id_in_parts(self) -> StreamId:
-        return self.length() << 64 | self.length()
+    def read_stream_id(self) -> StreamId:
+        return self.read_length() << 64 | self.read_length()
 
 
 def write_length(length: int) -> bytes:
@@ -247,7 +247,7 @@ def write_string(value: bytes) -> bytes:
     return (_SHORT[length] if length < _LENGTH_14 else write_length(length)) + value
 
 
-def _write_number(value: bytes) -> bytes:
+def _write_string_or_int(value: bytes) -> bytes:
     """A string, in a shorter form if it is a small integer."""
     number = canonical_int(value) if len(value) <= 11 else None
     if number is not None:
@@ -260,19 +260,19 @@ def _write_number(value: bytes) -> bytes:
 # ---- Reading -------------------------------------------------------------------------------------
 
 
-def read_value(reader: Reader, kind: int | None = None) -> Content:
+def read_value(reader: RdbReader, kind: int | None = None) -> RdbValue:
     """Read a value, and its type code unless ``kind`` gives it. Raises RdbError.
 
     Collections other than streams may be empty, as old versions of Redis left some.
     """
     try:
-        number = reader.number(1) if kind is None else kind
-        if number == ABOUT_KEY:
-            skip_about_key(reader)
-            number = reader.number(1)
-        if number not in _READ:
+        number = reader.read_uint(1) if kind is None else kind
+        if number == KEY_METADATA:
+            skip_key_metadata(reader)
+            number = reader.read_uint(1)
+        if number not in _READERS:
             raise UnknownTypeError(number)
-        return _READ[number](reader)
+        return _READERS[number](reader)
     except (LookupError, ValueError, OverflowError, struct.error) as error:
         if isinstance(error, RdbError):
             raise
@@ -284,24 +284,24 @@ _MODULE_END, _MODULE_STRING = 0, 5
 _MODULE_BYTES: Final = {3: 4, 4: 8}
 
 
-def skip_module(reader: Reader) -> None:
+def skip_module(reader: RdbReader) -> None:
     """Skip a module's serialized value."""
-    while (part := reader.length()) != _MODULE_END:
+    while (part := reader.read_length()) != _MODULE_END:
         if part == _MODULE_STRING:
-            reader.string()
+            reader.read_string()
         elif part in _MODULE_BYTES:
             reader.take(_MODULE_BYTES[part])
         else:
-            reader.length()
+            reader.read_length()
 
 
 # Precedes the type if modules of Redis 8.6 or later attach metadata to the key.
-ABOUT_KEY: Final = 243
+KEY_METADATA: Final = 243
 
 
-def skip_about_key(reader: Reader) -> None:
+def skip_key_metadata(reader: RdbReader) -> None:
     """Skip the metadata that modules attach to a key."""
-    for _ in range(reader.length()):
+    for _ in range(reader.read_length()):
         reader.take(4)  # whose it is
         skip_module(reader)
 
@@ -310,166 +310,170 @@ _NAME_LETTERS: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz012
 _NAME_LENGTH: Final = 9
 
 
-def _module(reader: Reader) -> Content:
-    number = reader.length() >> 10  # the rest is a version
+def _reject_module_value(reader: RdbReader) -> RdbValue:
+    number = reader.read_length() >> 10  # the rest is a version
     name = [_NAME_LETTERS[number >> 6 * at & 63] for at in reversed(range(_NAME_LENGTH))]
     skip_module(reader)
-    raise ForeignTypeError(bytes(name).decode())
+    raise UnsupportedTypeError(bytes(name).decode())
 
 
 # What marks the elements of an array that are strings, and those that are numbers.
 _STRINGS, _NUMBERS = (0, 3), (1, 2)
 
 
-def _array(reader: Reader) -> Content:
-    count = reader.length()
-    if reader.length():
-        reader.length()  # where the next element goes
+def _reject_array(reader: RdbReader) -> RdbValue:
+    count = reader.read_length()
+    if reader.read_length():
+        reader.read_length()  # where the next element goes
     for _ in range(count):
-        reader.length()  # its index
-        if (mark := reader.length()) in _STRINGS:
-            reader.string()
+        reader.read_length()  # its index
+        if (mark := reader.read_length()) in _STRINGS:
+            reader.read_string()
         elif mark in _NUMBERS:
             reader.take(8)
         else:
             raise ValueError
-    raise ForeignTypeError("array")
+    raise UnsupportedTypeError("array")
 
 
-def _pairs(words: Sequence[bytes]) -> Iterable[tuple[bytes, bytes]]:
-    return zip(words[::2], words[1::2], strict=True)
+def _pairs(items: Sequence[bytes]) -> Iterable[tuple[bytes, bytes]]:
+    return zip(items[::2], items[1::2], strict=True)
 
 
-def _list(values: Iterable[bytes]) -> ListValue:
+def _make_list(values: Iterable[bytes]) -> ListValue:
     return ListValue(values)
 
 
-def _set(members: Sequence[bytes]) -> SetValue:
+def _make_set(members: Sequence[bytes]) -> SetValue:
     if len(set(members)) < len(members):
         raise ValueError
     return SetValue(members)
 
 
-def _hash(words: Sequence[bytes]) -> HashValue:
-    value = HashValue(_pairs(words))
+def _make_hash(items: Sequence[bytes]) -> HashValue:
+    value = HashValue(_pairs(items))
     if len(dict(value)) < len(value):
         raise ValueError
     return value
 
 
-_DEADLINE_MS_MAX: Final = 2**48  # Redis keeps that many
+_EXPIRY_MS_MAX: Final = 2**48  # Redis keeps that many
 _NEVER: Final = 2**64 - 1  # as Valkey 9 writes it
 
 
-def _expiring_hash(triples: Iterable[tuple[bytes, bytes, int]]) -> ExpiringHashValue:
+def _make_expiring_hash(triples: Iterable[tuple[bytes, bytes, int]]) -> ExpiringHashValue:
     value = ExpiringHashValue(triples)
     if len({field for field, _, _ in value}) < len(value) or not all(
-        0 <= deadline_ms < _DEADLINE_MS_MAX for _, _, deadline_ms in value
+        0 <= expires_at_ms < _EXPIRY_MS_MAX for _, _, expires_at_ms in value
     ):
         raise ValueError
     return value
 
 
-def _expiring_hash_of_valkey(reader: Reader) -> ExpiringHashValue:
+def _read_valkey_expiring_hash(reader: RdbReader) -> ExpiringHashValue:
     def triple() -> tuple[bytes, bytes, int]:
-        field, value, deadline_ms = reader.string(), reader.string(), reader.number(8)
-        return field, value, 0 if deadline_ms == _NEVER else deadline_ms
+        field, value, expires_at_ms = (
+            reader.read_string(),
+            reader.read_string(),
+            reader.read_uint(8),
+        )
+        return field, value, 0 if expires_at_ms == _NEVER else expires_at_ms
 
-    return _expiring_hash(triple() for _ in range(reader.length()))
+    return _make_expiring_hash(triple() for _ in range(reader.read_length()))
 
 
-def _expiring_hash_in_strings(reader: Reader) -> ExpiringHashValue:
-    earliest_ms = reader.number(8)
+def _read_expiring_hash(reader: RdbReader) -> ExpiringHashValue:
+    earliest_ms = reader.read_uint(8)
 
     def triple() -> tuple[bytes, bytes, int]:
-        after_ms, field, value = reader.length(), reader.string(), reader.string()
+        after_ms, field, value = reader.read_length(), reader.read_string(), reader.read_string()
         return field, value, earliest_ms + after_ms - 1 if after_ms else 0
 
-    return _expiring_hash(triple() for _ in range(reader.length()))
+    return _make_expiring_hash(triple() for _ in range(reader.read_length()))
 
 
-def _expiring_hash_in_listpack(reader: Reader) -> ExpiringHashValue:
-    reader.number(8)  # the earliest expiry
-    words = read_listpack(reader.string())
-    return _expiring_hash(zip(words[::3], words[1::3], map(int, words[2::3]), strict=True))
+def _read_expiring_hash_listpack(reader: RdbReader) -> ExpiringHashValue:
+    reader.read_uint(8)  # the earliest expiry
+    items = read_listpack(reader.read_string())
+    return _make_expiring_hash(zip(items[::3], items[1::3], map(int, items[2::3]), strict=True))
 
 
 # How the names of fields stand in a value that brings its own: in a listpack, or one by one.
 _PACKED_NAMES, _SINGLE_NAMES = 0, 1
 
 
-def _own_template(reader: Reader) -> list[bytes]:
-    form = reader.length()
+def _read_inline_template(reader: RdbReader) -> list[bytes]:
+    form = reader.read_length()
     if form == _PACKED_NAMES:
-        return read_listpack(reader.string())
+        return read_listpack(reader.read_string())
     if form == _SINGLE_NAMES:
-        return reader.strings(reader.length())
+        return reader.read_strings(reader.read_length())
     raise ValueError
 
 
-def _by_template(names: Sequence[bytes], values: Sequence[bytes]) -> HashValue:
-    return _hash([*chain.from_iterable(zip(names, values, strict=True))])
+def _hash_from_template(names: Sequence[bytes], values: Sequence[bytes]) -> HashValue:
+    return _make_hash([*chain.from_iterable(zip(names, values, strict=True))])
 
 
-def _by_own_template(reader: Reader, *, is_packed: bool) -> HashValue:
-    names = _own_template(reader)
+def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
+    names = _read_inline_template(reader)
     if is_packed:
-        _, *values = read_listpack(reader.string())  # the template has a number in Redis
-        return _by_template(names, values)
-    return _by_template(names, reader.strings(len(names)))
+        _, *values = read_listpack(reader.read_string())  # the template has a number in Redis
+        return _hash_from_template(names, values)
+    return _hash_from_template(names, reader.read_strings(len(names)))
 
 
-def _by_shared_template(reader: Reader, *, is_packed: bool) -> HashValue:
+def _read_shared_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     """Read a hash that uses a shared template. Only files have these: ``RdbReader.templates``."""
     if is_packed:
-        number, *values = read_listpack(reader.string())
-        return _by_template(reader.templates[int(number)], values)
-    names = reader.templates[reader.length()]
-    return _by_template(names, reader.strings(len(names)))
+        number, *values = read_listpack(reader.read_string())
+        return _hash_from_template(reader.templates[int(number)], values)
+    names = reader.templates[reader.read_length()]
+    return _hash_from_template(names, reader.read_strings(len(names)))
 
 
-def _sorted_set(members: Sequence[bytes], scores: Sequence[float]) -> SortedSetValue:
+def _make_sorted_set(members: Sequence[bytes], scores: Sequence[float]) -> SortedSetValue:
     if len(set(members)) < len(members) or any(map(isnan, scores)):
         raise ValueError
     return SortedSetValue(zip(members, scores, strict=True))
 
 
-def _scored(words: Sequence[bytes]) -> SortedSetValue:
-    return _sorted_set(words[::2], [*map(float, words[1::2])])
+def _sorted_set_from_flat(items: Sequence[bytes]) -> SortedSetValue:
+    return _make_sorted_set(items[::2], [*map(float, items[1::2])])
 
 
 _SPECIAL_SCORES: Final = {253: b"nan", 254: b"inf", 255: b"-inf"}
 
 
-def _old_sorted_set(reader: Reader) -> SortedSetValue:
+def _read_sorted_set_v1(reader: RdbReader) -> SortedSetValue:
     """Read a sorted set whose scores are text."""
-    words = []
-    for _ in range(reader.length()):
-        words.append(reader.string())
-        size_bytes = reader.number(1)
-        words.append(_SPECIAL_SCORES.get(size_bytes) or reader.take(size_bytes))
-    return _scored(words)
+    items = []
+    for _ in range(reader.read_length()):
+        items.append(reader.read_string())
+        size_bytes = reader.read_uint(1)
+        items.append(_SPECIAL_SCORES.get(size_bytes) or reader.take(size_bytes))
+    return _sorted_set_from_flat(items)
 
 
-def _new_sorted_set(reader: Reader) -> SortedSetValue:
-    count = reader.length()
-    found = reader.strings(count, _SCORE_BYTES)
+def _read_sorted_set_v2(reader: RdbReader) -> SortedSetValue:
+    count = reader.read_length()
+    found = reader.read_strings(count, _SCORE_BYTES)
     scores = struct.unpack(f"<{count}d", b"".join([each[-_SCORE_BYTES:] for each in found]))
-    return _sorted_set([each[:-_SCORE_BYTES] for each in found], scores)
+    return _make_sorted_set([each[:-_SCORE_BYTES] for each in found], scores)
 
 
-def _quicklist(reader: Reader) -> ListValue:
-    nodes = (read_ziplist(reader.string()) for _ in range(reader.length()))
-    return _list(chain.from_iterable(nodes))
+def _read_quicklist(reader: RdbReader) -> ListValue:
+    nodes = (read_ziplist(reader.read_string()) for _ in range(reader.read_length()))
+    return _make_list(chain.from_iterable(nodes))
 
 
 _PLAIN, _PACKED = 1, 2
 
 
-def _quicklist_2(reader: Reader) -> ListValue:
+def _read_quicklist_v2(reader: RdbReader) -> ListValue:
     value = ListValue()
-    for _ in range(reader.length()):
-        kind, node = reader.length(), reader.string()
+    for _ in range(reader.read_length()):
+        kind, node = reader.read_length(), reader.read_string()
         if kind not in (_PLAIN, _PACKED):
             raise ValueError
         value += [node] if kind == _PLAIN else read_listpack(node)
@@ -482,49 +486,57 @@ def _quicklist_2(reader: Reader) -> ListValue:
 _DELETED, _SAME_FIELDS = 1, 2
 
 
-def _stream(reader: Reader, version: int) -> StreamValue:
+def _read_stream(reader: RdbReader, version: int) -> StreamValue:
     entries: list[StreamEntry] = []
-    for _ in range(reader.length()):
-        first_id = int.from_bytes(reader.string(), "big")
-        entries += _stream_entries(first_id, iter(read_listpack(reader.string())))
-    count, last_id = reader.length(), reader.stream_id_in_parts()
+    for _ in range(reader.read_length()):
+        first_id = int.from_bytes(reader.read_string(), "big")
+        entries += _stream_entries(first_id, iter(read_listpack(reader.read_string())))
+    count, last_id = reader.read_length(), reader.read_stream_id()
     ids = [entry_id for entry_id, _ in entries]
     # They grow, from more than 0 to the last one that there ever was.
     if count != len(ids) or [0, *ids] != sorted({0, *ids}) or max(ids, default=0) > last_id:
         raise ValueError
     deleted_id_max, entries_added = 0, count
     if version >= 2:
-        reader.stream_id_in_parts()  # that of the first entry
-        deleted_id_max, entries_added = reader.stream_id_in_parts(), _count(reader.length())
-    groups = [_group(reader, version) for _ in range(reader.length())]
+        reader.read_stream_id()  # that of the first entry
+        deleted_id_max, entries_added = (
+            reader.read_stream_id(),
+            _check_counter(reader.read_length()),
+        )
+    groups = [_read_group(reader, version) for _ in range(reader.read_length())]
     if version == 1:
-        groups = [each._replace(entries_read=_estimate(ids, last_id, each)) for each in groups]
+        groups = [
+            each._replace(entries_read=_estimate_entries_read(ids, last_id, each))
+            for each in groups
+        ]
     if len({group.name for group in groups}) < len(groups):
         raise ValueError
     if version >= 4:
-        _drop_producers(reader)
+        _skip_idempotent_producers(reader)
     return StreamValue(entries, last_id, deleted_id_max, entries_added, groups)
 
 
-def _drop_producers(reader: Reader) -> None:
+def _skip_idempotent_producers(reader: RdbReader) -> None:
     """Skip the state with which Redis 8.6 detects repeated XADDs (IDMP)."""
-    reader.length()  # how long it remembers them
-    reader.length()  # how many
-    producers_count = reader.length()
+    reader.read_length()  # how long it remembers them
+    reader.read_length()  # how many
+    producers_count = reader.read_length()
     for _ in range(producers_count):
-        reader.string()
-        for _ in range(reader.length()):
-            reader.string()
-            reader.stream_id_in_parts()
-    reader.length()  # how many there were
-    reader.length()  # and how many were repeated
+        reader.read_string()
+        for _ in range(reader.read_length()):
+            reader.read_string()
+            reader.read_stream_id()
+    reader.read_length()  # how many there were
+    reader.read_length()  # and how many were repeated
     if producers_count:
         reader.dropped.add(
             "Streams come without the ids that producers gave their entries: XADD knows no IDMP here."
         )
 
 
-def _estimate(ids: Sequence[StreamId], last_id: StreamId, group: Group) -> int | None:
+def _estimate_entries_read(
+    ids: Sequence[StreamId], last_id: StreamId, group: RdbConsumerGroup
+) -> int | None:
     """Estimate a group's entries-read, as Redis 7 does for a stream saved by Redis 6."""
     if not ids or group.last_id == last_id:
         return len(ids)
@@ -537,33 +549,33 @@ def _stream_entries(first_id: StreamId, elements: Iterator[bytes]) -> Iterator[S
     def number() -> int:
         return int(next(elements, b""))
 
-    def words(count: int) -> list[bytes]:
+    def items(count: int) -> list[bytes]:
         found = [*islice(elements, count)]
         if len(found) < count:
             raise ValueError
         return found
 
     count = number() + number()  # those that are there, and those that were deleted
-    fields = words(number())
+    fields = items(number())
     number()
     for _ in range(count):
         flags = number()
         # Each half is a delta from that of the first id, and may wrap around.
         time, sequence = (first_id >> 64) + number() & _HALF, first_id + number() & _HALF
         if flags & _SAME_FIELDS:
-            its_words = [*chain.from_iterable(zip(fields, words(len(fields)), strict=True))]
+            entry_items = [*chain.from_iterable(zip(fields, items(len(fields)), strict=True))]
         else:
-            its_words = words(2 * number())
+            entry_items = items(2 * number())
         number()  # the element count, for backward traversal
-        if not its_words:
+        if not entry_items:
             raise ValueError
         if not flags & _DELETED:
-            yield time << 64 | sequence, its_words
+            yield time << 64 | sequence, entry_items
     if next(elements, None) is not None:
         raise ValueError
 
 
-def _count(number: int) -> int:
+def _check_counter(number: int) -> int:
     """Return a counter that nodes will increment. Raises ValueError if it could overflow."""
     if number > _COUNT_MAX:
         raise ValueError
@@ -571,74 +583,74 @@ def _count(number: int) -> int:
 
 
 # XNACK leaves entries that nobody owns. Here their consumer has this name, as XPENDING shows it in Redis.
-NOBODY: Final = b""
+NO_CONSUMER: Final = b""
 # XNACK FATAL sets the highest count that there is. This one leaves room for more deliveries.
 _DELIVERIES_MAX: Final = 2**62
 
 
-def _group(reader: Reader, version: int) -> Group:
-    name, last_id = reader.string(), reader.stream_id_in_parts()
-    entries_read = reader.length() if version >= 2 else _UNKNOWN
+def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
+    name, last_id = reader.read_string(), reader.read_stream_id()
+    entries_read = reader.read_length() if version >= 2 else _UNKNOWN
     delivered: dict[StreamId, tuple[int, int]] = {}
-    for _ in range(reader.length()):
-        entry_id = reader.stream_id()
-        delivered[entry_id] = reader.number(8), _count(reader.length())
+    for _ in range(reader.read_length()):
+        entry_id = reader.read_raw_stream_id()
+        delivered[entry_id] = reader.read_uint(8), _check_counter(reader.read_length())
     consumers: dict[bytes, int] = {}
     pending = []
-    for number in range(1, reader.length() + 1):
-        consumer = reader.string()
-        consumers[consumer] = reader.number(8)
+    for number in range(1, reader.read_length() + 1):
+        consumer = reader.read_string()
+        consumers[consumer] = reader.read_uint(8)
         if len(consumers) < number:
             raise ValueError
         if version >= 3:
-            reader.number(8)  # when it last got something
-        for _ in range(reader.length()):
-            entry_id = reader.stream_id()
-            pending.append(Pending(entry_id, *delivered.pop(entry_id), consumer))
+            reader.read_uint(8)  # when it last got something
+        for _ in range(reader.read_length()):
+            entry_id = reader.read_raw_stream_id()
+            pending.append(RdbPendingEntry(entry_id, *delivered.pop(entry_id), consumer))
     if version >= 5:
-        for _ in range(reader.length()):
-            entry_id = reader.stream_id()
-            consumers.setdefault(NOBODY, 0)
-            pending.append(Pending(entry_id, *delivered.pop(entry_id), NOBODY))
+        for _ in range(reader.read_length()):
+            entry_id = reader.read_raw_stream_id()
+            consumers.setdefault(NO_CONSUMER, 0)
+            pending.append(RdbPendingEntry(entry_id, *delivered.pop(entry_id), NO_CONSUMER))
         pending = [e._replace(deliveries=min(e.deliveries, _DELIVERIES_MAX)) for e in pending]
     if delivered:
         raise ValueError
-    known = None if entries_read == _UNKNOWN else _count(entries_read)
-    return Group(name, last_id, known, consumers, sorted(pending))
+    known = None if entries_read == _UNKNOWN else _check_counter(entries_read)
+    return RdbConsumerGroup(name, last_id, known, consumers, sorted(pending))
 
 
 # By the number of the type. Valkey 9 has one of its own for hashes with fields that expire.
-_READ: Final[dict[int, Callable[[Reader], Content]]] = {
-    0: lambda reader: reader.string(),
-    1: lambda reader: _list(reader.strings(reader.length())),
-    2: lambda reader: _set(reader.strings(reader.length())),
-    3: _old_sorted_set,
-    4: lambda reader: _hash(reader.strings(2 * reader.length())),
-    5: _new_sorted_set,
-    7: _module,
-    9: lambda reader: _hash(read_zipmap(reader.string())),
-    10: lambda reader: _list(read_ziplist(reader.string())),
-    11: lambda reader: _set(read_intset(reader.string())),
-    12: lambda reader: _scored(read_ziplist(reader.string())),
-    13: lambda reader: _hash(read_ziplist(reader.string())),
-    14: _quicklist,
-    15: lambda reader: _stream(reader, 1),
-    16: lambda reader: _hash(read_listpack(reader.string())),
-    17: lambda reader: _scored(read_listpack(reader.string())),
-    18: _quicklist_2,
-    19: lambda reader: _stream(reader, 2),
-    20: lambda reader: _set(read_listpack(reader.string())),
-    21: lambda reader: _stream(reader, 3),
-    22: _expiring_hash_of_valkey,
-    24: _expiring_hash_in_strings,
-    25: _expiring_hash_in_listpack,
-    26: lambda reader: _stream(reader, 4),
-    27: lambda reader: _stream(reader, 5),
-    28: _array,
-    29: lambda reader: _by_own_template(reader, is_packed=True),
-    30: lambda reader: _by_shared_template(reader, is_packed=True),
-    31: lambda reader: _by_own_template(reader, is_packed=False),
-    32: lambda reader: _by_shared_template(reader, is_packed=False),
+_READERS: Final[dict[int, Callable[[RdbReader], RdbValue]]] = {
+    0: lambda reader: reader.read_string(),
+    1: lambda reader: _make_list(reader.read_strings(reader.read_length())),
+    2: lambda reader: _make_set(reader.read_strings(reader.read_length())),
+    3: _read_sorted_set_v1,
+    4: lambda reader: _make_hash(reader.read_strings(2 * reader.read_length())),
+    5: _read_sorted_set_v2,
+    7: _reject_module_value,
+    9: lambda reader: _make_hash(read_zipmap(reader.read_string())),
+    10: lambda reader: _make_list(read_ziplist(reader.read_string())),
+    11: lambda reader: _make_set(read_intset(reader.read_string())),
+    12: lambda reader: _sorted_set_from_flat(read_ziplist(reader.read_string())),
+    13: lambda reader: _make_hash(read_ziplist(reader.read_string())),
+    14: _read_quicklist,
+    15: lambda reader: _read_stream(reader, 1),
+    16: lambda reader: _make_hash(read_listpack(reader.read_string())),
+    17: lambda reader: _sorted_set_from_flat(read_listpack(reader.read_string())),
+    18: _read_quicklist_v2,
+    19: lambda reader: _read_stream(reader, 2),
+    20: lambda reader: _make_set(read_listpack(reader.read_string())),
+    21: lambda reader: _read_stream(reader, 3),
+    22: _read_valkey_expiring_hash,
+    24: _read_expiring_hash,
+    25: _read_expiring_hash_listpack,
+    26: lambda reader: _read_stream(reader, 4),
+    27: lambda reader: _read_stream(reader, 5),
+    28: _reject_array,
+    29: lambda reader: _read_inline_template_hash(reader, is_packed=True),
+    30: lambda reader: _read_shared_template_hash(reader, is_packed=True),
+    31: lambda reader: _read_inline_template_hash(reader, is_packed=False),
+    32: lambda reader: _read_shared_template_hash(reader, is_packed=False),
 }
 
 # ---- Writing -------------------------------------------------------------------------------------
@@ -646,11 +658,11 @@ _READ: Final[dict[int, Callable[[Reader], Content]]] = {
 _pack_score: Final = struct.Struct("<d").pack
 
 
-def write_value(value: Content) -> bytes:
+def write_value(value: RdbValue) -> bytes:
     """A value with its type before it."""
     match value:
         case bytes():
-            return b"\x00" + _write_number(value)
+            return b"\x00" + _write_string_or_int(value)
         case ListValue():
             return b"\x01" + _write_strings(len(value), value)
         case SetValue():
@@ -666,7 +678,7 @@ def write_value(value: Content) -> bytes:
             return b"\x13" + b"".join(_stream_parts(value))
 
 
-_JOINED: Final = 10_000  # a join holds the GIL
+_JOIN_BATCH: Final = 10_000  # a join holds the GIL
 
 
 def _write_strings(count: int, strings: Iterable[bytes]) -> bytes:
@@ -674,13 +686,13 @@ def _write_strings(count: int, strings: Iterable[bytes]) -> bytes:
     while part := [
         # As ``write_string`` does. Most are short, and a call takes longer.
         _SHORT[len(s)] + s if len(s) < _LENGTH_14 else write_string(s)
-        for s in islice(left, _JOINED)
+        for s in islice(left, _JOIN_BATCH)
     ]:
         parts.append(b"".join(part))
     return b"".join(parts)
 
 
-def write_value_for_valkey(value: Content) -> bytes:
+def write_value_for_valkey(value: RdbValue) -> bytes:
     """Like ``write_value``, for Valkey 9, which has its own type for hashes with fields that expire."""
     if not isinstance(value, ExpiringHashValue):
         return write_value(value)
@@ -692,10 +704,10 @@ def write_value_for_valkey(value: Content) -> bytes:
 
 
 def _expiring_hash_parts(value: ExpiringHashValue) -> Iterator[bytes]:
-    earliest_ms = min([deadline_ms for _, _, deadline_ms in value if deadline_ms], default=0)
+    earliest_ms = min([expires_at_ms for _, _, expires_at_ms in value if expires_at_ms], default=0)
     yield earliest_ms.to_bytes(8, "little") + write_length(len(value))
-    for field, its_value, deadline_ms in value:
-        yield write_length(deadline_ms - earliest_ms + 1 if deadline_ms else 0)
+    for field, its_value, expires_at_ms in value:
+        yield write_length(expires_at_ms - earliest_ms + 1 if expires_at_ms else 0)
         yield write_string(field) + write_string(its_value)
 
 
@@ -707,53 +719,55 @@ def _stream_parts(stream: StreamValue) -> Iterator[bytes]:
     nodes = [entries[at : at + _NODE_ENTRIES] for at in range(0, len(entries), _NODE_ENTRIES)]
     yield write_length(len(nodes))
     for node in nodes:
-        yield write_string(_id(node[0][0])) + write_string(write_listpack(_packed(node)))
+        yield write_string(_write_raw_stream_id(node[0][0])) + write_string(
+            write_listpack(_stream_node_elements(node))
+        )
     yield write_length(len(entries))
     for entry_id in (stream.last_id, entries[0][0] if entries else 0, stream.deleted_id_max):
-        yield _id_in_parts(entry_id)
+        yield _write_stream_id(entry_id)
     yield write_length(stream.entries_added) + write_length(len(stream.groups))
     for group in stream.groups:
         yield from _group_parts(group)
 
 
-def _id(entry_id: StreamId) -> bytes:
+def _write_raw_stream_id(entry_id: StreamId) -> bytes:
     return entry_id.to_bytes(_ID_BYTES, "big")
 
 
-def _id_in_parts(entry_id: StreamId) -> bytes:
+def _write_stream_id(entry_id: StreamId) -> bytes:
     return write_length(entry_id >> 64) + write_length(entry_id & _HALF)
 
 
-def _distance(start: int, end: int) -> int:
+def _id_delta(start: int, end: int) -> int:
     """What to add to one half of an id to get that of another, as a signed number of 64 bits."""
     distance = end - start & _HALF
     return distance - (distance >> 63 << 64)
 
 
-def _packed(entries: Sequence[StreamEntry]) -> Iterator[bytes | int]:
+def _stream_node_elements(entries: Sequence[StreamEntry]) -> Iterator[bytes | int]:
     first_id, first_words = entries[0]
     fields = first_words[::2]
     yield from (len(entries), 0, len(fields))
     yield from fields
     yield 0
-    for entry_id, words in entries:
-        is_same = words[::2] == fields
+    for entry_id, items in entries:
+        is_same = items[::2] == fields
         yield _SAME_FIELDS if is_same else 0
-        yield _distance(first_id >> 64, entry_id >> 64)
-        yield _distance(first_id & _HALF, entry_id & _HALF)
-        elements: list[bytes | int] = [*words[1::2]] if is_same else [len(words) // 2, *words]
+        yield _id_delta(first_id >> 64, entry_id >> 64)
+        yield _id_delta(first_id & _HALF, entry_id & _HALF)
+        elements: list[bytes | int] = [*items[1::2]] if is_same else [len(items) // 2, *items]
         yield from elements
         yield len(elements) + 3
 
 
-def _group_parts(group: Group) -> Iterator[bytes]:
-    yield write_string(group.name) + _id_in_parts(group.last_id)
+def _group_parts(group: RdbConsumerGroup) -> Iterator[bytes]:
+    yield write_string(group.name) + _write_stream_id(group.last_id)
     entries_read = _UNKNOWN if group.entries_read is None else group.entries_read
     yield write_length(entries_read) + write_length(len(group.pending))
     ids: dict[bytes, list[bytes]] = {consumer: [] for consumer in group.consumers}
     for pending in group.pending:
-        ids[pending.consumer].append(_id(pending.id))
-        yield _id(pending.id) + pending.delivered_ms.to_bytes(8, "little")
+        ids[pending.consumer].append(_write_raw_stream_id(pending.id))
+        yield _write_raw_stream_id(pending.id) + pending.delivered_ms.to_bytes(8, "little")
         yield write_length(pending.deliveries)
     yield write_length(len(ids))
     for consumer, its_ids in ids.items():

@@ -6,11 +6,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.stream.consumer_groups import NO_CONSUMER, Pending, find_group
+from kvstore.data.stream.consumer_groups import NO_CONSUMER, PendingEntry, find_group
 from kvstore.data.stream.group_commands import open_group
-from kvstore.data.stream.group_references import POLICIES, References
+from kvstore.data.stream.group_references import DELETE_POLICIES, GroupReferences
 from kvstore.data.stream.ids import parse_id
 from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import BadRequestError
@@ -18,7 +18,7 @@ from kvstore.protocol.arguments import INT64_MAX, canonical_int, parse_int, prin
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import STREAM_CLAIMS_LEVEL
 
-commands: Final = Commands("stream", level=STREAM_CLAIMS_LEVEL)
+commands: Final = CommandGroup("stream", level=STREAM_CLAIMS_LEVEL)
 
 # ---- Deleting ----------------------------------------------------------------------------------
 
@@ -27,25 +27,25 @@ _MISSING: Final = -1
 _DELETED: Final = 1
 _REFERENCED: Final = 2
 
-Deletion = tuple[bytes, list[int]]  # one of POLICIES, and the ids
+DeleteArgs = tuple[bytes, list[int]]  # one of POLICIES, and the ids
 
 
-def parse_xdelex(argv: Argv) -> Deletion:
+def parse_xdelex(argv: Argv) -> DeleteArgs:
     """The policy and the ids of XDELEX. Raises BadRequestError."""
     return _parse_deletion(argv, 2)
 
 
-def parse_xackdel(argv: Argv) -> Deletion:
+def parse_xackdel(argv: Argv) -> DeleteArgs:
     """The policy and the ids of XACKDEL. Raises BadRequestError."""
     return _parse_deletion(argv, 3)
 
 
-def _parse_deletion(argv: Argv, at: int) -> Deletion:
+def _parse_deletion(argv: Argv, at: int) -> DeleteArgs:
     policy = b""
     ids: Argv = ()
     while at < len(argv):
         option = argv[at].upper()
-        if option in POLICIES and not policy:
+        if option in DELETE_POLICIES and not policy:
             policy = option
             at += 1
         elif option == b"IDS" and at + 1 < len(argv):
@@ -78,12 +78,12 @@ def _counted_ids(argv: Argv, at: int, not_positive: str, too_few: str) -> Argv:
     "8.2.0 fast frees: RW delete",
     parse_xdelex,
 )
-def xdelex(keys: Keyspace, key: bytes, asked: Deletion) -> Reply:
+def xdelex(keys: Keyspace, key: bytes, parsed: DeleteArgs) -> Reply:
     """Deletes entries. Returns for each id 1, -1 if it is missing, or 2 if ACKED has kept it."""
-    policy, numbers = asked
+    policy, entry_ids = parsed
     stream = Stream(keys, key)
-    kept, deleted = _delete(stream, policy, numbers, is_changed=False)
-    return _results(numbers, dict.fromkeys(deleted, _DELETED), kept)
+    kept, deleted = _delete_entries(stream, policy, entry_ids, is_changed=False)
+    return _delete_results(entry_ids, dict.fromkeys(deleted, _DELETED), kept)
 
 
 @commands.write(
@@ -91,37 +91,41 @@ def xdelex(keys: Keyspace, key: bytes, asked: Deletion) -> Reply:
     "8.2.0 fast frees: RW update delete",
     parse_xackdel,
 )
-def xackdel(keys: Keyspace, key: bytes, group: bytes, asked: Deletion) -> Reply:
+def xackdel(keys: Keyspace, key: bytes, group: bytes, parsed: DeleteArgs) -> Reply:
     """Acknowledges entries and deletes them. Returns for each id 1, -1 if it was not pending, or 2 if
     ACKED has kept it.
     """
-    policy, numbers = asked
+    policy, entry_ids = parsed
     stream = Stream(keys, key)
     found = find_group(stream, group)
-    pending = [each.id for each in found.find_all(numbers)] if found else []
+    pending = [each.id for each in found.find_all_pending(entry_ids)] if found else []
     if not (found and pending):
-        return [_MISSING] * len(numbers)
+        return [_MISSING] * len(entry_ids)
     found.acknowledge(pending)
-    kept, _ = _delete(stream, policy, pending, is_changed=True)
-    return _results(numbers, {each: _REFERENCED if each in kept else _DELETED for each in pending})
+    kept, _ = _delete_entries(stream, policy, pending, is_changed=True)
+    return _delete_results(
+        entry_ids, {each: _REFERENCED if each in kept else _DELETED for each in pending}
+    )
 
 
-def _delete(
-    stream: Stream, policy: bytes, numbers: Sequence[int], *, is_changed: bool
+def _delete_entries(
+    stream: Stream, policy: bytes, entry_ids: Sequence[int], *, is_changed: bool
 ) -> tuple[set[int], list[int]]:
     """Delete entries and save the stream. Returns the ids that ACKED has kept, and those deleted."""
-    kept = References(stream).among(numbers) if policy == b"ACKED" else set()
-    if policy == b"DELREF" and References(stream).remove(numbers):
+    kept = GroupReferences(stream).referenced_among(entry_ids) if policy == b"ACKED" else set()
+    if policy == b"DELREF" and GroupReferences(stream).remove(entry_ids):
         is_changed = True
-    deleted = stream.delete(number for number in numbers if number not in kept)
+    deleted = stream.delete(entry_id for entry_id in entry_ids if entry_id not in kept)
     if deleted or is_changed:
         stream.save("xdel" if deleted else "")
     return kept, deleted
 
 
-def _results(numbers: Sequence[int], first: dict[int, int], kept: Collection[int] = ()) -> Reply:
+def _delete_results(
+    entry_ids: Sequence[int], first: dict[int, int], kept: Collection[int] = ()
+) -> Reply:
     """The result for each id. A result in ``first`` applies only to an id's first occurrence."""
-    return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in numbers]
+    return [_REFERENCED if each in kept else first.pop(each, _MISSING) for each in entry_ids]
 
 
 # ---- Releasing ---------------------------------------------------------------------------------
@@ -132,11 +136,11 @@ class NackOptions:
     """The arguments of XNACK."""
 
     mode: bytes  # SILENT, FAIL or FATAL
-    numbers: Sequence[int] = ()
+    entry_ids: Sequence[int] = ()
     deliveries: int | None = None  # RETRYCOUNT
     is_forced: bool = False
 
-    def count_after(self, deliveries: int) -> int:
+    def new_delivery_count(self, deliveries: int) -> int:
         """The delivery count that a released entry gets."""
         if self.deliveries is not None:
             return self.deliveries
@@ -171,7 +175,7 @@ def parse_xnack(argv: Argv) -> NackOptions:
             raise BadRequestError(f"Unrecognized XNACK option '{printable(argv[at])}'")
     if not ids:
         raise BadRequestError("syntax error, expected IDS keyword")
-    options.numbers = [*map(parse_id, ids)]
+    options.entry_ids = [*map(parse_id, ids)]
     return options
 
 
@@ -183,15 +187,15 @@ def parse_xnack(argv: Argv) -> NackOptions:
 def xnack(keys: Keyspace, key: bytes, group: bytes, options: NackOptions) -> Reply:
     """Releases pending entries, so that any consumer can claim them at once. Returns how many."""
     stream, found = open_group(keys, key, group)
-    former = found.find_all(options.numbers)
+    former = found.find_all_pending(options.entry_ids)
     counts = {each.id: each.deliveries for each in former}
-    released: dict[int, Pending] = {}  # in the order in which they will be claimed
+    released: dict[int, PendingEntry] = {}  # in the order in which they will be claimed
     released_count = 0
-    for number in options.numbers:
-        if number in counts or (options.is_forced and stream.entries.find(number)):
-            counts[number] = options.count_after(counts.get(number, 0))
-            released.pop(number, None)
-            released[number] = Pending(number, NO_CONSUMER, 0, counts[number])
+    for entry_id in options.entry_ids:
+        if entry_id in counts or (options.is_forced and stream.entries.find(entry_id)):
+            counts[entry_id] = options.new_delivery_count(counts.get(entry_id, 0))
+            released.pop(entry_id, None)
+            released[entry_id] = PendingEntry(entry_id, NO_CONSUMER, 0, counts[entry_id])
             released_count += 1
     if released:
         found.build_idle_index()

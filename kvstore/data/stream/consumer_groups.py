@@ -32,23 +32,23 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.block_map import BlockMap
-from kvstore.data.engine.execution_context import Moment
+from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.data.stream.ids import ID_MAX, pack_id, pack_int, unpack_id, unpack_ints
 from kvstore.data.stream.stream_state import Stream
 from kvstore.version import STREAM_CLAIMS_LEVEL
 
-_GROUP: Final = b"g"
-_CONSUMER: Final = b"c"
-_NUMBER: Final = b"n"
-_PENDING: Final = b"p"
-_OWNED: Final = b"o"
-_IDLE: Final = b"t"
+_GROUP_ROW: Final = b"g"
+_CONSUMER_ROW: Final = b"c"
+_NUMBER_ROW: Final = b"n"
+_PENDING_ROW: Final = b"p"
+_OWNED_ROW: Final = b"o"
+_IDLE_ROW: Final = b"t"
 
 NO_CONSUMER: Final = 0  # the numbers of consumers begin at 1
 
 # In a row, this number is the beginning of cluster time. Smaller times are Unix time, which RESTORE sets
 # to any number of 64 bits.
-_CLUSTER_TIME: Final = 2**65
+_CLUSTER_TIME_BASE: Final = 2**65
 _TIME_MAX: Final = 2**64 - 1
 
 
@@ -60,7 +60,7 @@ class Consumer(NamedTuple):
     seen_ms: int  # Unix time, as in ``PendingEntry``
 
 
-class Pending(NamedTuple):
+class PendingEntry(NamedTuple):
     """An entry of the pending entries list (PEL): delivered, but not acknowledged."""
 
     id: int
@@ -70,11 +70,11 @@ class Pending(NamedTuple):
 
 
 @dataclass(slots=True)
-class Group:
+class ConsumerGroup:
     """A consumer group, while a command works on it."""
 
     rows: BlockMap
-    moment: Moment
+    context: ExecutionContext
     name: bytes
     number: int
     last_id: int  # that was delivered
@@ -87,136 +87,146 @@ class Group:
         value = pack_int(self.number) + pack_id(self.last_id) + pack_int(count)
         if self.sequence is not None:
             value += pack_int(self.sequence)
-        self.rows.put(_GROUP + self.name, value)
+        self.rows.put(_GROUP_ROW + self.name, value)
 
     def destroy(self) -> None:
         """Remove the group, and all that belongs to it."""
         for consumer in [*self.consumers()]:
-            _delete(self.rows, _OWNED, consumer.number)
-            self.rows.remove(_NUMBER + pack_int(consumer.number))
-        _delete(self.rows, _CONSUMER, self.number)
-        _delete(self.rows, _PENDING, self.number)
-        _delete(self.rows, _IDLE, self.number)
-        self.rows.remove(_NUMBER + pack_int(self.number))
-        self.rows.remove(_GROUP + self.name)
+            _delete_rows(self.rows, _OWNED_ROW, consumer.number)
+            self.rows.remove(_NUMBER_ROW + pack_int(consumer.number))
+        _delete_rows(self.rows, _CONSUMER_ROW, self.number)
+        _delete_rows(self.rows, _PENDING_ROW, self.number)
+        _delete_rows(self.rows, _IDLE_ROW, self.number)
+        self.rows.remove(_NUMBER_ROW + pack_int(self.number))
+        self.rows.remove(_GROUP_ROW + self.name)
 
     # ---- Consumers -----------------------------------------------------------------------------
 
     def consumers(self) -> Iterator[Consumer]:
         """The group's consumers, sorted by name."""
-        prefix = _CONSUMER + pack_int(self.number)
-        for name, value in self.rows.pairs(*_range(_CONSUMER, self.number)):
-            yield self._consumer(name[len(prefix) :], value)
+        prefix = _CONSUMER_ROW + pack_int(self.number)
+        for name, value in self.rows.pairs(*_row_range(_CONSUMER_ROW, self.number)):
+            yield self._decode_consumer(name[len(prefix) :], value)
 
     @property
     def consumer_count(self) -> int:
-        return _count(self.rows, _CONSUMER, self.number)
+        return _count_rows(self.rows, _CONSUMER_ROW, self.number)
 
-    def consumer(self, name: bytes) -> Consumer | None:
+    def find_consumer(self, name: bytes) -> Consumer | None:
         value = self.rows.get(self._consumer_row(name))
-        return None if value is None else self._consumer(name, value)
+        return None if value is None else self._decode_consumer(name, value)
 
-    def _consumer(self, name: bytes, value: bytes) -> Consumer:
+    def _decode_consumer(self, name: bytes, value: bytes) -> Consumer:
         number, time = unpack_ints(value)
         return Consumer(name, number, self._unix_ms(time))
 
-    def name_of(self, consumer: int) -> bytes:
+    def consumer_name(self, consumer: int) -> bytes:
         """The name of the consumer with this number."""
-        return self.rows.get(_NUMBER + pack_int(consumer)) or b""
+        return self.rows.get(_NUMBER_ROW + pack_int(consumer)) or b""
 
-    def see(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
+    def touch_consumer(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
         """Set a consumer's seen time, creating it if needed. Returns (its number, whether it is new)."""
-        known = self.consumer(name)
-        number = known.number if known else _new_number(self.rows, name)
+        known = self.find_consumer(name)
+        number = known.number if known else _allocate_number(self.rows, name)
         self.rows.put(self._consumer_row(name), pack_int(number) + self._pack_time(seen_ms))
         return number, known is None
 
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove a consumer and its pending entries; returns their count."""
-        count = self.owned_count(consumer.number)
+        count = self.pending_count_of(consumer.number)
         # Deleting ranges yields a different block layout than older versions', so it needs a level.
-        if self.moment.level < STREAM_CLAIMS_LEVEL:
-            self.acknowledge([pending.id for pending in self.owned(consumer.number)])
+        if self.context.level < STREAM_CLAIMS_LEVEL:
+            self.acknowledge([pending.id for pending in self.pending_of(consumer.number)])
         elif count == self.pending_count:
-            _delete(self.rows, _PENDING, self.number)
-            _delete(self.rows, _IDLE, self.number)
-            _delete(self.rows, _OWNED, consumer.number)
+            _delete_rows(self.rows, _PENDING_ROW, self.number)
+            _delete_rows(self.rows, _IDLE_ROW, self.number)
+            _delete_rows(self.rows, _OWNED_ROW, consumer.number)
         else:
-            start, stop = map(self.rows.rank, _range(_OWNED, consumer.number))
-            owned, prefix = _OWNED + pack_int(consumer.number), _PENDING + pack_int(self.number)
+            start, stop = map(self.rows.rank, _row_range(_OWNED_ROW, consumer.number))
+            owned, prefix = (
+                _OWNED_ROW + pack_int(consumer.number),
+                _PENDING_ROW + pack_int(self.number),
+            )
             names = self.rows.names_between(start, stop)
             self.rows.delete(start, stop)
-            found = self.rows.take_all([prefix + name[len(owned) :] for name in names])
+            found = self.rows.pop_all([prefix + name[len(owned) :] for name in names])
             if self.sequence is not None:
                 self._unindex(found.values())
-        self.rows.remove(_NUMBER + pack_int(consumer.number))
+        self.rows.remove(_NUMBER_ROW + pack_int(consumer.number))
         self.rows.remove(self._consumer_row(consumer.name))
         return count
 
     def _consumer_row(self, name: bytes) -> bytes:
-        return _CONSUMER + pack_int(self.number) + name
+        return _CONSUMER_ROW + pack_int(self.number) + name
 
     # ---- Pending entries -----------------------------------------------------------------------
 
-    def pending(self, first: int = 0, last: int = ID_MAX) -> Iterator[Pending]:
+    def pending(self, first: int = 0, last: int = ID_MAX) -> Iterator[PendingEntry]:
         """The pending entries with ids in [first, last]."""
-        for number, value in self._ids(_PENDING + pack_int(self.number), first, last):
-            yield self._pending(number, value)
+        for number, value in self._rows_by_id(_PENDING_ROW + pack_int(self.number), first, last):
+            yield self._decode_pending(number, value)
 
-    def owned(self, consumer: int, first: int = 0, last: int = ID_MAX) -> Iterator[Pending]:
+    def pending_of(
+        self, consumer: int, first: int = 0, last: int = ID_MAX
+    ) -> Iterator[PendingEntry]:
         """One consumer's pending entries with ids in [first, last]."""
-        for number, _ in self._ids(_OWNED + pack_int(consumer), first, last):
-            pending = self.find(number)
+        for number, _ in self._rows_by_id(_OWNED_ROW + pack_int(consumer), first, last):
+            pending = self.find_pending(number)
             assert pending is not None, "a consumer owns an entry that is not pending"
             yield pending
 
-    def _ids(self, prefix: bytes, first: int, last: int) -> Iterator[tuple[int, bytes]]:
+    def _rows_by_id(self, prefix: bytes, first: int, last: int) -> Iterator[tuple[int, bytes]]:
         for name, value in self.rows.pairs(prefix + pack_id(first), prefix + pack_id(last) + b"\0"):
             yield unpack_id(name[len(prefix) :]), value
 
     @property
     def pending_count(self) -> int:
-        return _count(self.rows, _PENDING, self.number)
+        return _count_rows(self.rows, _PENDING_ROW, self.number)
 
-    def pending_ends(self) -> tuple[int, int]:
+    def pending_id_range(self) -> tuple[int, int]:
         """The first and the last id that is pending. There has to be one."""
-        start, stop = map(self.rows.rank, _range(_PENDING, self.number))
-        names = [name for name, _ in self.rows.pick((start, stop - 1))]
-        first, last = (unpack_id(name[len(_PENDING + pack_int(self.number)) :]) for name in names)
+        start, stop = map(self.rows.rank, _row_range(_PENDING_ROW, self.number))
+        names = [name for name, _ in self.rows.at_ranks((start, stop - 1))]
+        first, last = (
+            unpack_id(name[len(_PENDING_ROW + pack_int(self.number)) :]) for name in names
+        )
         return first, last
 
-    def owned_count(self, consumer: int) -> int:
-        return _count(self.rows, _OWNED, consumer)
+    def pending_count_of(self, consumer: int) -> int:
+        return _count_rows(self.rows, _OWNED_ROW, consumer)
 
-    def find(self, number: int) -> Pending | None:
+    def find_pending(self, number: int) -> PendingEntry | None:
         """The pending entry with this id."""
         value = self.rows.get(self._pending_row(number))
-        return None if value is None else self._pending(number, value)
+        return None if value is None else self._decode_pending(number, value)
 
-    def find_all(self, numbers: Iterable[int]) -> list[Pending]:
+    def find_all_pending(self, entry_ids: Iterable[int]) -> list[PendingEntry]:
         """The pending entries among these ids."""
-        prefix = _PENDING + pack_int(self.number)
-        found = self.rows.get_all([prefix + pack_id(number) for number in numbers])
-        return [self._pending(unpack_id(row[len(prefix) :]), value) for row, value in found.items()]
+        prefix = _PENDING_ROW + pack_int(self.number)
+        found = self.rows.get_all([prefix + pack_id(number) for number in entry_ids])
+        return [
+            self._decode_pending(unpack_id(row[len(prefix) :]), value)
+            for row, value in found.items()
+        ]
 
-    def _pending(self, number: int, value: bytes) -> Pending:
+    def _decode_pending(self, number: int, value: bytes) -> PendingEntry:
         consumer, time, deliveries, *_ = unpack_ints(value)
-        return Pending(number, consumer, self._unix_ms(time), deliveries)
+        return PendingEntry(number, consumer, self._unix_ms(time), deliveries)
 
-    def deliver(self, delivered: Sequence[Pending], former: Iterable[Pending]) -> None:
+    def deliver(self, delivered: Sequence[PendingEntry], former: Iterable[PendingEntry]) -> None:
         """Store ``delivered`` as pending. ``former`` has those that were pending already."""
         owners = {pending.id: pending.consumer for pending in delivered}
         self.rows.remove_all(
             [_owned_row(old) for old in former if owners.get(old.id, old.consumer) != old.consumer]
         )
-        prefix = _PENDING + pack_int(self.number)
+        prefix = _PENDING_ROW + pack_int(self.number)
         rows: dict[bytes, bytes] = {}
         for number, consumer, delivered_ms, deliveries in delivered:
             name, owner = pack_id(number), pack_int(consumer)
             time = pack_int(0) if consumer == NO_CONSUMER else self._pack_time(delivered_ms)
             rows[prefix + name] = owner + time + pack_int(deliveries)
             if consumer != NO_CONSUMER:
-                rows[_OWNED + owner + name] = b""
+                rows[_OWNED_ROW + owner + name] = b""
         if self.sequence is None:
             self.rows.exchange_all(rows)
             return
@@ -229,14 +239,14 @@ class Group:
         self._unindex(value for row, value in replaced.items() if row.startswith(prefix))
         self.save()
 
-    def acknowledge(self, numbers: Iterable[int]) -> int:
+    def acknowledge(self, entry_ids: Iterable[int]) -> int:
         """Remove entries from the PEL; returns how many were pending."""
-        prefix = _PENDING + pack_int(self.number)
-        found = self.rows.take_all([prefix + pack_id(number) for number in numbers])
+        prefix = _PENDING_ROW + pack_int(self.number)
+        found = self.rows.pop_all([prefix + pack_id(number) for number in entry_ids])
         self.rows.remove_all(
             [
                 # A value begins with the consumer: its length, and as many bytes.
-                _OWNED + value[: 1 + value[0]] + row[len(prefix) :]
+                _OWNED_ROW + value[: 1 + value[0]] + row[len(prefix) :]
                 for row, value in found.items()
             ]
         )
@@ -245,7 +255,7 @@ class Group:
         return len(found)
 
     def _pending_row(self, number: int) -> bytes:
-        return _PENDING + pack_int(self.number) + pack_id(number)
+        return _PENDING_ROW + pack_int(self.number) + pack_id(number)
 
     # ---- The idle index ------------------------------------------------------------------------
 
@@ -259,13 +269,13 @@ class Group:
 
     def by_idle_time(self) -> Iterator[tuple[int, int]]:
         """The id and delivery time of each entry in the idle index, the longest idle first."""
-        for row, name in self.rows.pairs(*_range(_IDLE, self.number)):
-            _, time, _ = unpack_ints(row[len(_IDLE) :])
+        for row, name in self.rows.pairs(*_row_range(_IDLE_ROW, self.number)):
+            _, time, _ = unpack_ints(row[len(_IDLE_ROW) :])
             yield unpack_id(name), self._unix_ms(time)
 
-    def stop_offering(self, numbers: Iterable[int]) -> None:
+    def remove_from_idle_index(self, entry_ids: Iterable[int]) -> None:
         """Take pending entries out of the idle index, because they were deleted from the stream."""
-        self._unindex(self.rows.get_all(map(self._pending_row, numbers)).values())
+        self._unindex(self.rows.get_all(map(self._pending_row, entry_ids)).values())
 
     def _unindex(self, values: Iterable[bytes]) -> None:
         self.rows.remove_all([*map(self._idle_row, values)])
@@ -273,67 +283,69 @@ class Group:
     def _idle_row(self, value: bytes) -> bytes:
         """The name of the ``t`` row for the value of a ``p`` row."""
         _, time, _, *sequence = unpack_ints(value)
-        return _IDLE + b"".join(map(pack_int, (self.number, time, *sequence)))
+        return _IDLE_ROW + b"".join(map(pack_int, (self.number, time, *sequence)))
 
     # ---- Times ---------------------------------------------------------------------------------
 
     def _pack_time(self, unix_ms: int) -> bytes:
-        if not self.moment.keeps_idle_times:
+        if not self.context.supports_idle_times:
             return pack_int(unix_ms)
-        return pack_int(_CLUSTER_TIME + unix_ms - self.moment.clock_offset_ms)
+        return pack_int(_CLUSTER_TIME_BASE + unix_ms - self.context.clock_offset_ms)
 
     def _unix_ms(self, time: int) -> int:
         if time <= _TIME_MAX:
             return time
-        return min(max(time - _CLUSTER_TIME + self.moment.clock_offset_ms, 0), _TIME_MAX)
+        return min(max(time - _CLUSTER_TIME_BASE + self.context.clock_offset_ms, 0), _TIME_MAX)
 
 
-def _owned_row(pending: Pending) -> bytes:
-    return _OWNED + pack_int(pending.consumer) + pack_id(pending.id)
+def _owned_row(pending: PendingEntry) -> bytes:
+    return _OWNED_ROW + pack_int(pending.consumer) + pack_id(pending.id)
 
 
 # ---- Groups ------------------------------------------------------------------------------------
 
 
-def create_group(stream: Stream, name: bytes, last_id: int, read_count: int | None) -> Group:
+def create_group(
+    stream: Stream, name: bytes, last_id: int, read_count: int | None
+) -> ConsumerGroup:
     """Add a group that is not there yet."""
-    number = _new_number(stream.groups, name)
-    group = Group(stream.groups, stream.moment, name, number, last_id, read_count)
+    number = _allocate_number(stream.groups, name)
+    group = ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count)
     group.save()
     return group
 
 
-def find_group(stream: Stream, name: bytes) -> Group | None:
-    value = stream.groups.get(_GROUP + name)
-    return None if value is None else _group(stream, name, value)
+def find_group(stream: Stream, name: bytes) -> ConsumerGroup | None:
+    value = stream.groups.get(_GROUP_ROW + name)
+    return None if value is None else _decode_group(stream, name, value)
 
 
-def all_groups(stream: Stream) -> list[Group]:
+def all_groups(stream: Stream) -> list[ConsumerGroup]:
     """The stream's groups, sorted by name."""
-    pairs = stream.groups.pairs(_GROUP, _after(_GROUP))
-    return [_group(stream, name[len(_GROUP) :], value) for name, value in pairs]
+    pairs = stream.groups.pairs(_GROUP_ROW, _kind_end(_GROUP_ROW))
+    return [_decode_group(stream, name[len(_GROUP_ROW) :], value) for name, value in pairs]
 
 
-def _group(stream: Stream, name: bytes, value: bytes) -> Group:
+def _decode_group(stream: Stream, name: bytes, value: bytes) -> ConsumerGroup:
     number, time, sequence, count, *index = unpack_ints(value)
     last_id = unpack_id(pack_int(time) + pack_int(sequence))
     read_count = count - 1 if count else None
-    return Group(stream.groups, stream.moment, name, number, last_id, read_count, *index)
+    return ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count, *index)
 
 
-def _new_number(rows: BlockMap, name: bytes) -> int:
+def _allocate_number(rows: BlockMap, name: bytes) -> int:
     """Allocate the next group or consumer number for ``name``."""
-    end = rows.rank(_after(_NUMBER))
+    end = rows.rank(_kind_end(_NUMBER_ROW))
     ((last, _),) = rows.slice(end - 1, end) or [(b"", b"")]
-    number = 1 + (unpack_ints(last[len(_NUMBER) :])[0] if last.startswith(_NUMBER) else 0)
-    rows.put(_NUMBER + pack_int(number), name)
+    number = 1 + (unpack_ints(last[len(_NUMBER_ROW) :])[0] if last.startswith(_NUMBER_ROW) else 0)
+    rows.put(_NUMBER_ROW + pack_int(number), name)
     return number
 
 
 # ---- How many entries a group has read ---------------------------------------------------------
 
 
-class EntryCounts:
+class EntriesReadEstimator:
     """Computes a group's entries-read and lag, as far as Redis could know them.
 
     XDEL leaves gaps in the numbers of entries, and only the last gap is remembered.
@@ -352,7 +364,7 @@ class EntryCounts:
         first = self._stream.first()
         return first[0] if first else None
 
-    def _up_to(self, number: int) -> int | None:
+    def _entries_up_to(self, number: int) -> int | None:
         """How many entries were ever added up to this id; None: unknown."""
         if not self._added:
             return 0
@@ -361,41 +373,41 @@ class EntryCounts:
             return self._added
         if self._first_id is None or self._gap_id or number > self._first_id:
             return None
-        return self._stream.gone_count + (number == self._first_id)
+        return self._stream.removed_count + (number == self._first_id)
 
-    def advance(self, group: Group, number: int) -> None:
+    def advance(self, group: ConsumerGroup, number: int) -> None:
         """Advance the group past the next entry."""
         if group.read_count is not None and number > self._gap_id:
             group.read_count += 1
         elif self._added:
-            group.read_count = self._up_to(number)
+            group.read_count = self._entries_up_to(number)
         group.last_id = number
 
-    def lag(self, group: Group) -> int | None:
+    def lag(self, group: ConsumerGroup) -> int | None:
         """How many entries the group has yet to read; None: unknown."""
         count = group.read_count
         if not self._added or count is None or 0 < self._gap_id >= group.last_id:
-            count = self._up_to(group.last_id)
+            count = self._entries_up_to(group.last_id)
         return None if count is None else self._added - count
 
 
 # ---- Rows --------------------------------------------------------------------------------------
 
 
-def _after(kind: bytes) -> bytes:
+def _kind_end(kind: bytes) -> bytes:
     """Where the rows of this kind end."""
     return bytes((kind[0] + 1,))
 
 
-def _range(kind: bytes, number: int) -> tuple[bytes, bytes]:
+def _row_range(kind: bytes, number: int) -> tuple[bytes, bytes]:
     """Where the rows of a group or consumer begin and end."""
     return kind + pack_int(number), kind + pack_int(number + 1)
 
 
-def _count(rows: BlockMap, kind: bytes, number: int) -> int:
-    return rows.count_between(*_range(kind, number))
+def _count_rows(rows: BlockMap, kind: bytes, number: int) -> int:
+    return rows.count_between(*_row_range(kind, number))
 
 
-def _delete(rows: BlockMap, kind: bytes, number: int) -> None:
-    start, stop = _range(kind, number)
+def _delete_rows(rows: BlockMap, kind: bytes, number: int) -> None:
+    start, stop = _row_range(kind, number)
     rows.delete(rows.rank(start), rows.rank(stop))

@@ -18,15 +18,15 @@ from kvstore.data.engine.block_layout import (
     LAYOUTS_BYTES_MAX,
     LAYOUTS_MAX,
 )
-from kvstore.data.engine.block_map import VALUE, BlockMap
-from kvstore.data.engine.blocks import ELEMENT, Blocks
+from kvstore.data.engine.block_map import VALUE_MARK, BlockMap
+from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks
 from kvstore.data.engine.collection import ESCAPE, escape, unescape
 from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
 
-Entry = tuple[int, list[bytes]]  # its id; alternating names and values
+StreamEntry = tuple[int, list[bytes]]  # its id; alternating names and values
 
 
-class Entries(BlockMap):
+class StreamEntries(BlockMap):
     """A stream's entries, by id. New entries are appended."""
 
     _fill_factor = FILL_FACTOR
@@ -36,18 +36,18 @@ class Entries(BlockMap):
         self.layouts = layouts  # to keep beside ``part``
         self._last_id = 0  # of the last entry, once it is known, while there are any
 
-    def append(self, number: int, words: Sequence[bytes]) -> None:
+    def append(self, entry_id: int, fields: Sequence[bytes]) -> None:
         """Add an entry. Its id is higher than all others."""
         if not len(self):
             self.layouts = b""
-        layout, self.layouts = _layout(self.layouts, tuple(words[::2]))
-        texts = (layout, *words[1::2]) if layout else (layout, *words)
-        element = VALUE.join([escape(pack_id(number)), *map(escape, texts)])
-        at, block = self._last()
-        self._write(at, block + ELEMENT + element, 1)
-        self._last_id = number
+        layout, self.layouts = _intern_layout(self.layouts, tuple(fields[::2]))
+        texts = (layout, *fields[1::2]) if layout else (layout, *fields)
+        element = VALUE_MARK.join([escape(pack_id(entry_id)), *map(escape, texts)])
+        at, block = self._last_block()
+        self._write(at, block + ELEMENT_MARK + element, 1)
+        self._last_id = entry_id
 
-    def _last(self) -> tuple[int, bytes]:
+    def _last_block(self) -> tuple[int, bytes]:
         """The index and the bytes of the last block."""
         at = 0 if self._directory is None else len(self._directory.keys) - 1
         return at, self._block(at)
@@ -56,68 +56,71 @@ class Entries(BlockMap):
         """The id of the last entry; 0 if there is none."""
         if self._last_id and len(self):
             return self._last_id
-        _, block = self._last()
-        start = block.rfind(ELEMENT) + 1
-        name = unescape(block[start : block.index(VALUE, start)]) if start else b""
+        _, block = self._last_block()
+        start = block.rfind(ELEMENT_MARK) + 1
+        name = unescape(block[start : block.index(VALUE_MARK, start)]) if start else b""
         self._last_id = unpack_id(name) if name else 0
         return self._last_id
 
-    def between(self, first: int, last: int, *, latest_first: bool = False) -> Iterator[Entry]:
+    def between(
+        self, first: int, last: int, *, latest_first: bool = False
+    ) -> Iterator[StreamEntry]:
         """The entries with ids in [first, last]. Do not change the stream while iterating."""
         layouts = [
-            [*map(unescape, layout.split(VALUE))] for layout in self.layouts.split(ELEMENT)[1:]
+            [*map(unescape, layout.split(VALUE_MARK))]
+            for layout in self.layouts.split(ELEMENT_MARK)[1:]
         ]
         stop = pack_id(last) + b"\0"
         for element in self._between(pack_id(first), stop, is_reversed=latest_first):
-            name, layout, *words = element.split(VALUE)
+            name, layout, *fields = element.split(VALUE_MARK)
             if ESCAPE in element:
-                name, words = unescape(name), [*map(unescape, words)]
+                name, fields = unescape(name), [*map(unescape, fields)]
             if layout:
                 names = layouts[layout[0] - 1]
-                words = [word for pair in zip(names, words, strict=True) for word in pair]
-            yield unpack_id(name), words
+                fields = [item for pair in zip(names, fields, strict=True) for item in pair]
+            yield unpack_id(name), fields
 
-    def find(self, number: int) -> Entry | None:
-        return next(self.between(number, number), None)
+    def find(self, entry_id: int) -> StreamEntry | None:
+        return next(self.between(entry_id, entry_id), None)
 
-    def after(self, number: int) -> Iterator[Entry]:
+    def after(self, entry_id: int) -> Iterator[StreamEntry]:
         """The entries with a higher id."""
-        return self.between(number + 1, ID_MAX) if number < ID_MAX else iter(())
+        return self.between(entry_id + 1, ID_MAX) if entry_id < ID_MAX else iter(())
 
-    def count_before(self, number: int) -> int:
+    def count_before(self, entry_id: int) -> int:
         """How many entries have a lower id."""
-        return self.rank(pack_id(number))
+        return self.rank(pack_id(entry_id))
 
-    def discard(self, numbers: Iterable[int]) -> list[int]:
+    def discard(self, entry_ids: Iterable[int]) -> list[int]:
         """Remove entries; returns the ids of those that existed."""
         self._last_id = 0
-        return [*map(unpack_id, self.take_all(map(pack_id, numbers)))]
+        return [*map(unpack_id, self.pop_all(map(pack_id, entry_ids)))]
 
     @property
-    def are_long(self) -> bool:
+    def has_large_entries(self) -> bool:
         """Whether the first entry has a block of its own."""
-        return not self.is_whole and len(self._block(0)) > BLOCK_BYTES_MAX
+        return not self.is_inline and len(self._block(0)) > BLOCK_BYTES_MAX
 
-    def _sorted(self, block: bytes) -> list[bytes]:
-        return block.split(ELEMENT)[1:]  # they have come in order
+    def _sorted_elements(self, block: bytes) -> list[bytes]:
+        return block.split(ELEMENT_MARK)[1:]  # they have come in order
 
 
-def _layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
+def _intern_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
     """Find or add the layout for these names. Returns its one-byte number, and all layouts.
 
     The number is empty if the layout does not fit.
     """
     if sum(map(len, names)) > LAYOUTS_BYTES_MAX:
         return b"", layouts
-    return _short_layout(layouts, names)
+    return _intern_layout_cached(layouts, names)
 
 
 @lru_cache(maxsize=1000)
-def _short_layout(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
-    layout = VALUE.join(map(escape, names))
-    known = layouts.split(ELEMENT)[1:]
+def _intern_layout_cached(layouts: bytes, names: tuple[bytes, ...]) -> tuple[bytes, bytes]:
+    layout = VALUE_MARK.join(map(escape, names))
+    known = layouts.split(ELEMENT_MARK)[1:]
     if layout not in known:
-        more = layouts + ELEMENT + layout
+        more = layouts + ELEMENT_MARK + layout
         if len(known) == LAYOUTS_MAX or len(more) > LAYOUTS_BYTES_MAX:
             return b"", layouts
         known.append(layout)

@@ -8,17 +8,17 @@ from functools import cache
 from itertools import islice
 from typing import Final
 
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.stream.consumer_groups import (
     NO_CONSUMER,
-    EntryCounts,
-    Group,
-    Pending,
+    ConsumerGroup,
+    EntriesReadEstimator,
+    PendingEntry,
     create_group,
     find_group,
 )
-from kvstore.data.stream.entries import Entry
+from kvstore.data.stream.entries import StreamEntry
 from kvstore.data.stream.ids import (
     ID_MAX,
     format_id,
@@ -28,12 +28,12 @@ from kvstore.data.stream.ids import (
     parse_start,
 )
 from kvstore.data.stream.stream_commands import (
-    ReadOptions,
-    as_reply,
+    XreadOptions,
     block_ms,
+    entries_reply,
     level_of_xreadgroup,
     parse_xread,
-    streams_of,
+    xread_keys,
 )
 from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import BadRequestError
@@ -48,7 +48,7 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply, SimpleString
 from kvstore.version import STREAM_CLAIMS_LEVEL
 
-commands: Final = Commands("stream", level=6)
+commands: Final = CommandGroup("stream", level=6)
 
 
 class NoGroupError(BadRequestError):
@@ -57,7 +57,7 @@ class NoGroupError(BadRequestError):
     resp_code = "NOGROUP"
 
 
-def no_group(argv: Argv) -> NoGroupError:
+def no_group_error(argv: Argv) -> NoGroupError:
     """The error for an XGROUP or XINFO that names a group which the stream does not have."""
     return NoGroupError(
         f"No such consumer group '{printable(argv[3])}' for key name '{printable(argv[2])}'"
@@ -73,7 +73,9 @@ class GroupExistsError(BadRequestError):
         super().__init__("Consumer Group name already exists")
 
 
-def open_group(keys: Keyspace, key: bytes, name: bytes, where: str = "") -> tuple[Stream, Group]:
+def open_group(
+    keys: Keyspace, key: bytes, name: bytes, where: str = ""
+) -> tuple[Stream, ConsumerGroup]:
     """A stream and its group. Raises WrongTypeError and NoGroupError."""
     stream = Stream(keys, key)
     group = find_group(stream, name)
@@ -127,8 +129,8 @@ def parse_xgroup(argv: Argv) -> XgroupOptions:
     if options.subcommand not in {b"CREATE", b"SETID"}:
         return options
     rest = iter(argv[5:])
-    for word in rest:
-        option = word.upper()
+    for arg in rest:
+        option = arg.upper()
         value = next(rest, None) if option == b"ENTRIESREAD" else None
         if value is not None:
             count = parse_int(value)
@@ -172,13 +174,13 @@ def xgroup(keys: Keyspace, argv: Argv, options: XgroupOptions) -> Reply:
         stream.save("xgroup-create")
         return OK
     if group is not None:
-        return _CHANGES[options.subcommand](stream, group, argv, options)
+        return _XGROUP_HANDLERS[options.subcommand](stream, group, argv, options)
     if options.subcommand == b"DESTROY":
         return 0
-    raise no_group(argv)
+    raise no_group_error(argv)
 
 
-def _set_id(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
+def _set_id(stream: Stream, group: ConsumerGroup, argv: Argv, options: XgroupOptions) -> Reply:
     group.last_id = stream.last_id if options.last_id is None else options.last_id
     group.read_count = options.read_count
     group.save()
@@ -186,22 +188,26 @@ def _set_id(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) ->
     return OK
 
 
-def _destroy(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
+def _destroy(stream: Stream, group: ConsumerGroup, argv: Argv, options: XgroupOptions) -> Reply:
     group.destroy()
     stream.save("xgroup-destroy")
     return 1
 
 
-def _create_consumer(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
-    if group.consumer(argv[4]) is not None:
+def _create_consumer(
+    stream: Stream, group: ConsumerGroup, argv: Argv, options: XgroupOptions
+) -> Reply:
+    if group.find_consumer(argv[4]) is not None:
         return 0
-    group.see(argv[4], stream.now_ms)
+    group.touch_consumer(argv[4], stream.now_ms)
     stream.save("xgroup-createconsumer")
     return 1
 
 
-def _delete_consumer(stream: Stream, group: Group, argv: Argv, options: XgroupOptions) -> Reply:
-    consumer = group.consumer(argv[4])
+def _delete_consumer(
+    stream: Stream, group: ConsumerGroup, argv: Argv, options: XgroupOptions
+) -> Reply:
+    consumer = group.find_consumer(argv[4])
     if consumer is None:
         return 0
     count = group.remove_consumer(consumer)
@@ -209,7 +215,9 @@ def _delete_consumer(stream: Stream, group: Group, argv: Argv, options: XgroupOp
     return count
 
 
-_CHANGES: Final[Mapping[bytes, Callable[[Stream, Group, Argv, XgroupOptions], Reply]]] = {
+_XGROUP_HANDLERS: Final[
+    Mapping[bytes, Callable[[Stream, ConsumerGroup, Argv, XgroupOptions], Reply]]
+] = {
     b"SETID": _set_id,
     b"DESTROY": _destroy,
     b"CREATECONSUMER": _create_consumer,
@@ -217,16 +225,16 @@ _CHANGES: Final[Mapping[bytes, Callable[[Stream, Group, Argv, XgroupOptions], Re
 }
 
 
-def _see(stream: Stream, group: Group, name: bytes) -> tuple[int, str]:
+def _touch_consumer(stream: Stream, group: ConsumerGroup, name: bytes) -> tuple[int, str]:
     """Mark a consumer as seen now. Returns its number, and the keyspace event if it is new."""
-    number, is_new = group.see(name, stream.now_ms)
+    number, is_new = group.touch_consumer(name, stream.now_ms)
     return number, "xgroup-createconsumer" if is_new else ""
 
 
 # ---- Reading as a consumer ---------------------------------------------------------------------
 
 
-def parse_xreadgroup(argv: Argv) -> ReadOptions:
+def parse_xreadgroup(argv: Argv) -> XreadOptions:
     """Raises BadRequestError."""
     options = parse_xread(argv)
     for _, text in options.streams:
@@ -250,11 +258,11 @@ def _parse_after(text: bytes) -> int:
     "STREAMS key [key ...] id [id ...]",
     "5.0.0 frees: RO access",
     parse_xreadgroup,
-    more_keys=streams_of,
+    more_keys=xread_keys,
     wait_ms=block_ms,
     level_of=level_of_xreadgroup,
 )
-def xreadgroup(keys: Keyspace, options: ReadOptions) -> Reply:
+def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
     """Returns entries for a consumer of a group. The id > asks for new ones, and with CLAIM for idle ones too.
 
     It does not wait, as within MULTI.
@@ -267,36 +275,40 @@ def xreadgroup(keys: Keyspace, options: ReadOptions) -> Reply:
         stream, group = opened[key]
         number = _parse_after(text)
         if number < ID_MAX:
-            found.append((key, _read_own(stream, group, options, number)))
+            found.append((key, _read_history(stream, group, options, number)))
         elif options.claim_ms is not None:
             if claimed := _read_with_claim(stream, group, options, options.claim_ms):
                 found.append((key, claimed))
         elif entries := [*islice(stream.entries.after(group.last_id), options.count)]:
-            _read_new(stream, group, options, entries)
-            found.append((key, as_reply(entries)))
+            _deliver_new(stream, group, options, entries)
+            found.append((key, entries_reply(entries)))
     return found or NULL_ARRAY
 
 
-def _read_new(stream: Stream, group: Group, options: ReadOptions, entries: Iterable[Entry]) -> None:
+def _deliver_new(
+    stream: Stream, group: ConsumerGroup, options: XreadOptions, entries: Iterable[StreamEntry]
+) -> None:
     """Deliver new entries to a consumer."""
-    consumer, event = _see(stream, group, options.consumer)
-    counts = EntryCounts(stream)
-    numbers = [number for number, _ in entries]
-    for number in numbers:
+    consumer, event = _touch_consumer(stream, group, options.consumer)
+    counts = EntriesReadEstimator(stream)
+    entry_ids = [number for number, _ in entries]
+    for number in entry_ids:
         counts.advance(group, number)
     group.save()
-    if not options.acknowledges:
-        delivered = [Pending(number, consumer, stream.now_ms, 1) for number in numbers]
-        group.deliver(delivered, group.find_all(numbers))  # XGROUP SETID may have gone back
+    if not options.no_ack:
+        delivered = [PendingEntry(number, consumer, stream.now_ms, 1) for number in entry_ids]
+        group.deliver(
+            delivered, group.find_all_pending(entry_ids)
+        )  # XGROUP SETID may have gone back
     stream.save(event)
 
 
 def _read_with_claim(
-    stream: Stream, group: Group, options: ReadOptions, idle_ms_min: int
+    stream: Stream, group: ConsumerGroup, options: XreadOptions, idle_ms_min: int
 ) -> list[Reply]:
     """Give idle pending entries to a consumer, then new ones. Each has its idle time and delivery count."""
     is_indexed_now = group.build_idle_index()
-    entries: dict[int, Entry] = {}
+    entries: dict[int, StreamEntry] = {}
     deleted = []
     for number, delivered_ms in group.by_idle_time():
         if len(entries) == options.count or max(stream.now_ms - delivered_ms, 0) < idle_ms_min:
@@ -305,43 +317,48 @@ def _read_with_claim(
             entries[number] = entry
         else:
             deleted.append(number)
-    group.stop_offering(deleted)  # as in Redis, they stay pending
-    pending = {each.id: each for each in group.find_all(entries)}
+    group.remove_from_idle_index(deleted)  # as in Redis, they stay pending
+    pending = {each.id: each for each in group.find_all_pending(entries)}
     former = [pending[number] for number in entries]
     event = ""
     if former:
-        consumer, event = _see(stream, group, options.consumer)
+        consumer, event = _touch_consumer(stream, group, options.consumer)
         claimed = [
-            Pending(each.id, consumer, stream.now_ms, _next_count(stream, each)) for each in former
+            PendingEntry(each.id, consumer, stream.now_ms, _next_delivery_count(stream, each))
+            for each in former
         ]
         group.deliver(claimed, former)
     if former or deleted or is_indexed_now:
         stream.save(event)
     count = options.count and options.count - len(former)
     if new := [*islice(stream.entries.after(group.last_id), count)]:
-        _read_new(stream, group, options, new)
+        _deliver_new(stream, group, options, new)
     found: list[Reply] = [
         [format_id(number), entries[number][1], max(stream.now_ms - delivered_ms, 0), deliveries]
         for number, _, delivered_ms, deliveries in former
     ]
-    for number, words in new:
-        found.append([format_id(number), words, 0, 0])
+    for number, fields in new:
+        found.append([format_id(number), fields, 0, 0])
     return found
 
 
-def _next_count(stream: Stream, pending: Pending) -> int:
+def _next_delivery_count(stream: Stream, pending: PendingEntry) -> int:
     """The delivery count of an entry that is delivered again. XNACK FATAL has set the highest."""
-    is_highest = pending.deliveries == INT64_MAX and stream.moment.level >= STREAM_CLAIMS_LEVEL
+    is_highest = pending.deliveries == INT64_MAX and stream.context.level >= STREAM_CLAIMS_LEVEL
     return pending.deliveries + (not is_highest)
 
 
-def _read_own(stream: Stream, group: Group, options: ReadOptions, after: int) -> list[Reply]:
+def _read_history(
+    stream: Stream, group: ConsumerGroup, options: XreadOptions, after: int
+) -> list[Reply]:
     """The pending entries of a consumer, which are delivered once more."""
-    consumer, event = _see(stream, group, options.consumer)
-    owned = [*islice(group.owned(consumer, after + 1), options.count)]
+    consumer, event = _touch_consumer(stream, group, options.consumer)
+    owned = [*islice(group.pending_of(consumer, after + 1), options.count)]
     entries = [(pending, stream.entries.find(pending.id)) for pending in owned]
     again = [
-        pending._replace(delivered_ms=stream.now_ms, deliveries=_next_count(stream, pending))
+        pending._replace(
+            delivered_ms=stream.now_ms, deliveries=_next_delivery_count(stream, pending)
+        )
         for pending, entry in entries
         if entry
     ]
@@ -361,11 +378,11 @@ def parse_xack(argv: Argv) -> list[int]:
 
 
 @commands.write("XACK key group id [id ...]", "5.0.0 fast frees numbers: RW update", parse_xack)
-def xack(keys: Keyspace, key: bytes, group: bytes, numbers: list[int]) -> Reply:
+def xack(keys: Keyspace, key: bytes, group: bytes, entry_ids: list[int]) -> Reply:
     """Marks entries as processed by a group. Returns how many."""
     stream = Stream(keys, key)
     found = find_group(stream, group)
-    count = found.acknowledge(numbers) if found else 0
+    count = found.acknowledge(entry_ids) if found else 0
     if count:
         stream.save("")
     return count
@@ -375,7 +392,7 @@ def xack(keys: Keyspace, key: bytes, group: bytes, numbers: list[int]) -> Reply:
 def xpending(keys: Keyspace, argv: Argv) -> Reply:
     """Shows the entries that were delivered to a group's consumers, and not acknowledged yet."""
     if len(argv) == 3:
-        return _summary(open_group(keys, argv[1], argv[2])[1])
+        return _pending_summary(open_group(keys, argv[1], argv[2])[1])
     if not 6 <= len(argv) <= 9:
         raise syntax_error()
     rest, idle_ms = argv[3:], 0
@@ -389,11 +406,11 @@ def xpending(keys: Keyspace, argv: Argv) -> Reply:
     stream, group = open_group(keys, argv[1], argv[2])
     found = group.pending(first, last)
     if len(rest) > 3:
-        consumer = group.consumer(rest[3])
+        consumer = group.find_consumer(rest[3])
         if consumer is None:
             return []
-        found = group.owned(consumer.number, first, last)
-    now_ms, name_of = stream.now_ms, cache(group.name_of)
+        found = group.pending_of(consumer.number, first, last)
+    now_ms, name_of = stream.now_ms, cache(group.consumer_name)
     old = (
         each
         for each in found
@@ -410,14 +427,14 @@ def xpending(keys: Keyspace, argv: Argv) -> Reply:
     ]
 
 
-def _summary(group: Group) -> list[Reply]:
+def _pending_summary(group: ConsumerGroup) -> list[Reply]:
     count = group.pending_count
     if not count:
         return [0, None, None, NULL_ARRAY]
-    counts = [(each.name, group.owned_count(each.number)) for each in group.consumers()]
+    counts = [(each.name, group.pending_count_of(each.number)) for each in group.consumers()]
     return [
         count,
-        *map(format_id, group.pending_ends()),
+        *map(format_id, group.pending_id_range()),
         [[name, b"%d" % owned] for name, owned in counts if owned],
     ]
 
@@ -425,8 +442,8 @@ def _summary(group: Group) -> list[Reply]:
 # ---- Claiming ----------------------------------------------------------------------------------
 
 # XAUTOCLAIM's default COUNT, and how many entries it examines for each that it may claim.
-_CLAIMED_MAX: Final = 100
-_LOOKED_AT: Final = 10
+_AUTOCLAIM_COUNT_DEFAULT: Final = 100
+_AUTOCLAIM_ATTEMPTS_FACTOR: Final = 10
 _COUNT_MAX: Final = INT64_MAX // 16
 
 
@@ -440,9 +457,9 @@ class ClaimOptions:
     deliveries: int | None = None  # RETRYCOUNT; None: one more than before
     last_id: int = 0
     is_forced: bool = False
-    ids_alone: bool = False  # JUSTID
+    just_ids: bool = False  # JUSTID
 
-    def moment_ms(self, now_ms: int) -> int:
+    def delivery_time_ms(self, now_ms: int) -> int:
         """When the entries count as delivered."""
         delivered_ms = self.delivered_ms
         if self.idle_ms is not None:
@@ -453,13 +470,13 @@ class ClaimOptions:
 def parse_xclaim(argv: Argv) -> tuple[list[int], ClaimOptions]:
     """The ids that XCLAIM names, and its options. Raises BadRequestError."""
     options = ClaimOptions(_parse_claim_int("min-idle-time", argv[4]))
-    numbers, at = [], 5
+    entry_ids, at = [], 5
     while at < len(argv) and (number := _id_or_none(argv[at])) is not None:
-        numbers.append(number)
+        entry_ids.append(number)
         at += 1
     while at < len(argv):
         at += _parse_claim_option(argv, at, options)
-    return numbers, options
+    return entry_ids, options
 
 
 def _id_or_none(text: bytes) -> int | None:
@@ -480,7 +497,7 @@ def _parse_claim_option(argv: Argv, at: int, options: ClaimOptions) -> int:
         options.is_forced = True
         return 1
     if option == b"JUSTID":
-        options.ids_alone = True
+        options.just_ids = True
         return 1
     if not values or option not in {b"IDLE", b"TIME", b"RETRYCOUNT", b"LASTID"}:
         raise BadRequestError(f"Unrecognized XCLAIM option '{printable(argv[at])}'")
@@ -503,34 +520,38 @@ def _parse_claim_option(argv: Argv, at: int, options: ClaimOptions) -> int:
     parse_xclaim,
 )
 def xclaim(
-    keys: Keyspace, key: bytes, group: bytes, consumer: bytes, asked: tuple[list[int], ClaimOptions]
+    keys: Keyspace,
+    key: bytes,
+    group: bytes,
+    consumer: bytes,
+    parsed: tuple[list[int], ClaimOptions],
 ) -> Reply:
     """Assigns pending entries to another consumer."""
-    numbers, options = asked
+    entry_ids, options = parsed
     stream, found = open_group(keys, key, group)
     claim = _Claim(stream, found, options)
-    for number in numbers:
-        claim.add(number, found.find(number))
+    for number in entry_ids:
+        claim.add(number, found.find_pending(number))
     if options.last_id > found.last_id:
         found.last_id = options.last_id
         found.save()
         claim.is_change = True
-    return claim.take(consumer)
+    return claim.assign_to(consumer)
 
 
 class _Claim:
     """Collects the pending entries that XCLAIM or XAUTOCLAIM moves to another consumer."""
 
-    def __init__(self, stream: Stream, group: Group, options: ClaimOptions) -> None:
+    def __init__(self, stream: Stream, group: ConsumerGroup, options: ClaimOptions) -> None:
         self.is_change = False
         self.gone: list[int] = []  # entries that the stream has no longer
-        self._taken: list[tuple[Pending, Entry]] = []
+        self._taken: list[tuple[PendingEntry, StreamEntry]] = []
         self._stream, self._group, self._options = stream, group, options
 
     def __len__(self) -> int:
         return len(self._taken) + len(self.gone)
 
-    def add(self, number: int, pending: Pending | None) -> None:
+    def add(self, number: int, pending: PendingEntry | None) -> None:
         """Claim an entry if it is there, and was pending for long enough."""
         idle_ms_min, now_ms = self._options.idle_ms_min, self._stream.now_ms
         if pending is None and not self._options.is_forced:
@@ -540,26 +561,26 @@ class _Claim:
             if pending is not None:
                 self.gone.append(number)
         elif pending is None:
-            self._taken.append((Pending(number, NO_CONSUMER, 0, 1), entry))
+            self._taken.append((PendingEntry(number, NO_CONSUMER, 0, 1), entry))
         elif idle_ms_min <= 0 or now_ms - pending.delivered_ms >= idle_ms_min:
             self._taken.append((pending, entry))
 
-    def take(self, name: bytes) -> list[Reply]:
+    def assign_to(self, name: bytes) -> list[Reply]:
         """Assign the collected entries to this consumer; returns XCLAIM's reply."""
         options, event = self._options, ""
         if self._taken:
-            consumer, event = _see(self._stream, self._group, name)
-            delivered_ms = options.moment_ms(self._stream.now_ms)
+            consumer, event = _touch_consumer(self._stream, self._group, name)
+            delivered_ms = options.delivery_time_ms(self._stream.now_ms)
             former = [pending for pending, _ in self._taken]
             taken = [
-                Pending(
+                PendingEntry(
                     pending.id,
                     consumer,
                     delivered_ms,
                     (
                         pending.deliveries
-                        if options.ids_alone
-                        else _next_count(self._stream, pending)
+                        if options.just_ids
+                        else _next_delivery_count(self._stream, pending)
                     )
                     if options.deliveries is None
                     else options.deliveries,
@@ -570,9 +591,9 @@ class _Claim:
         self._group.acknowledge(self.gone)
         if self or self.is_change:
             self._stream.save(event)
-        if options.ids_alone:
+        if options.just_ids:
             return [format_id(number) for _, (number, _) in self._taken]
-        return as_reply(entry for _, entry in self._taken)
+        return entries_reply(entry for _, entry in self._taken)
 
 
 def parse_xautoclaim(argv: Argv) -> tuple[int, int, ClaimOptions]:
@@ -581,17 +602,17 @@ def parse_xautoclaim(argv: Argv) -> tuple[int, int, ClaimOptions]:
     Raises BadRequestError.
     """
     options = ClaimOptions(_parse_claim_int("min-idle-time", argv[4], "XAUTOCLAIM"))
-    start, count = parse_start(argv[5]), _CLAIMED_MAX
-    words = iter(argv[6:])
-    for word in words:
-        option = word.upper()
-        value = next(words, None) if option == b"COUNT" else None
+    start, count = parse_start(argv[5]), _AUTOCLAIM_COUNT_DEFAULT
+    args = iter(argv[6:])
+    for arg in args:
+        option = arg.upper()
+        value = next(args, None) if option == b"COUNT" else None
         if value is not None:
             count = parse_int(value, "COUNT must be > 0")
             if not 0 < count <= _COUNT_MAX:
                 raise BadRequestError("COUNT must be > 0")
         elif option == b"JUSTID":
-            options.ids_alone = True
+            options.just_ids = True
         else:
             raise syntax_error()
     return start, count, options
@@ -603,16 +624,20 @@ def parse_xautoclaim(argv: Argv) -> tuple[int, int, ClaimOptions]:
     parse_xautoclaim,
 )
 def xautoclaim(
-    keys: Keyspace, key: bytes, group: bytes, consumer: bytes, asked: tuple[int, int, ClaimOptions]
+    keys: Keyspace, key: bytes, group: bytes, consumer: bytes, parsed: tuple[int, int, ClaimOptions]
 ) -> Reply:
     """Assigns entries that have been pending for long to another consumer."""
-    start, count, options = asked
+    start, count, options = parsed
     stream, found = open_group(keys, key, group)
     claim = _Claim(stream, found, options)
     pending = found.pending(start)
-    for each in islice(pending, count * _LOOKED_AT):
+    for each in islice(pending, count * _AUTOCLAIM_ATTEMPTS_FACTOR):
         claim.add(each.id, each)
         if len(claim) == count:
             break
     rest = next(pending, None)
-    return [format_id(rest.id if rest else 0), claim.take(consumer), [*map(format_id, claim.gone)]]
+    return [
+        format_id(rest.id if rest else 0),
+        claim.assign_to(consumer),
+        [*map(format_id, claim.gone)],
+    ]

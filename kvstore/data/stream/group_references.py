@@ -17,11 +17,11 @@ from kvstore.data.stream.consumer_groups import all_groups
 from kvstore.data.stream.ids import ID_MAX
 from kvstore.data.stream.stream_state import Stream
 
-POLICIES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
+DELETE_POLICIES: Final = frozenset((b"KEEPREF", b"DELREF", b"ACKED"))
 _BATCH_MAX: Final = 1024  # entries that are looked up together
 
 
-class References:
+class GroupReferences:
     """The references of all groups of a stream, while a command works on it."""
 
     def __init__(self, stream: Stream) -> None:
@@ -30,10 +30,10 @@ class References:
         # All groups have read the entries up to this id.
         self._read_id = min((group.last_id for group in self._groups), default=ID_MAX)
 
-    def among(self, numbers: Sequence[int]) -> set[int]:
+    def referenced_among(self, entry_ids: Sequence[int]) -> set[int]:
         """The ids among these that some group refers to."""
-        pending = {each.id for group in self._groups for each in group.find_all(numbers)}
-        return pending.union(number for number in numbers if number > self._read_id)
+        pending = {each.id for group in self._groups for each in group.find_all_pending(entry_ids)}
+        return pending.union(entry_id for entry_id in entry_ids if entry_id > self._read_id)
 
     def acknowledged(self, last_id: int, limit: int | None) -> Iterator[int]:
         """The ids of the entries up to ``last_id`` to which no group refers, the oldest first.
@@ -42,12 +42,12 @@ class References:
         """
         entries = islice(self._stream.entries.between(0, min(last_id, self._read_id)), limit)
         size = 1
-        while numbers := [number for number, _ in islice(entries, size)]:
-            referenced = self.among(numbers)
-            yield from (number for number in numbers if number not in referenced)
+        while entry_ids := [entry_id for entry_id, _ in islice(entries, size)]:
+            referenced = self.referenced_among(entry_ids)
+            yield from (entry_id for entry_id in entry_ids if entry_id not in referenced)
             size = min(2 * size, _BATCH_MAX)
 
-    def remove(self, numbers: Iterable[int]) -> int:
+    def remove(self, entry_ids: Iterable[int]) -> int:
         """Acknowledge these ids in all groups. Returns how many pending entries that removed."""
-        numbers = [*numbers]
-        return sum(group.acknowledge(numbers) for group in self._groups)
+        entry_ids = [*entry_ids]
+        return sum(group.acknowledge(entry_ids) for group in self._groups)

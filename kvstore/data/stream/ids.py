@@ -25,7 +25,7 @@ def first_id_at(unix_ms: int) -> int:
     return unix_ms << _PART_BITS
 
 
-def time_of(number: int) -> int:
+def id_time_ms(number: int) -> int:
     """The time in an id."""
     return number >> _PART_BITS
 
@@ -70,17 +70,17 @@ def parse_range(start: bytes, end: bytes) -> tuple[int, int]:
 
 def parse_start(text: bytes) -> int:
     """The lowest id of a range. Raises BadRequestError."""
-    number, is_outside = _parse_bound(text, 0)
-    if is_outside and number == ID_MAX:
+    number, is_exclusive = _parse_bound(text, 0)
+    if is_exclusive and number == ID_MAX:
         raise BadRequestError("invalid start ID for the interval")
-    return number + is_outside
+    return number + is_exclusive
 
 
 def _parse_end(text: bytes) -> int:
-    number, is_outside = _parse_bound(text, _PART_MAX)
-    if is_outside and not number:
+    number, is_exclusive = _parse_bound(text, _PART_MAX)
+    if is_exclusive and not number:
         raise BadRequestError("invalid end ID for the interval")
-    return number - is_outside
+    return number - is_exclusive
 
 
 def _parse_bound(text: bytes, missing: int) -> tuple[int, bool]:

@@ -7,22 +7,22 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.stream.entries import Entry
-from kvstore.data.stream.group_references import POLICIES, References
+from kvstore.data.stream.entries import StreamEntry
+from kvstore.data.stream.group_references import DELETE_POLICIES, GroupReferences
 from kvstore.data.stream.ids import (
     ID_MAX,
     first_id_at,
     format_id,
+    id_time_ms,
     parse_id,
     parse_range,
-    time_of,
 )
 from kvstore.data.stream.stream_state import NODE_ENTRIES, Stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
-    options_of,
+    iter_options,
     parse_int,
     parse_timeout_ms,
     syntax_error,
@@ -31,21 +31,21 @@ from kvstore.protocol.arguments import (
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, MapReply, Reply
 from kvstore.version import BLOCKS_LEVEL, STREAM_CLAIMS_LEVEL
 
-commands: Final = Commands("stream", level=6)
+commands: Final = CommandGroup("stream", level=6)
 
 # Approximate trimming removes NODE_ENTRIES at a time, and at most this many entries.
 _TRIMMED_MAX: Final = 100 * NODE_ENTRIES
 
 
-def as_reply(entries: Iterable[Entry]) -> list[Reply]:
-    return [[format_id(number), words] for number, words in entries]
+def entries_reply(entries: Iterable[StreamEntry]) -> list[Reply]:
+    return [[format_id(entry_id), fields] for entry_id, fields in entries]
 
 
 # ---- Adding ------------------------------------------------------------------------------------
 
 
 @dataclass(slots=True)
-class Trimming:
+class TrimOptions:
     """The trimming options of XADD and XTRIM."""
 
     count_max: int | None = None  # MAXLEN: all but so many
@@ -75,19 +75,19 @@ class Trimming:
 class XaddOptions:
     """The options of XADD, which precede the fields."""
 
-    trimming: Trimming
+    trimming: TrimOptions
     only_if_exists: bool = False  # NOMKSTREAM
     id_at: int = 2  # the id's index in argv
 
 
-_WITHOUT_OPTIONS: Final = XaddOptions(Trimming())
+_WITHOUT_OPTIONS: Final = XaddOptions(TrimOptions())
 
 
 def parse_xadd(argv: Argv) -> XaddOptions:
     """Raises BadRequestError."""
     if argv[2] == b"*" and len(argv) % 2 and len(argv) > 4:  # as most often
         return _WITHOUT_OPTIONS
-    options = XaddOptions(Trimming())
+    options = XaddOptions(TrimOptions())
     at = 2
     while at < len(argv) and argv[at] != b"*":
         if used := _parse_trimming(argv, at, options.trimming):
@@ -109,8 +109,8 @@ def parse_xadd(argv: Argv) -> XaddOptions:
 
 def _parse_new_id(text: bytes) -> tuple[int, bool]:
     """An id, and whether only its time is given: ``5-*``."""
-    has_any_number = text.endswith(b"-*") and text.count(b"-") == 1
-    return parse_id(text[:-2] if has_any_number else text), has_any_number
+    has_auto_sequence = text.endswith(b"-*") and text.count(b"-") == 1
+    return parse_id(text[:-2] if has_auto_sequence else text), has_auto_sequence
 
 
 @commands.write(
@@ -125,14 +125,14 @@ def xadd(keys: Keyspace, key: bytes, argv: Argv, options: XaddOptions) -> Reply:
     stream = Stream(keys, key)
     if options.only_if_exists and not stream.exists:
         return None
-    number = _new_id(stream, argv[options.id_at])
-    stream.entries.append(number, argv[options.id_at + 1 :])
-    stream.last_id = number
+    entry_id = _new_id(stream, argv[options.id_at])
+    stream.entries.append(entry_id, argv[options.id_at + 1 :])
+    stream.last_id = entry_id
     is_trimmed = options.trimming.is_given and _trim(keys, stream, options.trimming)
     stream.save("xadd")
     if is_trimmed:
-        keys.tell("xtrim", key)
-    return format_id(number)
+        keys.notify("xtrim", key)
+    return format_id(entry_id)
 
 
 def _new_id(stream: Stream, text: bytes) -> int:
@@ -144,27 +144,27 @@ def _new_id(stream: Stream, text: bytes) -> int:
         )
     if text == b"*":
         return max(first_id_at(stream.now_ms), last_id + 1)
-    number, has_any_number = _parse_new_id(text)
-    if has_any_number and time_of(last_id + 1) == time_of(number):
+    entry_id, has_auto_sequence = _parse_new_id(text)
+    if has_auto_sequence and id_time_ms(last_id + 1) == id_time_ms(entry_id):
         return last_id + 1
-    if number <= last_id:
+    if entry_id <= last_id:
         raise BadRequestError(
             "The ID specified in XADD is equal or smaller than the target stream top item"
         )
-    return number
+    return entry_id
 
 
 # ---- Trimming ----------------------------------------------------------------------------------
 
 
-def _parse_trimming(argv: Argv, at: int, trimming: Trimming) -> int:
+def _parse_trimming(argv: Argv, at: int, trimming: TrimOptions) -> int:
     """Parse a trim option at ``at``; returns its length, or 0. Raises BadRequestError."""
     option = argv[at].upper()
-    if option in POLICIES and trimming.policy is None:
+    if option in DELETE_POLICIES and trimming.policy is None:
         trimming.policy = option
         return 1
-    words_left = len(argv) - at - 1
-    if not words_left or option not in {b"MAXLEN", b"MINID", b"LIMIT"}:
+    args_left = len(argv) - at - 1
+    if not args_left or option not in {b"MAXLEN", b"MINID", b"LIMIT"}:
         return 0
     if option == b"LIMIT":
         trimming.limit = parse_int(argv[at + 1])
@@ -175,7 +175,7 @@ def _parse_trimming(argv: Argv, at: int, trimming: Trimming) -> int:
         raise BadRequestError(
             "syntax error, MAXLEN and MINID options at the same time are not compatible"
         )
-    has_sign = words_left > 1 and argv[at + 1] in {b"~", b"="}
+    has_sign = args_left > 1 and argv[at + 1] in {b"~", b"="}
     trimming.is_approximate = has_sign and argv[at + 1] == b"~"
     threshold = argv[at + 1 + has_sign]
     if option == b"MINID":
@@ -187,7 +187,7 @@ def _parse_trimming(argv: Argv, at: int, trimming: Trimming) -> int:
     return 2 + has_sign
 
 
-def _check_trimming(trimming: Trimming) -> None:
+def _check_trimming(trimming: TrimOptions) -> None:
     if trimming.limit and not trimming.is_given:
         raise BadRequestError(
             "syntax error, LIMIT cannot be used without specifying a trimming strategy"
@@ -196,7 +196,7 @@ def _check_trimming(trimming: Trimming) -> None:
         raise BadRequestError("syntax error, LIMIT cannot be used without the special ~ option")
 
 
-def _trim(keys: Keyspace, stream: Stream, trimming: Trimming) -> int:
+def _trim(keys: Keyspace, stream: Stream, trimming: TrimOptions) -> int:
     """Remove the oldest entries; returns how many."""
     entries = stream.entries
     if trimming.first_id is not None:
@@ -205,40 +205,40 @@ def _trim(keys: Keyspace, stream: Stream, trimming: Trimming) -> int:
         count = len(entries) - (trimming.count_max or 0)
     count = max(min(count, trimming.examined_max or count), 0)
     if count and trimming.policy in (b"DELREF", b"ACKED"):
-        numbers = _trim_with_policy(stream, trimming, count)
-        keys.changes.note_trimmed(numbers)
-        count = len(numbers)
+        entry_ids = _trim_with_policy(stream, trimming, count)
+        keys.dirty.record_trimmed(entry_ids)
+        count = len(entry_ids)
     else:
-        count = max(_in_whole_nodes(stream, count), 0) if trimming.is_approximate else count
+        count = max(_round_down_to_nodes(stream, count), 0) if trimming.is_approximate else count
         entries.delete(0, count)
-    stream.gone_count += count
+    stream.removed_count += count
     return count
 
 
-def _trim_with_policy(stream: Stream, trimming: Trimming, count: int) -> list[int]:
+def _trim_with_policy(stream: Stream, trimming: TrimOptions, count: int) -> list[int]:
     """Remove up to ``count`` entries under DELREF or ACKED. Returns their ids."""
-    references = References(stream)
+    references = GroupReferences(stream)
     last_id = ID_MAX if trimming.first_id is None else trimming.first_id - 1
     if trimming.policy == b"ACKED":
-        numbers = [*islice(references.acknowledged(last_id, trimming.examined_max), count)]
+        entry_ids = [*islice(references.acknowledged(last_id, trimming.examined_max), count)]
     else:
-        numbers = [number for number, _ in islice(stream.entries.between(0, last_id), count)]
-        references.remove(numbers)
-    return stream.entries.discard(numbers)
+        entry_ids = [entry_id for entry_id, _ in islice(stream.entries.between(0, last_id), count)]
+        references.remove(entry_ids)
+    return stream.entries.discard(entry_ids)
 
 
-def _in_whole_nodes(stream: Stream, count: int) -> int:
+def _round_down_to_nodes(stream: Stream, count: int) -> int:
     """Round an approximate trim down to whole nodes, so that most commands trim nothing."""
     entries = stream.entries
-    if count == len(entries) or entries.are_long:
+    if count == len(entries) or entries.has_large_entries:
         return count
-    gone = stream.gone_count
+    gone = stream.removed_count
     return (gone + count) // NODE_ENTRIES * NODE_ENTRIES - gone
 
 
-def parse_xtrim(argv: Argv) -> Trimming:
+def parse_xtrim(argv: Argv) -> TrimOptions:
     """Raises BadRequestError."""
-    trimming = Trimming()
+    trimming = TrimOptions()
     at = 2
     while at < len(argv):
         used = _parse_trimming(argv, at, trimming)
@@ -257,7 +257,7 @@ def parse_xtrim(argv: Argv) -> Trimming:
     parse_xtrim,
     level_of=lambda argv: parse_xtrim(argv).level,
 )
-def xtrim(keys: Keyspace, key: bytes, trimming: Trimming) -> Reply:
+def xtrim(keys: Keyspace, key: bytes, trimming: TrimOptions) -> Reply:
     """Removes the oldest entries. Returns how many."""
     stream = Stream(keys, key)
     count = _trim(keys, stream, trimming)
@@ -275,10 +275,10 @@ def parse_xdel(argv: Argv) -> list[int]:
 
 
 @commands.write("XDEL key id [id ...]", "5.0.0 fast frees: RW delete", parse_xdel)
-def xdel(keys: Keyspace, key: bytes, numbers: list[int]) -> Reply:
+def xdel(keys: Keyspace, key: bytes, entry_ids: list[int]) -> Reply:
     """Removes entries. Returns how many existed."""
     stream = Stream(keys, key)
-    deleted = stream.delete(numbers)
+    deleted = stream.delete(entry_ids)
     if deleted:
         stream.save("xdel")
     return len(deleted)
@@ -311,24 +311,24 @@ def xrange(keys: Keyspace, argv: Argv) -> Reply:
     if count == 0 and stream.exists:
         return NULL_ARRAY
     entries = islice(stream.entries.between(first, last, latest_first=latest_first), count)
-    return keys.blocks.reply(_groups(entries, keys.blocks.part_max))
+    return keys.blocks.build_reply(_reply_chunks(entries, keys.blocks.reply_chunk_max))
 
 
-def _groups(entries: Iterator[Entry], count_max: int) -> Iterator[Reply]:
+def _reply_chunks(entries: Iterator[StreamEntry], count_max: int) -> Iterator[Reply]:
     """The entries in reply chunks. The last chunk may be empty."""
-    while len(group := as_reply(islice(entries, count_max))) == count_max:
+    while len(group := entries_reply(islice(entries, count_max))) == count_max:
         yield group
     yield group
 
 
 @dataclass(slots=True)
-class ReadOptions:
+class XreadOptions:
     """The options of XREAD and XREADGROUP, and their streams with an id each."""
 
     count: int | None = None
     group: bytes | None = None
     consumer: bytes = b""
-    acknowledges: bool = False  # NOACK
+    no_ack: bool = False  # NOACK
     wait_ms: int | None = None
     claim_ms: int | None = None  # CLAIM: pending entries that are this idle come first
     streams: Sequence[tuple[bytes, bytes]] = ()
@@ -336,7 +336,7 @@ class ReadOptions:
 
 def _read_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
     widths = {b"COUNT": 1, b"BLOCK": 1, b"CLAIM": 1, b"GROUP": 2, b"STREAMS": len(argv)}
-    return options_of(argv[1:], widths)
+    return iter_options(argv[1:], widths)
 
 
 def level_of_xreadgroup(argv: Argv) -> int:
@@ -345,7 +345,7 @@ def level_of_xreadgroup(argv: Argv) -> int:
     return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
 
 
-def streams_of(argv: Argv) -> Argv:
+def xread_keys(argv: Argv) -> Argv:
     """The keys of XREAD or XREADGROUP."""
     rest = next((rest for option, rest in _read_options(argv) if option == b"STREAMS"), ())
     return rest[: len(rest) // 2]
@@ -357,11 +357,11 @@ def block_ms(argv: Argv) -> int | None:
     return parse_timeout_ms(blocks[-1]) if blocks else None
 
 
-def parse_xread(argv: Argv) -> ReadOptions:
+def parse_xread(argv: Argv) -> XreadOptions:
     """The options of XREAD and XREADGROUP. Raises BadRequestError."""
-    options = ReadOptions()
+    options = XreadOptions()
     for option, rest in _read_options(argv):
-        _take_read_option(argv, option, rest, options)
+        _apply_read_option(argv, option, rest, options)
     if not options.streams:
         raise syntax_error()
     if _has_group(argv) and options.group is None:
@@ -373,7 +373,7 @@ def _has_group(argv: Argv) -> bool:
     return argv[0].upper() == b"XREADGROUP"
 
 
-def _take_read_option(argv: Argv, option: bytes, rest: Argv, options: ReadOptions) -> None:
+def _apply_read_option(argv: Argv, option: bytes, rest: Argv, options: XreadOptions) -> None:
     """Raises BadRequestError."""
     if option == b"STREAMS" and rest:
         if len(rest) % 2:
@@ -393,7 +393,7 @@ def _take_read_option(argv: Argv, option: bytes, rest: Argv, options: ReadOption
             f"The {option.decode()} option is only supported by XREADGROUP. You called XREAD instead."
         )
     elif option == b"NOACK":
-        options.acknowledges = True
+        options.no_ack = True
     elif option == b"CLAIM":
         options.claim_ms = parse_int(rest[0], "min-idle-time is not an integer or out of range")
         if options.claim_ms < 0:
@@ -406,27 +406,27 @@ def _take_read_option(argv: Argv, option: bytes, rest: Argv, options: ReadOption
     "XREAD [COUNT count] [BLOCK timeout-ms] STREAMS key [key ...] id [id ...]",
     "5.0.0",
     parse_xread,
-    more_keys=streams_of,
+    more_keys=xread_keys,
     wait_ms=block_ms,
 )
-def xread(keys: Keyspace, options: ReadOptions) -> Reply:
+def xread(keys: Keyspace, options: XreadOptions) -> Reply:
     """Returns the entries after an id, from several streams.
 
     It does not wait, as within MULTI.
     """
-    asked = []
+    cursors = []
     for key, text in options.streams:
         stream = Stream(keys, key)
-        asked.append((key, stream, id_before(stream, text)))
+        cursors.append((key, stream, xread_start_id(stream, text)))
     found = MapReply()
-    for key, stream, number in asked:
-        entries = as_reply(islice(stream.entries.after(number), options.count))
+    for key, stream, entry_id in cursors:
+        entries = entries_reply(islice(stream.entries.after(entry_id), options.count))
         if entries:
             found.append((key, entries))
     return found or NULL_ARRAY
 
 
-def id_before(stream: Stream, text: bytes) -> int:
+def xread_start_id(stream: Stream, text: bytes) -> int:
     """The id after which XREAD begins. Raises BadRequestError."""
     if text == b"$":
         return stream.last_id

@@ -12,10 +12,10 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from kvstore.data.engine.block_map import BlockMap
-from kvstore.data.engine.blocks import ELEMENT
+from kvstore.data.engine.blocks import ELEMENT_MARK
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import STREAM
-from kvstore.data.stream.entries import Entries, Entry
+from kvstore.data.stream.entries import StreamEntries, StreamEntry
 from kvstore.data.stream.ids import ID_MAX
 
 _ID_BYTES: Final = 16
@@ -37,15 +37,15 @@ class Stream:
         header, entries, groups = keys.parts(key, STREAM) if parts is None else parts
         self.exists = bool(header)
         fixed = _HEADER.unpack_from(header) if header else (b"", b"", b"", b"")
-        self.entries = Entries(keys.blocks, entries, header[_HEADER.size :])
+        self.entries = StreamEntries(keys.blocks, entries, header[_HEADER.size :])
         # The last id ever assigned. In the header it is 0 if the last entry has it.
         self.last_id = int.from_bytes(fixed[1]) or self.entries.last_id()
         self.last_deleted_id = int.from_bytes(fixed[2])  # the highest that XDEL has removed
         # How many entries were deleted or trimmed.
-        self.gone_count = int.from_bytes(fixed[3], signed=True)
+        self.removed_count = int.from_bytes(fixed[3], signed=True)
         self.groups = BlockMap(keys.blocks, groups)
-        self.now_ms = keys.moment.unix_ms
-        self.moment = keys.moment
+        self.now_ms = keys.context.unix_ms
+        self.context = keys.context
         self._keys, self._key = keys, key
 
     @property
@@ -53,8 +53,8 @@ class Stream:
         """The parts to store for the stream."""
         last_id = 0 if self.last_id == self.entries.last_id() else self.last_id
         ids = last_id.to_bytes(_ID_BYTES), self.last_deleted_id.to_bytes(_ID_BYTES)
-        gone_count = self.gone_count.to_bytes(_COUNT_BYTES, signed=True)
-        header = _HEADER.pack(ELEMENT, *ids, gone_count) + self.entries.layouts
+        gone_count = self.removed_count.to_bytes(_COUNT_BYTES, signed=True)
+        header = _HEADER.pack(ELEMENT_MARK, *ids, gone_count) + self.entries.layouts
         return header, self.entries.part, self.groups.part
 
     def save(self, event: str) -> None:
@@ -63,31 +63,31 @@ class Stream:
         keeps_version = event not in _ENTRY_EVENTS
         self._keys.update(self._key, STREAM, self.parts, event, keeps_version=keeps_version)
 
-    def delete(self, numbers: Iterable[int]) -> list[int]:
+    def delete(self, entry_ids: Iterable[int]) -> list[int]:
         """Delete entries as XDEL does. Returns the ids of those that existed."""
-        deleted = self.entries.discard(numbers)
-        self.gone_count += len(deleted)
+        deleted = self.entries.discard(entry_ids)
+        self.removed_count += len(deleted)
         self.last_deleted_id = max([self.last_deleted_id, *deleted])
         return deleted
 
     @property
     def added_count(self) -> int:
         """How many entries there ever were."""
-        return self.gone_count + len(self.entries)
+        return self.removed_count + len(self.entries)
 
     @added_count.setter
     def added_count(self, count: int) -> None:
-        self.gone_count = count - len(self.entries)
+        self.removed_count = count - len(self.entries)
 
     @property
     def node_count(self) -> int:
         """In how many nodes Redis would keep the entries."""
-        first = self.gone_count // NODE_ENTRIES
+        first = self.removed_count // NODE_ENTRIES
         return -(-self.added_count // NODE_ENTRIES) - first if len(self.entries) else 0
 
-    def first(self) -> Entry | None:
+    def first(self) -> StreamEntry | None:
         return next(self.entries.between(0, ID_MAX), None)
 
-    def last(self) -> Entry | None:
+    def last(self) -> StreamEntry | None:
         """The last entry that is there."""
         return next(self.entries.between(0, ID_MAX, latest_first=True), None)

@@ -6,24 +6,24 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final
 
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.stream.consumer_groups import (
-    EntryCounts,
-    Group,
-    Pending,
+    ConsumerGroup,
+    EntriesReadEstimator,
+    PendingEntry,
     all_groups,
     find_group,
 )
-from kvstore.data.stream.group_commands import no_group
+from kvstore.data.stream.group_commands import no_group_error
 from kvstore.data.stream.ids import ID_MAX, format_id
-from kvstore.data.stream.stream_commands import as_reply
+from kvstore.data.stream.stream_commands import entries_reply
 from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, parse_subcommand, wrong_subcommand
 from kvstore.protocol.replies import Argv, Reply, SimpleString
 
-commands: Final = Commands("stream")
+commands: Final = CommandGroup("stream")
 
 _ARITIES: Final = {b"STREAM": -3, b"GROUPS": 3, b"CONSUMERS": 4, b"HELP": 2}
 _HELP: Final = (
@@ -59,24 +59,24 @@ def xinfo(keys: Keyspace, argv: Argv, subcommand: bytes) -> Reply:
     if not stream.exists:
         raise BadRequestError("no such key")
     if subcommand == b"STREAM":
-        return _stream(stream, argv)
+        return _stream_info(stream, argv)
     if subcommand == b"GROUPS":
-        counts = EntryCounts(stream)
-        return [_group(group, counts) for group in all_groups(stream)]
+        counts = EntriesReadEstimator(stream)
+        return [_group_info(group, counts) for group in all_groups(stream)]
     group = find_group(stream, argv[3])
     if group is None:
-        raise no_group(argv)
+        raise no_group_error(argv)
     return [
         {
             b"name": consumer.name,
-            b"pending": group.owned_count(consumer.number),
+            b"pending": group.pending_count_of(consumer.number),
             b"idle": max(stream.now_ms - consumer.seen_ms, 0),
         }
         for consumer in group.consumers()
     ]
 
 
-def _group(group: Group, counts: EntryCounts) -> dict[bytes, Reply]:
+def _group_info(group: ConsumerGroup, counts: EntriesReadEstimator) -> dict[bytes, Reply]:
     return {
         b"name": group.name,
         b"consumers": group.consumer_count,
@@ -87,7 +87,7 @@ def _group(group: Group, counts: EntryCounts) -> dict[bytes, Reply]:
     }
 
 
-def _stream(stream: Stream, argv: Argv) -> Reply:
+def _stream_info(stream: Stream, argv: Argv) -> Reply:
     count = _parse_full(argv)
     first = stream.first()
     nodes = stream.node_count
@@ -103,22 +103,22 @@ def _stream(stream: Stream, argv: Argv) -> Reply:
     groups = all_groups(stream)
     if count is None:
         first_entry, last_entry = (
-            as_reply([entry])[0] if entry else None for entry in (first, stream.last())
+            entries_reply([entry])[0] if entry else None for entry in (first, stream.last())
         )
         rest = {b"groups": len(groups), b"first-entry": first_entry, b"last-entry": last_entry}
         return {**about, **rest}
-    counts = EntryCounts(stream)
-    entries = as_reply(islice(stream.entries.between(0, ID_MAX), count or None))
+    counts = EntriesReadEstimator(stream)
+    entries = entries_reply(islice(stream.entries.between(0, ID_MAX), count or None))
     return {
         **about,
         b"entries": entries,
-        b"groups": [_full_group(group, counts, count or None) for group in groups],
+        b"groups": [_full_group_info(group, counts, count or None) for group in groups],
     }
 
 
 def _parse_full(argv: Argv) -> int | None:
     """How many entries of anything XINFO STREAM FULL shows, 0 for all; None without FULL."""
-    options = [word.upper() for word in argv[3:]]
+    options = [arg.upper() for arg in argv[3:]]
     if not options:
         return None
     if options[0] != b"FULL" or len(options) not in {1, 3} or options[1:2] not in ([], [b"COUNT"]):
@@ -127,7 +127,9 @@ def _parse_full(argv: Argv) -> int | None:
     return count if count >= 0 else _FULL_ENTRIES
 
 
-def _full_group(group: Group, counts: EntryCounts, count: int | None) -> Reply:
+def _full_group_info(
+    group: ConsumerGroup, counts: EntriesReadEstimator, count: int | None
+) -> Reply:
     return {
         b"name": group.name,
         b"last-delivered-id": format_id(group.last_id),
@@ -135,20 +137,25 @@ def _full_group(group: Group, counts: EntryCounts, count: int | None) -> Reply:
         b"lag": counts.lag(group),
         b"pel-count": group.pending_count,
         b"pending": [
-            [format_id(each.id), group.name_of(each.consumer), each.delivered_ms, each.deliveries]
+            [
+                format_id(each.id),
+                group.consumer_name(each.consumer),
+                each.delivered_ms,
+                each.deliveries,
+            ]
             for each in islice(group.pending(), count)
         ],
         b"consumers": [
             {
                 b"name": consumer.name,
                 b"seen-time": consumer.seen_ms,
-                b"pel-count": group.owned_count(consumer.number),
-                b"pending": _owned(islice(group.owned(consumer.number), count)),
+                b"pel-count": group.pending_count_of(consumer.number),
+                b"pending": _consumer_pel_info(islice(group.pending_of(consumer.number), count)),
             }
             for consumer in group.consumers()
         ],
     }
 
 
-def _owned(found: Iterable[Pending]) -> Reply:
+def _consumer_pel_info(found: Iterable[PendingEntry]) -> Reply:
     return [[format_id(each.id), each.delivered_ms, each.deliveries] for each in found]

@@ -26,86 +26,86 @@ _WIDE: Final = 10.0  # degrees
 _LETTERS: Final = "0123456789bcdefghjkmnpqrstuvwxyz"
 
 
-class Place(NamedTuple):
+class GeoPoint(NamedTuple):
     """A longitude and a latitude, in degrees."""
 
     longitude: float
     latitude: float
 
 
-class Area(NamedTuple):
+class SearchArea(NamedTuple):
     """The circle or box that a search covers."""
 
     half_width_m: float  # or the radius, twice
     half_height_m: float
     is_circle: bool
 
-    def distance_m(self, center: Place, place: Place) -> float | None:
+    def distance_m(self, center: GeoPoint, point: GeoPoint) -> float | None:
         """A point's distance from the centre; None if it is outside the area."""
-        north_m = _distance_north_m(center, place)
+        north_m = _distance_north_m(center, point)
         if north_m > self.half_height_m * 1.000001:  # much faster than what follows
             return None
         if self.is_circle:
-            distance_m = distance(center, place)
+            distance_m = distance(center, point)
             return distance_m if distance_m <= self.half_width_m else None
-        beside = Place(center.longitude, place.latitude)
-        if north_m > self.half_height_m or distance(place, beside) > self.half_width_m:
+        beside = GeoPoint(center.longitude, point.latitude)
+        if north_m > self.half_height_m or distance(point, beside) > self.half_width_m:
             return None
-        return distance(center, place)
+        return distance(center, point)
 
 
 # ---- Geohashes -----------------------------------------------------------------------------------
 
 
-def _index(degrees: float, limit: float, steps: int) -> int:
+def _interval_index(degrees: float, limit: float, steps: int) -> int:
     """The index of the interval that has this coordinate, after ``steps`` bisections."""
     return int((degrees + limit) / (2 * limit) * (1 << steps))
 
 
-def _joined(latitude: int, longitude: int) -> int:
+def _interleave(latitude: int, longitude: int) -> int:
     """Interleave the bits of both: read in base 4, binary digits are two positions apart."""
     return int(f"{latitude:b}", 4) + 2 * int(f"{longitude:b}", 4)
 
 
-def encode(place: Place) -> int:
+def encode(point: GeoPoint) -> int:
     """The geohash of a point."""
-    latitude = _index(place.latitude, LATITUDE_MAX, _STEPS)
-    return _joined(latitude, _index(place.longitude, LONGITUDE_MAX, _STEPS))
+    latitude = _interval_index(point.latitude, LATITUDE_MAX, _STEPS)
+    return _interleave(latitude, _interval_index(point.longitude, LONGITUDE_MAX, _STEPS))
 
 
-def decode(score: float) -> Place:
+def decode(score: float) -> GeoPoint:
     """The middle of the smallest cell. Any number will do: sorted sets may hold other scores."""
     bits = f"{int(score) % 2**64 if abs(score) < 2**64 else 0:064b}"
-    longitude = _middle(int(bits[::2], 2), LONGITUDE_MAX)
-    return Place(longitude, _middle(int(bits[1::2], 2), LATITUDE_MAX))
+    longitude = _interval_middle(int(bits[::2], 2), LONGITUDE_MAX)
+    return GeoPoint(longitude, _interval_middle(int(bits[1::2], 2), LATITUDE_MAX))
 
 
-def _edge(index: int, limit: float, steps: int) -> float:
+def _interval_start(index: int, limit: float, steps: int) -> float:
     return -limit + index / (1 << steps) * (2 * limit)
 
 
-def _middle(index: int, limit: float) -> float:
+def _interval_middle(index: int, limit: float) -> float:
     # Equivalent to two calls of _interval_start, but faster: a search decodes many points.
     size, width = 1 << _STEPS, 2 * limit
     edges = (index / size * width - limit) + ((index + 1) / size * width - limit)
     return min(edges / 2, limit)
 
 
-def as_text(place: Place) -> str:
+def to_base32(point: GeoPoint) -> str:
     """The standard 11-character geohash, with latitudes up to the poles. The last is always 0."""
-    latitude = _index(place.latitude, _POLE, _STEPS)
-    bits = _joined(latitude, _index(place.longitude, LONGITUDE_MAX, _STEPS))
+    latitude = _interval_index(point.latitude, _POLE, _STEPS)
+    bits = _interleave(latitude, _interval_index(point.longitude, LONGITUDE_MAX, _STEPS))
     return "".join(_LETTERS[bits >> shift & 31] for shift in range(47, 0, -5)) + "0"
 
 
 # ---- Distances -----------------------------------------------------------------------------------
 
 
-def _distance_north_m(one: Place, other: Place) -> float:
+def _distance_north_m(one: GeoPoint, other: GeoPoint) -> float:
     return _EARTH_RADIUS_M * abs(other.latitude * _RADIAN - one.latitude * _RADIAN)
 
 
-def distance(one: Place, other: Place) -> float:
+def distance(one: GeoPoint, other: GeoPoint) -> float:
     """The distance between two points in metres, by the haversine formula."""
     beside = sine((other.longitude * _RADIAN - one.longitude * _RADIAN) / 2)
     if not beside:
@@ -139,7 +139,7 @@ class _Axis(NamedTuple):
         return (self.number + step) % (1 << self.steps) if step else self.number
 
     def edge(self, index: int) -> float:
-        return _edge(index, self.limit, self.steps)
+        return _interval_start(index, self.limit, self.steps)
 
     @property
     def is_covered(self) -> bool:
@@ -154,7 +154,7 @@ class _Axis(NamedTuple):
         return not step or self.edge(self.number + 1) <= self.high
 
 
-def _cell_steps(center: Place, area: Area) -> int:
+def _cell_steps(center: GeoPoint, area: SearchArea) -> int:
     """After how many halvings a cell is about as large as the area."""
     half_width, half_height = area.half_width_m, area.half_height_m
     radius_m = half_width
@@ -170,7 +170,7 @@ def _cell_steps(center: Place, area: Area) -> int:
     return min(max(steps, 1), _STEPS)
 
 
-def _reach(center: Place, area: Area) -> tuple[float, float]:
+def _extent_degrees(center: GeoPoint, area: SearchArea) -> tuple[float, float]:
     """How many degrees an area extends to the north and to the east. The area must not be huge."""
     height = area.half_height_m / _EARTH_RADIUS_M / _RADIAN
     latitude = center.latitude + (height if center.latitude >= 0 else -height)
@@ -178,10 +178,12 @@ def _reach(center: Place, area: Area) -> tuple[float, float]:
 
 
 def _axis(degrees: float, limit: float, steps: int, reach: float) -> _Axis:
-    return _Axis(_index(degrees, limit, steps), limit, steps, degrees - reach, degrees + reach)
+    return _Axis(
+        _interval_index(degrees, limit, steps), limit, steps, degrees - reach, degrees + reach
+    )
 
 
-class Bounds(NamedTuple):
+class BoundingBox(NamedTuple):
     """The bounding box of an area, in degrees."""
 
     west: float
@@ -202,16 +204,16 @@ class Cell(NamedTuple):
         return self.steps == _STEPS
 
     @property
-    def scores(self) -> tuple[int, int]:
+    def score_range(self) -> tuple[int, int]:
         """Its first geohash, and the next one after its last."""
-        number, shift = _joined(self.row, self.column), 2 * (_STEPS - self.steps)
+        number, shift = _interleave(self.row, self.column), 2 * (_STEPS - self.steps)
         return number << shift, number + 1 << shift
 
-    def parts(self, bounds: Bounds) -> list[Cell]:
+    def subcells(self, bounds: BoundingBox) -> list[Cell]:
         """Its quarters that an area may reach into, in the order of their scores."""
         row, column, steps = 2 * self.row, 2 * self.column, self.steps + 1
-        south, middle, north = (_edge(row + i, LATITUDE_MAX, steps) for i in range(3))
-        west, center, east = (_edge(column + i, LONGITUDE_MAX, steps) for i in range(3))
+        south, middle, north = (_interval_start(row + i, LATITUDE_MAX, steps) for i in range(3))
+        west, center, east = (_interval_start(column + i, LONGITUDE_MAX, steps) for i in range(3))
         rows = (
             (south <= bounds.north and middle >= bounds.south),
             (middle <= bounds.north and north >= bounds.south),
@@ -228,22 +230,22 @@ class Cell(NamedTuple):
         ]
 
 
-def bounds_of(center: Place, area: Area) -> Bounds | None:
+def bounding_box(center: GeoPoint, area: SearchArea) -> BoundingBox | None:
     """An area's bounding box; None if the area is large, or crosses the edge of the map."""
     if max(area.half_width_m, area.half_height_m) > _LARGE_M:
         return None
-    north, east = _reach(center, area)
+    north, east = _extent_degrees(center, area)
     north, east = north * 1.01, east * 1.01  # on a sphere it is slightly more
     longitude, latitude = center
     if east > _WIDE or abs(longitude) + east > LONGITUDE_MAX:
         return None
-    return Bounds(longitude - east, latitude - north, longitude + east, latitude + north)
+    return BoundingBox(longitude - east, latitude - north, longitude + east, latitude + north)
 
 
-def cells(center: Place, area: Area) -> list[Cell]:
+def covering_cells(center: GeoPoint, area: SearchArea) -> list[Cell]:
     """The cells to scan for the points in an area."""
     steps = _cell_steps(center, area)
-    north, east = _reach(center, area) if steps > 1 else (inf, inf)
+    north, east = _extent_degrees(center, area) if steps > 1 else (inf, inf)
     rows = _axis(center.latitude, LATITUDE_MAX, steps, north)
     columns = _axis(center.longitude, LONGITUDE_MAX, steps, east)
     if steps > 1 and not (rows.is_covered and columns.is_covered):

@@ -11,27 +11,27 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.data.engine.block_layout import SCORES_ALONE_MAX
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.block_layout import UNBATCHED_SCORES_MAX
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.rng import ranks_to_read
-from kvstore.data.engine.scan_options import check_cursor, scan_names
-from kvstore.data.zset.sorted_set import Scored, find, save, with_scores
+from kvstore.data.engine.rng import random_ranks_for_read
+from kvstore.data.engine.scan_options import check_cursor, scan_collection
+from kvstore.data.zset.sorted_set import ScoredMember, open_sorted_set, save_sorted_set, with_scores
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     MultiPop,
     check_timeout,
+    parse_block_timeout_ms,
     parse_double,
     parse_doubles,
-    parse_draw,
     parse_multi_pop,
     parse_pop_count,
-    parse_wait_ms,
+    parse_random_count,
     syntax_error,
 )
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Pairs, Reply
 
-commands: Final = Commands("sorted-set", level=6)
+commands: Final = CommandGroup("sorted-set", level=6)
 
 # ---- Reading -----------------------------------------------------------------------------------
 
@@ -39,48 +39,48 @@ commands: Final = Commands("sorted-set", level=6)
 @commands.read("ZCARD key", "1.2.0 fast: RO")
 def zcard(keys: Keyspace, key: bytes) -> Reply:
     """Returns the number of members."""
-    return len(find(keys, key))
+    return len(open_sorted_set(keys, key))
 
 
 @commands.read("ZSCORE key member", "1.2.0 fast")
 def zscore(keys: Keyspace, key: bytes, member: bytes) -> Reply:
     """Returns the score of a member, or null."""
-    score = find(keys, key).score(member)
+    score = open_sorted_set(keys, key).score(member)
     return None if score is None else Double(score)
 
 
 @commands.read("ZMSCORE key member [member ...]", "6.2.0 fast")
 def zmscore(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Returns the scores of several members."""
-    scores = map(find(keys, key).score, names)
+    scores = map(open_sorted_set(keys, key).score, names)
     return [None if score is None else Double(score) for score in scores]
 
 
 @commands.read("ZRANK key member", "2.0.0 fast")
 def zrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
     """Returns how many members rank below this one, or null if it does not exist."""
-    return find(keys, key).rank(member)
+    return open_sorted_set(keys, key).rank(member)
 
 
 @commands.read("ZREVRANK key member", "2.0.0 fast")
 def zrevrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
     """Returns how many members rank above this one, or null if it does not exist."""
-    members = find(keys, key)
+    members = open_sorted_set(keys, key)
     rank = members.rank(member)
     return None if rank is None else len(members) - 1 - rank
 
 
 def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
     """How many members to draw, and whether with their scores; raises BadRequestError."""
-    return parse_draw(argv, b"WITHSCORES")
+    return parse_random_count(argv, b"WITHSCORES")
 
 
 @commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0", parse_zrandmember)
-def zrandmember(keys: Keyspace, key: bytes, asked: tuple[int | None, bool]) -> Reply:
+def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> Reply:
     """Returns one random member, or several. With a negative count, members can repeat."""
-    (count, has_scores), members = asked, find(keys, key)
-    ranks = ranks_to_read(keys, len(members), count)
-    drawn = members.pick(reversed(ranks))  # all of them come in this order in Redis
+    (count, has_scores), members = parsed, open_sorted_set(keys, key)
+    ranks = random_ranks_for_read(keys, len(members), count)
+    drawn = members.at_ranks(reversed(ranks))  # all of them come in this order in Redis
     if has_scores:
         return with_scores(drawn)
     names = [name for name, _ in drawn]
@@ -93,18 +93,18 @@ def zscan(keys: Keyspace, argv: Argv) -> Reply:
 
     Each member that is there from the first call of a scan to the last is in one of the replies.
     """
-    cursor, pairs = scan_names(find(keys, argv[1]), argv)
+    cursor, pairs = scan_collection(open_sorted_set(keys, argv[1]), argv)
     # Never doubles, even in RESP3.
-    return [cursor, [word for member, score in pairs for word in (member, Double(score).digits())]]
+    return [cursor, [arg for member, score in pairs for arg in (member, Double(score).digits())]]
 
 
 # ---- Adding ------------------------------------------------------------------------------------
 
 
-class Addition(NamedTuple):
+class ZaddArgs(NamedTuple):
     """The pairs and the options of ZADD, ZINCRBY or GEOADD."""
 
-    pairs: Sequence[Scored]
+    pairs: Sequence[ScoredMember]
     flags: frozenset[bytes] = frozenset()
 
     def new_score(self, old_score: float | None, score: float) -> float | None:
@@ -140,26 +140,26 @@ def _check_flags(flags: frozenset[bytes], pair_count: int) -> None:
         raise BadRequestError("INCR option supports a single increment-element pair")
 
 
-def parse_zadd(argv: Argv) -> Addition:
+def parse_zadd(argv: Argv) -> ZaddArgs:
     """Raises BadRequestError."""
     if len(argv) == 4 and argv[2].isdigit():  # as most often: one member, and no option
-        return Addition([(argv[3], parse_double(argv[2]))])
+        return ZaddArgs([(argv[3], parse_double(argv[2]))])
     at = 2
     flags: frozenset[bytes] = frozenset()
-    while at < len(argv) and (word := argv[at].upper()) in _FLAGS:
-        flags |= {word}
+    while at < len(argv) and (arg := argv[at].upper()) in _FLAGS:
+        flags |= {arg}
         at += 1
     scores, members = argv[at::2], argv[at + 1 :: 2]
     if len(scores) != len(members) or not scores:
         raise syntax_error()
     if flags:
         _check_flags(flags, len(scores))
-    return Addition([*zip(members, parse_doubles(scores), strict=True)], flags)
+    return ZaddArgs([*zip(members, parse_doubles(scores), strict=True)], flags)
 
 
-def parse_zincrby(argv: Argv) -> Addition:
+def parse_zincrby(argv: Argv) -> ZaddArgs:
     """Raises BadRequestError."""
-    return Addition([(argv[3], parse_double(argv[2]))], frozenset((b"INCR",)))
+    return ZaddArgs([(argv[3], parse_double(argv[2]))], frozenset((b"INCR",)))
 
 
 @commands.write(
@@ -168,18 +168,18 @@ def parse_zincrby(argv: Argv) -> Addition:
     parse_zadd,
 )
 @commands.write("ZINCRBY key increment member", "1.2.0 fast numbers", parse_zincrby)
-def zadd(keys: Keyspace, key: bytes, addition: Addition) -> Reply:
+def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
     """Sets the scores of members. Returns how many are new, or with INCR the new score.
 
     ZINCRBY: Adds to a member's score. Returns the result.
     """
     pairs, flags = addition
-    members, has_conditions = find(keys, key), bool(flags) and not flags <= {b"CH"}
+    members, has_conditions = open_sorted_set(keys, key), bool(flags) and not flags <= {b"CH"}
     added = changed = 0
     score: float | None = None
     if (
         not has_conditions
-        and len(pairs) > SCORES_ALONE_MAX
+        and len(pairs) > UNBATCHED_SCORES_MAX
         and len(scores := dict(pairs)) == len(pairs)
     ):
         added, moved = members.put_all(scores)
@@ -197,7 +197,7 @@ def zadd(keys: Keyspace, key: bytes, addition: Addition) -> Reply:
         changed += score != old_score
     does_sum = b"INCR" in flags
     if changed:
-        save(keys, key, members, "zincr" if does_sum else "zadd")
+        save_sorted_set(keys, key, members, "zincr" if does_sum else "zadd")
     if does_sum:
         return None if score is None else Double(score)
     return changed if b"CH" in flags else added
@@ -211,22 +211,22 @@ _ENDS: Final = (b"MIN", b"MAX")
 @commands.write("ZREM key member [member ...]", "1.2.0 fast frees: RW delete")
 def zrem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Removes members. Returns how many existed."""
-    members = find(keys, key)
+    members = open_sorted_set(keys, key)
     count = members.remove_all(names)
     if count:
-        save(keys, key, members, "zrem")
+        save_sorted_set(keys, key, members, "zrem")
     return count
 
 
 def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
     """Remove the members with the lowest or the highest scores: ``end`` is MIN or MAX."""
-    members = find(keys, key)
+    members = open_sorted_set(keys, key)
     count = min(count, len(members))
     if not count:
         return Pairs()
     start = len(members) - count if end == b"MAX" else 0
-    popped = members.take(start, start + count)
-    save(keys, key, members, f"zpop{end.decode().lower()}")
+    popped = members.pop_range(start, start + count)
+    save_sorted_set(keys, key, members, f"zpop{end.decode().lower()}")
     return with_scores(popped if end == b"MIN" else popped[::-1])
 
 
@@ -259,7 +259,7 @@ def parse_zmpop(argv: Argv) -> MultiPop:
 def parse_bzmpop(argv: Argv) -> MultiPop:
     """Raises BadRequestError."""
     pop = parse_multi_pop(argv[2:], _ENDS)
-    parse_wait_ms(argv[1])
+    parse_block_timeout_ms(argv[1])
     return pop
 
 

@@ -10,24 +10,31 @@ from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.zset.sorted_set import Scored, SortedSet, find, replace, save, with_scores
+from kvstore.data.zset.sorted_set import (
+    ScoredMember,
+    SortedSet,
+    open_sorted_set,
+    save_sorted_set,
+    store_sorted_set,
+    with_scores,
+)
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_int, read_double, syntax_error
 from kvstore.protocol.replies import Argv, Reply
 
-commands: Final = Commands("sorted-set", level=6)
+commands: Final = CommandGroup("sorted-set", level=6)
 
 # ---- The ends of a range -----------------------------------------------------------------------
 
 # The rank where a range begins or ends in a sorted set.
-Bound = Callable[[SortedSet], int]
+RangeBound = Callable[[SortedSet], int]
 # Parses a bound. The second argument is whether it is the range's end. Raises BadRequestError.
-BoundParser = Callable[[bytes, bool], Bound]
+BoundParser = Callable[[bytes, bool], RangeBound]
 
 
-def _rank_bound(text: bytes, is_end: bool) -> Bound:
+def _rank_bound(text: bytes, is_end: bool) -> RangeBound:
     index = parse_int(text)
 
     def rank(members: SortedSet) -> int:
@@ -37,13 +44,13 @@ def _rank_bound(text: bytes, is_end: bool) -> Bound:
     return rank
 
 
-def _reversed_rank_bound(text: bytes, is_end: bool) -> Bound:
+def _reversed_rank_bound(text: bytes, is_end: bool) -> RangeBound:
     """Like ``_rank_bound``, for ranks that count from the highest score."""
     rank = _rank_bound(text, not is_end)
     return lambda members: len(members) - rank(members)
 
 
-def _score_bound(text: bytes, is_end: bool) -> Bound:
+def _score_bound(text: bytes, is_end: bool) -> RangeBound:
     is_open = text.startswith(b"(")
     # Redis reads this as a C string, and takes an empty one for 0.
     digits = text[is_open:].partition(b"\0")[0]
@@ -53,7 +60,7 @@ def _score_bound(text: bytes, is_end: bool) -> Bound:
     return partial(SortedSet.count_below, score=score, or_equal=is_open != is_end)
 
 
-def _name_bound(text: bytes, is_end: bool) -> Bound:
+def _lex_bound(text: bytes, is_end: bool) -> RangeBound:
     if text == b"-":
         return lambda members: 0
     if text == b"+":
@@ -67,11 +74,11 @@ def _name_bound(text: bytes, is_end: bool) -> Bound:
 # ---- Reading -----------------------------------------------------------------------------------
 
 
-class Range(NamedTuple):
+class RangeQuery(NamedTuple):
     """The parsed range and options of ZRANGE and its variants."""
 
-    start: Bound
-    stop: Bound
+    start: RangeBound
+    stop: RangeBound
     is_reversed: bool  # the highest score comes first
     has_scores: bool
     offset: int = 0  # in the order of the reply
@@ -87,7 +94,7 @@ class Range(NamedTuple):
         return ranks[self.offset :] if self.limit < 0 else ranks[self.offset :][: self.limit]
 
 
-def _members_at(members: SortedSet, ranks: range) -> list[Scored]:
+def _members_at(members: SortedSet, ranks: range) -> list[ScoredMember]:
     """The members with these consecutive ranks."""
     if not ranks:
         return []
@@ -99,10 +106,10 @@ def _members_at(members: SortedSet, ranks: range) -> list[Scored]:
 _BOUNDS: Final[Mapping[bytes, BoundParser]] = {
     b"": _rank_bound,
     b"BYSCORE": _score_bound,
-    b"BYLEX": _name_bound,
+    b"BYLEX": _lex_bound,
 }
 # What the names of the older commands imply: the kind of range, and whether it is reversed.
-_OLDER: Final = {
+_LEGACY_RANGE_COMMANDS: Final = {
     b"ZREVRANGE": (b"", True),
     b"ZRANGEBYSCORE": (b"BYSCORE", False),
     b"ZREVRANGEBYSCORE": (b"BYSCORE", True),
@@ -111,10 +118,10 @@ _OLDER: Final = {
 }
 
 
-def parse_zrange(argv: Argv) -> Range:
+def parse_zrange(argv: Argv) -> RangeQuery:
     """The arguments of ZRANGE, its older relatives, and ZRANGESTORE. Raises BadRequestError."""
     name = argv[0].upper()
-    by, is_reversed = _OLDER.get(name, (None, None))
+    by, is_reversed = _LEGACY_RANGE_COMMANDS.get(name, (None, None))
     does_store = name == b"ZRANGESTORE"
     first, last, *options = argv[2 + does_store :]
     has_scores, offset, limit = False, 0, -1
@@ -127,8 +134,8 @@ def parse_zrange(argv: Argv) -> Range:
                 offset, limit = map(parse_int, numbers)
             case b"REV" if is_reversed is None:
                 is_reversed = True
-            case (b"BYSCORE" | b"BYLEX") as word if by is None:
-                by = word
+            case (b"BYSCORE" | b"BYLEX") as keyword if by is None:
+                by = keyword
             case _:
                 raise syntax_error()
     if not by:
@@ -143,7 +150,7 @@ def parse_zrange(argv: Argv) -> Range:
     if is_reversed:
         first, last = last, first
         bound = bound if by else _reversed_rank_bound
-    return Range(
+    return RangeQuery(
         bound(first, False), bound(last, True), bool(is_reversed), has_scores, offset, limit
     )
 
@@ -162,7 +169,7 @@ def parse_zrange(argv: Argv) -> Range:
 )
 @commands.read("ZRANGEBYLEX key min max [LIMIT offset count]", "2.8.9 brief", parse_zrange)
 @commands.read("ZREVRANGEBYLEX key max min [LIMIT offset count]", "2.8.9 brief", parse_zrange)
-def zrange(keys: Keyspace, key: bytes, asked: Range) -> Reply:
+def zrange(keys: Keyspace, key: bytes, query: RangeQuery) -> Reply:
     """Returns members by rank, by score or by name.
 
     ZREVRANGE: Returns members by rank, highest score first.
@@ -171,14 +178,14 @@ def zrange(keys: Keyspace, key: bytes, asked: Range) -> Reply:
     ZRANGEBYLEX: Returns the members between two names, if all have the same score.
     ZREVRANGEBYLEX: Like ZRANGEBYLEX, in reverse order.
     """
-    members = find(keys, key)
-    ranks = asked.ranks(members)
+    members = open_sorted_set(keys, key)
+    ranks = query.ranks(members)
 
     def read(start: int, stop: int) -> Reply:
         found = _members_at(members, ranks[start:stop])
-        return with_scores(found) if asked.has_scores else [member for member, _ in found]
+        return with_scores(found) if query.has_scores else [member for member, _ in found]
 
-    return keys.blocks.reply(read(*step) for step in keys.blocks.steps(len(ranks)))
+    return keys.blocks.build_reply(read(*step) for step in keys.blocks.chunk_ranges(len(ranks)))
 
 
 @commands.write(
@@ -186,55 +193,57 @@ def zrange(keys: Keyspace, key: bytes, asked: Range) -> Reply:
     "6.2.0: OW update, RO access",
     parse_zrange,
 )
-def zrangestore(keys: Keyspace, destination: bytes, source: bytes, asked: Range) -> Reply:
+def zrangestore(keys: Keyspace, destination: bytes, source: bytes, query: RangeQuery) -> Reply:
     """Stores the result of ZRANGE in a key. Returns its size."""
-    members, stored = find(keys, source), SortedSet(keys.blocks)
-    if ranks := asked.ranks(members):
+    members, stored = open_sorted_set(keys, source), SortedSet(keys.blocks)
+    if ranks := query.ranks(members):
         stored.fill_from(members, min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1)
-    return replace(keys, destination, "zrangestore", stored)
+    return store_sorted_set(keys, destination, "zrangestore", stored)
 
 
 # ---- Counting and removing ---------------------------------------------------------------------
 
-_BOUNDS_OF: Final[Mapping[bytes, BoundParser]] = {
+_BOUND_PARSERS: Final[Mapping[bytes, BoundParser]] = {
     b"ZCOUNT": _score_bound,
-    b"ZLEXCOUNT": _name_bound,
+    b"ZLEXCOUNT": _lex_bound,
     b"ZREMRANGEBYRANK": _rank_bound,
     b"ZREMRANGEBYSCORE": _score_bound,
-    b"ZREMRANGEBYLEX": _name_bound,
+    b"ZREMRANGEBYLEX": _lex_bound,
 }
 
 
-def parse_bounds(argv: Argv) -> tuple[Bound, Bound]:
+def parse_bounds(argv: Argv) -> tuple[RangeBound, RangeBound]:
     """The bounds of ZCOUNT, ZLEXCOUNT or ZREMRANGEBY*. Raises BadRequestError."""
-    bound = _BOUNDS_OF[argv[0].upper()]
+    bound = _BOUND_PARSERS[argv[0].upper()]
     return bound(argv[2], False), bound(argv[3], True)
 
 
 @commands.read("ZCOUNT key min max", "2.0.0 fast", parse_bounds)
 @commands.read("ZLEXCOUNT key min max", "2.8.9 fast", parse_bounds)
-def zcount(keys: Keyspace, key: bytes, bounds: tuple[Bound, Bound]) -> Reply:
+def zcount(keys: Keyspace, key: bytes, bounds: tuple[RangeBound, RangeBound]) -> Reply:
     """Returns how many members have a score from min to max.
 
     ZLEXCOUNT: Returns how many members are between two names, if all have the same score.
     """
-    (start, stop), members = bounds, find(keys, key)
+    (start, stop), members = bounds, open_sorted_set(keys, key)
     return max(stop(members) - start(members), 0)
 
 
 @commands.write("ZREMRANGEBYRANK key start stop", "2.0.0 frees: RW delete", parse_bounds)
 @commands.write("ZREMRANGEBYSCORE key min max", "1.2.0 frees: RW delete", parse_bounds)
 @commands.write("ZREMRANGEBYLEX key min max", "2.8.9 frees: RW delete", parse_bounds)
-def zremrange(keys: Keyspace, key: bytes, argv: Argv, bounds: tuple[Bound, Bound]) -> Reply:
+def zremrange(
+    keys: Keyspace, key: bytes, argv: Argv, bounds: tuple[RangeBound, RangeBound]
+) -> Reply:
     """Removes members by rank. Returns how many.
 
     ZREMRANGEBYSCORE: Removes members by score. Returns how many.
     ZREMRANGEBYLEX: Removes members by name. Returns how many.
     """
-    members = find(keys, key)
+    members = open_sorted_set(keys, key)
     start, stop = (bound(members) for bound in bounds)
     if start >= stop:
         return 0
     members.delete(start, stop)
-    save(keys, key, members, argv[0].decode().lower())
+    save_sorted_set(keys, key, members, argv[0].decode().lower())
     return stop - start

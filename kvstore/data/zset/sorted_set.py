@@ -20,7 +20,7 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import SORTED_SET
 from kvstore.protocol.replies import Double, Pairs
 
-Scored = tuple[bytes, float]  # a member and its score
+ScoredMember = tuple[bytes, float]  # a member and its score
 
 _SCORE_BYTES: Final = 8
 _DOUBLE: Final = struct.Struct(">d")
@@ -54,25 +54,27 @@ class SortedSet:
 
     def score(self, member: bytes) -> float | None:
         code = self._scores.get(member)
-        return None if code is None else _decode(code)
+        return None if code is None else _decode_score(code)
 
     def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
         """The scores of the members that exist."""
-        return {member: _decode(code) for member, code in self._scores.get_all(members).items()}
+        return {
+            member: _decode_score(code) for member, code in self._scores.get_all(members).items()
+        }
 
     def put(self, member: bytes, score: float) -> float | None:
         """Set a member's score; returns the old one, or None if the member is new."""
-        code = _encode(score)
+        code = _encode_score(score)
         old_code = self._scores.exchange(member, code)
         if code != old_code:
             if old_code is not None:
                 self._order.remove(old_code + member)
             self._order.put(code + member)
-        return None if old_code is None else _decode(old_code)
+        return None if old_code is None else _decode_score(old_code)
 
     def put_all(self, scores: Mapping[bytes, float]) -> tuple[int, int]:
         """Set all scores; returns how many members are new, and how many changed their score."""
-        codes = dict(zip(scores, _encode_all([*scores.values()]), strict=True))
+        codes = dict(zip(scores, _encode_scores([*scores.values()]), strict=True))
         old = self._scores.exchange_all(codes)
         moved = {member: code for member, code in old.items() if code != codes[member]}
         if moved:
@@ -94,19 +96,19 @@ class SortedSet:
         """Remove the members; returns how many existed."""
         if len(members) == 1:
             return int(self.remove(members[0]))
-        codes = self._scores.take_all(members)
+        codes = self._scores.pop_all(members)
         self._order.remove_all([code + member for member, code in codes.items()])
         return len(codes)
 
-    def pairs(self) -> list[Scored]:
+    def pairs(self) -> list[ScoredMember]:
         """All members, in no order."""
-        words = self._scores.words()
-        return [*zip(words[::2], map(_decode, words[1::2]), strict=True)]
+        flat = self._scores.flat_items()
+        return [*zip(flat[::2], map(_decode_score, flat[1::2]), strict=True)]
 
-    def fill(self, pairs: Iterable[Scored]) -> None:
+    def fill(self, pairs: Iterable[ScoredMember]) -> None:
         """Replace the contents with ``pairs``, each member once. Faster than ``put`` for each."""
         scores = dict(pairs)
-        codes = _encode_all([*scores.values()])
+        codes = _encode_scores([*scores.values()])
         self._scores.fill(zip(scores, codes, strict=True))
         self._order.fill(zip(map(add, codes, scores), repeat(b""), strict=False))
 
@@ -124,23 +126,23 @@ class SortedSet:
         code = self._scores.get(member)
         return None if code is None else self._order.rank(code + member)
 
-    def slice(self, start: int, stop: int) -> list[Scored]:
+    def slice(self, start: int, stop: int) -> list[ScoredMember]:
         """The members with ranks in [start, stop), with their scores."""
-        return _scored(self._order.names_between(start, stop))
+        return _decode_order_names(self._order.names_between(start, stop))
 
-    def pick(self, ranks: Iterable[int]) -> list[Scored]:
+    def at_ranks(self, ranks: Iterable[int]) -> list[ScoredMember]:
         """The members that have these ranks, in the order of ``ranks``."""
-        return _scored([name for name, _ in self._order.pick(ranks)])
+        return _decode_order_names([name for name, _ in self._order.at_ranks(ranks)])
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        self._take(start, stop)
+        self._remove_range(start, stop)
 
-    def take(self, start: int, stop: int) -> list[Scored]:
+    def pop_range(self, start: int, stop: int) -> list[ScoredMember]:
         """Remove and return the members with ranks in [start, stop)."""
-        return _scored(self._take(start, stop))
+        return _decode_order_names(self._remove_range(start, stop))
 
-    def _take(self, start: int, stop: int) -> list[bytes]:
+    def _remove_range(self, start: int, stop: int) -> list[bytes]:
         names = self._order.names_between(start, stop)
         if len(names) == 1:  # as ZPOPMIN does: this takes a third less time
             self._scores.remove(names[0][_SCORE_BYTES:])
@@ -152,7 +154,7 @@ class SortedSet:
 
     def count_below(self, score: float, *, or_equal: bool = False) -> int:
         """How many members have a lower score, or at most this one: the rank where others begin."""
-        code = int.from_bytes(_encode(score)) + or_equal
+        code = int.from_bytes(_encode_score(score)) + or_equal
         return self._order.rank(code.to_bytes(_SCORE_BYTES))
 
     def count_before(self, name: bytes, *, or_equal: bool = False) -> int:
@@ -164,56 +166,56 @@ class SortedSet:
             name += b"\0"  # the next one in the order of names
         if not len(self):
             return 0
-        (_, lowest), (_, highest) = self.pick((0, len(self) - 1))
+        (_, lowest), (_, highest) = self.at_ranks((0, len(self) - 1))
         if lowest == highest:
-            return self._order.rank(_encode(lowest) + name)
-        return bisect_left(range(len(self)), name, key=lambda rank: self.pick((rank,))[0][0])
+            return self._order.rank(_encode_score(lowest) + name)
+        return bisect_left(range(len(self)), name, key=lambda rank: self.at_ranks((rank,))[0][0])
 
     # ---- Scanning ----
 
-    def scan(self, position: int, count: int) -> tuple[list[Scored], int]:
+    def scan(self, position: int, count: int) -> tuple[list[ScoredMember], int]:
         """See ``BlockMap.scan``. As in Redis, a small sorted set comes in its order."""
-        if self._scores.is_whole:
+        if self._scores.is_inline:
             return self.slice(0, len(self)), 0
         pairs, position = self._scores.scan(position, count)
-        return [(member, _decode(code)) for member, code in pairs], position
+        return [(member, _decode_score(code)) for member, code in pairs], position
 
 
-def find(keys: Keyspace, key: bytes) -> SortedSet:
+def open_sorted_set(keys: Keyspace, key: bytes) -> SortedSet:
     """The sorted set that a key holds; an empty one if there is no such key. Raises WrongTypeError."""
-    return keys.open(key, SORTED_SET, _opened)
+    return keys.open(key, SORTED_SET, _from_parts)
 
 
-def _opened(keys: Keyspace, parts: Sequence[bytes]) -> SortedSet:
+def _from_parts(keys: Keyspace, parts: Sequence[bytes]) -> SortedSet:
     return SortedSet(keys.blocks, parts)
 
 
-def save(keys: Keyspace, key: bytes, members: SortedSet, event: str) -> None:
+def save_sorted_set(keys: Keyspace, key: bytes, members: SortedSet, event: str) -> None:
     """Store a sorted set that a command has changed."""
     keys.update(key, SORTED_SET, members.parts, event)
 
 
-def store(keys: Keyspace, key: bytes, event: str, pairs: Iterable[Scored]) -> int:
+def store_members(keys: Keyspace, key: bytes, event: str, pairs: Iterable[ScoredMember]) -> int:
     """Replace a key with these members, as ZUNIONSTORE does; returns their count."""
     members = SortedSet(keys.blocks)
     members.fill(pairs)
-    return replace(keys, key, event, members)
+    return store_sorted_set(keys, key, event, members)
 
 
-def replace(keys: Keyspace, key: bytes, event: str, members: SortedSet) -> int:
+def store_sorted_set(keys: Keyspace, key: bytes, event: str, members: SortedSet) -> int:
     """Replace a key with a newly built sorted set; returns its size."""
     keys.replace(key, SORTED_SET, members.parts, event)
     return len(members)
 
 
-def with_scores(members: Iterable[Scored]) -> Pairs:
+def with_scores(members: Iterable[ScoredMember]) -> Pairs:
     """The members and scores as a WITHSCORES reply."""
     return Pairs((member, Double(score)) for member, score in members)
 
 
-def _scored(names: Iterable[bytes]) -> list[Scored]:
+def _decode_order_names(names: Iterable[bytes]) -> list[ScoredMember]:
     """Split the names of the order map into members and scores."""
-    return [(name[_SCORE_BYTES:], _decode(name[:_SCORE_BYTES])) for name in names]
+    return [(name[_SCORE_BYTES:], _decode_score(name[:_SCORE_BYTES])) for name in names]
 
 
 # ---- Scores as bytes in the order of the numbers -------------------------------------------------
@@ -221,10 +223,10 @@ def _scored(names: Iterable[bytes]) -> list[Scored]:
 
 def order_key(member: bytes, score: float) -> bytes:
     """Bytes that compare as the members of a sorted set do: by score, then by name."""
-    return _encode(score) + member
+    return _encode_score(score) + member
 
 
-def _encode(score: float) -> bytes:
+def _encode_score(score: float) -> bytes:
     """Eight bytes that are in the order of the scores.
 
     Those of positive doubles are, except for the bit of the sign. Those of negative ones are in the
@@ -235,14 +237,14 @@ def _encode(score: float) -> bytes:
     return _DOUBLE.pack(-score) if score >= 0 else _DOUBLE.pack(score).translate(_INVERTED)
 
 
-def _encode_all(scores: Sequence[float]) -> list[bytes]:
+def _encode_scores(scores: Sequence[float]) -> list[bytes]:
     """``_encode_score`` for many, with a fast path if none is negative."""
     if not scores or not min(scores) >= 0:
-        return [*map(_encode, scores)]
+        return [*map(_encode_score, scores)]
     data = struct.pack(f">{len(scores)}d", *[-(score + 0.0) for score in scores])
     return [data[at : at + _SCORE_BYTES] for at in range(0, len(data), _SCORE_BYTES)]
 
 
-def _decode(code: bytes) -> float:
+def _decode_score(code: bytes) -> float:
     score: float = _DOUBLE.unpack(code if code >= _ZERO else code.translate(_INVERTED))[0]
     return -score if code >= _ZERO else score

@@ -10,7 +10,7 @@ from math import factorial, pi, sqrt
 from typing import Final
 
 _RIGHT_ANGLE: Final = pi / 2
-_HALF: Final = pi / 4  # up to which the series below are exact
+_SERIES_ANGLE_MAX: Final = pi / 4  # up to which the series below are exact
 _RIGHT_ANGLE_REST: Final = 6.123233995736766e-17  # what a double can't hold of it
 # Taylor's series. The result is most exact if the largest number is added last.
 _S3, _S5, _S7, _S9, _S11, _S13, _S15, _S17 = (
@@ -29,20 +29,20 @@ def cosine(angle: float) -> float:
     return _sine(angle, 1)
 
 
-def _sine(angle: float, turns: int) -> float:
+def _sine(angle: float, quadrants: int) -> float:
     """The sine of ``angle`` plus ``quadrants`` right angles. The angle is a few turns at most."""
-    if not -_HALF < angle < _HALF:
+    if not -_SERIES_ANGLE_MAX < angle < _SERIES_ANGLE_MAX:
         count = round(angle / _RIGHT_ANGLE)
         angle = angle - count * _RIGHT_ANGLE - count * _RIGHT_ANGLE_REST
-        turns += count
+        quadrants += count
     x = angle * angle
-    if turns % 2:
+    if quadrants % 2:
         total = ((((_C16 * x + _C14) * x + _C12) * x + _C10) * x + _C8) * x
         total = 1 + (((total + _C6) * x + _C4) * x + _C2) * x
     else:
         total = ((((_S17 * x + _S15) * x + _S13) * x + _S11) * x + _S9) * x
         total = angle + angle * ((((total + _S7) * x + _S5) * x + _S3) * x)
-    return -total if turns % 4 > 1 else total
+    return -total if quadrants % 4 > 1 else total
 
 
 def arcsine(number: float) -> float:

@@ -11,23 +11,29 @@ from itertools import islice
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from kvstore.data.basic_types.sets import count_common
+from kvstore.data.basic_types.sets import intersection_size
 from kvstore.data.engine.block_map import BlockMap
-from kvstore.data.engine.blocks import READ_ALONE
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.data.engine.blocks import SINGLE_READ_COST
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import SET, type_of
-from kvstore.data.zset.sorted_set import Scored, SortedSet, find, store, with_scores
+from kvstore.data.zset.sorted_set import (
+    ScoredMember,
+    SortedSet,
+    open_sorted_set,
+    store_members,
+    with_scores,
+)
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import parse_double, parse_int, parse_limit, syntax_error
 from kvstore.protocol.replies import Argv, Reply
 
-commands: Final = Commands("sorted-set", level=6)
+commands: Final = CommandGroup("sorted-set", level=6)
 
 # ---- Arguments ---------------------------------------------------------------------------------
 
 
-def _number(score: float) -> float:
+def _nan_to_zero(score: float) -> float:
     """0 for what is not a number: inf - inf, and inf * 0."""
     return 0.0 if math.isnan(score) else score
 
@@ -35,13 +41,13 @@ def _number(score: float) -> float:
 Aggregate = Callable[[float, float], float]
 # ``min`` and ``max`` take the first one if the second is not a number, as Redis does.
 _AGGREGATES: Final[Mapping[bytes, Aggregate]] = {
-    b"SUM": lambda one, other: _number(one + other),
+    b"SUM": lambda one, other: _nan_to_zero(one + other),
     b"MIN": min,
     b"MAX": max,
 }
 
 
-class Operation(NamedTuple):
+class CombineArgs(NamedTuple):
     """The arguments of a command that combines sorted sets."""
 
     name: str  # of the command, in small letters
@@ -52,21 +58,21 @@ class Operation(NamedTuple):
     limit: int | None = None  # ZINTERCARD counts no further
 
 
-def parse_operation(argv: Argv) -> Operation:
+def parse_combine_args(argv: Argv) -> CombineArgs:
     """Raises BadRequestError."""
     name = argv[0].decode().upper()
     does_store, does_count = name.endswith("STORE"), name == "ZINTERCARD"
     has_weights = not does_count and "DIFF" not in name
-    first, *words = argv[1 + does_store :]
+    first, *args = argv[1 + does_store :]
     key_count = parse_int(first)
     if key_count < 1:
         raise BadRequestError(f"at least 1 input key is needed for '{name.lower()}' command")
-    if key_count > len(words):
+    if key_count > len(args):
         raise syntax_error()
-    operation = Operation(name.lower(), words[:key_count], [1.0] * key_count)
-    rest = iter(words[key_count:])
-    for word in rest:
-        match word.upper():
+    operation = CombineArgs(name.lower(), args[:key_count], [1.0] * key_count)
+    rest = iter(args[key_count:])
+    for arg in rest:
+        match arg.upper():
             case b"WEIGHTS" if (
                 has_weights and len(texts := [*islice(rest, key_count)]) == key_count
             ):
@@ -86,7 +92,7 @@ def parse_operation(argv: Argv) -> Operation:
 # ---- Sorted sets and sets ----------------------------------------------------------------------
 
 
-class _PlainSet:
+class _UnitScoreSet:
     """A set, as a sorted set in which each score is 1."""
 
     def __init__(self, members: BlockMap) -> None:
@@ -98,23 +104,23 @@ class _PlainSet:
     def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
         return dict.fromkeys(self.members.get_all(members), 1.0)
 
-    def pairs(self) -> list[Scored]:
+    def pairs(self) -> list[ScoredMember]:
         return [(member, 1.0) for member in self.members.names()]
 
 
-_Members = SortedSet | _PlainSet
+_Members = SortedSet | _UnitScoreSet
 
 
-def _find(keys: Keyspace, key: bytes) -> _Members:
+def _open_source(keys: Keyspace, key: bytes) -> _Members:
     value = keys.get(key)
     if isinstance(value, str) and type_of(value) is SET:
-        return _PlainSet(BlockMap(keys.blocks, *keys.parts(key, SET)))
-    return find(keys, key)
+        return _UnitScoreSet(BlockMap(keys.blocks, *keys.parts(key, SET)))
+    return open_sorted_set(keys, key)
 
 
-def _scores(members: _Members, names: Collection[bytes]) -> Mapping[bytes, float]:
+def _scores_of(members: _Members, names: Collection[bytes]) -> Mapping[bytes, float]:
     """The scores of the names that exist, and maybe of other members."""
-    if len(members) < READ_ALONE * len(names):
+    if len(members) < SINGLE_READ_COST * len(names):
         return dict(members.pairs())
     return members.scores(names)
 
@@ -122,21 +128,21 @@ def _scores(members: _Members, names: Collection[bytes]) -> Mapping[bytes, float
 # ---- Union, intersection, difference -------------------------------------------------------------------
 
 
-def _union(sources: Sequence[_Members], operation: Operation) -> Iterable[Scored]:
+def _union(sources: Sequence[_Members], operation: CombineArgs) -> Iterable[ScoredMember]:
     found: dict[bytes, float] = {}
     for members, weight in _smallest_first(sources, operation):
         for member, score in members.pairs():
-            score = _number(weight * score)
+            score = _nan_to_zero(weight * score)
             old_score = found.get(member)
             found[member] = score if old_score is None else operation.aggregate(old_score, score)
     return found.items()
 
 
-def _inter(sources: Sequence[_Members], operation: Operation) -> Sequence[Scored]:
+def _intersect(sources: Sequence[_Members], operation: CombineArgs) -> Sequence[ScoredMember]:
     (smallest, weight), *others = _smallest_first(sources, operation)
-    pairs = [(member, _number(weight * score)) for member, score in smallest.pairs()]
+    pairs = [(member, _nan_to_zero(weight * score)) for member, score in smallest.pairs()]
     for members, weight in others:  # one after the other: all at once may not fit into the memory
-        others_scores = _scores(members, [member for member, _ in pairs])
+        others_scores = _scores_of(members, [member for member, _ in pairs])
         pairs = [
             (member, operation.aggregate(score, weight * others_scores[member]))
             for member, score in pairs
@@ -145,31 +151,31 @@ def _inter(sources: Sequence[_Members], operation: Operation) -> Sequence[Scored
     return pairs
 
 
-def _diff(sources: Sequence[_Members], operation: Operation) -> Iterable[Scored]:
+def _diff(sources: Sequence[_Members], operation: CombineArgs) -> Iterable[ScoredMember]:
     found = dict(sources[0].pairs())
     for members in sources[1:]:
         if len(members) < len(found):
             gone = [member for member, _ in members.pairs()]
         else:
-            gone = [*_scores(members, found)]
+            gone = [*_scores_of(members, found)]
         for member in gone:
             found.pop(member, None)
     return found.items()
 
 
 def _smallest_first(
-    sources: Sequence[_Members], operation: Operation
+    sources: Sequence[_Members], operation: CombineArgs
 ) -> list[tuple[_Members, float]]:
     """The sources with their weights, in Redis' order, which decides how sums are rounded."""
     return sorted(zip(sources, operation.weights, strict=True), key=lambda source: len(source[0]))
 
 
-_FUNCTIONS: Final = {"zunion": _union, "zinter": _inter, "zdiff": _diff}
+_FUNCTIONS: Final = {"zunion": _union, "zinter": _intersect, "zdiff": _diff}
 
 
-def _combined(keys: Keyspace, operation: Operation) -> Iterable[Scored]:
+def _combine(keys: Keyspace, operation: CombineArgs) -> Iterable[ScoredMember]:
     """The members of the result, in no order."""
-    found_by_key = {key: _find(keys, key) for key in operation.keys}
+    found_by_key = {key: _open_source(keys, key) for key in operation.keys}
     sources = [found_by_key[key] for key in operation.keys]
     return _FUNCTIONS[operation.name.removesuffix("store")](sources, operation)
 
@@ -178,22 +184,22 @@ def _combined(keys: Keyspace, operation: Operation) -> Iterable[Scored]:
     "ZUNION numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] "
     "[WITHSCORES]",
     "6.2.0",
-    parse_operation,
+    parse_combine_args,
 )
 @commands.read(
     "ZINTER numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE <SUM|MIN|MAX>] "
     "[WITHSCORES]",
     "6.2.0",
-    parse_operation,
+    parse_combine_args,
 )
-@commands.read("ZDIFF numkeys key [key ...] [WITHSCORES]", "6.2.0", parse_operation)
-def zcombine(keys: Keyspace, operation: Operation) -> Reply:
+@commands.read("ZDIFF numkeys key [key ...] [WITHSCORES]", "6.2.0", parse_combine_args)
+def zcombine(keys: Keyspace, operation: CombineArgs) -> Reply:
     """Returns the members that any of these sorted sets has.
 
     ZINTER: Returns the members that all of these sorted sets have.
     ZDIFF: Returns the members of the first sorted set that no other has.
     """
-    found = keys.blocks.in_order(_combined(keys, operation), itemgetter(1, 0))
+    found = keys.blocks.sort_items(_combine(keys, operation), itemgetter(1, 0))
     return with_scores(found) if operation.has_scores else [member for member, _ in found]
 
 
@@ -201,28 +207,30 @@ def zcombine(keys: Keyspace, operation: Operation) -> Reply:
     "ZUNIONSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
     "<SUM|MIN|MAX>]",
     "2.0.0: OW update, RO access",
-    parse_operation,
+    parse_combine_args,
 )
 @commands.write(
     "ZINTERSTORE destination numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE "
     "<SUM|MIN|MAX>]",
     "2.0.0: OW update, RO access",
-    parse_operation,
+    parse_combine_args,
 )
 @commands.write(
-    "ZDIFFSTORE destination numkeys key [key ...]", "6.2.0: OW update, RO access", parse_operation
+    "ZDIFFSTORE destination numkeys key [key ...]",
+    "6.2.0: OW update, RO access",
+    parse_combine_args,
 )
-def zcombinestore(keys: Keyspace, destination: bytes, operation: Operation) -> Reply:
+def zcombinestore(keys: Keyspace, destination: bytes, operation: CombineArgs) -> Reply:
     """Stores the result of ZUNION in a key. Returns its size.
 
     ZINTERSTORE: Stores the result of ZINTER in a key. Returns its size.
     ZDIFFSTORE: Stores the result of ZDIFF in a key. Returns its size.
     """
-    return store(keys, destination, operation.name, _combined(keys, operation))
+    return store_members(keys, destination, operation.name, _combine(keys, operation))
 
 
-@commands.read("ZINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_operation)
-def zintercard(keys: Keyspace, operation: Operation) -> Reply:
+@commands.read("ZINTERCARD numkeys key [key ...] [LIMIT limit]", "7.0.0", parse_combine_args)
+def zintercard(keys: Keyspace, operation: CombineArgs) -> Reply:
     """Returns how many members all of these sorted sets have in common."""
-    sets = [_find(keys, key).members for key in dict.fromkeys(operation.keys)]
-    return count_common(sets, operation.limit)
+    sets = [_open_source(keys, key).members for key in dict.fromkeys(operation.keys)]
+    return intersection_size(sets, operation.limit)

@@ -32,18 +32,18 @@ from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import ref
 
-from kvstore.commands.blocking import Places, claim_wait_ms, finds_nothing, places
+from kvstore.commands.blocking import WaitTargets, claim_wait_ms, wait_targets, would_block
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft
-from kvstore.feeds.blocking.pop_acks import Deliveries, Delivery
-from kvstore.feeds.blocking.wait_queues import Pipeline, Queues, turns
-from kvstore.feeds.tracking.tracker import Tracking
-from kvstore.feeds.tracking.tracking_table import Cache
+from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
+from kvstore.feeds.tracking.tracker import Tracker
+from kvstore.feeds.tracking.tracking_table import ClientCache
 from kvstore.protocol.replies import NULL_ARRAY, Argv
 from kvstore.state.entry_payload import IN_DATABASE, Write
-from kvstore.state.migration import StoppedError
-from kvstore.state.state_machine import StoreMachine, results_of
+from kvstore.state.migration import WritesPausedError
+from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.state.store import Result
 from raft.core.errors import (
     AskAgainError,
@@ -53,25 +53,25 @@ from raft.core.errors import (
     RaftError,
 )
 from raft.node import RaftNode
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
-TOGETHER_MAX: Final = 500  # clients checked per hold of the store lock
-REST_S: Final = 0.05  # the delay before retrying after a failure
-TURN_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
+CHECK_BATCH_MAX: Final = 500  # clients checked per hold of the store lock
+RETRY_S: Final = 0.05  # the delay before retrying after a failure
+POLL_TIMEOUT_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
 _HEAP_SLACK: Final = 1000
 # Errors after which a retry may succeed immediately.
-PASSING_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
+TRANSIENT_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
 
 
-class Pause(Protocol):
+class PauseState(Protocol):
     """The part of ``ClientPause`` that this module needs."""
 
     @property
-    def stops_writes(self) -> bool: ...
+    def pauses_writes(self) -> bool: ...
 
     @property
-    def stops_all(self) -> bool: ...
+    def pauses_all(self) -> bool: ...
 
 
 class BlockedClient:
@@ -84,7 +84,7 @@ class BlockedClient:
         check: Callable[[], KVError | None],
         on_read: Callable[[], None],
         on_done: Callable[[Result | None, int], None],
-        cache: Cache | None,
+        cache: ClientCache | None,
     ) -> None:
         """``check`` returns an error if the client may no longer run the command.
 
@@ -102,44 +102,44 @@ class BlockedClient:
         duration_ms = wait_ms(argv)
         self.deadline_s = time.monotonic() + duration_ms / 1000 if duration_ms else None
         self.is_reading = "read" in lookup(argv).flags
-        self.is_sure = False  # the node has everything written before the command arrived
-        self.places: Places = {}  # its entries in the wait queues
-        self.is_asking = False  # a pop or a read barrier
+        self.is_caught_up = False  # the node has everything written before the command arrived
+        self.wait_entries: WaitTargets = {}  # its entries in the wait queues
+        self.has_request_in_flight = False  # a pop or a read barrier
         self.delivery: Delivery | None = None  # of the element that it may get
-        self.is_leaving = False  # it finishes with ``last_result`` once nothing is in flight
+        self.is_cancelled = False  # it finishes with ``last_result`` once nothing is in flight
         self.last_result: Result | None = None
         self.has_ended = False
 
 
-class Serving:
+class InFlightPops:
     """Pops proposed for blocked clients that are not applied yet."""
 
-    def __init__(self, asked: Iterable[tuple[BlockedClient, Argv]]) -> None:
+    def __init__(self, pops: Iterable[tuple[BlockedClient, Argv]]) -> None:
         self._keys = {
             (client.database, key)
-            for client, request in asked
+            for client, request in pops
             for key in keys_of(lookup(request), request)
         }
-        self.then: list[
+        self.deferred_reads: list[
             Callable[[], None]
         ] = []  # callbacks that start the reads waiting for these pops
 
-    def concerns(self, reads: Iterable[tuple[int, Argv]]) -> bool:
+    def conflicts_with(self, reads: Iterable[tuple[int, Argv]]) -> bool:
         """Whether any of these (database, argv) reads could see the effect of the pops."""
         for database, argv in reads:
             try:
-                command = lookup(argv)
-                keys = keys_of(command, argv)
+                spec = lookup(argv)
+                keys = keys_of(spec, argv)
             except KVError:  # a transaction
                 return True
-            if "script" in command.flags:
+            if "script" in spec.flags:
                 return True  # it may use keys that it does not declare
             if not keys or any((database, key) in self._keys for key in keys):
                 return True  # a keyless command such as DBSIZE sees all keys
         return False
 
 
-_NOBODY: Final = Queues[BlockedClient]()
+_EMPTY_QUEUES: Final = WaitQueues[BlockedClient]()
 
 
 class BlockedClients:
@@ -150,12 +150,12 @@ class BlockedClients:
         node: RaftNode,
         machine: StoreMachine,
         *,
-        propose: Callable[[Sequence[Write], Callable[[Pending], None], int], None],
-        keep: Callable[[Callable[[], None]], bool],
-        deliveries: Deliveries,
-        may_follow: Callable[[], bool],
-        pause: Pause,
-        tracking: Tracking,
+        propose: Callable[[Sequence[Write], Callable[[PendingRequest], None], int], None],
+        defer_if_closed: Callable[[Callable[[], None]], bool],
+        pop_acks: PopAcks,
+        forward_to_leader: Callable[[], bool],
+        pause: PauseState,
+        tracking: Tracker,
     ) -> None:
         """``propose`` takes the writes, a completion callback, and the ACL index of their check.
 
@@ -165,116 +165,124 @@ class BlockedClients:
         self._node = node
         self._machine = machine
         self._propose = propose
-        self._keep = keep
-        self._deliveries = deliveries
-        self._may_follow = may_follow
+        self._defer_if_closed = defer_if_closed
+        self._pop_acks = pop_acks
+        self._forward_to_leader = forward_to_leader
         self._pause = pause
         self._tracking = tracking
-        self._news: deque[Callable[[], None]] = deque()  # for the next iteration, from any thread
+        self._inbox: deque[Callable[[], None]] = deque()  # for the next iteration, from any thread
         self.count = 0  # unfinished blocking commands
-        self._queues: defaultdict[int, Queues[BlockedClient]] = defaultdict(Queues)  # by database
-        self._queues[0] = Queues()
+        self._queues: defaultdict[int, WaitQueues[BlockedClient]] = defaultdict(
+            WaitQueues
+        )  # by database
+        self._queues[0] = WaitQueues()
         # The (database, key) pairs that have changed since the last check.
-        self._woken: dict[tuple[int, bytes], None] = {}
+        self._ready_keys: dict[tuple[int, bytes], None] = {}
         # When to recheck a stream, because a pending entry will then be idle long enough for a
         # CLAIM.
         self._claim_timers: dict[tuple[int, bytes], float] = {}
         self._next_claim_s = math.inf  # no timer is earlier
         # Clients whose keys have yet to be checked.
-        self._to_look: list[BlockedClient] = []
-        self._rests_until_s = 0.0
+        self._unchecked: list[BlockedClient] = []
+        self._retry_at_s = 0.0
         # The counter breaks ties, as clients are not comparable. Most clients finish early, so the
         # references are weak: the heap must not keep their results alive.
         self._deadlines: list[tuple[float, int, ref[BlockedClient]]] = []
         self._numbers = itertools.count()
         # In log order. Read without the lock, so reads cost nothing while no pop is in flight.
-        self._served: list[Serving] = []
-        self._done: list[Serving] = []  # those of ``_in_flight`` whose outcome is known
-        self._serving = threading.Lock()  # guards ``_in_flight`` and each item's deferred reads
-        machine.on_awaited = partial(node.call_soon, self.turn)
+        self._in_flight: list[InFlightPops] = []
+        self._done: list[InFlightPops] = []  # those of ``_in_flight`` whose outcome is known
+        self._in_flight_lock = (
+            threading.Lock()
+        )  # guards ``_in_flight`` and each item's deferred reads
+        machine.on_keys_ready = partial(node.call_soon, self.before_sleep)
 
     # ---- Any thread ----
 
-    def begin(self, client: BlockedClient) -> None:
+    def block(self, client: BlockedClient) -> None:
         """Start a blocking command. Continues in ``before_sleep`` on raft-loop."""
-        self._tell(partial(self._begin, client))
+        self._call_on_loop(partial(self._register, client))
 
-    def end(self, client: BlockedClient, result: Result | None = None) -> None:
+    def unblock(self, client: BlockedClient, result: Result | None = None) -> None:
         """End a client's wait with ``result``. If a pop is in flight, it gets that element instead."""
-        self._tell(partial(self._leave, client, result))
+        self._call_on_loop(partial(self._cancel, client, result))
 
-    def pipeline(self, database: int) -> Pipeline:
+    def pipeline_splitter(self, database: int) -> PipelineSplitter:
         """Return a splitter for one client's pipeline."""
-        return Pipeline(self._queues.get(database, _NOBODY))
+        return PipelineSplitter(self._queues.get(database, _EMPTY_QUEUES))
 
     @property
-    def is_serving(self) -> bool:
+    def has_pops_in_flight(self) -> bool:
         """Whether any pop for a blocked client is in flight. Usually none is."""
-        return bool(self._served)
+        return bool(self._in_flight)
 
-    def when_served(self, reads: Iterable[tuple[int, Argv]], begin: Callable[[], None]) -> None:
+    def call_after_pops(self, reads: Iterable[tuple[int, Argv]], begin: Callable[[], None]) -> None:
         """Call ``begin`` once the in-flight pops that these (database, argv) reads could see are applied.
 
         Without such pops it is called immediately, otherwise on ``raft-loop``.
         """
-        if self._served:
+        if self._in_flight:
             reads = [*reads]
             # Wait twice, as one client may leave an element for the next. More rounds could starve
             # the read.
-            self._let_follow(reads, partial(self._let_follow, reads, begin))
+            self._defer_behind_pops(reads, partial(self._defer_behind_pops, reads, begin))
         else:
             begin()
 
-    def _let_follow(self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]) -> None:
-        with self._serving:
-            for serving in reversed(self._served):
-                if serving.concerns(reads):
-                    serving.then.append(begin)
+    def _defer_behind_pops(
+        self, reads: Sequence[tuple[int, Argv]], begin: Callable[[], None]
+    ) -> None:
+        with self._in_flight_lock:
+            for in_flight in reversed(self._in_flight):
+                if in_flight.conflicts_with(reads):
+                    in_flight.deferred_reads.append(begin)
                     return
         begin()
 
-    def wait_until_served(self, reads: Iterable[tuple[int, Argv]]) -> None:
+    def wait_for_pops(self, reads: Iterable[tuple[int, Argv]]) -> None:
         """Block until these reads may start: see ``call_after_pops``."""
-        if self._served:
+        if self._in_flight:
             served: SimpleQueue[None] = SimpleQueue()
-            self.when_served(reads, partial(served.put, None))
+            self.call_after_pops(reads, partial(served.put, None))
             served.get()
 
-    def _tell(self, news: Callable[[], None]) -> None:
-        self._news.append(news)
-        self._node.loop.turn_again()
+    def _call_on_loop(self, callback: Callable[[], None]) -> None:
+        self._inbox.append(callback)
+        self._node.loop.schedule_iteration()
 
     # ---- Thread raft-loop ----
 
-    def turn(self) -> float | None:
+    def before_sleep(self) -> float | None:
         """Serve blocked clients, once per loop iteration. Returns the seconds until the next timer,
         if any.
         """
-        if not (self.count or self._news):
+        if not (self.count or self._inbox):
             return None
-        while self._news:
-            self._news.popleft()()
-        next_s = self._see_to_clients()
-        self._see_to_reads()
+        while self._inbox:
+            self._inbox.popleft()()
+        next_s = self._process_clients()
+        self._release_deferred_reads()
         return next_s
 
-    def _see_to_clients(self) -> float | None:
+    def _process_clients(self) -> float | None:
         now_s = time.monotonic()
-        self._leave_late(now_s)
+        self._expire_timeouts(now_s)
         if self._next_claim_s <= now_s:
             self._fire_claim_timers(now_s)
-        has_work = self._woken or self._to_look or not self._is_heard
-        if has_work and (now_s < self._rests_until_s or self._pause.stops_all or not self._look()):
-            return REST_S
-        if self._to_look or self._woken:
-            return REST_S if self._pause.stops_writes else 0.0
+        has_work = self._ready_keys or self._unchecked or not self._is_attached_to_store
+        if has_work and (
+            now_s < self._retry_at_s or self._pause.pauses_all or not self._check_ready_keys()
+        ):
+            return RETRY_S
+        if self._unchecked or self._ready_keys:
+            return RETRY_S if self._pause.pauses_writes else 0.0
         next_s = min(self._deadlines[0][0] if self._deadlines else math.inf, self._next_claim_s)
-        return None if next_s == math.inf else min(max(0.0, next_s - now_s), TURN_S_MAX)
+        return None if next_s == math.inf else min(max(0.0, next_s - now_s), POLL_TIMEOUT_S_MAX)
 
     def _fire_claim_timers(self, now_s: float) -> None:
         for stream in [each for each, due_s in self._claim_timers.items() if due_s <= now_s]:
             del self._claim_timers[stream]
-            self._woken[stream] = None
+            self._ready_keys[stream] = None
         self._next_claim_s = min(self._claim_timers.values(), default=math.inf)
 
     def _set_claim_timer(self, keys: Keyspace, key: bytes) -> None:
@@ -287,104 +295,109 @@ class BlockedClients:
         else:
             self._claim_timers.pop((keys.number, key), None)
 
-    def _begin(self, client: BlockedClient) -> None:
+    def _register(self, client: BlockedClient) -> None:
         self.count += 1
         if client.deadline_s is not None:
             heapq.heappush(self._deadlines, (client.deadline_s, next(self._numbers), ref(client)))
             if len(self._deadlines) > 2 * self.count + _HEAP_SLACK:
                 self._deadlines = [each for each in self._deadlines if each[2]() is not None]
                 heapq.heapify(self._deadlines)
-        self._to_look.append(client)
+        self._unchecked.append(client)
 
-    def _leave_late(self, now_s: float) -> None:
+    def _expire_timeouts(self, now_s: float) -> None:
         while self._deadlines and self._deadlines[0][0] <= now_s:
             client = heapq.heappop(self._deadlines)[2]()
-            if client is not None and not client.is_leaving:
-                self._leave(client, (NULL_ARRAY, 0))
+            if client is not None and not client.is_cancelled:
+                self._cancel(client, (NULL_ARRAY, 0))
 
-    def _leave(self, client: BlockedClient, result: Result | None) -> None:
-        client.is_leaving, client.last_result = True, result
-        is_known = client.places or result is None  # otherwise its keys must be checked first
-        if is_known and not client.is_asking:
-            self._end(client, result)
+    def _cancel(self, client: BlockedClient, result: Result | None) -> None:
+        client.is_cancelled, client.last_result = True, result
+        is_known = client.wait_entries or result is None  # otherwise its keys must be checked first
+        if is_known and not client.has_request_in_flight:
+            self._finish(client, result)
 
-    def _end(self, client: BlockedClient, result: Result | None, index: int = 0) -> None:
+    def _finish(self, client: BlockedClient, result: Result | None, index: int = 0) -> None:
         if client.has_ended:
             return
         client.has_ended = True
         self.count -= 1
-        self._queues[client.database].leave(client, client.places)
-        self._wake(client)  # an element meant for this client goes to the next
+        self._queues[client.database].remove(client, client.wait_entries)
+        self._mark_keys_ready(client)  # an element meant for this client goes to the next
         client.on_done(result, index)
 
-    def _wake(self, client: BlockedClient) -> None:
+    def _mark_keys_ready(self, client: BlockedClient) -> None:
         """Recheck the keys that the client waits, or waited, on."""
-        self._woken.update(((client.database, key), None) for key in client.places)
+        self._ready_keys.update(((client.database, key), None) for key in client.wait_entries)
 
     # ---- Finding clients to serve ----
 
     @property
-    def _is_heard(self) -> bool:
+    def _is_attached_to_store(self) -> bool:
         """Whether the store reports key changes to us. One installed from a snapshot does not yet."""
-        return self._machine.store.databases[0].changes.woken is self._woken
+        return self._machine.store.databases[0].dirty.woken is self._ready_keys
 
-    def _look(self) -> bool:
+    def _check_ready_keys(self) -> bool:
         """Find and serve the clients that can proceed. Returns False if the store is busy."""
         machine = self._machine
         if not machine.lock.acquire(timeout=STORE_WAIT_S):
             return False
         try:
             databases = machine.store.databases
-            if not self._is_heard:
+            if not self._is_attached_to_store:
                 for number, queues in self._queues.items():
-                    self._listen(databases[number])
-                    self._woken.update(((number, key), None) for key in queues.by_key)
-            clients = [each for each in self._to_look[:TOGETHER_MAX] if not each.has_ended]
-            del self._to_look[:TOGETHER_MAX]
-            woken = [*self._woken]
-            self._woken.clear()
-            with machine.store.looking(self._node.cluster_clock.now_ms()):
+                    self._attach_to_keyspace(databases[number])
+                    self._ready_keys.update(((number, key), None) for key in queues.by_key)
+            clients = [each for each in self._unchecked[:CHECK_BATCH_MAX] if not each.has_ended]
+            del self._unchecked[:CHECK_BATCH_MAX]
+            ready_keys = [*self._ready_keys]
+            self._ready_keys.clear()
+            with machine.store.viewed_at(self._node.cluster_clock.now_ms()):
                 found: list[tuple[BlockedClient, Argv | KVError | None]] = [
-                    *turns(self._queues, databases, woken).items()
+                    *clients_to_serve(self._queues, databases, ready_keys).items()
                 ]
-                found += [(each, self._wish(each, databases[each.database])) for each in clients]
-                newly_blocked = ((each.database, key) for each in clients for key in each.places)
-                for number, key in {*woken, *newly_blocked}:
+                found += [
+                    (each, self._check_or_enqueue(each, databases[each.database]))
+                    for each in clients
+                ]
+                newly_blocked = (
+                    (each.database, key) for each in clients for key in each.wait_entries
+                )
+                for number, key in {*ready_keys, *newly_blocked}:
                     self._set_claim_timer(databases[number], key)
             read = {
-                client: self._read(client, request)
+                client: self._execute_read(client, request)
                 for client, request in found
-                if client.is_reading and client.is_sure and isinstance(request, list)
+                if client.is_reading and client.is_caught_up and isinstance(request, list)
             }
         finally:
             machine.lock.release()
         self._serve(found, read)
         return True
 
-    def _listen(self, keys: Keyspace) -> None:
+    def _attach_to_keyspace(self, keys: Keyspace) -> None:
         """Have the keyspace report changes to the keys that clients wait on."""
-        keys.changes.awaited = self._queues[keys.number].by_key
-        keys.changes.woken = self._woken
+        keys.dirty.awaited = self._queues[keys.number].by_key
+        keys.dirty.woken = self._ready_keys
 
-    def _wish(self, client: BlockedClient, keys: Keyspace) -> Argv | KVError | None:
+    def _check_or_enqueue(self, client: BlockedClient, keys: Keyspace) -> Argv | KVError | None:
         """Return the client's command if it would succeed. Otherwise queue the client, if caught up."""
-        if not finds_nothing(keys, client.argv):
+        if not would_block(keys, client.argv):
             return client.argv
         # A primary has every write if it still leads, which ``_start_barrier`` confirms.
-        has_all = client.is_sure or (self._node.is_leader and self._node.has_caught_up)
-        if has_all and not (client.is_leaving or client.places):
-            client.places = places(keys, client.argv)
-            self._listen(keys)
-            self._queues[client.database].stand(client, client.places)
+        has_all = client.is_caught_up or (self._node.is_leader and self._node.has_caught_up)
+        if has_all and not (client.is_cancelled or client.wait_entries):
+            client.wait_entries = wait_targets(keys, client.argv)
+            self._attach_to_keyspace(keys)
+            self._queues[client.database].enqueue(client, client.wait_entries)
         return None
 
-    def _read(self, client: BlockedClient, request: Argv) -> Result:
+    def _execute_read(self, client: BlockedClient, request: Argv) -> Result:
         """Run a reader's command. The caller holds the store lock, so the data can't vanish first."""
         client.on_read()
         results: list[Result] = []
         now_ms = self._node.cluster_clock.now_ms()
         database = client.database
-        self._machine.store.read_run([request], now_ms, results, database=database, stale=True)
+        self._machine.store.read_commands([request], now_ms, results, database=database, stale=True)
         return results[0]
 
     def _serve(
@@ -392,177 +405,185 @@ class BlockedClients:
         found: Iterable[tuple[BlockedClient, Argv | KVError | None]],
         read: Mapping[BlockedClient, Result],
     ) -> None:
-        basis = self._machine.users_index
-        may_write = not self._pause.stops_writes
-        asked: list[tuple[BlockedClient, Argv]] = []
-        unsure: list[BlockedClient] = []
+        acl_index = self._machine.users_index
+        may_write = not self._pause.pauses_writes
+        pops: list[tuple[BlockedClient, Argv]] = []
+        not_caught_up: list[BlockedClient] = []
         for client, request in found:
-            if client.has_ended or client.is_asking:
+            if client.has_ended or client.has_request_in_flight:
                 continue
             if not (may_write or client.is_reading or request is None):
-                self._end_asking(client)
-                if client.places:
-                    self._wait_on(client)
+                self._clear_in_flight(client)
+                if client.wait_entries:
+                    self._keep_waiting(client)
                 else:  # it has an element, even if it times out before the pause ends
-                    self._look_again(client)
+                    self._schedule_recheck(client)
                 continue
             request = request if isinstance(request, KVError) else client.check() or request
             if isinstance(request, KVError):
-                self._end(client, (request, 0))
-            elif not client.is_sure and (request is None or client.is_reading):
-                unsure.append(client)
+                self._finish(client, (request, 0))
+            elif not client.is_caught_up and (request is None or client.is_reading):
+                not_caught_up.append(client)
             elif request is None:
-                if client.is_leaving:
-                    self._end(client, client.last_result)
+                if client.is_cancelled:
+                    self._finish(client, client.last_result)
             elif client.is_reading:
-                self._end(client, read[client])
+                self._finish(client, read[client])
             else:
-                client.is_asking = True
-                asked.append((client, request))
-        if unsure:
-            self._confirm(unsure)
+                client.has_request_in_flight = True
+                pops.append((client, request))
+        if not_caught_up:
+            self._start_barrier(not_caught_up)
         # A NOLOOP client needs entries that hold only its own writes.
-        for _, together in itertools.groupby(asked, lambda each: each[0].cache):
-            self._ask([*together], basis)
+        for _, together in itertools.groupby(pops, lambda each: each[0].cache):
+            self._start_pops([*together], acl_index)
 
     # ---- Requests in flight ----
 
-    def _confirm(self, clients: Sequence[BlockedClient]) -> None:
+    def _start_barrier(self, clients: Sequence[BlockedClient]) -> None:
         """Catch up with a read barrier, then recheck the clients. Continues in ``_on_barrier``."""
         for client in clients:
-            client.is_asking = True
+            client.has_request_in_flight = True
         # Even if secondaries refuse clients, READONLY readers may block there.
-        may_follow = self._may_follow() or all(client.is_reading for client in clients)
+        forward_to_leader = self._forward_to_leader() or all(
+            client.is_reading for client in clients
+        )
         try:
             self._node.read_later(
-                lambda end: self._tell(partial(self._confirmed, clients, end.error)),
-                may_follow=may_follow,
+                lambda end: self._call_on_loop(partial(self._on_barrier, clients, end.error)),
+                forward_to_leader=forward_to_leader,
             )
         except RaftError as error:
-            self._tell(partial(self._confirmed, clients, error))
+            self._call_on_loop(partial(self._on_barrier, clients, error))
 
-    def _confirmed(self, clients: Sequence[BlockedClient], error: RaftError | None) -> None:
+    def _on_barrier(self, clients: Sequence[BlockedClient], error: RaftError | None) -> None:
         for client in clients:
-            self._end_asking(client)
-            client.is_sure = True
+            self._clear_in_flight(client)
+            client.is_caught_up = True
             if error is not None:
-                self._end(client, (from_raft(error), 0))
+                self._finish(client, (from_raft(error), 0))
             else:
-                self._look_again(client)
+                self._schedule_recheck(client)
 
-    def _ask(self, asked: Sequence[tuple[BlockedClient, Argv]], basis: int) -> None:
-        serving = Serving(asked)
-        with self._serving:
-            self._served.append(serving)
-        writes = [self._write(*each) for each in asked]
-        propose = partial(self._begin_asking, [each for each, _ in asked], writes, serving, basis)
-        if not self._keep(propose):
+    def _start_pops(self, pops: Sequence[tuple[BlockedClient, Argv]], acl_index: int) -> None:
+        in_flight = InFlightPops(pops)
+        with self._in_flight_lock:
+            self._in_flight.append(in_flight)
+        writes = [self._pop_command(*each) for each in pops]
+        propose = partial(
+            self._propose_pops, [each for each, _ in pops], writes, in_flight, acl_index
+        )
+        if not self._defer_if_closed(propose):
             propose()
 
-    def _write(self, client: BlockedClient, request: Argv) -> Write:
+    def _pop_command(self, client: BlockedClient, request: Argv) -> Write:
         if client.cache is not None:  # hold invalidations until its own changes are known
             self._tracking.begin_reply(client.cache)
         if lookup(request).group != "stream":  # a consumer group tracks its own pending entries
-            client.delivery, request = self._deliveries.begin(client.database, request)
+            client.delivery, request = self._pop_acks.new_delivery(client.database, request)
         return IN_DATABASE[client.database], request
 
-    def _begin_asking(
+    def _propose_pops(
         self,
         clients: Sequence[BlockedClient],
         writes: Sequence[Write],
-        serving: Serving,
-        basis: int,
+        in_flight: InFlightPops,
+        acl_index: int,
     ) -> None:
         """Propose the pops. Any thread, as the gate may defer this. Continues in ``_on_pops_done``."""
-        asked_s = time.monotonic()
+        proposed_s = time.monotonic()
 
-        def tell(end: Pending) -> None:
-            self._tell(partial(self._asked, clients, asked_s, end))
-            self._tell(partial(self._done.append, serving))
+        def on_done(end: PendingRequest) -> None:
+            self._call_on_loop(partial(self._on_pops_done, clients, proposed_s, end))
+            self._call_on_loop(partial(self._done.append, in_flight))
 
         try:
-            self._propose(writes, tell, basis)
+            self._propose(writes, on_done, acl_index)
         except RaftError as error:
-            self._tell(partial(self._refused, clients, error))
-            self._tell(partial(self._done.append, serving))
+            self._call_on_loop(partial(self._on_pops_failed, clients, error))
+            self._call_on_loop(partial(self._done.append, in_flight))
 
-    def _see_to_reads(self) -> None:
+    def _release_deferred_reads(self) -> None:
         while self._done:
-            serving = self._done.pop()
-            with self._serving:
-                self._served.remove(serving)
-            for begin in serving.then:
+            in_flight = self._done.pop()
+            with self._in_flight_lock:
+                self._in_flight.remove(in_flight)
+            for begin in in_flight.deferred_reads:
                 begin()
 
-    def _asked(self, clients: Sequence[BlockedClient], asked_s: float, end: Pending) -> None:
+    def _on_pops_done(
+        self, clients: Sequence[BlockedClient], proposed_s: float, end: PendingRequest
+    ) -> None:
         """Handle the outcome of proposed pops."""
         if end.error is not None:
-            self._refused(clients, end.error)
-        elif self._deliveries.is_late(asked_s):
-            self._deliveries.catch_up(lambda: self._tell(partial(self._take, clients, end)))
+            self._on_pops_failed(clients, end.error)
+        elif self._pop_acks.may_be_requeued(proposed_s):
+            self._pop_acks.catch_up(
+                lambda: self._call_on_loop(partial(self._deliver_results, clients, end))
+            )
         else:
-            self._take(clients, end)
+            self._deliver_results(clients, end)
 
-    def _take(self, clients: Sequence[BlockedClient], end: Pending) -> None:
-        for client, result in zip(clients, results_of(end, len(clients)), strict=True):
-            self._end_asking(client)
+    def _deliver_results(self, clients: Sequence[BlockedClient], end: PendingRequest) -> None:
+        for client, result in zip(clients, write_results(end, len(clients)), strict=True):
+            self._clear_in_flight(client)
             is_error = isinstance(result[0], KVError)
             if is_error:
-                is_final = type(result[0]) is not StoppedError  # stopped writes resume soon
+                is_final = type(result[0]) is not WritesPausedError  # stopped writes resume soon
             else:
-                is_final = client.delivery is None or self._deliveries.has(client.delivery)
+                is_final = client.delivery is None or self._pop_acks.is_pending(client.delivery)
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:
                 if is_error:
                     self._forget_delivery(client)
                 elif client.delivery is not None:
                     client.delivery.reply = result[0]
                 if client.cache is not None:
-                    own = range(end.last - len(end.commands) + 1, end.last + 1)
-                    self._tracking.own_entries(client.cache, own)
-                self._end(client, result, end.last)
+                    own = range(end.last_index - len(end.commands) + 1, end.last_index + 1)
+                    self._tracking.skip_own_writes(client.cache, own)
+                self._finish(client, result, end.last_index)
                 continue
             self._forget_delivery(client)
-            self._wait_on(client)  # another client was faster
+            self._keep_waiting(client)  # another client was faster
 
-    def _refused(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
+    def _on_pops_failed(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
         """Retry or fail pops that failed or have an unknown outcome. Anything they took is requeued."""
-        leads_elsewhere = isinstance(error, NotLeaderError) and not self._may_follow()
+        leads_elsewhere = isinstance(error, NotLeaderError) and not self._forward_to_leader()
         if not isinstance(error, AskAgainError):
-            self._rests_until_s = time.monotonic() + REST_S
+            self._retry_at_s = time.monotonic() + RETRY_S
         for client in clients:
-            self._end_asking(client)
+            self._clear_in_flight(client)
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None
             self._forget_delivery(client)
             # Only a client that is already queued waits for a primary, until its timeout.
-            may_wait = client.places and client.last_result is None
-            is_final = not (may_wait or isinstance(error, PASSING_ERRORS))
+            may_wait = client.wait_entries and client.last_result is None
+            is_final = not (may_wait or isinstance(error, TRANSIENT_ERRORS))
             if leads_elsewhere or is_unknown or is_final:
-                self._end(client, (from_raft(error), 0))
-            elif client.is_leaving and client.last_result is None:
-                self._end(client, None)
+                self._finish(client, (from_raft(error), 0))
+            elif client.is_cancelled and client.last_result is None:
+                self._finish(client, None)
             else:
-                self._look_again(client)
+                self._schedule_recheck(client)
 
-    def _end_asking(self, client: BlockedClient) -> None:
-        client.is_asking = False
-        self._queues[client.database].end_turn(client)
+    def _clear_in_flight(self, client: BlockedClient) -> None:
+        client.has_request_in_flight = False
+        self._queues[client.database].release_reservation(client)
 
     def _forget_delivery(self, client: BlockedClient) -> None:
         if client.delivery is not None:
-            self._deliveries.disown(client.delivery)
+            self._pop_acks.disown(client.delivery)
             client.delivery = None
 
-    def _wait_on(self, client: BlockedClient) -> None:
+    def _keep_waiting(self, client: BlockedClient) -> None:
         """Requeue or finish a client that got nothing this time."""
-        if client.is_leaving:
-            self._end(client, client.last_result)
+        if client.is_cancelled:
+            self._finish(client, client.last_result)
         else:
-            self._look_again(client)
+            self._schedule_recheck(client)
 
-    def _look_again(self, client: BlockedClient) -> None:
+    def _schedule_recheck(self, client: BlockedClient) -> None:
         if client.cache is not None:  # it gets others' invalidations meanwhile
             self._tracking.end_reply(client.cache)
-        if client.places and not client.is_leaving:
-            self._wake(client)  # it is queued, and others may be ahead of it
+        if client.wait_entries and not client.is_cancelled:
+            self._mark_keys_ready(client)  # it is queued, and others may be ahead of it
         else:
-            self._to_look.append(client)
+            self._unchecked.append(client)

@@ -27,22 +27,22 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from kvstore.commands.requeue import opposite
+from kvstore.commands.requeue import undo_command
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.unacked_pops import Courier, courier_of, name_of
+from kvstore.state.unacked_pops import DeliveryOwner, delivery_name, delivery_owner
 from raft.core.errors import RaftError
 from raft.node import RaftNode
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-LOOK_S: Final = 0.05  # how often to check whether replies have arrived
-UNREAD_S: Final = 0.1  # the time for a client to read a reply, or to die first
-SETTLE_S: Final = 2.0  # how long a stopping node waits for the log, which may have no majority
+POLL_S: Final = 0.05  # how often to check whether replies have arrived
+ASSUME_READ_S: Final = 0.1  # the time for a client to read a reply, or to die first
+DRAIN_S: Final = 2.0  # how long a stopping node waits for the log, which may have no majority
 
 
 class Delivery:
@@ -57,7 +57,7 @@ class Delivery:
         self.is_settled = False  # acknowledged, or lost
 
 
-class Deliveries:
+class PopAcks:
     """Tracks deliveries to this node's clients. On the primary, also requeues those of dead nodes."""
 
     def __init__(
@@ -65,9 +65,9 @@ class Deliveries:
         node: RaftNode,
         machine: StoreMachine,
         *,
-        propose: Callable[[Sequence[Write], Callable[[Pending], None]], None],
-        keep: Callable[[Callable[[], None]], bool],
-        patience_s: float,
+        propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
+        defer_if_closed: Callable[[Callable[[], None]], bool],
+        owner_timeout_s: float,
     ) -> None:
         """``defer_if_closed`` is the ``WriteGate``'s.
 
@@ -76,27 +76,29 @@ class Deliveries:
         self._node = node
         self._machine = machine
         self._propose = propose
-        self._keep = keep
-        self._patience_s = patience_s
-        self._courier = Courier(node.identity.member_id, node.boot_id)
+        self._defer_if_closed = defer_if_closed
+        self._owner_timeout_s = owner_timeout_s
+        self._owner = DeliveryOwner(node.identity.member_id, node.boot_id)
         self._numbers = itertools.count()
         self._known: set[bytes] = set()  # the names of our deliveries that may be in the state
         # Queued by any thread for ``raft-loop``: sent, acknowledged and lost deliveries.
         self._sent: deque[tuple[Delivery, Callable[[], bool]]] = deque()
-        self._arrived: deque[Delivery] = deque()
+        self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
-        self._look_s = 0.0  # when to check again which sent replies have arrived
-        self._silent_since_s: dict[Courier, float] = {}  # owned by the thread that calls ``cron``
+        self._next_poll_s = 0.0  # when to check again which sent replies have arrived
+        self._silent_since_s: dict[
+            DeliveryOwner, float
+        ] = {}  # owned by the thread that calls ``cron``
 
     # ---- Any thread ----
 
-    def begin(self, database: int, request: Argv) -> tuple[Delivery, Argv]:
+    def new_delivery(self, database: int, request: Argv) -> tuple[Delivery, Argv]:
         """Return a new delivery, and the DELIVER command that wraps the pop."""
         name = self._new_name()
         return Delivery(name, database, request), [b"DELIVER", name, *request]
 
     def _new_name(self) -> bytes:
-        name = name_of(self._courier, next(self._numbers))
+        name = delivery_name(self._owner, next(self._numbers))
         self._known.add(name)
         return name
 
@@ -104,18 +106,18 @@ class Deliveries:
         """Drop a delivery that has no known reply. If it is in the state anyway, it is requeued."""
         self._known.discard(delivery.name)
 
-    def is_late(self, asked_s: float) -> bool:
+    def may_be_requeued(self, proposed_s: float) -> bool:
         """Whether a pop proposed at that time may have been requeued before its result arrived.
 
         This node may have been partitioned meanwhile, so that the primary presumed it dead.
         """
-        return time.monotonic() - asked_s > self._patience_s / 2
+        return time.monotonic() - proposed_s > self._owner_timeout_s / 2
 
     def catch_up(self, on_done: Callable[[], None]) -> None:
         """Call ``on_done`` once ``is_pending`` reflects all requeues so far, or that has failed."""
         # A no-op, as there is no such delivery. But it shows the primary that this node is alive,
         # and any earlier requeue precedes it in the log.
-        write = PLAIN, [b"DELIVERED", name_of(self._courier, next(self._numbers))]
+        write = NO_ENVELOPE, [b"DELIVERED", delivery_name(self._owner, next(self._numbers))]
 
         def propose() -> None:
             try:
@@ -123,125 +125,127 @@ class Deliveries:
             except RaftError:
                 on_done()
 
-        if not self._keep(propose):
+        if not self._defer_if_closed(propose):
             propose()
 
-    def has(self, delivery: Delivery) -> bool:
+    def is_pending(self, delivery: Delivery) -> bool:
         """Whether the delivery is still in the locally applied state."""
         return delivery.name in self._machine.store.deliveries
 
-    def sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
+    def on_sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
         """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""
         delivery.sent_s = time.monotonic()
         self._sent.append((delivery, has_arrived))
-        self._node.loop.turn_again()
+        self._node.loop.schedule_iteration()
 
-    def arrived(self, delivery: Delivery) -> None:
+    def ack(self, delivery: Delivery) -> None:
         """Acknowledge a delivery: the client has read the reply, or its host has had it for a while."""
         if not delivery.is_settled:
             delivery.is_settled = True
-            self._arrived.append(delivery)
-            self._node.loop.turn_again()
+            self._acked.append(delivery)
+            self._node.loop.schedule_iteration()
 
-    def lost(self, delivery: Delivery) -> None:
+    def requeue(self, delivery: Delivery) -> None:
         """Requeue an element whose reply the client will never read."""
         if delivery.is_settled:
             # The state may have dropped it by now. A new name makes the requeue safe to retry.
-            unread = Delivery(self._new_name(), delivery.database, delivery.request)
-            unread.reply = delivery.reply
-            self._lost.append(unread)
-            self._node.loop.turn_again()
+            redelivery = Delivery(self._new_name(), delivery.database, delivery.request)
+            redelivery.reply = delivery.reply
+            self._lost.append(redelivery)
+            self._node.loop.schedule_iteration()
         else:
             delivery.is_settled = True
             self.disown(delivery)
 
     # ---- Thread raft-loop ----
 
-    def turn(self) -> float | None:
+    def before_sleep(self) -> float | None:
         """Propose the queued acknowledgments and requeues. Returns the seconds until the next poll."""
-        if not (self._arrived or self._lost or self._sent):
+        if not (self._acked or self._lost or self._sent):
             return None
         now_s = time.monotonic()
-        if self._sent and now_s >= self._look_s:
-            self._look_s = now_s + LOOK_S
+        if self._sent and now_s >= self._next_poll_s:
+            self._next_poll_s = now_s + POLL_S
             # A migration holds all writes until deliveries finish, so skip the grace period.
-            unread_s = UNREAD_S if self._machine.store.handover is None else 0.0
-            for delivery, has_arrived in _take_all(self._sent):
-                if now_s >= delivery.sent_s + unread_s and has_arrived():
-                    self.arrived(delivery)
+            grace_s = ASSUME_READ_S if self._machine.store.handover is None else 0.0
+            for delivery, has_arrived in _drain_queue(self._sent):
+                if now_s >= delivery.sent_s + grace_s and has_arrived():
+                    self.ack(delivery)
                 elif not delivery.is_settled:
                     self._sent.append((delivery, has_arrived))
-        if arrived := _take_all(self._arrived):
-            write = PLAIN, [b"DELIVERED", *(delivery.name for delivery in arrived)]
-            self._put(write, arrived, self._arrived)
-        for delivery in _take_all(self._lost):
-            undo = opposite(delivery.request, delivery.reply)
+        if arrived := _drain_queue(self._acked):
+            write = NO_ENVELOPE, [b"DELIVERED", *(delivery.name for delivery in arrived)]
+            self._propose_or_retry(write, arrived, self._acked)
+        for delivery in _drain_queue(self._lost):
+            undo = undo_command(delivery.request, delivery.reply)
             write = IN_DATABASE[delivery.database], [b"UNREAD", delivery.name, *undo]
-            self._put(write, [delivery], self._lost)
-        return LOOK_S
+            self._propose_or_retry(write, [delivery], self._lost)
+        return POLL_S
 
-    def _put(self, write: Write, about: Sequence[Delivery], again: deque[Delivery]) -> None:
+    def _propose_or_retry(
+        self, write: Write, deliveries: Sequence[Delivery], retry_queue: deque[Delivery]
+    ) -> None:
         """Propose a write. On failure, put its deliveries in ``retry_queue`` for a later iteration."""
 
-        def end(pending: Pending) -> None:
+        def end(pending: PendingRequest) -> None:
             if pending.error is not None:
-                again.extend(about)
+                retry_queue.extend(deliveries)
             else:
-                self._known.difference_update(delivery.name for delivery in about)
+                self._known.difference_update(delivery.name for delivery in deliveries)
 
         def propose() -> None:
             try:
                 self._propose([write], end)
             except RaftError:
-                again.extend(about)
+                retry_queue.extend(deliveries)
 
-        if not self._keep(propose):
+        if not self._defer_if_closed(propose):
             propose()
 
     # ---- Called periodically, by one thread ----
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """Requeue the elements of orphaned deliveries."""
         # A copy, because the apply thread changes it.
         names = self._machine.store.deliveries.copy()
         # A node with no deliveries may have come back meanwhile.
-        for courier in self._silent_since_s.keys() - set(map(courier_of, names)):
-            del self._silent_since_s[courier]
-        lost = [name for name in names if self._is_lost(name)]
+        for owner in self._silent_since_s.keys() - set(map(delivery_owner, names)):
+            del self._silent_since_s[owner]
+        lost = [name for name in names if self._is_orphaned(name)]
         if lost:
             log.info("requeuing elements that clients may not have received: count=%d", len(lost))
             with suppress(RaftError):  # the next call finds them again
-                self._propose([(PLAIN, [b"REQUEUE", name]) for name in lost], lambda _: None)
+                self._propose([(NO_ENVELOPE, [b"REQUEUE", name]) for name in lost], lambda _: None)
 
-    def _is_lost(self, name: bytes) -> bool:
-        courier = courier_of(name)
-        if courier == self._courier:
+    def _is_orphaned(self, name: bytes) -> bool:
+        owner = delivery_owner(name)
+        if owner == self._owner:
             return name not in self._known
         if not self._node.is_leader:
-            self._silent_since_s.pop(courier, None)  # other nodes may hear from it meanwhile
+            self._silent_since_s.pop(owner, None)  # other nodes may hear from it meanwhile
             return False
-        runs = self._node.peers.runs(*courier)
+        runs = self._node.peers.is_process_running(*owner)
         if runs is None:
-            since_s = self._silent_since_s.setdefault(courier, time.monotonic())
-            return time.monotonic() - since_s > self._patience_s
-        self._silent_since_s.pop(courier, None)
+            since_s = self._silent_since_s.setdefault(owner, time.monotonic())
+            return time.monotonic() - since_s > self._owner_timeout_s
+        self._silent_since_s.pop(owner, None)
         return not runs
 
     # ---- The thread that stops the node ----
 
-    def settle(self) -> None:
+    def drain(self) -> None:
         """After all connections have closed, wait until every delivery is acknowledged or requeued."""
-        until_s = time.monotonic() + SETTLE_S
-        while self._has_any and time.monotonic() < until_s:
-            self.look()
-            time.sleep(LOOK_S / 5)
+        until_s = time.monotonic() + DRAIN_S
+        while self._has_unsettled and time.monotonic() < until_s:
+            self.cron()
+            time.sleep(POLL_S / 5)
 
     @property
-    def _has_any(self) -> bool:
+    def _has_unsettled(self) -> bool:
         """Whether this node has any delivery or requeue outstanding."""
         names = self._machine.store.deliveries.copy()
-        return bool(self._known) or self._courier in map(courier_of, names)
+        return bool(self._known) or self._owner in map(delivery_owner, names)
 
 
-def _take_all(those: deque[T]) -> list[T]:
-    return [those.popleft() for _ in range(len(those))]
+def _drain_queue(queue: deque[T]) -> list[T]:
+    return [queue.popleft() for _ in range(len(queue))]

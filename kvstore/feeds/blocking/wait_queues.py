@@ -9,7 +9,13 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Generic, TypeVar
 
-from kvstore.commands.blocking import Places, Queue, count, end_of, target_of
+from kvstore.commands.blocking import (
+    WaitCondition,
+    WaitTargets,
+    count_ready,
+    destination_of,
+    popped_end,
+)
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.databases import Databases
 from kvstore.data.engine.keyspace import Keyspace
@@ -22,35 +28,35 @@ K = TypeVar("K")
 _PUSHED_END: Final = {"LPUSH": b"LEFT", "RPUSH": b"RIGHT"}
 
 
-class Queues(Generic[W]):
+class WaitQueues(Generic[W]):
     """One database's wait queues, longest-waiting client first, with the command to run for each."""
 
     def __init__(self) -> None:
         # Invariant: no queue is empty, and each key has at least one.
-        self.by_key: dict[bytes, dict[Queue, dict[W, Argv]]] = {}
-        self._turns: dict[
+        self.by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]] = {}
+        self._reservations: dict[
             W, bytes
         ] = {}  # the key reserved for a client, until ``release_reservation``
-        self._turn_counts = Counter[bytes]()
+        self._reservation_counts = Counter[bytes]()
         self.targets = Counter[bytes]()  # the destination lists of blocked moves
         # The keys that clients wait on, with the list end that they pop from.
         self.ends = Counter[tuple[bytes, bytes]]()
 
-    def stand(self, client: W, places: Places) -> None:
+    def enqueue(self, client: W, wait_entries: WaitTargets) -> None:
         """Append a client to the queues of its keys."""
-        for key, (queue, request) in places.items():
+        for key, (queue, request) in wait_entries.items():
             self.by_key.setdefault(key, {}).setdefault(queue, {})[client] = request
-            self.ends[key, end_of(request)] += 1
-            if (target := target_of(request)) is not None:
+            self.ends[key, popped_end(request)] += 1
+            if (target := destination_of(request)) is not None:
                 self.targets[target] += 1
 
-    def leave(self, client: W, places: Places) -> None:
+    def remove(self, client: W, wait_entries: WaitTargets) -> None:
         """Remove a client from all its queues."""
-        self.end_turn(client)
-        for key, (queue, request) in places.items():
-            _take_one(self.ends, (key, end_of(request)))
-            if (target := target_of(request)) is not None:
-                _take_one(self.targets, target)
+        self.release_reservation(client)
+        for key, (queue, request) in wait_entries.items():
+            _decrement(self.ends, (key, popped_end(request)))
+            if (target := destination_of(request)) is not None:
+                _decrement(self.targets, target)
             queues = self.by_key[key]
             del queues[queue][client]
             if not queues[queue]:
@@ -58,18 +64,20 @@ class Queues(Generic[W]):
             if not queues:
                 del self.by_key[key]
 
-    def end_turn(self, client: W) -> None:
+    def release_reservation(self, client: W) -> None:
         """Release the element reserved for a client, because its pop has finished."""
-        if (key := self._turns.pop(client, None)) is not None:
-            _take_one(self._turn_counts, key)
+        if (key := self._reservations.pop(client, None)) is not None:
+            _decrement(self._reservation_counts, key)
 
-    def is_awaited(self, key: bytes) -> bool:
+    def has_unserved_waiter(self, key: bytes) -> bool:
         """Whether the key's next element would go to a blocked client. Any thread."""
         queues = self.by_key.get(key)
-        return queues is not None and sum(map(len, [*queues.values()])) > self._turn_counts[key]
+        return (
+            queues is not None and sum(map(len, [*queues.values()])) > self._reservation_counts[key]
+        )
 
-    def ready(
-        self, keys: Keyspace, key: bytes, coming: int = 0
+    def reserve_ready(
+        self, keys: Keyspace, key: bytes, incoming: int = 0
     ) -> Iterator[tuple[W, Argv | KVError]]:
         """Reserve a key's elements for waiting clients. Yields each with its command, or with an error.
 
@@ -77,52 +85,58 @@ class Queues(Generic[W]):
         """
         for queue, waiting in self.by_key.get(key, {}).items():
             try:
-                left = count(keys, key, queue, coming)
+                left = count_ready(keys, key, queue, incoming)
             except KVError as error:
                 yield from ((client, error) for client in waiting)
                 continue
             for client, request in waiting.items():
                 if left <= 0:
                     break
-                if client not in self._turns:
-                    self._turns[client] = key
-                    self._turn_counts[key] += 1
+                if client not in self._reservations:
+                    self._reservations[client] = key
+                    self._reservation_counts[key] += 1
                     yield client, request
                 # An element rotated into the same list is available to the next client.
-                left -= self._turns[client] == key != target_of(request)
+                left -= self._reservations[client] == key != destination_of(request)
 
 
-def _take_one(counts: Counter[K], key: K) -> None:
+def _decrement(counts: Counter[K], key: K) -> None:
     counts[key] -= 1
     if not counts[key]:
         del counts[key]
 
 
-class Pipeline:
+class PipelineSplitter:
     """Finds the points in a pipeline where blocked clients must be served."""
 
-    def __init__(self, queues: Queues[W]) -> None:
+    def __init__(self, queues: WaitQueues[W]) -> None:
         self._queues = queues
-        self._fed: dict[bytes, str] = {}  # awaited keys used so far, each with the command's name
+        self._fed_keys: dict[
+            bytes, str
+        ] = {}  # awaited keys used so far, each with the command's name
         self._may_feed_all = False  # after SWAPDB, or a script that declares no keys
 
-    def is_cut_before(self, argv: Argv) -> bool:
+    def must_split_before(self, argv: Argv) -> bool:
         """Whether this command could see an element that a blocked client should get first."""
         if not self._queues.by_key:
             return False
-        command = lookup(argv)
-        keys = keys_of(command, argv)
+        spec = lookup(argv)
+        keys = keys_of(spec, argv)
         if self._may_feed_all:
             return True
-        is_script = "script" in command.flags
+        is_script = "script" in spec.flags
         sees_all = is_script or not keys  # a script may use keys that it does not declare
-        if self._fed and (sees_all or any(self._may_differ(command.name, key) for key in keys)):
+        if self._fed_keys and (
+            sees_all or any(self._order_matters(spec.name, key) for key in keys)
+        ):
             return True
-        self._may_feed_all = not keys and (is_script or command.name == "SWAPDB")
-        self._fed.update(dict.fromkeys(filter(self._queues.is_awaited, keys), command.name))
+        self._may_feed_all = not keys and (is_script or spec.name == "SWAPDB")
+        self._fed_keys.update(
+            dict.fromkeys(filter(self._queues.has_unserved_waiter, keys), spec.name)
+        )
         return False
 
-    def _may_differ(self, name: str, key: bytes) -> bool:
+    def _order_matters(self, name: str, key: bytes) -> bool:
         """Whether running this command before serving the blocked clients changes any result.
 
         It does not for a queue that is filled at one end and emptied at the other, so such pushes
@@ -130,9 +144,9 @@ class Pipeline:
         """
         if key in self._queues.targets:
             return True
-        if key not in self._fed:
+        if key not in self._fed_keys:
             return False
-        if self._fed[key] != name:
+        if self._fed_keys[key] != name:
             return True  # the key may hold another type until it is emptied
         if name == "XADD":
             return False
@@ -140,10 +154,10 @@ class Pipeline:
         return end is None or self._queues.ends[key, end] > 0
 
 
-def turns(
-    queues: Mapping[int, Queues[W]],
+def clients_to_serve(
+    queues: Mapping[int, WaitQueues[W]],
     databases: Databases[Keyspace],
-    woken: Iterable[tuple[int, bytes]],
+    ready_keys: Iterable[tuple[int, bytes]],
 ) -> Mapping[W, Argv | KVError]:
     """Return the clients to serve from these ready keys, in Redis' order, with their commands.
 
@@ -151,16 +165,18 @@ def turns(
     clients of the keys that were already ready. If another node is faster, it finds nothing.
     """
     found: dict[W, Argv | KVError] = {}
-    coming: Counter[tuple[int, bytes]] = Counter()
-    ready = dict.fromkeys(woken)
+    incoming: Counter[tuple[int, bytes]] = Counter()
+    ready = dict.fromkeys(ready_keys)
     while ready:
-        place = number, key = next(iter(ready))
-        del ready[place]
-        for client, request in queues[number].ready(databases[number], key, coming[place]):
+        database_key = number, key = next(iter(ready))
+        del ready[database_key]
+        for client, request in queues[number].reserve_ready(
+            databases[number], key, incoming[database_key]
+        ):
             found[client] = request
             if isinstance(request, KVError):
                 continue
-            if (target := target_of(request)) not in (None, key):
-                coming[number, target] += 1
+            if (target := destination_of(request)) not in (None, key):
+                incoming[number, target] += 1
                 ready[number, target] = None
     return found

@@ -23,15 +23,15 @@ from operator import itemgetter
 from typing import Any, Final
 
 from kvstore.data.basic_types.hashes import (
-    find_fields,
+    open_hash,
+    parse_field_names,
     parse_hexpire,
     parse_hgetex,
     parse_hsetex,
-    parse_names,
 )
 from kvstore.data.dump import encode_dump
-from kvstore.data.engine.dirty_rows import Touched
-from kvstore.data.engine.expiring_fields import ExpiringFields, next_deadlines
+from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import EXPIRING_HASH, LONG_STRING, type_of
 from kvstore.data.rdb.serialization import for_redis_7
@@ -41,18 +41,18 @@ from kvstore.data.stream.group_commands import parse_xclaim, parse_xreadgroup
 from kvstore.data.stream.ids import format_id, parse_id
 from kvstore.data.stream.stream_commands import parse_xadd
 from kvstore.data.stream.stream_state import Stream
-from kvstore.data.value_export import read_content
+from kvstore.data.value_export import export_value
 from kvstore.data.zset.geo import parse_geoadd
-from kvstore.data.zset.sorted_set import find
+from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.errors import KVError
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Reply
-from kvstore.state.function_libraries import decode_libraries, dump
+from kvstore.state.function_libraries import decode_libraries, dump_libraries
 from kvstore.state.store import KeyValueStore
 from kvstore.version import FIELD_EXPIRY_LEVEL
 
 # Commands that Redis 7.0 executes exactly as this store does. ZUNIONSTORE is excluded, because sums
 # of three scores may round differently.
-_SAME: Final = frozenset(
+_VERBATIM_COMMANDS: Final = frozenset(
     (
         *(b"SETNX", b"GETSET", b"GETDEL", b"MSET", b"MSETNX", b"APPEND", b"SETRANGE"),
         *(b"INCR", b"DECR", b"INCRBY", b"DECRBY", b"SETBIT", b"BITOP", b"BITFIELD"),
@@ -70,13 +70,13 @@ _SAME: Final = frozenset(
 _EXPIRE_FIELDS: Final = b"for i = 1, #ARGV, 2 do redis.pcall('HPEXPIREAT', KEYS[1], ARGV[i + 1], 'FIELDS', 1, ARGV[i]) end"
 
 
-class Effects:
+class CommandRewriter:
     """Translates applied commands for Redis replicas. The caller holds the store lock."""
 
     def __init__(self, store: KeyValueStore) -> None:
         self._store = store
 
-    def commands(self, database: int, argv: Argv, reply: Reply, touched: Touched) -> list[Argv]:
+    def rewrite(self, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys) -> list[Argv]:
         """Return the replica's commands for one applied command, as an ``ApplyObserver`` sees it.
 
         The replica has ``database`` selected before and after them.
@@ -88,27 +88,29 @@ class Effects:
         if name == b"LEVEL":
             return []  # it changes only how values are stored
         if isinstance(reply, KVError):
-            return self._state(database, touched)
-        if (touched.expired or not reply) and self._is_all_gone(touched):
-            return self._state(database, touched)  # the command itself may have been a no-op
-        if name in _SAME:
+            return self._recreate_keys(database, touched)
+        if (touched.expired or not reply) and self._are_all_deleted(touched):
+            return self._recreate_keys(
+                database, touched
+            )  # the command itself may have been a no-op
+        if name in _VERBATIM_COMMANDS:
             found = [argv]
-        elif name in _OWN_WAYS:
-            found = _OWN_WAYS[name](self._store.databases[database], argv, reply)
+        elif name in _REWRITERS:
+            found = _REWRITERS[name](self._store.databases[database], argv, reply)
         else:
-            return self._state(database, touched)
+            return self._recreate_keys(database, touched)
         if touched.expired:
             return [*_deletions(database, touched.expired), *found]
         return found
 
-    def _is_all_gone(self, touched: Touched) -> bool:
+    def _are_all_deleted(self, touched: ModifiedKeys) -> bool:
         """Whether every modified key is gone, so that a DEL is enough."""
         databases = self._store.databases
         return not touched.emptied and not any(
             databases[number].is_alive(key) for number, key in touched.keys
         )
 
-    def _state(self, database: int, touched: Touched) -> list[Argv]:
+    def _recreate_keys(self, database: int, touched: ModifiedKeys) -> list[Argv]:
         """Return commands that set the modified keys to their current state."""
         found, gone = [], []
         for number, key in sorted(touched.keys):
@@ -116,18 +118,18 @@ class Effects:
             if not keys.is_alive(key):
                 gone.append((number, key))
             elif fields := touched.expired_fields.get((number, key)):
-                found += _within(database, number, [b"HDEL", key, *fields])
+                found += _in_database(database, number, [b"HDEL", key, *fields])
             else:
-                found += _within(database, number, _whole(keys, key))
+                found += _in_database(database, number, _recreate_key(keys, key))
                 for command in _field_expiry(keys, key):
-                    found += _within(database, number, command)
+                    found += _in_database(database, number, command)
         return [*_deletions(database, gone), *found]
 
 
 # ---- Keys ----------------------------------------------------------------------------------------
 
 
-def _within(selected: int, database: int, argv: Argv) -> list[Argv]:
+def _in_database(selected: int, database: int, argv: Argv) -> list[Argv]:
     """Wrap a command in SELECTs if ``database`` is not the selected one."""
     if database == selected:
         return [argv]
@@ -143,69 +145,69 @@ def _deletions(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
     return [
         command
         for number, pairs in groupby(sorted(gone), itemgetter(0))
-        for command in _within(selected, number, [b"DEL", *(key for _, key in pairs)])
+        for command in _in_database(selected, number, [b"DEL", *(key for _, key in pairs)])
     ]
 
 
-def _unix_ms(keys: Keyspace, key: bytes) -> int | None:
+def _expiry_unix_ms(keys: Keyspace, key: bytes) -> int | None:
     """Return a key's expiry in Unix time, or None."""
-    deadline_ms = keys.deadline_ms(key)
-    return None if deadline_ms is None else deadline_ms + keys.moment.clock_offset_ms
+    expiry_ms = keys.expiry_ms(key)
+    return None if expiry_ms is None else expiry_ms + keys.context.clock_offset_ms
 
 
-def _whole(keys: Keyspace, key: bytes) -> Argv:
+def _recreate_key(keys: Keyspace, key: bytes) -> Argv:
     """Return a SET or RESTORE with the key's whole value and expiry."""
-    value, unix_ms = keys.held(key), _unix_ms(keys, key)
+    value, unix_ms = keys.peek(key), _expiry_unix_ms(keys, key)
     if isinstance(value, bytes) or type_of(value) is LONG_STRING:
         expiry = [] if unix_ms is None else [b"PXAT", b"%d" % unix_ms]
-        return [b"SET", key, keys.whole(value), *expiry]
-    dump = encode_dump(for_redis_7(read_content(keys, value)))
+        return [b"SET", key, keys.string_bytes(value), *expiry]
+    dump = encode_dump(for_redis_7(export_value(keys, value)))
     return [b"RESTORE", key, b"%d" % (unix_ms or 0), dump, b"REPLACE", b"ABSTTL"]
 
 
-def _now(keys: Keyspace, key: bytes) -> Argv:
-    return _whole(keys, key) if keys.is_alive(key) else [b"DEL", key]
+def _recreate_or_delete(keys: Keyspace, key: bytes) -> Argv:
+    return _recreate_key(keys, key) if keys.is_alive(key) else [b"DEL", key]
 
 
-def _set(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_set(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     key = argv[1]
     if len(argv) == 3:
         return [argv]
-    return [_now(keys, key)]
+    return [_recreate_or_delete(keys, key)]
 
 
-def _range_store(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_zrangestore(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """With differing scores, BYLEX depends on Redis' encoding, so send the result instead."""
-    if b"BYLEX" not in (word.upper() for word in argv[5:]):
+    if b"BYLEX" not in (arg.upper() for arg in argv[5:]):
         return [argv]
-    return [_now(keys, argv[1])]
+    return [_recreate_or_delete(keys, argv[1])]
 
 
-def _remove_by_lex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_zremrangebylex(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Send the whole set if its scores differ. That is rare: Redis leaves the result unspecified."""
     if keys.is_alive(argv[1]):
-        members = find(keys, argv[1])
-        (_, first), (_, last) = members.pick((0, len(members) - 1))
+        members = open_sorted_set(keys, argv[1])
+        (_, first), (_, last) = members.at_ranks((0, len(members) - 1))
         if first == last:
             return [argv]
-    return [_now(keys, argv[1])]
+    return [_recreate_or_delete(keys, argv[1])]
 
 
-def _expire(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_expire(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Rewrite a command that changes only the expiry."""
     key = argv[1]
     if not keys.is_alive(key):
         return [[b"DEL", key]]
-    unix_ms = _unix_ms(keys, key)
+    unix_ms = _expiry_unix_ms(keys, key)
     return [[b"PERSIST", key] if unix_ms is None else [b"PEXPIREAT", key, b"%d" % unix_ms]]
 
 
-def _libraries(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_libraries(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Send all function libraries at once, as the log does. No other system key reaches this."""
     libraries = decode_libraries(argv[3])
     if not libraries:
         return [[b"FUNCTION", b"FLUSH"]]
-    return [[b"FUNCTION", b"RESTORE", dump(libraries), b"FLUSH"]]
+    return [[b"FUNCTION", b"RESTORE", dump_libraries(libraries), b"FLUSH"]]
 
 
 # ---- Elements ------------------------------------------------------------------------------------
@@ -221,11 +223,11 @@ def _names_of_fields(argv: Argv) -> Sequence[bytes]:
         case b"HGETEX":
             return parse_hgetex(argv).names
         case b"HGETDEL" | b"HPERSIST":
-            return parse_names(argv)
+            return parse_field_names(argv)
     return parse_hexpire(argv).names
 
 
-def _fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Return commands that set the named fields to their current state.
 
     A field that has expired but is not purged yet still exists on a replica.
@@ -233,7 +235,7 @@ def _fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     key = argv[1]
     if not keys.is_alive(key):
         return [[b"DEL", key]]
-    fields, pairs, gone = find_fields(keys, key), [], []
+    fields, pairs, gone = open_hash(keys, key), [], []
     for name in dict.fromkeys(_names_of_fields(argv)):
         value = fields.get(name)
         if value is None:
@@ -247,25 +249,25 @@ def _fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 
 def _field_expiry(keys: Keyspace, key: bytes, names: Sequence[bytes] | None = None) -> list[Argv]:
     """Return the command that sets the expiries of these fields, or of all fields, if any."""
-    value, moment = keys.held(key), keys.moment
-    if moment.level < FIELD_EXPIRY_LEVEL or not next_deadlines(value):
+    value, context = keys.peek(key), keys.context
+    if context.level < FIELD_EXPIRY_LEVEL or not next_field_expiries(value):
         return []
-    fields = ExpiringFields(keys.blocks, moment, *keys.parts(key, EXPIRING_HASH))
+    fields = ExpiringFields(keys.blocks, context, *keys.parts(key, EXPIRING_HASH))
     arguments = []
-    for name in fields.words()[::2] if names is None else names:
-        if (deadline := fields.deadline(name)) is not None:
-            arguments += [name, b"%d" % (moment.deadline_ms(deadline) + moment.clock_offset_ms)]
+    for name in fields.flat_items()[::2] if names is None else names:
+        if (expiry := fields.expiry_of(name)) is not None:
+            arguments += [name, b"%d" % (context.to_cluster_ms(expiry) + context.clock_offset_ms)]
     return [[b"EVAL", _EXPIRE_FIELDS, b"1", key, *arguments]] if arguments else []
 
 
-def _spop(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
+def _rewrite_spop(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     return [[b"SREM", argv[1], *([reply] if isinstance(reply, bytes) else reply)]]
 
 
-def _geoadd(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_geoadd(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Send the scores with ZADD, because Redis may compute a geohash differently."""
     names = [member for member, _ in parse_geoadd(argv).pairs]
-    scores = find(keys, argv[1]).scores(dict.fromkeys(names))
+    scores = open_sorted_set(keys, argv[1]).scores(dict.fromkeys(names))
     pairs = ((Double(score).digits(), member) for member, score in scores.items())
     return [[b"ZADD", argv[1], *chain.from_iterable(pairs)]]
 
@@ -273,55 +275,57 @@ def _geoadd(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
 # ---- Blocking commands ----
 
 
-def _pop_first(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
+def _rewrite_blocking_pop(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     """Rewrite BLPOP, BRPOP, BZPOPMIN and BZPOPMAX, whose reply starts with the key."""
     return [[argv[0][1:], reply[0]]]
 
 
-def _pop_of_many(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_blocking_mpop(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     return [[argv[0][1:], *argv[2:]]]
 
 
-def _move(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_blocking_move(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     return [[argv[0][1:], *argv[1:-1]]]
 
 
 # ---- Streams -------------------------------------------------------------------------------------
 
 
-def _length(keys: Keyspace, key: bytes) -> bytes:
+def _stream_length(keys: Keyspace, key: bytes) -> bytes:
     return b"%d" % len(Stream(keys, key).entries)
 
 
-def _xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
+def _rewrite_xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     """Send the entry's actual id, and express any trimming as the resulting length."""
     options, key = parse_xadd(argv), argv[1]
     entry = [reply, *argv[options.id_at + 1 :]]
     if trimmed := _trimmed_by_id(keys, key):
         return [[b"XADD", key, *entry], *trimmed]
-    trimming = [b"MAXLEN", b"=", _length(keys, key)] if options.trimming.is_given else []
+    trimming = [b"MAXLEN", b"=", _stream_length(keys, key)] if options.trimming.is_given else []
     return [[b"XADD", key, *trimming, *entry]]
 
 
-def _xtrim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_xtrim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     key = argv[1]
-    return _trimmed_by_id(keys, key) or [[b"XTRIM", key, b"MAXLEN", b"=", _length(keys, key)]]
+    return _trimmed_by_id(keys, key) or [
+        [b"XTRIM", key, b"MAXLEN", b"=", _stream_length(keys, key)]
+    ]
 
 
 def _trimmed_by_id(keys: Keyspace, key: bytes) -> list[Argv]:
     """The commands for a trim under DELREF or ACKED, which may have skipped entries."""
-    touched = keys.changes.touched
+    touched = keys.dirty.modified
     if touched is None or not touched.trimmed_ids:
         return []
     stream, numbers = Stream(keys, key), touched.trimmed_ids
     first = stream.first()
     inner = [format_id(number) for number in numbers if first and number > first[0]]
     found: list[Argv] = [[b"XDEL", key, *inner]] if inner else []
-    found.append([b"XTRIM", key, b"MAXLEN", b"=", _length(keys, key)])
+    found.append([b"XTRIM", key, b"MAXLEN", b"=", _stream_length(keys, key)])
     return [*found, *_acknowledgments(stream, key, numbers)]
 
 
-def _xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
+def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     """XDELEX and XACKDEL as XDEL and XACK."""
     key, is_xackdel = argv[1], argv[0].upper() == b"XACKDEL"
     policy, numbers = parse_xackdel(argv) if is_xackdel else parse_xdelex(argv)
@@ -340,39 +344,41 @@ def _acknowledgments(stream: Stream, key: bytes, numbers: Sequence[int]) -> list
     """An XACK for each group, with those of these ids that are not pending there."""
     found: list[Argv] = []
     for group in all_groups(stream):
-        pending = {each.id for each in group.find_all(numbers)}
+        pending = {each.id for each in group.find_all_pending(numbers)}
         if ids := [format_id(number) for number in numbers if number not in pending]:
             found.append([b"XACK", key, group.name, *ids])
     return found
 
 
-def _xnack(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+def _rewrite_xnack(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     """Released entries go to a consumer with an empty name, as in a dump."""
-    return _pending(keys, argv[1], argv[2], b"", parse_xnack(argv).numbers)
+    return _sync_pending_entries(keys, argv[1], argv[2], b"", parse_xnack(argv).entry_ids)
 
 
-def _xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
+def _rewrite_xreadgroup(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     options = parse_xreadgroup(argv)
     assert options.group is not None
     found: list[Argv] = []
     for key, entries in () if reply is NULL_ARRAY else reply:  # CLAIM may only have built its index
         # An entry that was deleted stays pending as it was.
-        ids = [entry_id for entry_id, words, *_ in entries if words is not NULL_ARRAY]
-        found += _pending(keys, key, options.group, options.consumer, map(parse_id, ids))
+        ids = [entry_id for entry_id, fields, *_ in entries if fields is not NULL_ARRAY]
+        found += _sync_pending_entries(
+            keys, key, options.group, options.consumer, map(parse_id, ids)
+        )
     return found
 
 
-def _xclaim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
-    return _pending(keys, argv[1], argv[2], argv[3], parse_xclaim(argv)[0])
+def _rewrite_xclaim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
+    return _sync_pending_entries(keys, argv[1], argv[2], argv[3], parse_xclaim(argv)[0])
 
 
-def _xautoclaim(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
+def _rewrite_xautoclaim(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     _, taken, gone = reply
     ids = [each if isinstance(each, bytes) else each[0] for each in taken]
-    return _pending(keys, argv[1], argv[2], argv[3], map(parse_id, [*ids, *gone]))
+    return _sync_pending_entries(keys, argv[1], argv[2], argv[3], map(parse_id, [*ids, *gone]))
 
 
-def _pending(
+def _sync_pending_entries(
     keys: Keyspace, key: bytes, name: bytes, consumer: bytes, numbers: Iterable[int]
 ) -> list[Argv]:
     """Return commands that set a consumer group, and these pending entries, to their current state."""
@@ -381,20 +387,20 @@ def _pending(
     assert group is not None
     pending, gone = [], []
     for number in dict.fromkeys(numbers):
-        if each := group.find(number):
+        if each := group.find_pending(number):
             pending.append(each)
         elif stream.entries.find(number) is None:  # deleted, and so no longer pending
             gone.append(format_id(number))
     found: list[Argv] = [
         [
-            *(b"XCLAIM", key, name, group.name_of(owner), b"0"),
+            *(b"XCLAIM", key, name, group.consumer_name(owner), b"0"),
             *(format_id(each.id) for each in some),
             *(b"TIME", b"%d" % delivered_ms, b"RETRYCOUNT", b"%d" % deliveries),
             *(b"FORCE", b"JUSTID"),
         ]
         for (owner, delivered_ms, deliveries), some in groupby(pending, lambda each: each[1:])
     ]
-    if not found and group.consumer(consumer):
+    if not found and group.find_consumer(consumer):
         found.append([b"XGROUP", b"CREATECONSUMER", key, name, consumer])
     if gone:
         found.append([b"XACK", key, name, *gone])
@@ -406,25 +412,27 @@ def _pending(
     ]
 
 
-_OWN_WAYS: Final[dict[bytes, Callable[[Keyspace, Argv, Any], list[Argv]]]] = {
-    b"SET": _set,
-    b"SYSTEM": _libraries,
-    **dict.fromkeys((b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT", b"GETEX"), _expire),
-    **dict.fromkeys((b"HSETNX", b"HINCRBY", b"HINCRBYFLOAT", b"HSETEX", b"HGETEX"), _fields),
-    **dict.fromkeys((b"HGETDEL", b"HPERSIST", b"HEXPIRE", b"HPEXPIRE"), _fields),
-    **dict.fromkeys((b"HEXPIREAT", b"HPEXPIREAT"), _fields),
-    b"SPOP": _spop,
-    b"ZRANGESTORE": _range_store,
-    b"ZREMRANGEBYLEX": _remove_by_lex,
-    b"GEOADD": _geoadd,
-    **dict.fromkeys((b"BLPOP", b"BRPOP", b"BZPOPMIN", b"BZPOPMAX"), _pop_first),
-    **dict.fromkeys((b"BLMPOP", b"BZMPOP"), _pop_of_many),
-    **dict.fromkeys((b"BLMOVE", b"BRPOPLPUSH"), _move),
-    b"XADD": _xadd,
-    b"XTRIM": _xtrim,
-    b"XREADGROUP": _xreadgroup,
-    b"XCLAIM": _xclaim,
-    b"XAUTOCLAIM": _xautoclaim,
-    b"XNACK": _xnack,
-    **dict.fromkeys((b"XDELEX", b"XACKDEL"), _xdelex),
+_REWRITERS: Final[dict[bytes, Callable[[Keyspace, Argv, Any], list[Argv]]]] = {
+    b"SET": _rewrite_set,
+    b"SYSTEM": _rewrite_libraries,
+    **dict.fromkeys((b"EXPIRE", b"PEXPIRE", b"EXPIREAT", b"PEXPIREAT", b"GETEX"), _rewrite_expire),
+    **dict.fromkeys(
+        (b"HSETNX", b"HINCRBY", b"HINCRBYFLOAT", b"HSETEX", b"HGETEX"), _rewrite_hash_fields
+    ),
+    **dict.fromkeys((b"HGETDEL", b"HPERSIST", b"HEXPIRE", b"HPEXPIRE"), _rewrite_hash_fields),
+    **dict.fromkeys((b"HEXPIREAT", b"HPEXPIREAT"), _rewrite_hash_fields),
+    b"SPOP": _rewrite_spop,
+    b"ZRANGESTORE": _rewrite_zrangestore,
+    b"ZREMRANGEBYLEX": _rewrite_zremrangebylex,
+    b"GEOADD": _rewrite_geoadd,
+    **dict.fromkeys((b"BLPOP", b"BRPOP", b"BZPOPMIN", b"BZPOPMAX"), _rewrite_blocking_pop),
+    **dict.fromkeys((b"BLMPOP", b"BZMPOP"), _rewrite_blocking_mpop),
+    **dict.fromkeys((b"BLMOVE", b"BRPOPLPUSH"), _rewrite_blocking_move),
+    b"XADD": _rewrite_xadd,
+    b"XTRIM": _rewrite_xtrim,
+    b"XREADGROUP": _rewrite_xreadgroup,
+    b"XCLAIM": _rewrite_xclaim,
+    b"XAUTOCLAIM": _rewrite_xautoclaim,
+    b"XNACK": _rewrite_xnack,
+    **dict.fromkeys((b"XDELEX", b"XACKDEL"), _rewrite_xdelex),
 }

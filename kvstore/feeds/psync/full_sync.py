@@ -38,41 +38,41 @@ CHUNK_BYTES: Final = 256 * 1024
 # How long a snapshot is reused. After that, sending the backlog may take longer than a new one.
 FRESH_S: Final = 60.0
 # A replica that requests full syncs repeatedly backs off exponentially, up to this.
-PAUSE_S_MAX: Final = 60.0
+BACKOFF_S_MAX: Final = 60.0
 _DOUBLINGS_MAX: Final = 10
 # The backoff resets after this long without a request.
-FORGET_S: Final = 600.0
-PLACES_MAX: Final = 1000
+BACKOFF_RESET_S: Final = 600.0
+TRACKED_REPLICAS_MAX: Final = 1000
 
 
-class CopyError(Exception):
+class FullSyncError(Exception):
     """No snapshot is available now. The replica will retry."""
 
 
 @contextmanager
-def redis_file(reader: SnapshotReader, directory: Path, dialect: Dialect) -> Iterator[Path]:
+def temporary_rdb(reader: SnapshotReader, directory: Path, dialect: Dialect) -> Iterator[Path]:
     """Convert a saved state to a temporary RDB file, which is deleted afterwards unless it was moved.
 
     Raises OSError or FullSyncError.
     """
     # The subprocess copies the state and writes as much again. A full disk would stop all writes.
     if shutil.disk_usage(directory).free < 2 * reader.size_bytes + DISK_RESERVE_BYTES:
-        raise CopyError("this node has too little free disk space for an RDB snapshot")
+        raise FullSyncError("this node has too little free disk space for an RDB snapshot")
     with TemporaryDirectory(dir=directory, prefix=FOLDER) as folder:
         path = Path(folder) / "dump.rdb"
-        if rdb_snapshot.start(reader, path, dialect).wait():
-            raise CopyError("the copy could not be written; the node's log says why")
+        if rdb_snapshot.start_rdb_writer(reader, path, dialect).wait():
+            raise FullSyncError("the copy could not be written; the node's log says why")
         yield path
 
 
-def file_without_keys(libraries: bytes | None) -> bytes:
+def rdb_without_keys(libraries: bytes | None) -> bytes:
     """An RDB file with only the function libraries, given as the state stores them."""
     records = rdb_records(decode_libraries(libraries)) if libraries else b""
     no_checksum = bytes(8)
     return MAGIC + b"%03d" % VERSION + records + bytes((END,)) + no_checksum
 
 
-class WholeCopy:
+class RdbSnapshot:
     """One RDB file for full syncs, complete once ``done`` is set."""
 
     def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect) -> None:
@@ -80,22 +80,22 @@ class WholeCopy:
         self.number = number  # snapshots are numbered in starting order
         self.dialect = dialect
         self._stream = stream
-        stream.await_from(self, stream.offset)
+        stream.set_replica_offset(self, stream.offset)
         self.done = threading.Event()
         self.stream_id, self.offset = b"", 0  # the stream position that follows it
         self.size_bytes = 0
         self.made_s = 0.0
-        self.trouble = ""
+        self.error = ""
         self._file: BinaryIO | None = None
 
-    def make(self, open_snapshot: Callable[[], SnapshotReader], directory: Path) -> None:
+    def create(self, open_snapshot: Callable[[], SnapshotReader], directory: Path) -> None:
         """Write the file. Raises OSError, StateError or FullSyncError."""
         reader = open_snapshot()
         try:
             stream = reader.header.stream
             if stream is None:
-                raise CopyError("the stream for replicas has just ended")
-            with redis_file(reader, directory, self.dialect) as path:
+                raise FullSyncError("the stream for replicas has just ended")
+            with temporary_rdb(reader, directory, self.dialect) as path:
                 self._file = path.open("rb")  # stays open while any replica needs it
         finally:
             reader.close()
@@ -103,22 +103,22 @@ class WholeCopy:
         self.size_bytes = os.fstat(self._file.fileno()).st_size
         self.made_s = time.monotonic()
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         """Stop retaining the stream, as no further replica will get this snapshot."""
-        self._stream.await_from(self, None)
+        self._stream.set_replica_offset(self, None)
 
-    def check(self) -> None:
-        if self.trouble:
-            raise CopyError(self.trouble)
+    def raise_if_failed(self) -> None:
+        if self.error:
+            raise FullSyncError(self.error)
 
-    def fits(self, stream: ReplicaStream, least: int, dialect: Dialect) -> bool:
+    def is_usable(self, stream: ReplicaStream, min_number: int, dialect: Dialect) -> bool:
         """Whether it is still being made, or is fresh, matches the arguments and precedes ``stream``."""
         if not self.done.is_set():
             return True
-        if self.number < least or self.dialect is not dialect:
+        if self.number < min_number or self.dialect is not dialect:
             return False
-        is_fresh = not self.trouble and time.monotonic() < self.made_s + FRESH_S
-        return is_fresh and self.stream_id == stream.id and stream.has(self.offset)
+        is_fresh = not self.error and time.monotonic() < self.made_s + FRESH_S
+        return is_fresh and self.stream_id == stream.id and stream.can_resume_at(self.offset)
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the file's bytes. Any number of threads may read it concurrently."""
@@ -129,7 +129,7 @@ class WholeCopy:
             offset += len(data)
 
 
-class WholeCopies:
+class RdbSnapshots:
     """Creates RDB snapshots on demand, and caches the latest."""
 
     def __init__(self, open_snapshot: Callable[[], SnapshotReader], directory: Path) -> None:
@@ -137,14 +137,14 @@ class WholeCopies:
         self._open_snapshot = open_snapshot
         self._directory = directory
         self._lock = threading.Lock()
-        self._last: WholeCopy | None = None
+        self._last: RdbSnapshot | None = None
         self.count = 0  # snapshots started
         for folder in directory.glob(
             f"{FOLDER}*"
         ):  # left over if the node was killed during a snapshot
             shutil.rmtree(folder, ignore_errors=True)
 
-    def get(self, stream: ReplicaStream | None, least: int, dialect: Dialect) -> WholeCopy:
+    def get(self, stream: ReplicaStream | None, min_number: int, dialect: Dialect) -> RdbSnapshot:
         """Return a snapshot that ``stream`` continues from. Raises FullSyncError.
 
         One in progress is returned whatever its number and dialect. If those don't fit, wait for it
@@ -152,49 +152,52 @@ class WholeCopies:
         """
         with self._lock:
             if stream is None:
-                raise CopyError("the stream for replicas has just ended")
-            if self._last is None or not self._last.fits(stream, least, dialect):
-                self._let_go()
+                raise FullSyncError("the stream for replicas has just ended")
+            if self._last is None or not self._last.is_usable(stream, min_number, dialect):
+                self._release()
                 self.count += 1
-                self._last = WholeCopy(self.count, stream, dialect)
+                self._last = RdbSnapshot(self.count, stream, dialect)
                 thread = threading.Thread(
-                    target=self._make, args=(self._last,), name="replica-copier", daemon=True
+                    target=self._create_snapshot,
+                    args=(self._last,),
+                    name="replica-copier",
+                    daemon=True,
                 )
                 try:
                     thread.start()
                 except RuntimeError:
-                    self._let_go()
-                    raise CopyError("the server has no thread left") from None
+                    self._release()
+                    raise FullSyncError("the server has no thread left") from None
             return self._last
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """Release the cached snapshot once it is too old."""
         with self._lock:
             last = self._last
             if last and last.done.is_set() and time.monotonic() > last.made_s + FRESH_S:
-                self._let_go()
+                self._release()
 
-    def _let_go(self) -> None:
+    def _release(self) -> None:
         if self._last is not None:
-            self._last.let_go()
+            self._last.release()
             self._last = None  # threads still sending it keep their reference
 
     # ---- Thread replica-copier ----
 
-    def _make(self, copy: WholeCopy) -> None:
+    def _create_snapshot(self, snapshot: RdbSnapshot) -> None:
         began_s = time.monotonic()
         try:
-            copy.make(self._open_snapshot, self._directory)
+            snapshot.create(self._open_snapshot, self._directory)
             took_s = time.monotonic() - began_s
-            log.info("copy for replicas made bytes=%d took=%.1f", copy.size_bytes, took_s)
-        except (OSError, StateError, CopyError) as error:
+            log.info("copy for replicas made bytes=%d took=%.1f", snapshot.size_bytes, took_s)
+        except (OSError, StateError, FullSyncError) as error:
             log.warning("no copy for replicas: %s", error)
-            copy.trouble = str(error) or "the copy has failed"
+            snapshot.error = str(error) or "the copy has failed"
         finally:
-            copy.done.set()
+            snapshot.done.set()
 
 
-class Pace:
+class SyncBackoff:
     """Exponential backoff, by address, for replicas that request full syncs repeatedly."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -202,16 +205,16 @@ class Pace:
         # Each replica's number of full syncs, and the time of its last.
         self._seen: dict[tuple[str, int], tuple[int, float]] = {}
 
-    def delay_s(self, place: tuple[str, int]) -> float:
+    def delay_s(self, address: tuple[str, int]) -> float:
         """Count a full sync request, and return how long it must wait."""
         now_s = self._clock()
-        count, last_s = self._seen.pop(place, (0, now_s))
-        if now_s > last_s + FORGET_S:
+        count, last_s = self._seen.pop(address, (0, now_s))
+        if now_s > last_s + BACKOFF_RESET_S:
             count = 0
-        pause_s = min(2.0 ** min(count, _DOUBLINGS_MAX) - 1, PAUSE_S_MAX)
+        pause_s = min(2.0 ** min(count, _DOUBLINGS_MAX) - 1, BACKOFF_S_MAX)
         # It may have disconnected while waiting for an earlier one.
-        delay_s = min(max(0.0, last_s + pause_s - now_s), PAUSE_S_MAX)
-        self._seen[place] = count + 1, now_s + delay_s
-        if len(self._seen) > PLACES_MAX:
+        delay_s = min(max(0.0, last_s + pause_s - now_s), BACKOFF_S_MAX)
+        self._seen[address] = count + 1, now_s + delay_s
+        if len(self._seen) > TRACKED_REPLICAS_MAX:
             del self._seen[next(iter(self._seen))]
         return delay_s

@@ -21,11 +21,17 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, Literal
 
-from kvstore.feeds.output_buffers import TwoWaySocket
-from kvstore.feeds.psync.full_sync import CopyError, Pace, WholeCopies, WholeCopy, file_without_keys
+from kvstore.feeds.output_buffers import DuplexSocket
+from kvstore.feeds.psync.full_sync import (
+    FullSyncError,
+    RdbSnapshot,
+    RdbSnapshots,
+    SyncBackoff,
+    rdb_without_keys,
+)
 from kvstore.feeds.psync.stream_writer import StreamWriter
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import PLAIN, Write
+from kvstore.state.entry_payload import NO_ENVELOPE, Write
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamMark
 from kvstore.state.state_machine import StoreMachine
@@ -33,96 +39,96 @@ from kvstore.state.store import LIBRARIES
 from kvstore.version import REPLICAS_LEVEL
 from raft.core.errors import RaftError
 from raft.node import RaftNode
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 
 log = logging.getLogger(__name__)
 
-BEAT_S: Final = 10.0  # as in Redis, whose replicas give up after 60 s of silence
+HEARTBEAT_S: Final = 10.0  # as in Redis, whose replicas give up after 60 s of silence
 # How long a secondary leaves the heartbeat to the primary.
-BEAT_PATIENCE_S: Final = 1.0
+HEARTBEAT_GRACE_S: Final = 1.0
 # Redis frees its backlog after the same time without a replica.
 IDLE_S_MAX: Final = 3600.0
 PROPOSE_PAUSE_S: Final = 2.0
-PART_BYTES: Final = 1024 * 1024
+CHUNK_BYTES: Final = 1024 * 1024
 # The pause between chunks of the stream. Each costs a thread switch and two system calls, which
 # matters on a small machine. It adds this much replication lag.
-REST_S: Final = 0.02
-HEAR_S: Final = 0.25  # how often to read a replica's ACKs
-SIGN_S: Final = 1.0  # between newlines to a replica that waits for a full sync
+SEND_INTERVAL_S: Final = 0.02
+ACK_POLL_S: Final = 0.25  # how often to read a replica's ACKs
+KEEPALIVE_S: Final = 1.0  # between newlines to a replica that waits for a full sync
 
 _ACK: Final = re.compile(rb"\$3\r\nACK\r\n\$\d+\r\n(\d{1,19})\r\n", re.IGNORECASE)
 _ACK_BYTES_MAX: Final = 64
 _DIGITS_MAX: Final = 20  # of an offset
 
 # Computes the stream's new system key value, under the store lock. None: no change.
-NewText = Callable[[ReplicaStream | None], bytes | None]
+StreamUpdate = Callable[[ReplicaStream | None], bytes | None]
 # What an RDB file without keys holds: see REPLCONF rdb-filter-only.
 RdbFilter = Literal["functions", "nothing"]
 
 
-class Replica:
+class RedisReplica:
     """A Redis replica attached to this node."""
 
     def __init__(
         self,
         host: str,
         port: int,
-        link: TwoWaySocket,
+        reply_socket: DuplexSocket,
         *,
-        wants_only_file: bool = False,
+        rdb_only: bool = False,
         rdb_filter: RdbFilter | None = None,
         dialect: Dialect = Dialect.REDIS_7_0,
     ) -> None:
         """``port`` is the replica's REPLCONF listening-port."""
         self.host, self.port = host, port
-        self.wants_only_file = wants_only_file  # it wants only the file, as a backup
+        self.rdb_only = rdb_only  # it wants only the file, as a backup
         self.rdb_filter = rdb_filter
         self.dialect = dialect  # the RDB format that it is known to read
         self.was_warned_of = False  # logged that it may lose hash field expiry
         self.state = "wait_bgsave"  # Redis' state name; later "send_bulk" and "online"
         self.offset = 0  # the last acknowledged offset
-        self.heard_s = time.monotonic()
-        self.news = threading.Event()
-        self._link = link
+        self.last_input_s = time.monotonic()
+        self.has_new_data = threading.Event()
+        self._socket = reply_socket
         self._rest = b""
 
-    def hear(self) -> None:
+    def read_acks(self) -> None:
         """Read the replica's REPLCONF ACKs. Raises OSError if it has disconnected."""
-        self._link.receive_now()
-        while self._link.has_received:
-            data = self._link.take()
+        self._socket.receive_now()
+        while self._socket.has_received:
+            data = self._socket.pop_received()
             if not data:
                 raise ConnectionError("the replica has closed the connection")
-            self.heard_s = time.monotonic()
+            self.last_input_s = time.monotonic()
             self._rest += data
             if acks := _ACK.findall(self._rest):
                 self.offset = int(acks[-1])
             self._rest = self._rest[-_ACK_BYTES_MAX:]
 
 
-class Replicas:
+class ReplicaServer:
     """Serves this node's Redis replicas, and maintains the stream that all nodes write."""
 
     def __init__(
         self,
         node: RaftNode,
         machine: StoreMachine,
-        copies: WholeCopies,
+        snapshots: RdbSnapshots,
         *,
-        propose: Callable[[Sequence[Write], Callable[[Pending], None]], None],
-        keep: Callable[[Callable[[], None]], bool],
+        propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
+        defer_if_closed: Callable[[Callable[[], None]], bool],
         memory_bytes_max: int,
     ) -> None:
         """``defer_if_closed`` is the ``WriteGate``'s, and ``memory_bytes_max`` is ``--max-memory``."""
         self._node = node
         self._machine = machine
-        self._copies = copies
+        self._snapshots = snapshots
         self._propose = propose
-        self._keep = keep
+        self._defer_if_closed = defer_if_closed
         self._memory_bytes_max = memory_bytes_max
-        self._pace = Pace(time.monotonic)
-        self.attached: tuple[Replica, ...] = ()  # replaced when it changes
-        self._changing = threading.Lock()
+        self._backoff = SyncBackoff(time.monotonic)
+        self.attached: tuple[RedisReplica, ...] = ()  # replaced when it changes
+        self._attached_lock = threading.Lock()
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer: StreamWriter | None = None
@@ -130,131 +136,133 @@ class Replicas:
         self._beat: tuple[StreamMark | None, float] = None, time.monotonic()
         self._proposed_s = 0.0
         with machine.lock:
-            machine.store.on_stream = self._follow_store
-            self._follow_store()
+            machine.store.on_stream = self._attach_writer
+            self._attach_writer()
 
     @property
     def stream(self) -> ReplicaStream | None:
         """The current replication stream, if any."""
         return self._machine.store.stream
 
-    def keep_within(self, memory_bytes_max: int) -> None:
+    def set_memory_limit(self, memory_bytes_max: int) -> None:
         """Resize the stream's backlog for a new ``--max-memory``."""
         self._memory_bytes_max = memory_bytes_max
         if (stream := self.stream) is not None:
-            stream.keep_within(memory_bytes_max)
+            stream.limit_memory(memory_bytes_max)
 
     # ---- The thread that applies entries, with the store's lock ----
 
-    def _follow_store(self) -> None:
+    def _attach_writer(self) -> None:
         """Attach a ``StreamWriter`` to the current store, if it has a stream."""
         store = self._machine.store
-        followers = [each for each in store.followers if each is not self._writer]
+        observers = [each for each in store.followers if each is not self._writer]
         self._writer = None
         if store.stream is not None:
-            store.stream.keep_within(self._memory_bytes_max)
-            self._writer = StreamWriter(store, store.stream, self._tell)
-            followers.append(self._writer)
-        store.follow(followers)
+            store.stream.limit_memory(self._memory_bytes_max)
+            self._writer = StreamWriter(store, store.stream, self._wake_replicas)
+            observers.append(self._writer)
+        store.set_observers(observers)
 
-    def _tell(self) -> None:
+    def _wake_replicas(self) -> None:
         for replica in self.attached:
-            if not replica.news.is_set():
-                replica.news.set()
+            if not replica.has_new_data.is_set():
+                replica.has_new_data.set()
 
     # ---- Threads client-N ----
 
-    def serve(self, replica: Replica, argv: Argv) -> Iterator[bytes]:
+    def serve(self, replica: RedisReplica, argv: Argv) -> Iterator[bytes]:
         """Yield everything that a replica gets after PSYNC or SYNC, until it must resync. Raises OSError."""
         yield b""  # flush all earlier replies first
-        with self._changing:
+        with self._attached_lock:
             self.attached = (*self.attached, replica)
         try:
             yield from self._serve(replica, argv)
-        except (RaftError, CopyError) as error:
+        except (RaftError, FullSyncError) as error:
             log.info("no stream for replica=%s:%d: %s", replica.host, replica.port, error)
             yield b"-NOMASTERLINK %b\r\n" % str(error).replace("\n", " ").encode()
         finally:
-            with self._changing:
+            with self._attached_lock:
                 self.attached = tuple(each for each in self.attached if each is not replica)
             if (stream := self.stream) is not None:
-                stream.await_from(replica, None)
+                stream.set_replica_offset(replica, None)
 
-    def _serve(self, replica: Replica, argv: Argv) -> Iterator[bytes]:
+    def _serve(self, replica: RedisReplica, argv: Argv) -> Iterator[bytes]:
         if replica.rdb_filter is not None:
-            yield self._filtered_copy(replica.rdb_filter, with_id=len(argv) > 1)
+            yield self._filtered_rdb_reply(replica.rdb_filter, with_id=len(argv) > 1)
             return
-        stream_id, offset = _asked_for(argv)
-        stream = self._present_stream()
-        if stream.id == stream_id and stream.has(offset):
+        stream_id, offset = _parse_psync(argv)
+        stream = self._ensure_stream()
+        if stream.id == stream_id and stream.can_resume_at(offset):
             log.info("replica=%s:%d continues offset=%d", replica.host, replica.port, offset)
             self.partial_count += 1
             yield b"+CONTINUE %b\r\n" % stream.id
         else:
             self.partial_error_count += bool(stream_id)
-            stream_id, offset = yield from self._send_copy(replica, with_id=len(argv) > 1)
-            if replica.wants_only_file:
+            stream_id, offset = yield from self._send_full_sync(replica, with_id=len(argv) > 1)
+            if replica.rdb_only:
                 return
         replica.state, replica.offset = "online", offset
         yield from self._send_stream(replica, stream_id, offset)
 
-    def _filtered_copy(self, rdb_filter: RdbFilter, *, with_id: bool) -> bytes:
+    def _filtered_rdb_reply(self, rdb_filter: RdbFilter, *, with_id: bool) -> bytes:
         """Return the reply with an RDB file that has no keys. No stream follows. Raises a RaftError."""
-        self._node.read_barrier(may_follow=True)
+        self._node.read_barrier(forward_to_leader=True)
         with self._machine.lock:
-            libraries = self._machine.store.system_text(LIBRARIES)
-        data = file_without_keys(libraries if rdb_filter == "functions" else None)
+            libraries = self._machine.store.system_value(LIBRARIES)
+        data = rdb_without_keys(libraries if rdb_filter == "functions" else None)
         head = b"+FULLRESYNC %b 0\r\n" % (b"0" * 40) if with_id else b""
         return head + b"$%d\r\n%b" % (len(data), data)
 
-    def _present_stream(self) -> ReplicaStream:
+    def _ensure_stream(self) -> ReplicaStream:
         """Catch up and return the stream, starting one if needed. Raises a RaftError."""
         while True:
-            self._node.read_barrier(may_follow=True)
-            if why := self._node.stands_still:
-                raise CopyError(why)
+            self._node.read_barrier(forward_to_leader=True)
+            if reason := self._node.halt_reason:
+                raise FullSyncError(reason)
             if (level := self._machine.store.agreement.level) < REPLICAS_LEVEL:
                 text = f"the members have agreed on level {level}: upgrade all nodes first"
-                raise CopyError(text)
+                raise FullSyncError(text)
             stream = self.stream
-            if stream is not None and not stream.has_fault:
+            if stream is not None and not stream.is_invalid:
                 return stream
             self._begin_stream()
 
     def _begin_stream(self) -> None:
         """Give the stream a new id, unless another node is faster. Raises a RaftError."""
         done = threading.Event()
-        if self._change(_begun_if_needed, lambda _: done.set()):
+        if self._propose_update(_start_if_needed, lambda _: done.set()):
             done.wait()
 
-    def _send_copy(
-        self, replica: Replica, *, with_id: bool
+    def _send_full_sync(
+        self, replica: RedisReplica, *, with_id: bool
     ) -> Generator[bytes, None, tuple[bytes, int]]:
         """Send an RDB snapshot. Returns the stream id and offset that follow it."""
-        until_s = time.monotonic() + self._pace.delay_s((replica.host, replica.port))
+        until_s = time.monotonic() + self._backoff.delay_s((replica.host, replica.port))
         while (left_s := until_s - time.monotonic()) > 0:
-            time.sleep(min(left_s, SIGN_S))
-            yield from _sign_of_life(replica)
+            time.sleep(min(left_s, KEEPALIVE_S))
+            yield from _keepalive(replica)
         # Backup clients use SYNC, and older ones give no other sign.
-        needs_new = replica.wants_only_file or not with_id
-        copy = yield from self._await_copy(replica, self._copies.count + 1 if needs_new else 0)
-        if (stream := self.stream) is not None and not replica.wants_only_file:
-            stream.await_from(replica, copy.offset)
+        needs_new = replica.rdb_only or not with_id
+        snapshot = yield from self._await_snapshot(
+            replica, self._snapshots.count + 1 if needs_new else 0
+        )
+        if (stream := self.stream) is not None and not replica.rdb_only:
+            stream.set_replica_offset(replica, snapshot.offset)
         log.info(
             "replica=%s:%d gets a copy bytes=%d offset=%d",
-            *(replica.host, replica.port, copy.size_bytes, copy.offset),
+            *(replica.host, replica.port, snapshot.size_bytes, snapshot.offset),
         )
         self._warn_of_field_expiry(replica)
         replica.state = "send_bulk"
         self.full_count += 1
-        head = b"+FULLRESYNC %b %d\r\n" % (copy.stream_id, copy.offset) if with_id else b""
-        yield head + b"$%d\r\n" % copy.size_bytes
-        for data in copy.chunks():
+        head = b"+FULLRESYNC %b %d\r\n" % (snapshot.stream_id, snapshot.offset) if with_id else b""
+        yield head + b"$%d\r\n" % snapshot.size_bytes
+        for data in snapshot.chunks():
             yield data
             yield b""
-        return copy.stream_id, copy.offset
+        return snapshot.stream_id, snapshot.offset
 
-    def _warn_of_field_expiry(self, replica: Replica) -> None:
+    def _warn_of_field_expiry(self, replica: RedisReplica) -> None:
         """Warn once if hash fields expire, and this replica is not known to understand that."""
         if replica.was_warned_of or replica.dialect is not Dialect.REDIS_7_0:
             return
@@ -267,31 +275,33 @@ class Replicas:
                 *(replica.host, replica.port),
             )
 
-    def _await_copy(self, replica: Replica, least: int) -> Generator[bytes, None, WholeCopy]:
+    def _await_snapshot(
+        self, replica: RedisReplica, min_number: int
+    ) -> Generator[bytes, None, RdbSnapshot]:
         """Wait for a snapshot numbered at least ``min_number``. Raises FullSyncError."""
         while True:
-            copy = self._copies.get(self.stream, least, replica.dialect)
-            while not copy.done.wait(SIGN_S):
-                yield from _sign_of_life(replica)
-            if copy.number >= least and copy.dialect is replica.dialect:
-                copy.check()
-                return copy
+            snapshot = self._snapshots.get(self.stream, min_number, replica.dialect)
+            while not snapshot.done.wait(KEEPALIVE_S):
+                yield from _keepalive(replica)
+            if snapshot.number >= min_number and snapshot.dialect is replica.dialect:
+                snapshot.raise_if_failed()
+                return snapshot
 
-    def _send_stream(self, replica: Replica, stream_id: bytes, offset: int) -> Iterator[bytes]:
+    def _send_stream(self, replica: RedisReplica, stream_id: bytes, offset: int) -> Iterator[bytes]:
         """Send the stream from this offset on, as it grows."""
         heard_s = 0.0
         while True:
-            replica.news.clear()
+            replica.has_new_data.clear()
             now_s = time.monotonic()
-            if now_s > heard_s + HEAR_S:
-                replica.hear()
+            if now_s > heard_s + ACK_POLL_S:
+                replica.read_acks()
                 self._warn_of_field_expiry(replica)
                 heard_s = now_s
             stream = self.stream
-            if stream is None or stream.id != stream_id or stream.has_fault:
+            if stream is None or stream.id != stream_id or stream.is_invalid:
                 return
-            stream.await_from(replica, offset)
-            data = stream.read(offset, PART_BYTES)
+            stream.set_replica_offset(replica, offset)
+            data = stream.read(offset, CHUNK_BYTES)
             if data is None:
                 log.warning("replica=%s:%d is too far behind", replica.host, replica.port)
                 return
@@ -299,44 +309,44 @@ class Replicas:
                 yield data
                 yield b""
                 offset += len(data)
-                time.sleep(REST_S)
+                time.sleep(SEND_INTERVAL_S)
             else:
-                replica.news.wait(HEAR_S)
+                replica.has_new_data.wait(ACK_POLL_S)
 
     # ---- Called periodically, by one thread ----
 
-    def look(self) -> None:
+    def cron(self) -> None:
         """Propose the stream's heartbeats, restart it after a fault, and end it when idle."""
-        self._copies.look()
+        self._snapshots.cron()
         stream, now_s = self.stream, time.monotonic()
         if stream is None:
             return
-        if stream.last_beat is not self._beat[0]:
-            self._beat = stream.last_beat, now_s
+        if stream.last_heartbeat is not self._beat[0]:
+            self._beat = stream.last_heartbeat, now_s
         silent_s = now_s - self._beat[1]
         if now_s < self._proposed_s + PROPOSE_PAUSE_S:
             return
         is_leader = self._node.is_leader
-        change: NewText | None = None
-        if stream.has_fault:
+        change: StreamUpdate | None = None
+        if stream.is_invalid:
             log.error("the stream for replicas has a fault: all get another copy")
-            change = _begun_if_needed
-        elif self.attached and silent_s > BEAT_S + BEAT_PATIENCE_S * (not is_leader):
+            change = _start_if_needed
+        elif self.attached and silent_s > HEARTBEAT_S + HEARTBEAT_GRACE_S * (not is_leader):
             change = _with_heartbeat
         elif is_leader and silent_s > IDLE_S_MAX:
-            change = _ended
+            change = _end_stream
         if change is not None:
             self._proposed_s = now_s
-            propose = partial(self._try_to_change, change)
-            if not self._keep(propose):
+            propose = partial(self._try_propose_update, change)
+            if not self._defer_if_closed(propose):
                 propose()
 
-    def _try_to_change(self, change: NewText) -> None:
+    def _try_propose_update(self, change: StreamUpdate) -> None:
         with suppress(RaftError):  # the next ``cron`` retries
-            self._change(change)
+            self._propose_update(change)
 
-    def _change(
-        self, change: NewText, on_done: Callable[[Pending], None] = lambda pending: None
+    def _propose_update(
+        self, change: StreamUpdate, on_done: Callable[[PendingRequest], None] = lambda pending: None
     ) -> bool:
         """Propose a new value for the stream's system key, if it changes. Raises a RaftError."""
         with self._machine.lock:
@@ -344,36 +354,36 @@ class Replicas:
             text = change(self._machine.store.stream)
         if text is None:
             return False
-        self._propose([(PLAIN, [b"SYSTEM", REPLICA_STREAM, b"%d" % version, text])], on_done)
+        self._propose([(NO_ENVELOPE, [b"SYSTEM", REPLICA_STREAM, b"%d" % version, text])], on_done)
         return True
 
 
 # ---- Updates of the stream's system key ----
 
 
-def _begun_if_needed(stream: ReplicaStream | None) -> bytes | None:
-    is_good = stream is not None and not stream.has_fault
+def _start_if_needed(stream: ReplicaStream | None) -> bytes | None:
+    is_good = stream is not None and not stream.is_invalid
     return None if is_good else secrets.token_hex(20).encode()
 
 
 def _with_heartbeat(stream: ReplicaStream | None) -> bytes | None:
-    return b"%b %d %d" % (stream.id, *stream.last_beat) if stream is not None else None
+    return b"%b %d %d" % (stream.id, *stream.last_heartbeat) if stream is not None else None
 
 
-def _ended(stream: ReplicaStream | None) -> bytes:
+def _end_stream(stream: ReplicaStream | None) -> bytes:
     return b""
 
 
 # ---- Protocol helpers ----
 
 
-def _sign_of_life(replica: Replica) -> Iterator[bytes]:
-    replica.hear()
+def _keepalive(replica: RedisReplica) -> Iterator[bytes]:
+    replica.read_acks()
     yield b"\n"
     yield b""  # flush
 
 
-def _asked_for(argv: Argv) -> tuple[bytes, int]:
+def _parse_psync(argv: Argv) -> tuple[bytes, int]:
     """Return the stream id in PSYNC, and how many of its bytes the replica has."""
     if len(argv) < 3 or not (argv[2].isdigit() and len(argv[2]) < _DIGITS_MAX):
         return b"", 0

@@ -10,15 +10,15 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from typing import Final, Protocol
 
-from kvstore.feeds.tracking.tracking_table import Cache
+from kvstore.feeds.tracking.tracking_table import ClientCache
 from kvstore.protocol.resp import encode_push
 
 CHANNEL: Final = b"__redis__:invalidate"
 
-Drops = Sequence[Sequence[bytes] | None]  # the keys of each message; None: everything
+Invalidations = Sequence[Sequence[bytes] | None]  # the keys of each message; None: everything
 
 
-class Listener(Protocol):
+class InvalidationReceiver(Protocol):
     """The client properties that determine an invalidation's format."""
 
     protocol: int
@@ -27,32 +27,38 @@ class Listener(Protocol):
     def is_subscribed(self) -> bool: ...
 
 
-def drops_of(cache: Cache, ended: Mapping[bytes, object] | None) -> Drops:
+def group_invalidations(
+    cache: ClientCache, invalidated: Mapping[bytes, object] | None
+) -> Invalidations:
     """Group invalidated keys into messages. None invalidates everything."""
-    if ended is None:
+    if invalidated is None:
         return [None]
     # redis-py expects one key per message, except in broadcast mode.
-    return _by_prefix(cache, ended) if cache.mode.broadcasts else [[key] for key in ended]
+    return (
+        _by_prefix(cache, invalidated) if cache.mode.broadcasts else [[key] for key in invalidated]
+    )
 
 
-def _by_prefix(cache: Cache, keys: Iterable[bytes]) -> Drops:
+def _by_prefix(cache: ClientCache, keys: Iterable[bytes]) -> Invalidations:
     """Sort the keys and group them by prefix. Prefixes don't overlap, so each key has only one."""
     prefixes = cache.mode.prefixes
     groups = groupby(sorted(keys), key=lambda key: bisect_right(prefixes, key))
     return [[*group] for _, group in groups]
 
 
-def encode_drops(drops: Drops, listener: Listener, *, for_others: bool) -> bytes:
+def encode_invalidations(
+    invalidations: Invalidations, listener: InvalidationReceiver, *, is_redirected: bool
+) -> bytes:
     """Encode the messages, or return b"" if the client can't get them: RESP2 needs a subscribed
     redirect target.
     """
     if listener.protocol == 3:
-        words = [b"invalidate"]
-    elif for_others and listener.is_subscribed:
-        words = [b"message", CHANNEL]
+        header = [b"invalidate"]
+    elif is_redirected and listener.is_subscribed:
+        header = [b"message", CHANNEL]
     else:
         return b""
     return b"".join(
-        encode_push([*words, None if keys is None else [*keys]], listener.protocol)
-        for keys in drops
+        encode_push([*header, None if keys is None else [*keys]], listener.protocol)
+        for keys in invalidations
     )

@@ -20,137 +20,150 @@ from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final, Protocol
 
-from kvstore.data.engine.dirty_rows import Touched
-from kvstore.feeds.tracking.invalidation_messages import Listener, drops_of, encode_drops
-from kvstore.feeds.tracking.redirects import Redirects, Target
-from kvstore.feeds.tracking.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable
-from kvstore.protocol.fast_path import PlainSets
+from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.feeds.tracking.invalidation_messages import (
+    InvalidationReceiver,
+    encode_invalidations,
+    group_invalidations,
+)
+from kvstore.feeds.tracking.redirects import Redirects, RedirectTarget
+from kvstore.feeds.tracking.tracking_table import (
+    NO_CLIENT,
+    ClientCache,
+    TrackingMode,
+    TrackingTable,
+)
+from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_push
-from kvstore.state.apply_observers import Follower
+from kvstore.state.apply_observers import ApplyObserver
 from raft.node import RaftNode
 
-KEYS_TOGETHER_MAX: Final = 1000  # keys tracked or untracked per hold of the lock
+KEYS_PER_LOCK_MAX: Final = 1000  # keys tracked or untracked per hold of the lock
 # Deletions that no client made, although they may be in a client's entry.
-_OF_THE_LOG: Final = frozenset((b"EVICT", b"PURGE"))
+_SYSTEM_DELETIONS: Final = frozenset((b"EVICT", b"PURGE"))
 
 
-class Reader(Listener, Protocol):
+class TrackingClient(InvalidationReceiver, Protocol):
     """A client that can use CLIENT TRACKING."""
 
-    cache: Cache | None  # None: tracking is off
+    cache: ClientCache | None  # None: tracking is off
 
     def push(self, message: bytes) -> None: ...
 
 
-class State(Protocol):
+class ObservableStore(Protocol):
     """The part of ``StoreMachine`` that this module needs."""
 
-    def follow(self, follower: Follower) -> None: ...
+    def add_observer(self, observer: ApplyObserver) -> None: ...
 
-    def unfollow(self, follower: Follower) -> None: ...
+    def remove_observer(self, observer: ApplyObserver) -> None: ...
 
 
-class Tracking:
+class Tracker:
     """Sends invalidations to this node's tracking clients."""
 
-    def __init__(self, state: State, node: RaftNode, find: Callable[[int], Target | None]) -> None:
+    def __init__(
+        self, state: ObservableStore, node: RaftNode, find: Callable[[int], RedirectTarget | None]
+    ) -> None:
         """``find`` looks up a local client by id."""
         self._state = state
         self._find = find
         # Held while the first client starts or the last one stops. Taken before the store lock.
-        self._switch = threading.Lock()
+        self._start_stop_lock = threading.Lock()
         # Guards the fields below and each ``ClientCache``, and is held while sending. Taken after
         # the store lock.
         self.lock = threading.Lock()
         self.table = TrackingTable()
-        self._readers: dict[Cache, Reader] = {}
+        self._clients: dict[ClientCache, TrackingClient] = {}
         self._targets: Counter[int] = Counter()  # by target id: how many clients redirect to it
-        self._changed: dict[Cache, None] = {}  # clients to notify of the entries being applied
-        self._has_ended_all = False  # nothing can have been read since ``invalidate_all``
+        self._changed: dict[
+            ClientCache, None
+        ] = {}  # clients to notify of the entries being applied
+        self._is_all_invalidated = False  # nothing can have been read since ``invalidate_all``
         # Redirections to and from other nodes.
-        self.redirects = Redirects(node, find, self._lose, lock=self.lock)
+        self.redirects = Redirects(node, find, self._on_target_lost, lock=self.lock)
 
     def __len__(self) -> int:
-        return len(self._readers)
+        return len(self._clients)
 
     # ---- The client's own thread ----
 
-    def start(self, reader: Reader, mode: Mode) -> None:
+    def start(self, reader: TrackingClient, mode: TrackingMode) -> None:
         """Turn tracking on for a client, or change its mode."""
-        with self._switch:
-            if not self._readers:
-                self._state.follow(self)
+        with self._start_stop_lock:
+            if not self._clients:
+                self._state.add_observer(self)
             with self.lock:
-                cache = reader.cache = reader.cache or Cache()
+                cache = reader.cache = reader.cache or ClientCache()
                 cache.awaits_reply = True
-                self._readers[cache] = reader
+                self._clients[cache] = reader
                 self._set_mode(cache, mode)
 
-    def stop(self, reader: Reader) -> None:
+    def stop(self, reader: TrackingClient) -> None:
         """Turn tracking off for a client."""
         cache = reader.cache
         if cache is None:
             return
-        with self._switch:
+        with self._start_stop_lock:
             with self.lock:
                 reader.cache = None
-                del self._readers[cache]
-                self._set_mode(cache, Mode())
-            if not self._readers:
-                self._state.unfollow(self)
-        self._forget_all(cache)
+                del self._clients[cache]
+                self._set_mode(cache, TrackingMode())
+            if not self._clients:
+                self._state.remove_observer(self)
+        self._untrack_all(cache)
 
-    def _forget_all(self, cache: Cache) -> None:
+    def _untrack_all(self, cache: ClientCache) -> None:
         keys = [*cache.keys]
-        for start in range(0, len(keys), KEYS_TOGETHER_MAX):
+        for start in range(0, len(keys), KEYS_PER_LOCK_MAX):
             with self.lock:
-                self.table.forget(cache, keys[start : start + KEYS_TOGETHER_MAX])
+                self.table.untrack(cache, keys[start : start + KEYS_PER_LOCK_MAX])
 
-    def _set_mode(self, cache: Cache, mode: Mode) -> None:
+    def _set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
         self._targets[cache.mode.redirect] -= 1
         self._targets[mode.redirect] += 1
         self._targets = +self._targets  # drop zero counts
         self.table.set_mode(cache, mode)
         cache.has_lost_target = False
 
-    def begin_reply(self, cache: Cache, keys: Iterable[bytes] = ()) -> None:
+    def begin_reply(self, cache: ClientCache, keys: Iterable[bytes] = ()) -> None:
         """Track the keys about to be read, and hold the client's invalidations until ``end_reply``."""
         with self.lock:
-            cache.awaits_reply, self._has_ended_all = True, False
+            cache.awaits_reply, self._is_all_invalidated = True, False
         left = iter(() if cache.mode.broadcasts else keys)
-        while part := [*islice(left, KEYS_TOGETHER_MAX)]:
+        while chunk := [*islice(left, KEYS_PER_LOCK_MAX)]:
             with self.lock:
-                self._tell(self.table.note(cache, part))
+                self._send_invalidations(self.table.track(cache, chunk))
 
-    def end_cache(self, cache: Cache) -> None:
+    def invalidate_cache(self, cache: ClientCache) -> None:
         """Make the client flush its whole cache after its reply."""
         with self.lock:
-            cache.end_all()
+            cache.invalidate_all()
 
-    def own_entries(self, cache: Cache, entries: range) -> None:
+    def skip_own_writes(self, cache: ClientCache, entries: range) -> None:
         """For NOLOOP, drop the invalidations caused by these entries, which hold only the client's
         writes.
         """
         if cache.mode.no_loop:
             with self.lock:
-                cache.spare(entries)
+                cache.skip_own_writes(entries)
 
-    def take_messages(self, cache: Cache) -> bytes:
+    def take_messages(self, cache: ClientCache) -> bytes:
         """Return the invalidations to send with the reply, so that they precede the client's next
         request.
         """
-        if cache.mode.redirect or not cache.has_ended:
+        if cache.mode.redirect or not cache.has_invalidations:
             return b""
         with self.lock:
-            return self._messages(cache, self._readers[cache])
+            return self._encode_pending(cache, self._clients[cache])
 
-    def end_reply(self, cache: Cache) -> None:
+    def end_reply(self, cache: ClientCache) -> None:
         """Stop holding invalidations, now that all replies are sent."""
         cache.awaits_reply = False
-        if cache.has_ended:  # otherwise the next invalidation is sent by whoever causes it
+        if cache.has_invalidations:  # otherwise the next invalidation is sent by whoever causes it
             with self.lock:
-                self._tell([cache])
+                self._send_invalidations([cache])
 
     # ---- Any thread ----
 
@@ -162,119 +175,123 @@ class Tracking:
         """
         with self.lock:
             self.table.keys_max = keys_max
-            if keys_max and len(self.table.noted) > keys_max + KEYS_TOGETHER_MAX:
-                self._end_all()
-                self._tell(self._readers)
+            if keys_max and len(self.table.tracked) > keys_max + KEYS_PER_LOCK_MAX:
+                self._invalidate_all_locked()
+                self._send_invalidations(self._clients)
             else:
-                self._tell(self.table.make_room())
+                self._send_invalidations(self.table.evict_excess())
 
-    def is_target(self, client: Target) -> bool:
+    def is_target(self, client: RedirectTarget) -> bool:
         """Whether the client is a redirect target."""
         return client.id in self._targets or self.redirects.has_target(client.id)
 
-    def tell_target(self, target: Target) -> None:
+    def flush_to_target(self, target: RedirectTarget) -> None:
         """Send any waiting invalidations to a target that can now receive pushes."""
         if self.is_target(target):
             with self.lock:
-                self._tell(c for c in self._readers if c.mode.redirect == target.id)
-                self.redirects.tell_what_waits(target)
+                self._send_invalidations(c for c in self._clients if c.mode.redirect == target.id)
+                self.redirects.flush_pending(target)
 
-    def target_left(self, target: Target) -> None:
+    def on_target_closed(self, target: RedirectTarget) -> None:
         """Handle a target's disconnect. Its last invalidations may not have arrived."""
-        self.redirects.target_left(target.id)
-        self._lose(target.id)
+        self.redirects.on_target_closed(target.id)
+        self._on_target_lost(target.id)
 
-    def _lose(self, target_id: int) -> None:
+    def _on_target_lost(self, target_id: int) -> None:
         """Invalidate the caches of all clients that redirect to a lost target."""
         if target_id in self._targets:
             with self.lock:
-                caches = [c for c in self._readers if c.mode.redirect == target_id]
+                caches = [c for c in self._clients if c.mode.redirect == target_id]
             for cache in caches:
-                self._forget_all(cache)  # notify once, not again at the next change
+                self._untrack_all(cache)  # notify once, not again at the next change
             with self.lock:
                 for cache in caches:
-                    cache.end_all()
-                self._tell(caches)
+                    cache.invalidate_all()
+                self._send_invalidations(caches)
 
-    def end_all(self) -> None:
+    def invalidate_all(self) -> None:
         """Flush all clients' caches, because this node may have missed changes."""
         with self.lock:
-            if not self._has_ended_all:
-                self._has_ended_all = True
-                self._end_all()
-                self._tell(self._readers)
+            if not self._is_all_invalidated:
+                self._is_all_invalidated = True
+                self._invalidate_all_locked()
+                self._send_invalidations(self._clients)
 
     # ---- The apply thread: see ``ApplyObserver`` ----
 
-    def on_sets(self, index: int, sets: PlainSets, revision: int) -> None:
+    def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         with self.lock:
-            self._changed.update(dict.fromkeys(self.table.change(sets.keys, index)))
+            self._changed.update(dict.fromkeys(self.table.invalidate_keys(sets.keys, index)))
 
     def on_command(
-        self, index: int, database: int, argv: Argv, reply: Reply, touched: Touched
+        self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
         with self.lock:
             if touched.emptied:
-                self._end_all()
-                self._changed.update(dict.fromkeys(self._readers))
+                self._invalidate_all_locked()
+                self._changed.update(dict.fromkeys(self._clients))
                 return
-            entry = NO_CLIENT if argv[0] in _OF_THE_LOG else index
-            changed = self.table.change((key for _, key in touched.keys), entry)
+            entry = NO_CLIENT if argv[0] in _SYSTEM_DELETIONS else index
+            changed = self.table.invalidate_keys((key for _, key in touched.keys), entry)
             self._changed.update(dict.fromkeys(changed))
 
     def on_transaction(self, *, begins: bool) -> None:
         """Nothing to do: keys are invalidated individually."""
 
-    def on_other_state(self) -> None:
+    def on_state_replaced(self) -> None:
         with self.lock:
-            self._end_all()
-            self._tell(self._readers)
+            self._invalidate_all_locked()
+            self._send_invalidations(self._clients)
 
-    def applied(self, index: int) -> None:
-        self._has_ended_all = False
+    def on_applied(self, index: int) -> None:
+        self._is_all_invalidated = False
         if self._changed:
             with self.lock:
-                self._tell(self._changed)
+                self._send_invalidations(self._changed)
                 self._changed.clear()
 
     # ---- Caller holds lock ----
 
-    def _end_all(self) -> None:
+    def _invalidate_all_locked(self) -> None:
         self.table.clear()
-        for cache in self._readers:
-            cache.end_all()
+        for cache in self._clients:
+            cache.invalidate_all()
 
-    def _tell(self, caches: Iterable[Cache]) -> None:
+    def _send_invalidations(self, caches: Iterable[ClientCache]) -> None:
         """Send these clients' pending invalidations, except to those that await a reply."""
         for cache in caches:
-            reader = self._readers.get(cache)
-            if reader is None or cache.awaits_reply or not cache.has_ended:
+            reader = self._clients.get(cache)
+            if reader is None or cache.awaits_reply or not cache.has_invalidations:
                 continue
             target_id = cache.mode.redirect
             if not target_id:
                 self._push(cache, reader)
             elif (target := self._find(target_id)) is not None:
-                if target.takes_pushes:
+                if target.receives_pushes:
                     self._push(cache, target)
-            elif self.redirects.has_away(target_id):
-                self.redirects.tell(target_id, drops_of(cache, self.table.take_ended(cache)))
+            elif self.redirects.has_remote_target(target_id):
+                self.redirects.send_invalidations(
+                    target_id, group_invalidations(cache, self.table.take_invalidations(cache))
+                )
             else:
-                self._lose_target(cache, reader)
+                self._report_broken_redirect(cache, reader)
 
-    def _push(self, cache: Cache, listener: Reader | Target) -> None:
-        if messages := self._messages(cache, listener):
+    def _push(self, cache: ClientCache, listener: TrackingClient | RedirectTarget) -> None:
+        if messages := self._encode_pending(cache, listener):
             listener.push(messages)
 
-    def _lose_target(self, cache: Cache, reader: Reader) -> None:
+    def _report_broken_redirect(self, cache: ClientCache, reader: TrackingClient) -> None:
         """Discard a client's invalidations, and tell it that its redirect target is gone."""
-        self.table.take_ended(cache)
+        self.table.take_invalidations(cache)
         cache.has_lost_target = True
         if reader.protocol == 3:
             reader.push(encode_push([b"tracking-redir-broken", cache.mode.redirect], 3))
 
-    def _messages(self, cache: Cache, listener: Listener) -> bytes:
+    def _encode_pending(self, cache: ClientCache, listener: InvalidationReceiver) -> bytes:
         """Take a cache's pending invalidations, encoded for ``listener``."""
-        if not cache.has_ended:
+        if not cache.has_invalidations:
             return b""
-        drops = drops_of(cache, self.table.take_ended(cache))
-        return encode_drops(drops, listener, for_others=bool(cache.mode.redirect))
+        invalidations = group_invalidations(cache, self.table.take_invalidations(cache))
+        return encode_invalidations(
+            invalidations, listener, is_redirected=bool(cache.mode.redirect)
+        )

@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 KEYS_MAX: Final = 1_000_000  # Redis' default
 KEYS_BYTES_MAX: Final = 64 << 20  # of key names: clients may read long ones that do not exist
 # The most pending invalidations per client. Beyond that, its whole cache is flushed.
-ENDED_MAX: Final = 10_000
+PENDING_MAX: Final = 10_000
 # Stands in for the log index of a change that no client wrote.
 NO_CLIENT: Final = 0
 
 
-class Mode(NamedTuple):
+class TrackingMode(NamedTuple):
     """The options of CLIENT TRACKING ON."""
 
     redirect: int = 0  # the redirect target's client id, or 0
@@ -32,42 +32,42 @@ class Mode(NamedTuple):
     no_loop: bool = False
 
 
-class Cache:
+class ClientCache:
     """The server's view of one client's cache."""
 
     def __init__(self) -> None:
-        self.mode = Mode()
+        self.mode = TrackingMode()
         self.keys: set[bytes] = set()  # the tracked keys
         # Pending invalidations, each with the first and last log index that changed the key.
-        self.ended: dict[bytes, tuple[int, int]] = {}
-        self.has_all_ended = False  # everything is invalid
+        self.invalidated: dict[bytes, tuple[int, int]] = {}
+        self.needs_flush = False  # everything is invalid
         self.awaits_reply = False  # invalidations are held until the reply is sent
         self.has_lost_target = False  # its redirect target is gone
-        self.is_choosing = False  # CLIENT CACHING applies to its next command
+        self.has_caching_override = False  # CLIENT CACHING applies to its next command
 
     @property
-    def has_ended(self) -> bool:
-        return self.has_all_ended or bool(self.ended)
+    def has_invalidations(self) -> bool:
+        return self.needs_flush or bool(self.invalidated)
 
-    def end(self, key: bytes, index: int) -> None:
+    def invalidate(self, key: bytes, index: int) -> None:
         """Queue an invalidation for a key that entry ``index`` changed."""
-        first, last = self.ended.get(key, (index, index))
-        self.ended[key] = min(first, index), max(last, index)
-        if len(self.ended) > ENDED_MAX:
-            self.end_all()
+        first, last = self.invalidated.get(key, (index, index))
+        self.invalidated[key] = min(first, index), max(last, index)
+        if len(self.invalidated) > PENDING_MAX:
+            self.invalidate_all()
 
-    def end_all(self) -> None:
-        self.has_all_ended = True
-        self.ended.clear()
+    def invalidate_all(self) -> None:
+        self.needs_flush = True
+        self.invalidated.clear()
 
-    def spare(self, entries: range) -> None:
+    def skip_own_writes(self, entries: range) -> None:
         """For NOLOOP, drop the invalidations caused only by these entries, which the client wrote."""
-        own = [key for key, ends in self.ended.items() if all(end in entries for end in ends)]
+        own = [key for key, ends in self.invalidated.items() if all(end in entries for end in ends)]
         for key in own:
-            del self.ended[key]
+            del self.invalidated[key]
 
 
-Caches = tuple[Cache, ...]
+Caches = tuple[ClientCache, ...]
 
 
 class TrackingTable:
@@ -75,12 +75,12 @@ class TrackingTable:
 
     def __init__(self) -> None:
         self.keys_max = KEYS_MAX  # 0: there is no limit
-        self.noted: dict[bytes, Caches] = {}  # by key, oldest first
+        self.tracked: dict[bytes, Caches] = {}  # by key, oldest first
         self.items_count = 0  # (key, client) pairs
         self.prefixes: dict[bytes, Caches] = {}  # for broadcast mode
         self._bytes = 0  # of the keys
 
-    def set_mode(self, cache: Cache, mode: Mode) -> None:
+    def set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
         """Change a client's mode and prefixes. Its tracked keys stay."""
         for prefix in cache.mode.prefixes:
             caches = _without(cache, self.prefixes.pop(prefix))
@@ -90,84 +90,86 @@ class TrackingTable:
         for prefix in mode.prefixes:
             self.prefixes[prefix] = (*self.prefixes.get(prefix, ()), cache)
 
-    def note(self, cache: Cache, keys: Iterable[bytes]) -> Sequence[Cache]:
+    def track(self, cache: ClientCache, keys: Iterable[bytes]) -> Sequence[ClientCache]:
         """Track keys that a client is about to read. Returns the caches invalidated by eviction."""
         for key in keys:
             if key not in cache.keys:
-                caches = self.noted.get(key, ())
-                self.noted[key] = (*caches, cache)
+                caches = self.tracked.get(key, ())
+                self.tracked[key] = (*caches, cache)
                 self._bytes += 0 if caches else len(key)
                 self.items_count += 1
                 cache.keys.add(key)
-        return self.make_room()
+        return self.evict_excess()
 
-    def make_room(self) -> Sequence[Cache]:
+    def evict_excess(self) -> Sequence[ClientCache]:
         """Evict the oldest keys while over the limit. Returns the caches invalidated by that."""
-        ended: list[Cache] = []
-        while len(self.noted) > self.keys_max > 0 or self._bytes > KEYS_BYTES_MAX:
+        invalidated: list[ClientCache] = []
+        while len(self.tracked) > self.keys_max > 0 or self._bytes > KEYS_BYTES_MAX:
             # Evict in batches: finding a dict's first key is slow after many deletions at the
             # front.
-            excess = len(self.noted) - (self.keys_max or len(self.noted))
-            for old in [*islice(self.noted, max(excess, 1 + self.keys_max // 1000))]:
-                ended += self._end(old, NO_CLIENT)
-        return ended
+            excess = len(self.tracked) - (self.keys_max or len(self.tracked))
+            for old in [*islice(self.tracked, max(excess, 1 + self.keys_max // 1000))]:
+                invalidated += self._invalidate_key(old, NO_CLIENT)
+        return invalidated
 
-    def forget(self, cache: Cache, keys: Iterable[bytes]) -> None:
+    def untrack(self, cache: ClientCache, keys: Iterable[bytes]) -> None:
         for key in keys:
             if key in cache.keys:
                 cache.keys.discard(key)
-                self._keep(key, _without(cache, self.noted[key]))
+                self._set_trackers(key, _without(cache, self.tracked[key]))
 
-    def change(self, keys: Iterable[bytes], index: int) -> Sequence[Cache]:
+    def invalidate_keys(self, keys: Iterable[bytes], index: int) -> Sequence[ClientCache]:
         """Invalidate the keys that entry ``index`` changed. Returns the affected caches, with duplicates."""
-        ended: list[Cache] = []
+        invalidated: list[ClientCache] = []
         for key in keys:
-            if key in self.noted:
-                ended += self._end(key, index)
+            if key in self.tracked:
+                invalidated += self._invalidate_key(key, index)
             for prefix, caches in self.prefixes.items():
                 if key.startswith(prefix):
                     for cache in caches:
-                        cache.end(key, index)
-                    ended += caches
-        return ended
+                        cache.invalidate(key, index)
+                    invalidated += caches
+        return invalidated
 
     def clear(self) -> None:
         """Untrack all keys."""
-        for cache in {cache for caches in self.noted.values() for cache in caches}:
+        for cache in {cache for caches in self.tracked.values() for cache in caches}:
             cache.keys.clear()
-        self.noted.clear()
+        self.tracked.clear()
         self.items_count = self._bytes = 0
 
-    def take_ended(self, cache: Cache) -> Mapping[bytes, object] | None:
+    def take_invalidations(self, cache: ClientCache) -> Mapping[bytes, object] | None:
         """Take a client's pending invalidations. None means a full flush."""
-        ended, cache.ended = cache.ended, {}
-        if cache.has_all_ended:
-            cache.has_all_ended = False
+        invalidated, cache.invalidated = cache.invalidated, {}
+        if cache.needs_flush:
+            cache.needs_flush = False
             return None
         if cache.mode.no_loop:
-            self.forget(cache, ended)
-        return ended
+            self.untrack(cache, invalidated)
+        return invalidated
 
-    def _end(self, key: bytes, index: int) -> Caches:
+    def _invalidate_key(self, key: bytes, index: int) -> Caches:
         """Invalidate a key in all caches that track it, and return them."""
-        caches = self.noted[key]
+        caches = self.tracked[key]
         # A NOLOOP client may have written the key itself and cached the value, so it stays tracked.
-        self._keep(key, tuple(c for c in caches if c.mode.no_loop) if index != NO_CLIENT else ())
+        self._set_trackers(
+            key, tuple(c for c in caches if c.mode.no_loop) if index != NO_CLIENT else ()
+        )
         for cache in caches:
-            cache.end(key, index)
+            cache.invalidate(key, index)
             if index == NO_CLIENT or not cache.mode.no_loop:
                 cache.keys.discard(key)
         return caches
 
-    def _keep(self, key: bytes, caches: Caches) -> None:
+    def _set_trackers(self, key: bytes, caches: Caches) -> None:
         """Reduce the caches that track a key to these."""
-        self.items_count -= len(self.noted[key]) - len(caches)
+        self.items_count -= len(self.tracked[key]) - len(caches)
         if caches:
-            self.noted[key] = caches
+            self.tracked[key] = caches
         else:
-            del self.noted[key]
+            del self.tracked[key]
             self._bytes -= len(key)
 
 
-def _without(cache: Cache, caches: Caches) -> Caches:
+def _without(cache: ClientCache, caches: Caches) -> Caches:
     return tuple(each for each in caches if each is not cache)

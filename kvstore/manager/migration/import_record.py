@@ -22,7 +22,7 @@ CREATE TABLE IF NOT EXISTS key(
 CREATE TABLE IF NOT EXISTS coming(database INTEGER NOT NULL, key BLOB NOT NULL, digest BLOB NOT NULL);
 """
 # Folds in the writes that were in flight when the last import stopped.
-_MOVE_COMING: Final = """
+_MERGE_PENDING_SQL: Final = """
 INSERT INTO key SELECT database, key, 0, x'', 0, 0, digest FROM coming WHERE true
     ON CONFLICT (database, key) DO UPDATE SET coming = excluded.coming;
 DELETE FROM coming;
@@ -30,13 +30,13 @@ DELETE FROM coming;
 _PAGE_KEYS: Final = 500
 
 
-class Brought(NamedTuple):
+class ImportedKey(NamedTuple):
     """The record of one imported key."""
 
     digest: bytes = b""  # of its value in Redis
-    deadline_ms: int = 0  # Unix time; 0: it does not expire
+    expires_at_ms: int = 0  # Unix time; 0: it does not expire
     version: int = 0  # that it got here; 0: none yet
-    coming: bytes = b""  # of a value that may or may not have been written here
+    pending_digest: bytes = b""  # of a value that may or may not have been written here
 
 
 class ImportRecord:
@@ -57,25 +57,25 @@ class ImportRecord:
         self._db.execute("PRAGMA synchronous = NORMAL")
         # Keys come in no order, so each one changes a page of its own. A checkpoint copies them all.
         self._db.execute("PRAGMA wal_autocheckpoint = 10000")
-        self._db.executescript(f"{_SCHEMA} BEGIN; {_MOVE_COMING} COMMIT")
+        self._db.executescript(f"{_SCHEMA} BEGIN; {_MERGE_PENDING_SQL} COMMIT")
         (last,) = self._db.execute("SELECT ifnull(max(run), 0) FROM key").fetchone()
         self._run = last + 1
         self._process = process
         former = self._db.execute("SELECT process FROM source").fetchone()
         self._known = {*(former or (process,))[0].split()}
         if former is None:
-            self.complete()
+            self.mark_complete()
 
     def close(self) -> None:
         self._db.close()
 
-    def complete(self) -> None:
+    def mark_complete(self) -> None:
         """Record that this run has seen all keys: the next one is compared with it."""
         with self._db:
             self._db.execute("DELETE FROM source")
             self._db.execute("INSERT INTO source VALUES (?)", (self._process,))
 
-    def knows(self, process: str) -> bool:
+    def is_same_source(self, process: str) -> bool:
         """Whether all keys came from these Redis processes. Another process may have lost keys."""
         return {*process.split()} <= self._known
 
@@ -83,11 +83,11 @@ class ImportRecord:
         """The databases that have imported keys."""
         return {number for (number,) in self._db.execute("SELECT DISTINCT database FROM key")}
 
-    def has_brought(self) -> bool:
+    def has_imported_keys(self) -> bool:
         """Whether any key was imported, not counting pending writes."""
         return self._db.execute("SELECT 1 FROM key WHERE version LIMIT 1").fetchone() is not None
 
-    def rows(self, database: int, keys: Sequence[bytes]) -> dict[bytes, Brought]:
+    def load_and_mark_seen(self, database: int, keys: Sequence[bytes]) -> dict[bytes, ImportedKey]:
         """The records of these keys, which are marked as still in Redis."""
         marks = ",".join("?" * len(keys))
         found = self._db.execute(
@@ -100,9 +100,9 @@ class ImportRecord:
                 "UPDATE key SET run = ? WHERE database = ? AND key = ?",
                 [(self._run, database, key) for key, *_ in found],
             )
-        return {key: Brought(*row) for key, *row in found}
+        return {key: ImportedKey(*row) for key, *row in found}
 
-    def expect(self, database: int, digests: Mapping[bytes, bytes]) -> None:
+    def record_pending(self, database: int, digests: Mapping[bytes, bytes]) -> None:
         """Record that values with these digests may be written, until ``record_imported``."""
         # The keys are unordered. Writing them into the key table twice would take twice as long.
         with self._db:
@@ -111,7 +111,7 @@ class ImportRecord:
                 [(database, key, digest) for key, digest in digests.items()],
             )
 
-    def put(self, database: int, rows: Mapping[bytes, Brought]) -> None:
+    def record_imported(self, database: int, rows: Mapping[bytes, ImportedKey]) -> None:
         """Replace the records of these keys, and clear all pending writes."""
         with self._db:
             self._db.execute("DELETE FROM coming")
@@ -126,7 +126,7 @@ class ImportRecord:
                 "DELETE FROM key WHERE database = ? AND key = ?", [(database, key) for key in keys]
             )
 
-    def unseen(self, database: int) -> Iterator[dict[bytes, Brought]]:
+    def unseen_keys(self, database: int) -> Iterator[dict[bytes, ImportedKey]]:
         """The keys that this run has not seen, in pages. They may be dropped meanwhile."""
         last: bytes | int = 0  # for sqlite any number is before all blobs
         while rows := self._db.execute(
@@ -134,5 +134,5 @@ class ImportRecord:
             " WHERE database = ? AND run < ? AND key > ? ORDER BY key LIMIT ?",
             (database, self._run, last, _PAGE_KEYS),
         ).fetchall():
-            yield {key: Brought(*row) for key, *row in rows}
+            yield {key: ImportedKey(*row) for key, *row in rows}
             last = rows[-1][0]

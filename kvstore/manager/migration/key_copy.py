@@ -9,19 +9,24 @@ from itertools import islice
 from typing import Final, NamedTuple, cast
 
 from kvstore.client.set_requests import Request
-from kvstore.data.rdb.serialization import ExpiringHashValue, ForeignTypeError, Reader, read_value
-from kvstore.manager.migration.redis_connection import digest_of
+from kvstore.data.rdb.serialization import (
+    ExpiringHashValue,
+    RdbReader,
+    UnsupportedTypeError,
+    read_value,
+)
+from kvstore.manager.migration.redis_connection import value_digest
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 
 NAMED_MAX: Final = 5
 # The stores' clocks differ a little, and this one's may be corrected.
-SAME_DEADLINE_MS: Final = 1000
+EXPIRY_TOLERANCE_MS: Final = 1000
 _SET: Final = b"*3\r\n$3\r\nSET\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
 _EXPIRING_HASHES: Final = (24, 25)  # the first bytes of dumps that not every store reads
 
 
-class Stored(NamedTuple):
+class KeyCopy(NamedTuple):
     """A key's value and expiry. ``KeyCopy()`` stands for a missing key."""
 
     string: bytes | None = None
@@ -29,7 +34,7 @@ class Stored(NamedTuple):
     expires_ms: int = 0  # Unix time; 0: never
 
     @classmethod
-    def of(cls, value: Reply, expires_ms: int) -> Stored:
+    def from_reply(cls, value: Reply, expires_ms: int) -> KeyCopy:
         """From a value, or a dump inside a list, and the reply of PEXPIRETIME."""
         if value is None:
             return NO_KEY
@@ -38,7 +43,7 @@ class Stored(NamedTuple):
             return cls(None, cast(bytes, value[0]), ends_ms)
         return cls(cast(bytes, value), b"", ends_ms)
 
-    def is_like(self, other: Stored) -> bool:
+    def is_equivalent(self, other: KeyCopy) -> bool:
         """Whether both are equal. A key that is just expiring may be gone from one store only.
 
         Raises RdbError if one can't be read.
@@ -47,15 +52,15 @@ class Stored(NamedTuple):
             return True
         if NO_KEY in (self, other):
             ends_ms = max(self.expires_ms, other.expires_ms)
-            return 0 < ends_ms < time.time() * 1000 + SAME_DEADLINE_MS
+            return 0 < ends_ms < time.time() * 1000 + EXPIRY_TOLERANCE_MS
         if bool(self.expires_ms) != bool(other.expires_ms):
             return False
-        if abs(self.expires_ms - other.expires_ms) > SAME_DEADLINE_MS:
+        if abs(self.expires_ms - other.expires_ms) > EXPIRY_TOLERANCE_MS:
             return False
         if self.dump and other.dump:
             try:
                 return _digest(self.dump) == _digest(other.dump)
-            except ForeignTypeError:  # as some stores have more of them
+            except UnsupportedTypeError:  # as some stores have more of them
                 return False
         return self[:2] == other[:2]
 
@@ -63,20 +68,18 @@ class Stored(NamedTuple):
         """The RESP requests that recreate the key. Each must be answered before the next is sent."""
         if self.string is not None and not self.expires_ms:  # as most keys are, so this is quick
             return [_SET % (len(key), key, len(self.string), self.string)]
-        return [encode_request([*map(to_bytes, words)]) for words in self._words(key)]
+        return [encode_request([*map(to_bytes, argv)]) for argv in self._commands(key)]
 
-    def _words(self, key: bytes) -> list[Request]:
+    def _commands(self, key: bytes) -> list[Request]:
         if self.string is not None:
             return [("SET", key, self.string, "PXAT", self.expires_ms)]
         if not self.dump:
             return [("DEL", key)]
         if self.dump[0] not in _EXPIRING_HASHES:
             return [("RESTORE", key, self.expires_ms, self.dump, "REPLACE", "ABSTTL")]
-        fields = cast(ExpiringHashValue, read_value(Reader(self.dump, sys.maxsize)))
+        fields = cast(ExpiringHashValue, read_value(RdbReader(self.dump, sys.maxsize)))
         requests: list[Request] = [("DEL", key)]
-        requests.append(
-            ("HSET", key, *(word for name, value, _ in fields for word in (name, value)))
-        )
+        requests.append(("HSET", key, *(arg for name, value, _ in fields for arg in (name, value))))
         requests += [
             ("HPEXPIREAT", key, ends_ms, "FIELDS", 1, name)
             for name, _, ends_ms in fields
@@ -85,18 +88,18 @@ class Stored(NamedTuple):
         return [*requests, ("PEXPIREAT", key, self.expires_ms)] if self.expires_ms else requests
 
 
-NO_KEY: Final = Stored()
+NO_KEY: Final = KeyCopy()
 
 
 def _digest(dump: bytes) -> bytes:
-    return digest_of(read_value(Reader(dump, sys.maxsize)))
+    return value_digest(read_value(RdbReader(dump, sys.maxsize)))
 
 
-def to_bytes(word: bytes | str | int) -> bytes:
+def to_bytes(arg: bytes | str | int) -> bytes:
     """Encode an argument of a request."""
-    return word if isinstance(word, bytes) else str(word).encode()
+    return arg if isinstance(arg, bytes) else str(arg).encode()
 
 
-def shown(keys: Iterable[bytes]) -> str:
+def format_key_names(keys: Iterable[bytes]) -> str:
     """The names of the first few keys, for a message."""
     return ", ".join(repr(key.decode(errors="replace")) for key in islice(keys, NAMED_MAX))

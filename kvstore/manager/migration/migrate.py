@@ -21,110 +21,114 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Final, cast
 
-from kvstore.client.screen import steady
+from kvstore.client.screen import safe_printer
 from kvstore.errors import KVError, MismatchError
-from kvstore.manager.migration.key_copy import Stored, shown
-from kvstore.manager.migration.preflight import look, other_databases
-from kvstore.manager.migration.redis_import import bar
-from kvstore.manager.migration.source_cluster import CompareAgainError, Source
-from kvstore.manager.migration.target_store import MARK, Target
-from kvstore.reporting import ManagerError, Report, counted
+from kvstore.manager.migration.key_copy import KeyCopy, format_key_names
+from kvstore.manager.migration.preflight import other_databases_problem, run_preflight
+from kvstore.manager.migration.redis_import import progress_bar
+from kvstore.manager.migration.source_cluster import CompareAgainError, SourceCluster
+from kvstore.manager.migration.target_store import MARKER_KEY, TargetStore
+from kvstore.reporting import ManagerError, Report, pluralize
 
-STOP_MS: Final = 1000
-SHORT_S: Final = 0.25  # a round this short can be repeated while writes are paused
+WRITE_PAUSE_MS: Final = 1000
+CATCH_UP_ROUND_S_MAX: Final = 0.25  # a round this short can be repeated while writes are paused
 ROUNDS_MAX: Final = 100
-STOPS_MAX: Final = 10
-_TOO_MUCH: Final = (
+CUTOVER_ATTEMPTS_MAX: Final = 10
+_TOO_MANY_WRITES: Final = (
     "there are too many writes to finish the move within a second: try again when there are fewer"
 )
 
 
-def move(url: str, source: Source, report: Report, *, only_look: bool = False) -> None:
+def migrate_keys(
+    url: str, source: SourceCluster, report: Report, *, only_look: bool = False
+) -> None:
     """Copy all keys to the store that the URL names, and cut over to it.
 
     With ``only_look`` nothing is written. Raises ManagerError, also if something does not fit.
     """
-    report = steady(report)
+    report = safe_printer(report)
     with ExitStack() as to_close:
         to_close.enter_context(closing(source))
-        target = to_close.enter_context(closing(Target(url)))
+        target = to_close.enter_context(closing(TargetStore(url)))
         try:
             if not only_look:
                 target.claim()
-            told = source.about()
-            if told["shards"]:
+            info = source.migration_info()
+            if info["shards"]:
                 raise ManagerError("all keys have already moved. To undo that: --back")
-            found = look(source, target, told)
+            found = run_preflight(source, target, info)
             for note in found.notes:
                 report(f"{note}.")
             if found.problems:
                 raise ManagerError("\n  ".join(["the keys can't move yet:", *found.problems]))
             if only_look:
-                report(f"{counted(told['keys'], 'key')} can move. Nothing was written.")
+                report(f"{pluralize(info['keys'], 'key')} can move. Nothing was written.")
                 return
-            if target.mark():
+            if target.read_marker():
                 report("An earlier move has begun this: all keys are copied and compared again.")
-            target.begin(told["cluster_id"])
-            _Move(source, target, told["keys"], report).run()
+            target.set_marker(info["cluster_id"])
+            _Migration(source, target, info["keys"], report).run()
         except (OSError, KVError) as error:
-            raise _broken_off(error) from error
+            raise _interrupted_error(error) from error
 
 
-def move_back(url: str, source: Source, report: Report) -> None:
+def roll_back_migration(url: str, source: SourceCluster, report: Report) -> None:
     """Serve the keys here again. Raises ManagerError if the target has changed since.
 
     All keys are compared. Meanwhile the target's own counters say whether a write has come.
     """
-    report = steady(report)
+    report = safe_printer(report)
     with ExitStack() as to_close:
         to_close.enter_context(closing(source))
-        target = to_close.enter_context(closing(Target(url)))
+        target = to_close.enter_context(closing(TargetStore(url)))
         try:
-            told = source.about()
-            if not told["shards"]:
+            info = source.migration_info()
+            if not info["shards"]:
                 raise ManagerError("there is nothing to undo: no keys have moved")
-            if not target.ids & {node[2] for shard in told["shards"] for node in shard[2]}:
+            if not target.node_ids & {node[2] for shard in info["shards"] for node in shard[2]}:
                 raise ManagerError("the keys have moved to another store, not to this one")
-            source.begin_to_follow()
+            source.start_tracking_changes()
             writes = target.writes_count()
-            comparison = _Move(source, target, told["keys"], report)
+            comparison = _Migration(source, target, info["keys"], report)
             comparison.compare_all()
-            if comparison.differ:
+            if comparison.differing_keys:
                 raise ManagerError(
-                    f"the target has been written to since, such as {shown(comparison.differ)}, so the keys "
+                    f"the target has been written to since, such as {format_key_names(comparison.differing_keys)}, so the keys "
                     "stay there"
                 )
             if target.writes_count() != writes:
                 raise ManagerError("the target is being written to, so the keys stay there")
             source.ask("HANDOVER", "RETURN")
         except (OSError, KVError, CompareAgainError) as error:
-            raise _broken_off(error) from error
+            raise _interrupted_error(error) from error
     report("This cluster serves its keys again. Nobody may write to the target any more.")
 
 
-def _broken_off(error: Exception) -> ManagerError:
+def _interrupted_error(error: Exception) -> ManagerError:
     return ManagerError(f"{str(error).rstrip('.')}. To start again, run the same command")
 
 
-class _Move:
+class _Migration:
     """The steps of a migration: copy, compare, catch up, cut over."""
 
-    def __init__(self, source: Source, target: Target, keys_count: int, report: Report) -> None:
+    def __init__(
+        self, source: SourceCluster, target: TargetStore, keys_count: int, report: Report
+    ) -> None:
         self._source = source
         self._target = target
         self._keys_count = keys_count
         self._report = report
-        self.differ: set[bytes] = set()
+        self.differing_keys: set[bytes] = set()
 
     def run(self) -> None:
-        self._walk("copied", self._source.pages(), self._target.write)
+        self._process_pages("copied", self._source.scan_pages(), self._target.write)
         while True:
-            self._source.begin_to_follow()
+            self._source.start_tracking_changes()
             try:
-                processes = self._target.processes()
+                processes = self._target.run_ids()
                 self.compare_all()
-                self._settle()
-                stopped_s = self._switch(processes)
+                self._recopy_differing()
+                stopped_s = self._cut_over(processes)
                 break
             except (CompareAgainError, OSError) as error:  # the latter comes from the target alone
                 why = f"the target fails: {error}" if isinstance(error, OSError) else error
@@ -135,80 +139,86 @@ class _Move:
             "--back."
         )
         try:
-            self._target.end()
+            self._target.delete_marker()
         except (OSError, KVError, ManagerError) as error:
             self._report(
-                f"The key {shown([MARK])} is left in the target, and may be deleted: {error}."
+                f"The key {format_key_names([MARKER_KEY])} is left in the target, and may be deleted: {error}."
             )
 
     def compare_all(self) -> None:
         """Record which keys differ, or are in one store only."""
-        self._walk("compared", chain(self._source.pages(), self._only_there()), self._compare)
+        self._process_pages(
+            "compared", chain(self._source.scan_pages(), self._target_only_keys()), self._compare
+        )
 
-    def _only_there(self) -> Iterator[Mapping[bytes, Stored]]:
+    def _target_only_keys(self) -> Iterator[Mapping[bytes, KeyCopy]]:
         """The keys that the target alone has."""
-        for names in self._target.pages():
-            yield from self._source.read(self._source.missing(names))
+        for names in self._target.scan_pages():
+            yield from self._source.read(self._source.missing_keys(names))
 
-    def _walk(
+    def _process_pages(
         self,
         done: str,
-        pages: Iterable[Mapping[bytes, Stored]],
-        see: Callable[[Mapping[bytes, Stored]], None],
+        pages: Iterable[Mapping[bytes, KeyCopy]],
+        process: Callable[[Mapping[bytes, KeyCopy]], None],
     ) -> None:
         began_s, count = time.monotonic(), 0
-        with bar(done, self._keys_count) as show:
+        with progress_bar(done, self._keys_count) as show:
             for keys in pages:
-                see(keys)
+                process(keys)
                 count += len(keys)
                 show(count)
-        self._report(f"{counted(count, 'key')} {done} in {time.monotonic() - began_s:.1f} s.")
+        self._report(f"{pluralize(count, 'key')} {done} in {time.monotonic() - began_s:.1f} s.")
 
-    def _compare(self, here: Mapping[bytes, Stored]) -> None:
-        self.differ |= self._target.unlike(here)
+    def _compare(self, source_keys: Mapping[bytes, KeyCopy]) -> None:
+        self.differing_keys |= self._target.differing_keys(source_keys)
 
-    def _settle(self) -> None:
+    def _recopy_differing(self) -> None:
         """Copy the differing keys again: most had only changed. Raises ManagerError if one still differs."""
-        keys, self.differ = self.differ, set()
-        for here in self._source.read(keys):
-            self._target.write(here)
-            self._compare(here)
-        if self.differ:
-            raise ManagerError(f"the target has other values of {shown(self.differ)}")
+        keys, self.differing_keys = self.differing_keys, set()
+        for source_keys in self._source.read(keys):
+            self._target.write(source_keys)
+            self._compare(source_keys)
+        if self.differing_keys:
+            raise ManagerError(
+                f"the target has other values of {format_key_names(self.differing_keys)}"
+            )
 
     def _copy(self, keys: Iterable[bytes]) -> None:
         """Copy the current values of these keys to the target."""
-        for here in self._source.read(keys):
-            self._target.write(here)
+        for source_keys in self._source.read(keys):
+            self._target.write(source_keys)
 
     def _catch_up(self) -> None:
         """Copy changes until a round is short. Raises ManagerError if none is."""
         for _ in range(ROUNDS_MAX):
             began_s = time.monotonic()
-            self._copy(self._source.changed())
-            if time.monotonic() - began_s < SHORT_S:
+            self._copy(self._source.take_changed_keys())
+            if time.monotonic() - began_s < CATCH_UP_ROUND_S_MAX:
                 return
-        raise ManagerError(_TOO_MUCH)
+        raise ManagerError(_TOO_MANY_WRITES)
 
-    def _switch(self, processes: Collection[str]) -> float:
+    def _cut_over(self, processes: Collection[str]) -> float:
         """Pause writes, copy the last changes, and switch to the target. Returns the pause's length.
 
         Raises CompareAgainError if the target's run ids are no longer ``processes``: new masters
         may lack keys.
         """
-        for _ in range(STOPS_MAX):
+        for _ in range(CUTOVER_ATTEMPTS_MAX):
             self._target.await_replicas()
             self._catch_up()
             began_s = time.monotonic()
             try:
-                stop = cast(bytes, self._source.ask("HANDOVER", "STOP", STOP_MS))
-                self._copy(self._source.changed())
+                stop = cast(bytes, self._source.ask("HANDOVER", "STOP", WRITE_PAUSE_MS))
+                self._copy(self._source.take_changed_keys())
                 self._target.restore_functions(cast(bytes, self._source.ask("FUNCTION", "DUMP")))
-                if others := other_databases(self._source.about()):  # they have come meanwhile
+                if others := other_databases_problem(
+                    self._source.migration_info()
+                ):  # they have come meanwhile
                     raise ManagerError(others)
-                if self._target.processes() != processes:
+                if self._target.run_ids() != processes:
                     raise CompareAgainError("a shard has another master, which may lack some")
-                if self._target.is_replicated(STOP_MS):
+                if self._target.is_replicated(WRITE_PAUSE_MS):
                     shards = json.dumps(self._target.shards)
                     self._source.ask("HANDOVER", "FINISH", stop, shards)
                     return time.monotonic() - began_s
@@ -218,4 +228,4 @@ class _Move:
                 self._source.ask("HANDOVER", "END")
                 raise
             self._source.ask("HANDOVER", "END")
-        raise ManagerError(_TOO_MUCH)
+        raise ManagerError(_TOO_MANY_WRITES)

@@ -8,68 +8,70 @@ from typing import Any, Final, NamedTuple, cast
 from kvstore import manual
 from kvstore.client.pool import json_object
 from kvstore.errors import KVError
-from kvstore.manager.migration.source_cluster import Source
-from kvstore.manager.migration.target_store import Target
-from kvstore.reporting import counted
+from kvstore.manager.migration.source_cluster import SourceCluster
+from kvstore.manager.migration.target_store import TargetStore
+from kvstore.reporting import pluralize
 
 OLDEST_VERSION: Final = (7, 0)  # whose dumps are like ours
 
 
-class Findings(NamedTuple):
+class PreflightReport(NamedTuple):
     """The problems that block a migration, and notes for the operator."""
 
     problems: list[str]
     notes: list[str]
 
 
-def look(source: Source, target: Target, told: Mapping[str, Any]) -> Findings:
+def run_preflight(
+    source: SourceCluster, target: TargetStore, info: Mapping[str, Any]
+) -> PreflightReport:
     """Check both stores. ``info`` is the reply to HANDOVER SHOW. Raises OSError or KVError."""
     masters = target.masters()
     if any(redis.cluster_id() is not None for redis in masters):
-        return Findings(
+        return PreflightReport(
             ["The target is a store like this one: create a Redis or Valkey Cluster"], []
         )
     problems = []
     if min(redis.version() for redis in masters) < OLDEST_VERSION:
         problems.append("The target is older than Redis 7.0: upgrade it")
     there = sum(cast(int, redis.ask("DBSIZE")) for redis in masters)
-    if there and target.mark().decode() != told["cluster_id"]:
-        some = next(page for redis in masters for page in redis.pages() if page)[0]
+    if there and target.read_marker().decode() != info["cluster_id"]:
+        some = next(page for redis in masters for page in redis.scan_pages() if page)[0]
         problems.append(
-            f"The target has {counted(there, 'key')} already, such as {some.decode(errors='replace')!r}: "
+            f"The target has {pluralize(there, 'key')} already, such as {some.decode(errors='replace')!r}: "
             "it has to be empty"
         )
     here = str(json_object(source.ask("STATUS"))["host"])
-    if wrong := wrong_host(here, (shard.master.host for shard in target.shards)):
+    if wrong := unreachable_target_host(here, (shard.master.host for shard in target.shards)):
         problems.append(
             f"Programs on other hosts would be sent to {wrong}, which is their own: the target needs an "
             "address that they reach (for a single server, the one in --to)"
         )
-    if others := other_databases(told):
+    if others := other_databases_problem(info):
         problems.append(others)
-    hashes = told["expiring_hashes"]
-    if hashes and not all(redis.knows("HPEXPIREAT") for redis in masters):
+    hashes = info["expiring_hashes"]
+    if hashes and not all(redis.has_command("HPEXPIREAT") for redis in masters):
         problems.append(
             f"Fields of hashes expire ({hashes:,} of the hashes have such), which needs Redis 7.4 or "
             "Valkey 9 in the target"
         )
-    return Findings(problems, _notes(source, target))
+    return PreflightReport(problems, _notes(source, target))
 
 
-def wrong_host(here: str, targets: Iterable[str]) -> str:
+def unreachable_target_host(here: str, targets: Iterable[str]) -> str:
     """A loopback host among the targets, if this cluster serves other machines; else ""."""
-    if _is_own(here):
+    if _is_loopback(here):
         return ""
-    return next(filter(_is_own, targets), "")
+    return next(filter(_is_loopback, targets), "")
 
 
-def _is_own(host: str) -> bool:
+def _is_loopback(host: str) -> bool:
     return host in ("localhost", "::1") or host.startswith("127.")
 
 
-def other_databases(told: Mapping[str, Any]) -> str:
+def other_databases_problem(info: Mapping[str, Any]) -> str:
     """The problem with keys in other databases than the first; "" if there are none."""
-    numbers = told["other_databases"]
+    numbers = info["other_databases"]
     if not numbers:
         return ""
     return (
@@ -80,7 +82,7 @@ def other_databases(told: Mapping[str, Any]) -> str:
     )
 
 
-def _notes(source: Source, target: Target) -> list[str]:
+def _notes(source: SourceCluster, target: TargetStore) -> list[str]:
     notes = []
     if target.is_cluster:
         notes.append(

@@ -14,10 +14,10 @@ from typing import Final, NamedTuple, cast
 from kvstore.client.login import Login, parse_nodes
 from kvstore.client.pool import NodeConnection, json_object
 from kvstore.data.rdb.serialization import (
-    Content,
     RdbError,
-    Reader,
-    in_order,
+    RdbReader,
+    RdbValue,
+    canonical_form,
     read_value,
     write_value,
 )
@@ -29,28 +29,28 @@ from kvstore.settings.address import Address
 
 PAGE_KEYS: Final = 950  # sqlite before 3.32 takes 999 arguments
 CONNECT_S: Final = 10.0
-SILENCE_S: Final = 60.0  # a slow transfer does not count as idle
+IDLE_TIMEOUT_S: Final = 60.0  # a slow transfer does not count as idle
 _NO_PROXY: Final = "If it is a proxy, name the server behind it"
 
 
-def _refused(error: AccessError) -> ManagerError:
+def _access_error(error: AccessError) -> ManagerError:
     hint = "" if isinstance(error, ForbiddenError) else " Its password belongs into REDISCLI_AUTH"
     return ManagerError(f"Redis answers: {error}{hint}")
 
 
-def connect(url: str, option: str) -> Redis:
+def connect_redis(url: str, option: str) -> RedisConnection:
     """Connect to the Redis at a URL. Raises ManagerError; for a bad URL it begins with ``option``."""
     ours, password = Login.from_environment(), os.environ.get("REDISCLI_AUTH", "")
     login = Login(password=password, certificate=ours.certificate, key=ours.key)
     try:
-        (place,), login = parse_nodes([url], login)
-        address = Address.parse(place)
+        (host_port,), login = parse_nodes([url], login)
+        address = Address.parse(host_port)
     except ValueError as error:
         raise ManagerError(f"{option} for a Redis: {error}") from error
     try:
-        return Redis(address, login)
+        return RedisConnection(address, login)
     except AccessError as error:
-        raise _refused(error) from error
+        raise _access_error(error) from error
     except (OSError, KVError) as error:
         hint = "" if isinstance(error, OSError) else f". {_NO_PROXY}"
         if isinstance(error, ConnectionError) and not isinstance(error, ConnectionRefusedError):
@@ -58,61 +58,63 @@ def connect(url: str, option: str) -> Redis:
         raise ManagerError(f"{address} does not answer: {error}{hint}") from error
 
 
-class Found(NamedTuple):
+class SourceKey(NamedTuple):
     """A key as it is in the source Redis."""
 
-    content: Content
+    content: RdbValue
     digest: bytes
-    deadline_ms: int  # Unix time; 0: it does not expire
+    expires_at_ms: int  # Unix time; 0: it does not expire
     dropped: frozenset[str] = frozenset()  # warnings about data that this store drops
 
 
-def digest_of(content: Content) -> bytes:
-    data = content if isinstance(content, bytes) else write_value(in_order(content))
+def value_digest(content: RdbValue) -> bytes:
+    data = content if isinstance(content, bytes) else write_value(canonical_form(content))
     return blake2b(data, digest_size=16).digest()
 
 
-def read_dump(data: bytes) -> Content:
+def read_dump(data: bytes) -> RdbValue:
     """Decode the reply of DUMP. Raises RdbError."""
-    return read_value(Reader(data, sys.maxsize))
+    return read_value(RdbReader(data, sys.maxsize))
 
 
 class KeyReader(ABC):
     """Reads the values and expiries of keys, from one server or from shards."""
 
     @abstractmethod
-    def ask_all(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
+    def pipeline(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
         """Send the requests and return their replies, errors too. Each request ends with its key."""
 
-    def read(self, keys: Sequence[bytes], command: bytes = b"GET") -> dict[bytes, Found | KVError]:
+    def read(
+        self, keys: Sequence[bytes], command: bytes = b"GET"
+    ) -> dict[bytes, SourceKey | KVError]:
         """The keys' values, or their errors. Missing keys are left out.
 
         ``command`` is GET for strings, and DUMP for collections.
         """
         # The values may take minutes to come, so they are asked for when all answers to PTTL are here.
-        ends = self.ask_all([(b"PTTL", key) for key in keys])
+        ends = self.pipeline([(b"PTTL", key) for key in keys])
         left_ms = [(reply, int(time.time() * 1000)) for reply in ends]
-        replies = self.ask_all([(command, key) for key in keys])
-        found: dict[bytes, Found | KVError] = {}
+        replies = self.pipeline([(command, key) for key in keys])
+        found: dict[bytes, SourceKey | KVError] = {}
         for key, (ms, now_ms), value in zip(keys, left_ms, replies, strict=True):
             if isinstance(value, KVError):
                 found[key] = value
             elif isinstance(ms, KVError):
                 found[key] = ms
             elif isinstance(value, bytes) and isinstance(ms, int) and ms != -2:
-                reader = Reader(value, sys.maxsize)
+                reader = RdbReader(value, sys.maxsize)
                 try:
                     content = value if command == b"GET" else read_value(reader)
                 except RdbError as error:
                     found[key] = BadRequestError(str(error))
                 else:
-                    deadline_ms = now_ms + ms if ms >= 0 else 0
+                    expires_at_ms = now_ms + ms if ms >= 0 else 0
                     dropped = frozenset(reader.dropped)
-                    found[key] = Found(content, digest_of(content), deadline_ms, dropped)
+                    found[key] = SourceKey(content, value_digest(content), expires_at_ms, dropped)
         return found
 
 
-class Redis(KeyReader):
+class RedisConnection(KeyReader):
     """A connection to a running Redis."""
 
     def __init__(self, address: Address, login: Login) -> None:
@@ -122,36 +124,38 @@ class Redis(KeyReader):
         self._connection = NodeConnection(address, CONNECT_S, login)
         try:
             # A port that wants TLS, or another certificate, closes only now.
-            if self.about("server").get("redis_mode") == "sentinel":
-                raise ManagerError(f"{address} is a Sentinel, which has no keys: {self._watched()}")
+            if self.info("server").get("redis_mode") == "sentinel":
+                raise ManagerError(
+                    f"{address} is a Sentinel, which has no keys: {self._sentinel_masters_hint()}"
+                )
             self.select(0)
         except BaseException:
             self.close()
             raise
 
-    def _watched(self) -> str:
+    def _sentinel_masters_hint(self) -> str:
         """Advice that names the masters which a Sentinel monitors."""
         rows = cast("list[list[bytes]]", self.ask("SENTINEL", "MASTERS"))
-        words = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
-        places = [f"{row[b'ip'].decode()}:{row[b'port'].decode()}" for row in words]
-        return f"name its master, {' or '.join(places)}" if places else "name a master"
+        masters = [dict(zip(row[::2], row[1::2], strict=True)) for row in rows]
+        addresses = [f"{row[b'ip'].decode()}:{row[b'port'].decode()}" for row in masters]
+        return f"name its master, {' or '.join(addresses)}" if addresses else "name a master"
 
     def close(self) -> None:
         self._connection.close()
 
-    def ask_all(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
+    def pipeline(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
         """Yield the replies as they come. There is no timeout while data keeps arriving."""
-        return self.send_all(list(map(encode_request, requests)))
+        return self.pipeline_encoded(list(map(encode_request, requests)))
 
-    def send_all(self, requests: Sequence[bytes]) -> Iterator[Reply]:
+    def pipeline_encoded(self, requests: Sequence[bytes]) -> Iterator[Reply]:
         """Like ``pipeline``, for requests that are already in RESP."""
-        self._connection.send(b"".join(requests), time.monotonic() + SILENCE_S)
-        return self._connection.replies(len(requests), SILENCE_S, math.inf)
+        self._connection.send(b"".join(requests), time.monotonic() + IDLE_TIMEOUT_S)
+        return self._connection.replies(len(requests), IDLE_TIMEOUT_S, math.inf)
 
-    def ask(self, *words: str | int) -> Reply:
-        (reply,) = self.ask_all([[str(word).encode() for word in words]])
+    def ask(self, *argv: str | int) -> Reply:
+        (reply,) = self.pipeline([[str(arg).encode() for arg in argv]])
         if isinstance(reply, AccessError):
-            raise _refused(reply)
+            raise _access_error(reply)
         if isinstance(reply, KVError):
             raise reply
         return reply
@@ -161,44 +165,44 @@ class Redis(KeyReader):
 
     def databases(self) -> dict[int, int]:
         """The key count of each database that has keys."""
-        told = cast(bytes, self.ask("INFO", "keyspace")).decode()
-        if "keyspace" not in told.lower():  # the heading, which an empty Redis has too
+        text = cast(bytes, self.ask("INFO", "keyspace")).decode()
+        if "keyspace" not in text.lower():  # the heading, which an empty Redis has too
             raise ManagerError(f"{self.address} does not report its databases. {_NO_PROXY}")
-        rows = [row[2:].partition(":keys=") for row in told.splitlines() if row.startswith("db")]
+        rows = [row[2:].partition(":keys=") for row in text.splitlines() if row.startswith("db")]
         return {int(number): int(rest.partition(",")[0]) for number, _, rest in rows}
 
-    def about(self, section: str) -> dict[str, str]:
+    def info(self, section: str) -> dict[str, str]:
         """The fields of a section of INFO."""
-        told = cast(bytes, self.ask("INFO", section)).decode(errors="replace")
-        return dict(row.split(":", 1) for row in told.splitlines() if ":" in row)
+        text = cast(bytes, self.ask("INFO", section)).decode(errors="replace")
+        return dict(row.split(":", 1) for row in text.splitlines() if ":" in row)
 
-    def process(self) -> str:
+    def run_id(self) -> str:
         """The server's run id. After a restart it may have lost keys."""
-        return self.about("server").get("run_id", "")
+        return self.info("server").get("run_id", "")
 
     def version(self) -> tuple[int, ...]:
         """The Redis version that the server has, or claims to be compatible with."""
-        text = self.about("server")["redis_version"]
+        text = self.info("server")["redis_version"]
         return tuple(int(number) for number in text.split(".") if number.isdecimal())
 
-    def knows(self, command: str) -> bool:
+    def has_command(self, command: str) -> bool:
         return self.ask("COMMAND", "INFO", command) != [None]
 
     def writes_count(self) -> int:
         """How many writes clients have asked for since it was started."""
         names = cast("list[bytes]", self.ask("COMMAND", "LIST", "FILTERBY", "ACLCAT", "write"))
-        told = cast(bytes, self.ask("INFO", "commandstats")).decode()
+        text = cast(bytes, self.ask("INFO", "commandstats")).decode()
         rows = dict(
-            r[8:].split(":calls=", 1) for r in told.splitlines() if r.startswith("cmdstat_")
+            r[8:].split(":calls=", 1) for r in text.splitlines() if r.startswith("cmdstat_")
         )
         return sum(int(rows.get(name.decode(), "0,").partition(",")[0]) for name in names)
 
     def cluster_id(self) -> object:
         """The cluster id if the server is a KV Store node; None for Redis."""
-        (reply,) = self.ask_all([[b"STATUS"]])
+        (reply,) = self.pipeline([[b"STATUS"]])
         return json_object(reply)["cluster_id"] if isinstance(reply, bytes) else None
 
-    def pages(self) -> Iterator[list[bytes]]:
+    def scan_pages(self) -> Iterator[list[bytes]]:
         """All keys of the selected database, in pages."""
         cursor = "0"
         while True:

@@ -25,14 +25,14 @@ from rich.markup import escape
 from rich.progress import Progress
 
 from kvstore.client import KVStoreClient
-from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, databases_of
+from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
-from kvstore.client.screen import escaped_line, steady, steady_console
-from kvstore.client.set_requests import Request, dump_in_pieces
+from kvstore.client.screen import escaped_line, safe_console, safe_printer
+from kvstore.client.set_requests import Request, dump_in_chunks
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import (
-    Content,
     ListValue,
+    RdbValue,
     StreamValue,
 )
 from kvstore.errors import (
@@ -42,27 +42,27 @@ from kvstore.errors import (
     MismatchError,
     TooLargeError,
 )
-from kvstore.manager.migration.import_record import Brought, ImportRecord
+from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
-from kvstore.manager.migration.redis_connection import Found, digest_of, read_dump
+from kvstore.manager.migration.redis_connection import SourceKey, read_dump, value_digest
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
-from kvstore.reporting import ManagerError, Report, counted
+from kvstore.reporting import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from raft.core.entries import DATA_BYTES_MAX
-from raft.storage.disk import create
+from raft.storage.disk import create_private
 
 BATCH_BYTES_MAX: Final = 1 << 20  # of values that are read and written together, or a single one
 NAMED_MAX: Final = 5  # on the screen, for each reason
 SHOWN_CHARACTERS: Final = 60
 # Redis reports a TTL, not an expiry time. So the same expiry seems to differ a little.
-SAME_DEADLINE_MS: Final = 5000
+EXPIRY_TOLERANCE_MS: Final = 5000
 # If so many keys are gone, and none is left, they were not deleted one by one: Redis was emptied.
 EMPTIED_KEYS: Final = 100
 
 
-def copy(
+def import_keys(
     source: str, nodes: Sequence[Address], login: Login, report: Report, *, force: bool = False
 ) -> None:
     """Copy the keys of a running Redis into the cluster, or what has changed there since.
@@ -71,9 +71,9 @@ def copy(
     REDISCLI_AUTH, as redis-cli does. The record is in the current directory. ``force`` begins one
     even if keys of Redis are here already. Raises ManagerError, also if a key was not imported.
     """
-    report = steady(report)
+    report = safe_printer(report)
     with ExitStack() as to_close:
-        redis = to_close.enter_context(closing(_reach(source, report)))
+        redis = to_close.enter_context(closing(_connect_source(source, report)))
         address = redis.address
         addresses = [str(node) for node in nodes]
         client = to_close.enter_context(
@@ -83,47 +83,47 @@ def copy(
         try:
             status = client.status()
             cluster_id = status["cluster_id"]
-            databases = databases_of(status)
+            databases = database_count(status)
             if redis.cluster_id == cluster_id:
                 raise ManagerError(f"{address} is not a Redis server, but a node of this cluster")
             path = _record_path(redis, cluster_id)
             if not path.exists() and not force:
                 _check_databases(redis, databases)
                 _check_first_import(redis, client, path, databases)
-            record = to_close.enter_context(closing(ImportRecord(path, redis.process())))
-            left = to_close.enter_context(closing(LeftOut(path.with_suffix(".left-out.jsonl"))))
+            record = to_close.enter_context(closing(ImportRecord(path, redis.run_ids_text())))
+            left = to_close.enter_context(closing(SkippedKeys(path.with_suffix(".left-out.jsonl"))))
             _check_not_emptied(client, record, path)
-            if not record.has_brought():
-                _bring_functions(redis, client, report)
-            evicted = redis.evicted()
+            if not record.has_imported_keys():
+                _import_functions(redis, client, report)
+            evicted = redis.evicted_count()
             for number in sorted(redis.databases().keys() | record.databases()):
                 there = number if number < databases else 0  # nothing is brought from the others
                 its_client = to_close.enter_context(client.in_database(there))
                 why = "" if number < databases else f"there are {databases} databases here"
-                _Database(number, redis, its_client, record, left, done, why).follow()
-            record.complete()
-            evicted = redis.evicted() - evicted
+                _DatabaseImporter(number, redis, its_client, record, left, done, why).sync()
+            record.mark_complete()
+            evicted = redis.evicted_count() - evicted
         except (OSError, KVError, sqlite3.Error) as error:
             raise ManagerError(
-                f"stopped after {counted(done['came'], 'key')}: {str(error).rstrip('.')}. To continue, "
+                f"stopped after {pluralize(done['came'], 'key')}: {str(error).rstrip('.')}. To continue, "
                 "run the same command"
             ) from error
-    report(f"{counted(done['came'], 'key')} came from {address}.")
+    report(f"{pluralize(done['came'], 'key')} came from {address}.")
     if done["deleted"]:
         report(
-            f"{counted(done['deleted'], 'key')} had been deleted there, and were deleted here too."
+            f"{pluralize(done['deleted'], 'key')} had been deleted there, and were deleted here too."
         )
-    for sentence in sorted(left.parts):
+    for sentence in sorted(left.warnings):
         report(sentence)
     if evicted > 0:
         report(
-            f"Redis evicted {counted(evicted, 'key')} during the import, because its memory is full."
+            f"Redis evicted {pluralize(evicted, 'key')} during the import, because its memory is full."
         )
     if left_out := str(left):
         raise ManagerError(left_out)
 
 
-def _reach(url: str, report: Report) -> ImportSource:
+def _connect_source(url: str, report: Report) -> ImportSource:
     try:
         return ImportSource(url, report)
     except (OSError, KVError) as error:
@@ -133,8 +133,8 @@ def _reach(url: str, report: Report) -> ImportSource:
 def _record_path(redis: ImportSource, cluster_id: object) -> Path:
     """The path of the import record. An earlier import may have named another node of the source."""
     paths = [
-        Path(f"redis-{place.host}-{place.port}-to-{cluster_id}.imported")
-        for place in redis.addresses
+        Path(f"redis-{address.host}-{address.port}-to-{cluster_id}.imported")
+        for address in redis.addresses
     ]
     return next((path for path in paths if path.exists()), paths[0])
 
@@ -161,21 +161,21 @@ def _check_first_import(
         if number >= databases:
             continue
         redis.select(number)
-        some = [key for key in redis.some_keys() if len(key) <= KEY_BYTES_MAX]
+        some = [key for key in redis.sample_keys() if len(key) <= KEY_BYTES_MAX]
         with client.in_database(number) as its_client:
-            here = its_client.execute("EXISTS", *some) if some else 0
-        if here:
+            local = its_client.execute("EXISTS", *some) if some else 0
+        if local:
             raise ManagerError(
-                f"{here} of {counted(len(some), 'key')} exist here already. If an earlier import has "
+                f"{local} of {pluralize(len(some), 'key')} exist here already. If an earlier import has "
                 f"copied them, run this command where its file {record} is. Otherwise add --force: keys "
                 "that exist here keep their values, and all others are copied, even if they were deleted "
                 "here"
             )
 
 
-def _bring_functions(redis: ImportSource, client: KVStoreClient, report: Report) -> None:
+def _import_functions(redis: ImportSource, client: KVStoreClient, report: Report) -> None:
     """Copy all libraries of functions, unless there is one of the same name here."""
-    for dump in redis.functions():
+    for dump in redis.function_dumps():
         if isinstance(dump, BadRequestError):
             continue  # Redis has functions from 7.0 on
         try:
@@ -188,7 +188,7 @@ def _bring_functions(redis: ImportSource, client: KVStoreClient, report: Report)
 
 def _check_not_emptied(client: KVStoreClient, record: ImportRecord, path: Path) -> None:
     """Raises ManagerError if nothing is here any more: what was deleted here would not come again."""
-    if not record.has_brought():
+    if not record.has_imported_keys():
         return
     sizes = []
     for number in record.databases():
@@ -200,7 +200,7 @@ def _check_not_emptied(client: KVStoreClient, record: ImportRecord, path: Path) 
         )
 
 
-class LeftOut:
+class SkippedKeys:
     """The keys that were not imported, and why. A file lists them, if there are any."""
 
     def __init__(self, path: Path) -> None:
@@ -210,7 +210,7 @@ class LeftOut:
         self._some: dict[str, list[str]] = {}  # by reason
         self._counts: Counter[str] = Counter()
         self._seen: set[int] = set()  # hashes, as there may be many
-        self.parts: set[str] = set()  # about data dropped from keys that were imported
+        self.warnings: set[str] = set()  # about data dropped from keys that were imported
 
     def close(self) -> None:
         if self._file:
@@ -222,7 +222,7 @@ class LeftOut:
             return
         self._seen.add(name_hash)
         name = key.decode(errors="backslashreplace")
-        self._file = self._file or create(self._path)
+        self._file = self._file or create_private(self._path)
         row = {"key": name, "database": database, "why": why}
         self._file.write(escaped_line(json.dumps(row, ensure_ascii=False)).encode() + b"\n")
         self._counts[why] += 1
@@ -237,7 +237,7 @@ class LeftOut:
         if not self._counts:
             return ""
         lines = [
-            f"{counted(self._counts.total(), 'key')} could not be copied. {self._path} lists them:"
+            f"{pluralize(self._counts.total(), 'key')} could not be copied. {self._path} lists them:"
         ]
         for why, some in self._some.items():
             more = self._counts[why] - len(some)
@@ -249,37 +249,41 @@ class LeftOut:
 
 
 @contextmanager
-def bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
+def progress_bar(title: str, total: int) -> Iterator[Callable[[int], None]]:
     """Yields a function that shows how many keys are done, on a terminal only."""
     if not sys.stderr.isatty():
         yield lambda done: None
         return
-    with Progress(*Progress.get_default_columns(), console=steady_console(sys.stderr)) as progress:
+    with Progress(*Progress.get_default_columns(), console=safe_console(sys.stderr)) as progress:
         task = progress.add_task(escape(escaped_line(title)), total=total)
         yield lambda done: progress.update(task, completed=done)
 
 
-def is_as_brought(found: Found, row: Brought) -> bool:
+def is_unchanged_in_source(found: SourceKey, row: ImportedKey) -> bool:
     """Whether a key is unchanged in Redis since it was imported."""
-    if found.digest != row.digest or row.coming or bool(found.deadline_ms) != bool(row.deadline_ms):
+    if (
+        found.digest != row.digest
+        or row.pending_digest
+        or bool(found.expires_at_ms) != bool(row.expires_at_ms)
+    ):
         return False
-    return abs(found.deadline_ms - row.deadline_ms) <= SAME_DEADLINE_MS
+    return abs(found.expires_at_ms - row.expires_at_ms) <= EXPIRY_TOLERANCE_MS
 
 
-class Here(NamedTuple):
+class LocalKey(NamedTuple):
     """A key as it is in this cluster."""
 
-    content: Content = b""
+    content: RdbValue = b""
     version: int = 0  # 0: there is none
     # Only of a collection. It is compared by its content: to ask for its version is to read it again.
-    deadline_ms: int = 0
+    expires_at_ms: int = 0
     dump: bytes = b""
 
     @property
     def digest(self) -> bytes:
-        return digest_of(self.content)
+        return value_digest(self.content)
 
-    def is_of(self, row: Brought) -> bool:
+    def matches_record(self, row: ImportedKey) -> bool:
         """Whether the key is as an import left it.
 
         A key that was in flight when an import stopped, and is missing here, was not written. One
@@ -287,28 +291,28 @@ class Here(NamedTuple):
         since.
         """
         if not self.version:
-            return not row.version or 0 < row.deadline_ms <= time.time() * 1000
+            return not row.version or 0 < row.expires_at_ms <= time.time() * 1000
         if self.version == _COLLECTION:
-            found = Found(self.content, self.digest, self.deadline_ms)
-            return found.digest == row.coming or is_as_brought(found, row)
-        return self.version == row.version or self.digest == row.coming
+            found = SourceKey(self.content, self.digest, self.expires_at_ms)
+            return found.digest == row.pending_digest or is_unchanged_in_source(found, row)
+        return self.version == row.version or self.digest == row.pending_digest
 
 
-def _is_part(here: Content, found: Content) -> bool:
+def _is_partial_import(local: RdbValue, found: RdbValue) -> bool:
     """Whether ``local`` may be what an interrupted import left of a large collection.
 
     If somebody else has written it, nothing is lost either.
     """
-    if isinstance(here, bytes) or type(here) is not type(found):
+    if isinstance(local, bytes) or type(local) is not type(found):
         return False
-    if isinstance(here, StreamValue) and isinstance(found, StreamValue):
-        return here.entries == found.entries[: len(here.entries)]
-    if isinstance(here, ListValue) and isinstance(found, ListValue):
-        return here == found[: len(here)]
-    return set(cast("Iterable[object]", here)) <= set(cast("Iterable[object]", found))
+    if isinstance(local, StreamValue) and isinstance(found, StreamValue):
+        return local.entries == found.entries[: len(local.entries)]
+    if isinstance(local, ListValue) and isinstance(found, ListValue):
+        return local == found[: len(local)]
+    return set(cast("Iterable[object]", local)) <= set(cast("Iterable[object]", found))
 
 
-class _Database:
+class _DatabaseImporter:
     """Imports one database into the cluster."""
 
     def __init__(
@@ -317,112 +321,116 @@ class _Database:
         redis: ImportSource,
         client: KVStoreClient,
         record: ImportRecord,
-        left: LeftOut,
+        left: SkippedKeys,
         done: Counter[str],
         why_not: str,
     ) -> None:
-        """``why_not`` says why none of its keys can be imported; "" if they can."""
+        """``immutable_reason`` says why none of its keys can be imported; "" if they can."""
         self._why_not = why_not
         self._number = number
         self._redis = redis
         self._client = client
         self._record = record
-        self._left = left
+        self._skipped = left
         self._done = done
-        self._has_met = False
+        self._has_seen_imported_key = False
 
-    def follow(self) -> None:
+    def sync(self) -> None:
         """Import what is new in Redis, and delete what is gone there."""
         self._redis.select(self._number)
-        for walk in self._redis.walks():
-            with bar(walk.title, walk.keys_count) as show:
+        for scan in self._redis.scans():
+            with progress_bar(scan.title, scan.keys_count) as show:
                 seen = 0
-                for page in walk.pages:
-                    self._bring(page)
+                for page in scan.pages:
+                    self._import_page(page)
                     seen += len(page)
                     show(seen)
-        self._remove_gone()
+        self._delete_removed_keys()
 
-    def _bring(self, keys: Sequence[bytes]) -> None:
+    def _import_page(self, keys: Sequence[bytes]) -> None:
         """Write the keys that are new in Redis, or have changed there."""
-        rows = self._record.rows(self._number, keys)
-        self._has_met = self._has_met or bool(rows)
+        rows = self._record.load_and_mark_seen(self._number, keys)
+        self._has_seen_imported_key = self._has_seen_imported_key or bool(rows)
         possible = []
         for key in keys:
             if self._why_not:
-                self._leave(key, self._why_not)
+                self._skip_key(key, self._why_not)
             elif len(key) > KEY_BYTES_MAX:
-                self._leave(key, f"a key may have {KEY_BYTES_MAX} bytes at most")
+                self._skip_key(key, f"a key may have {KEY_BYTES_MAX} bytes at most")
             else:
                 possible.append(key)
         strings, others, collections, unknown = [], [], [], []
-        lengths = self._redis.ask_all([(b"STRLEN", key) for key in possible])
+        lengths = self._redis.pipeline([(b"STRLEN", key) for key in possible])
         for key, length in zip(possible, lengths, strict=True):
             if not isinstance(length, int):
                 others.append((key, length))
             elif length > DATA_BYTES_MAX:
-                self._leave(key, "its value is too large")
+                self._skip_key(key, "its value is too large")
             else:
                 strings.append((key, length))
-        types = self._redis.ask_all([(b"TYPE", key) for key, _ in others])
+        types = self._redis.pipeline([(b"TYPE", key) for key, _ in others])
         for (key, error), kind in zip(others, types, strict=True):
             if not str(error).startswith("WRONGTYPE"):  # this user may not read it
-                self._leave(key, str(error))
+                self._skip_key(key, str(error))
             elif kind in _COLLECTIONS:
                 collections.append(key)
             else:
-                self._leave(key, f"its type is {kind}, which can't be stored here")
+                self._skip_key(key, f"its type is {kind}, which can't be stored here")
                 unknown.append(key)
         # Delete what an earlier import stored under these names.
         self._delete([key for key in unknown if key in rows], rows)
-        for batch in batches(strings):
-            self._bring_batch(self._redis.read(batch), rows)
-        sizes = self._redis.ask_all([(b"MEMORY", b"USAGE", key) for key in collections])
+        for batch in batch_by_size(strings):
+            self._import_batch(self._redis.read(batch), rows)
+        sizes = self._redis.pipeline([(b"MEMORY", b"USAGE", key) for key in collections])
         # Without permission for MEMORY USAGE, read them one by one.
         known = [size if isinstance(size, int) else BATCH_BYTES_MAX for size in sizes]
-        for batch in batches(zip(collections, known, strict=True)):
-            self._bring_batch(self._redis.read(batch, b"DUMP"), rows)
+        for batch in batch_by_size(zip(collections, known, strict=True)):
+            self._import_batch(self._redis.read(batch, b"DUMP"), rows)
 
-    def _leave(self, key: bytes, why: str) -> None:
-        self._left.add(self._number, key, why)
+    def _skip_key(self, key: bytes, why: str) -> None:
+        self._skipped.add(self._number, key, why)
 
-    def _bring_batch(
-        self, batch: Mapping[bytes, Found | KVError], rows: Mapping[bytes, Brought]
+    def _import_batch(
+        self, batch: Mapping[bytes, SourceKey | KVError], rows: Mapping[bytes, ImportedKey]
     ) -> None:
-        changed: dict[bytes, Found] = {}
+        changed: dict[bytes, SourceKey] = {}
         for key, found in batch.items():
             if isinstance(found, KVError):
-                self._leave(key, str(found))
-            elif key not in rows or not is_as_brought(found, rows[key]):
+                self._skip_key(key, str(found))
+            elif key not in rows or not is_unchanged_in_source(found, rows[key]):
                 changed[key] = found
-                self._left.parts |= found.dropped
-        here = self._look([key for key in changed if key in rows])
-        for key, its in here.items():
-            is_begun = bool(rows[key].coming) and _is_part(its.content, changed[key].content)
-            if not is_begun and not its.is_of(rows[key]):
+                self._skipped.warnings |= found.dropped
+        local = self._read_local([key for key in changed if key in rows])
+        for key, its in local.items():
+            is_begun = bool(rows[key].pending_digest) and _is_partial_import(
+                its.content, changed[key].content
+            )
+            if not is_begun and not its.matches_record(rows[key]):
                 found = changed.pop(key)
                 if found.digest not in (rows[key].digest, its.digest):
-                    self._leave(key, "it was changed in Redis and here since the last import")
+                    self._skip_key(key, "it was changed in Redis and here since the last import")
         if changed:
-            self._write(changed, here)
+            self._write(changed, local)
 
-    def _look(self, keys: Sequence[bytes]) -> dict[bytes, Here]:
+    def _read_local(self, keys: Sequence[bytes]) -> dict[bytes, LocalKey]:
         """Read these keys from this cluster."""
-        found = dict.fromkeys(keys, Here())
+        found = dict.fromkeys(keys, LocalKey())
         collections = []
-        for key, reply in zip(keys, self._ask_here([("GETS", key) for key in keys]), strict=True):
+        for key, reply in zip(
+            keys, self._execute_local([("GETS", key) for key in keys]), strict=True
+        ):
             if isinstance(reply, list) and isinstance(reply[0], bytes):
-                found[key] = Here(*cast("tuple[bytes, int]", reply))
+                found[key] = LocalKey(*cast("tuple[bytes, int]", reply))
             elif reply:
                 collections.append(key)
-        asked = [(word, key) for key in collections for word in ("DUMP", "PEXPIRETIME")]
-        replies = self._ask_here(asked)
-        for key, dump, deadline_ms in zip(collections, replies[::2], replies[1::2], strict=True):
-            if isinstance(dump, bytes) and isinstance(deadline_ms, int):
-                found[key] = Here(read_dump(dump), _COLLECTION, max(deadline_ms, 0), dump)
+        asked = [(command, key) for key in collections for command in ("DUMP", "PEXPIRETIME")]
+        replies = self._execute_local(asked)
+        for key, dump, expires_at_ms in zip(collections, replies[::2], replies[1::2], strict=True):
+            if isinstance(dump, bytes) and isinstance(expires_at_ms, int):
+                found[key] = LocalKey(read_dump(dump), _COLLECTION, max(expires_at_ms, 0), dump)
         return found
 
-    def _ask_here(self, requests: Sequence[Request]) -> list[Reply]:
+    def _execute_local(self, requests: Sequence[Request]) -> list[Reply]:
         """The cluster's replies. Raises KVError if one is an error."""
         replies = self._client.execute_many(requests)
         for reply in replies:
@@ -430,15 +438,15 @@ class _Database:
                 raise reply
         return replies
 
-    def _write(self, changed: Mapping[bytes, Found], here: Mapping[bytes, Here]) -> None:
+    def _write(self, changed: Mapping[bytes, SourceKey], local: Mapping[bytes, LocalKey]) -> None:
         """Write these keys, each only if it is still as in ``local``."""
-        self._record.expect(self._number, {key: its.digest for key, its in changed.items()})
+        self._record.record_pending(self._number, {key: its.digest for key, its in changed.items()})
         requests: dict[bytes, list[Request]] = {}
         for key, found in changed.items():
             try:
-                requests[key] = _requests(key, found, here.get(key, Here()))
+                requests[key] = _conditional_writes(key, found, local.get(key, LocalKey()))
             except TooLargeError as error:
-                self._leave(key, str(error))
+                self._skip_key(key, str(error))
         replies = self._client.execute_many([first for first, *_ in requests.values()])
         versions: dict[bytes, int] = {}
         unclear: dict[bytes, bool] = {}  # whether they were written
@@ -447,66 +455,70 @@ class _Database:
                 versions[key] = reply
             elif reply == "OK" and not isinstance(changed[key].content, bytes):
                 for request in others:
-                    self._ask_here([request])
+                    self._execute_local([request])
                 versions[key] = _COLLECTION
             elif isinstance(reply, BadRequestError) and not str(reply).startswith(_BUSY):
-                self._leave(key, str(reply))
+                self._skip_key(key, str(reply))
             elif isinstance(reply, KVError) and not isinstance(
                 reply, BadRequestError | MismatchError
             ):
                 raise reply
             else:  # SET returns no version, and a refusal does not say what is there instead
                 unclear[key] = reply == "OK"
-        for key, its in self._look([*unclear]).items():
+        for key, its in self._read_local([*unclear]).items():
             is_equal = its.digest == changed[key].digest
             if unclear[key]:
                 versions[key] = its.version if is_equal else _NOT_OURS
             elif not is_equal:
-                self._leave(key, "it has another value here")
+                self._skip_key(key, "it has another value here")
         self._done["came"] += len(versions)
-        self._record.put(
+        self._record.record_imported(
             self._number,
             {
-                key: Brought(changed[key].digest, changed[key].deadline_ms, version)
+                key: ImportedKey(changed[key].digest, changed[key].expires_at_ms, version)
                 for key, version in versions.items()
             },
         )
 
-    def _remove_gone(self) -> None:
+    def _delete_removed_keys(self) -> None:
         """Delete the keys that are gone from Redis, and unchanged here since the import."""
         is_emptied = None
-        for rows in self._record.unseen(self._number):
+        for rows in self._record.unseen_keys(self._number):
             if is_emptied is None:  # the first rows: only the last ones may be few
-                is_emptied = not self._has_met and len(rows) >= EMPTIED_KEYS
-            replies = self._redis.ask_all([(b"EXISTS", key) for key in rows])
+                is_emptied = not self._has_seen_imported_key and len(rows) >= EMPTIED_KEYS
+            replies = self._redis.pipeline([(b"EXISTS", key) for key in rows])
             there = [key for key, reply in zip(list(rows), replies, strict=True) if reply]
-            self._bring(there)  # deleted and set again while the others were read
+            self._import_page(there)  # deleted and set again while the others were read
             now_ms = time.time() * 1000
             gone = [
                 key
                 for key, row in rows.items()
-                if key not in there and not 0 < row.deadline_ms <= now_ms
+                if key not in there and not 0 < row.expires_at_ms <= now_ms
             ]
-            if is_emptied or not self._record.knows(self._redis.process()):
+            if is_emptied or not self._record.is_same_source(self._redis.run_ids_text()):
                 for key in gone:
-                    self._leave(
+                    self._skip_key(
                         key, "Redis was restarted or emptied, and has it no more; it stays here"
                     )
             else:
                 self._delete(gone, rows)
             self._record.drop(self._number, rows.keys() - set(there))
 
-    def _delete(self, keys: Sequence[bytes], rows: Mapping[bytes, Brought]) -> None:
+    def _delete(self, keys: Sequence[bytes], rows: Mapping[bytes, ImportedKey]) -> None:
         """Delete the keys that are unchanged here, and drop the records of all."""
-        sizes = self._ask_here([("MEMORY", "USAGE", key) for key in keys])
-        for batch in batches(zip(keys, [cast(int, size or 0) for size in sizes], strict=True)):
-            found = [(k, its) for k, its in self._look(batch).items() if its.version]
-            requests = [_request_to_delete(k, its) for k, its in found if its.is_of(rows[k])]
-            self._done["deleted"] += self._ask_here(requests).count(1)
+        sizes = self._execute_local([("MEMORY", "USAGE", key) for key in keys])
+        for batch in batch_by_size(
+            zip(keys, [cast(int, size or 0) for size in sizes], strict=True)
+        ):
+            found = [(k, its) for k, its in self._read_local(batch).items() if its.version]
+            requests = [
+                _request_to_delete(k, its) for k, its in found if its.matches_record(rows[k])
+            ]
+            self._done["deleted"] += self._execute_local(requests).count(1)
         self._record.drop(self._number, keys)
 
 
-def batches(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]:
+def batch_by_size(lengths: Iterable[tuple[bytes, int]]) -> Iterator[list[bytes]]:
     """The keys in groups whose values fit into memory together."""
     batch: list[bytes] = []
     size = 0
@@ -528,42 +540,53 @@ _COLLECTIONS: Final = {"list", "set", "hash", "zset", "stream"}
 _BUSY: Final = "BUSYKEY"  # what RESTORE says if the key is there
 
 # Compare-and-set scripts: each acts only if the key's dump still has the SHA-1 that was seen.
-_REPLACE: Final = """
+_REPLACE_IF_UNCHANGED_SCRIPT: Final = """
 if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') ~= ARGV[1] then return false end
 return redis.call('RESTORE', KEYS[1], ARGV[2], ARGV[3], 'REPLACE', 'ABSTTL')
 """
-_DELETE: Final = """
+_DELETE_IF_UNCHANGED_SCRIPT: Final = """
 if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') ~= ARGV[1] then return 0 end
 return redis.call('DEL', KEYS[1])
 """
 
 
-def _requests(key: bytes, found: Found, here: Here) -> list[Request]:
+def _conditional_writes(key: bytes, found: SourceKey, local: LocalKey) -> list[Request]:
     """The writes for a key. The first succeeds only if the cluster still has ``local``.
 
     Raises TooLargeError.
     """
     # Only CAS checks versions, and only SET takes an expiry. All that IFEQ can miss is the same
     # value, set again in the milliseconds since it was read.
-    content, deadline_ms = found.content, found.deadline_ms
-    if not isinstance(content, bytes) or not isinstance(here.content, bytes):
-        data, others = dump_in_pieces(key, content, deadline_ms)
-        if here.version:
-            return [("EVAL", _REPLACE, 1, key, _sha1(here), deadline_ms, data), *others]
-        return [("RESTORE", key, deadline_ms, data, "ABSTTL"), *others]
-    if not deadline_ms:
-        return [("CAS", key, here.version, content)]
-    left_ms = max(deadline_ms - int(time.time() * 1000), 1)
-    condition: Request = ("IFEQ", here.content) if here.version else ("NX",)
+    content, expires_at_ms = found.content, found.expires_at_ms
+    if not isinstance(content, bytes) or not isinstance(local.content, bytes):
+        data, others = dump_in_chunks(key, content, expires_at_ms)
+        if local.version:
+            return [
+                (
+                    "EVAL",
+                    _REPLACE_IF_UNCHANGED_SCRIPT,
+                    1,
+                    key,
+                    _dump_sha1(local),
+                    expires_at_ms,
+                    data,
+                ),
+                *others,
+            ]
+        return [("RESTORE", key, expires_at_ms, data, "ABSTTL"), *others]
+    if not expires_at_ms:
+        return [("CAS", key, local.version, content)]
+    left_ms = max(expires_at_ms - int(time.time() * 1000), 1)
+    condition: Request = ("IFEQ", local.content) if local.version else ("NX",)
     return [("SET", key, content, "PX", left_ms, *condition)]
 
 
-def _request_to_delete(key: bytes, here: Here) -> Request:
-    if isinstance(here.content, bytes):
-        return "DELEX", key, "IFEQ", here.content
-    return "EVAL", _DELETE, 1, key, _sha1(here)
+def _request_to_delete(key: bytes, local: LocalKey) -> Request:
+    if isinstance(local.content, bytes):
+        return "DELEX", key, "IFEQ", local.content
+    return "EVAL", _DELETE_IF_UNCHANGED_SCRIPT, 1, key, _dump_sha1(local)
 
 
-def _sha1(here: Here) -> str:
+def _dump_sha1(local: LocalKey) -> str:
     """The SHA-1 of the key's DUMP."""
-    return sha1(here.dump or encode_dump(here.content), usedforsecurity=False).hexdigest()
+    return sha1(local.dump or encode_dump(local.content), usedforsecurity=False).hexdigest()

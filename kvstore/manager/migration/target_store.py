@@ -12,36 +12,36 @@ from typing import Final, cast
 
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import KVError, NoPrimaryError
-from kvstore.manager.migration.key_copy import Stored, shown
-from kvstore.manager.migration.redis_connection import Redis, connect
-from kvstore.manager.migration.redis_shards import Shards, address_of
+from kvstore.manager.migration.key_copy import KeyCopy, format_key_names
+from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
+from kvstore.manager.migration.redis_shards import ShardRouter, address_of
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.reporting import ManagerError
 
-REPLICA_PATIENCE_S: Final = 600.0  # it may have to load all keys
-MARK: Final = b"kv-store:move"  # exists in the target during a migration
-_NAME: Final = "kv-store:move:"  # of migrating connections; a random id follows
+REPLICA_SYNC_TIMEOUT_S: Final = 600.0  # it may have to load all keys
+MARKER_KEY: Final = b"kv-store:move"  # exists in the target during a migration
+_CLIENT_NAME_PREFIX: Final = "kv-store:move:"  # of migrating connections; a random id follows
 _GET: Final = b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n"
 _DUMP: Final = b"*2\r\n$4\r\nDUMP\r\n$%d\r\n%b\r\n"
 _EXPIRES: Final = b"*2\r\n$11\r\nPEXPIRETIME\r\n$%d\r\n%b\r\n"
 
 
-class Target(Shards):
+class TargetStore(ShardRouter):
     """The masters of the target, by their slots."""
 
     def __init__(self, url: str) -> None:
         """Connect to the target. Raises ManagerError."""
-        super().__init__(connect(url, "--to:"), "the target")
+        super().__init__(connect_redis(url, "--to:"), "the target")
         self._name = ""  # of the connections, after ``claim``
-        self._mark: dict[bytes, Stored] = {}  # written along with every batch
+        self._marker: dict[bytes, KeyCopy] = {}  # written along with every batch
 
     @property
-    def ids(self) -> set[str]:
+    def node_ids(self) -> set[str]:
         """The unique ids of the target's nodes."""
         return {node.id for shard in self.shards for node in shard.nodes}
 
-    def _greet(self, redis: Redis) -> None:
+    def _on_connect(self, redis: RedisConnection) -> None:
         if self._name:
             redis.ask("CLIENT", "SETNAME", self._name)
 
@@ -51,26 +51,26 @@ class Target(Shards):
         Otherwise the other one could continue after the cutover, and overwrite new values with old
         ones. A connection closes with its process, so a killed migration needs no cleanup.
         """
-        self._name = _NAME + secrets.token_hex(8)
+        self._name = _CLIENT_NAME_PREFIX + secrets.token_hex(8)
         for redis in self._connections.values():
             redis.ask("CLIENT", "SETNAME", self._name)
         for redis in self.masters():
             rows = cast(bytes, redis.ask("CLIENT", "LIST")).decode(errors="replace").splitlines()
             for row in rows:
-                told = dict(word.partition("=")[::2] for word in row.split(" "))
-                if told["name"].startswith(_NAME) and told["name"] != self._name:
+                fields = dict(field.partition("=")[::2] for field in row.split(" "))
+                if fields["name"].startswith(_CLIENT_NAME_PREFIX) and fields["name"] != self._name:
                     raise ManagerError(
-                        f"another move to {redis.address} is in progress, from {told['addr']}: "
+                        f"another move to {redis.address} is in progress, from {fields['addr']}: "
                         "let it end, or stop it"
                     )
 
     def await_replicas(self) -> None:
         """Return when ``is_replicated``. Raises NoPrimaryError if a replica never keeps up."""
-        until_s = time.monotonic() + REPLICA_PATIENCE_S
+        until_s = time.monotonic() + REPLICA_SYNC_TIMEOUT_S
         while not self.is_replicated(1000):
             if time.monotonic() > until_s:
                 raise NoPrimaryError("a replica in the target does not keep up with its master")
-            self._look_again()  # it may be gone
+            self._refresh_slot_map()  # it may be gone
 
     def is_replicated(self, timeout_ms: int) -> bool:
         """Whether a replica of each shard that has any gets all that was written within this time.
@@ -78,33 +78,33 @@ class Target(Shards):
         Else a failover just after the switch would lose the last writes. Raises OSError or KVError.
         """
         masters = {address_of(shard.master) for shard in self.shards if len(shard.nodes) > 1}
-        return all(self._to(place).ask("WAIT", 1, timeout_ms) for place in masters)
+        return all(self._connection_to(address).ask("WAIT", 1, timeout_ms) for address in masters)
 
-    def mark(self) -> bytes:
+    def read_marker(self) -> bytes:
         """The id of the cluster that has begun to migrate here; b"" if there is none."""
-        return cast("bytes | None", self.ask("GET", MARK)) or b""
+        return cast("bytes | None", self.ask("GET", MARKER_KEY)) or b""
 
-    def begin(self, cluster_id: str) -> None:
+    def set_marker(self, cluster_id: str) -> None:
         """Mark the target as the destination of this cluster's migration."""
-        self._mark = {MARK: Stored(cluster_id.encode())}
+        self._marker = {MARKER_KEY: KeyCopy(cluster_id.encode())}
         self.write({})
 
-    def end(self) -> None:
+    def delete_marker(self) -> None:
         """Remove the marker after the migration."""
-        self.ask("DEL", MARK)
+        self.ask("DEL", MARKER_KEY)
 
     def restore_functions(self, dump: bytes) -> None:
         """Load these function libraries on all masters. Raises ManagerError."""
         for redis in self.masters():
-            (reply,) = redis.ask_all([(b"FUNCTION", b"RESTORE", dump, b"REPLACE")])
+            (reply,) = redis.pipeline([(b"FUNCTION", b"RESTORE", dump, b"REPLACE")])
             if isinstance(reply, KVError):
                 raise ManagerError(f"{redis.address} refuses the functions: {reply}")
 
-    def pages(self) -> Iterator[list[bytes]]:
+    def scan_pages(self) -> Iterator[list[bytes]]:
         """All keys except the marker, in pages."""
         for redis in self.masters():
-            for page in redis.pages():
-                yield [key for key in page if key != MARK]
+            for page in redis.scan_pages():
+                yield [key for key in page if key != MARKER_KEY]
 
     def writes_count(self) -> int:
         """How many writes the masters have done since they were started."""
@@ -112,18 +112,18 @@ class Target(Shards):
 
     # ---- Keys ----
 
-    def write(self, keys: Mapping[bytes, Stored]) -> None:
+    def write(self, keys: Mapping[bytes, KeyCopy]) -> None:
         """Write these keys. Raises ManagerError if the target refuses one."""
         # A shard that was restarted may have lost the mark.
-        requests = {key: stored.requests(key) for key, stored in {**self._mark, **keys}.items()}
+        requests = {key: stored.requests(key) for key, stored in {**self._marker, **keys}.items()}
         while requests:
             replies = self._execute([(key, first) for key, (first, *_) in requests.items()])
             for key, reply in zip(requests, replies, strict=True):
                 if isinstance(reply, KVError):
-                    raise ManagerError(f"the target refuses {shown([key])}: {reply}")
+                    raise ManagerError(f"the target refuses {format_key_names([key])}: {reply}")
             requests = {key: rest for key, (_, *rest) in requests.items() if rest}
 
-    def unlike(self, keys: Mapping[bytes, Stored]) -> set[bytes]:
+    def differing_keys(self, keys: Mapping[bytes, KeyCopy]) -> set[bytes]:
         """The keys whose value or expiry differs in the target. Raises ManagerError if unreadable."""
         requests: list[tuple[bytes, bytes]] = []
         for key, stored in keys.items():
@@ -140,10 +140,12 @@ class Target(Shards):
             is_readable = value is None or isinstance(value, bytes)  # else it has another type
             found = [value] if stored.dump and value is not None else value
             try:
-                is_like = is_readable and stored.is_like(Stored.of(found, cast(int, ends_ms)))
+                is_like = is_readable and stored.is_equivalent(
+                    KeyCopy.from_reply(found, cast(int, ends_ms))
+                )
             except RdbError as error:
                 raise ManagerError(
-                    f"{shown([key])} of the target can't be compared: {error}"
+                    f"{format_key_names([key])} of the target can't be compared: {error}"
                 ) from error
             if not is_like:
                 unlike.add(key)

@@ -6,14 +6,14 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qs
 
-from kvstore.commands.change_messages import Form, encode_error
+from kvstore.commands.change_messages import MessageFormat, encode_error
 from kvstore.errors import BadRequestError, ChangesGoneError, KVError
 from kvstore.feeds.change_feed import Watcher
-from kvstore.feeds.output_buffers import Outbox
-from kvstore.handlers.follow_commands import begin_to_follow, parse_since, tell_changes
+from kvstore.feeds.output_buffers import OutputBuffer
+from kvstore.handlers.follow_commands import create_watcher, parse_since, start_watching
 from kvstore.protocol.arguments import parse_database
 from kvstore.server.executor import Executor
-from kvstore.server.http.request import HttpRequest, RefusedError
+from kvstore.server.http.request import HttpError, HttpRequest
 from kvstore.service.client import Client
 
 STREAM_HEADERS: Final = (
@@ -22,24 +22,24 @@ STREAM_HEADERS: Final = (
 )
 
 
-def answer(request: HttpRequest, query: str) -> None:
+def handle(request: HttpRequest, query: str) -> None:
     last_id = request.headers.get("Last-Event-ID", "")
     try:
-        client = request.require(b"FOLLOW", b"*")
-        patterns, since = _asked(client, query, last_id)
+        client = request.authorize(b"FOLLOW", b"*")
+        patterns, since = _parse_query(client, query, last_id)
         if request.command == "HEAD":
             request.wfile.write(STREAM_HEADERS)
             return
-        with request.serving(client):
-            _follow(request, client, patterns, since)
-    except RefusedError as error:
+        with request.registered_client(client):
+            _stream_changes(request, client, patterns, since)
+    except HttpError as error:
         if error.status != HTTPStatus.SERVICE_UNAVAILABLE or not last_id:
             raise
         # A reconnecting browser gives up permanently after any status but 200.
         request.wfile.write(b"%b: %b\n\n" % (STREAM_HEADERS, str(error).encode()))
 
 
-def _asked(client: Client, query: str, last_id: str) -> tuple[list[bytes], int | None]:
+def _parse_query(client: Client, query: str, last_id: str) -> tuple[list[bytes], int | None]:
     """Return the key patterns and the starting revision (None: now). Raises HttpError."""
     try:
         fields = parse_qs(
@@ -56,33 +56,35 @@ def _asked(client: Client, query: str, last_id: str) -> tuple[list[bytes], int |
         since = last_id or fields.get("since", [None])[0]
         return patterns, None if since is None else parse_since(since.encode())
     except (ValueError, BadRequestError) as error:
-        raise RefusedError(HTTPStatus.BAD_REQUEST, str(error)) from None
+        raise HttpError(HTTPStatus.BAD_REQUEST, str(error)) from None
 
 
-def _follow(request: HttpRequest, client: Client, patterns: list[bytes], since: int | None) -> None:
+def _stream_changes(
+    request: HttpRequest, client: Client, patterns: list[bytes], since: int | None
+) -> None:
     """Stream changes until the client disconnects. Raises HttpError."""
     service = request.service
-    client.outbox = Outbox(request.connection, service.replies)
+    client.output_buffer = OutputBuffer(request.connection, service.replies)
     begun: list[tuple[Watcher, int]] = []
-    error = Executor(client).state.hold(
-        lambda: begun.append(begin_to_follow(client, patterns, since, Form.EVENTS))
+    error = Executor(client).runner.run_with_retry(
+        lambda: begun.append(create_watcher(client, patterns, since, MessageFormat.EVENTS))
     )
     if error is not None:
-        raise RefusedError(_status_of(error), str(error))
+        raise HttpError(_http_status_of(error), str(error))
     try:
-        client.outbox.send(STREAM_HEADERS)
-        tell_changes(client, *begun[0])
-        service.access.check_listener(client)
-        while _is_there(request):
+        client.output_buffer.send(STREAM_HEADERS)
+        start_watching(client, *begun[0])
+        service.access.check_subscriptions(client)
+        while _is_connected(request):
             pass
     except KVError as late:  # the client read so slowly that changes were dropped from the history
-        client.outbox.send(encode_error(Form.EVENTS, late))
+        client.output_buffer.send(encode_error(MessageFormat.EVENTS, late))
     finally:
         client.stop_listening()
-        client.outbox.close()
+        client.output_buffer.close()
 
 
-def _is_there(request: HttpRequest) -> bool:
+def _is_connected(request: HttpRequest) -> bool:
     """Whether the client is still connected. Blocks for up to the socket's timeout."""
     try:
         return bool(request.connection.recv(1024))
@@ -90,7 +92,7 @@ def _is_there(request: HttpRequest) -> bool:
         return True
 
 
-def _status_of(error: KVError) -> HTTPStatus:
+def _http_status_of(error: KVError) -> HTTPStatus:
     if isinstance(error, ChangesGoneError):
         return HTTPStatus.GONE
     is_wrong = isinstance(error, BadRequestError)

@@ -19,79 +19,79 @@ from http import HTTPStatus
 from typing import Final
 
 from kvstore.commands import registry
-from kvstore.feeds.output_buffers import Sendable, TwoWaySocket, parts_of
+from kvstore.feeds.output_buffers import DuplexSocket, Sendable, rechunk
 from kvstore.protocol.json_reply import JsonReply
-from kvstore.protocol.replies import Encoded, Pieces
-from kvstore.server.accounting import arrived
+from kvstore.protocol.replies import ChunkedBytes, Encoded
+from kvstore.server.accounting import record_arrival
 from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
-from kvstore.server.http.request import READ_S, HttpRequest, RefusedError
+from kvstore.server.http.request import READ_S, HttpError, HttpRequest
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
 
 
-def answer(request: HttpRequest) -> None:
+def handle(request: HttpRequest) -> None:
     """Execute the posted command. Raises HttpError, or OSError if the client is gone."""
-    body = _body(request)
-    client = request.client()
+    body = _read_body(request)
+    client = request.authenticate()
     if client.user is None:  # first: an unauthenticated client's body is never parsed
-        text = str(request.service.access.why_nobody())
-        raise RefusedError(HTTPStatus.UNAUTHORIZED, text)
-    argv = _argv(body)
+        text = str(request.service.access.unauthenticated_error())
+        raise HttpError(HTTPStatus.UNAUTHORIZED, text)
+    argv = _parse_argv(body)
     client.is_readonly = True  # so a secondary's page can show keys as well
     client.language = "resp"  # which has values as they are stored
-    with request.serving(client):
-        arrived(client, [argv])
-        _carry_out(request, client, argv)
+    with request.registered_client(client):
+        record_arrival(client, [argv])
+        _execute(request, client, argv)
 
 
-def _body(request: HttpRequest) -> bytes:
-    if request.is_from_another_site():
-        raise RefusedError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
+def _read_body(request: HttpRequest) -> bytes:
+    if request.is_cross_site():
+        raise HttpError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
     if request.headers.get_content_type() != "application/json":
-        raise RefusedError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of strings")
+        raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of strings")
     size = request.headers.get("Content-Length", "")
     if not (size.isascii() and size.isdigit()):
-        raise RefusedError(HTTPStatus.LENGTH_REQUIRED, "say how long the request is")
+        raise HttpError(HTTPStatus.LENGTH_REQUIRED, "say how long the request is")
     if len(size) > BODY_DIGITS_MAX:
-        raise RefusedError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "the request is too long")
+        raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "the request is too long")
     if request.headers.get("Expect", "").lower() == "100-continue":
         request.wfile.write(b"HTTP/1.1 100 Continue\r\n\r\n")  # else curl waits for a second
     return request.rfile.read(int(size))
 
 
-def _argv(body: bytes) -> list[bytes]:
+def _parse_argv(body: bytes) -> list[bytes]:
     try:
-        words = parse_json(body)
-        if not words or not isinstance(words, list) or not all(isinstance(w, str) for w in words):
+        args = parse_json(body)
+        if not args or not isinstance(args, list) or not all(isinstance(w, str) for w in args):
             raise ValueError("send a list of strings")
-        argv = [word.encode("utf-8", "surrogateescape") for word in words]
+        argv = [arg.encode("utf-8", "surrogateescape") for arg in args]
     except ValueError as error:
-        raise RefusedError(HTTPStatus.BAD_REQUEST, f"no request: {error}") from None
-    command = registry.REQUESTS.get(argv[0].upper())
-    if command is not None and not command.is_for_store and command.name != "CONFIG":
-        raise RefusedError(HTTPStatus.BAD_REQUEST, f"{command.name} is not for this page")
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"no request: {error}") from None
+    spec = registry.SPECS_BY_NAME.get(argv[0].upper())
+    if spec is not None and not spec.is_for_store and spec.name != "CONFIG":
+        raise HttpError(HTTPStatus.BAD_REQUEST, f"{spec.name} is not for this page")
     return argv
 
 
-def _carry_out(request: HttpRequest, client: Client, argv: list[bytes]) -> None:
+def _execute(request: HttpRequest, client: Client, argv: list[bytes]) -> None:
     request.connection.settimeout(None)  # a blocking command may take long
     was_reset = False
     try:
-        for reply in Executor(client).answer([argv]):
+        for reply in Executor(client).execute([argv]):
             if reply:
-                _send(request, client, reply)
+                _send_reply(request, client, reply)
         # Close this side late: until the client's host acknowledges the FIN, the pop would count as
         # unacknowledged.
-        if not (client.unread and request.has_ended(READ_S)):
-            request.let_read(STALL_S if client.unread else READ_S)
+        if not (client.unacked_pops and request.wait_for_close(READ_S)):
+            request.linger(STALL_S if client.unacked_pops else READ_S)
     except OSError as error:
         was_reset = isinstance(error, ConnectionError)
         raise
     finally:
-        client.unread.end(was_reset=was_reset)
+        client.unacked_pops.on_disconnect(was_reset=was_reset)
 
 
 class _JsonSocket:
@@ -105,10 +105,10 @@ class _JsonSocket:
         self._sock.sendall(self._reply.feed(data))
 
 
-def _send(request: HttpRequest, client: Client, reply: Encoded) -> None:
+def _send_reply(request: HttpRequest, client: Client, reply: Encoded) -> None:
     replies, measured = request.service.replies, JsonReply()
-    pieces = reply if isinstance(reply, Pieces) else (reply,)
-    size_bytes = sum(len(measured.feed(part)) for part in parts_of(pieces))
+    pieces = reply if isinstance(reply, ChunkedBytes) else (reply,)
+    size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
     request.send_head(HTTPStatus.OK, size_bytes, "application/json")
-    sock = TwoWaySocket(request.connection, replies, STALL_S, lambda: False)
-    replies.send(_JsonSocket(sock), reply, client.link.cut_off)
+    sock = DuplexSocket(request.connection, replies, STALL_S, lambda: False)
+    replies.send(_JsonSocket(sock), reply, client.socket.disconnect)

@@ -19,7 +19,7 @@ from kvstore.service.stats import Statistics
 from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import PROGRAM
 from raft.status import MemberStatus, NodeStatus
-from raft.util.histogram import Durations
+from raft.util.histogram import LatencyHistogram
 
 if TYPE_CHECKING:
     from prometheus_client import Metric
@@ -30,7 +30,7 @@ _CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 _BUCKETS: Final = range(6, 26)
 
 
-def exposition(service: Service) -> tuple[bytes, str]:
+def render_metrics(service: Service) -> tuple[bytes, str]:
     """Return the metrics text and its content type. Raises ImportError without a usable
     ``prometheus_client``.
     """
@@ -53,7 +53,7 @@ class _Collector:
         requests = CounterMetricFamily(
             "kv_requests", "Requests by command and result.", labels=["command", "result"]
         )
-        for (command, result), count in _requests(service.statistics).items():
+        for (command, result), count in _request_counts(service.statistics).items():
             requests.add_metric([command, result], count)
         yield requests
         durations = Histogram(
@@ -66,7 +66,7 @@ class _Collector:
             durations.add_metric([kind], *_histogram(timer))
         yield durations
         writes = Histogram("kv_log_write_duration_seconds", "Log writes, including fsync.")
-        writes.add_metric([], *_histogram(service.node.driver.writer.writes))
+        writes.add_metric([], *_histogram(service.node.driver.writer.write_durations))
         yield writes
         for name, text, total in _counters(service):
             yield CounterMetricFamily(name, text, value=total)
@@ -78,10 +78,10 @@ class _Collector:
         me = status.identity
         info.add_metric([me.node_id, me.member_id, me.cluster_id, PROGRAM.version], 1)
         yield info
-        yield from self._members(status.members)
+        yield from self._member_metrics(status.members)
 
     @staticmethod
-    def _members(members: Sequence[MemberStatus]) -> Iterator[Metric]:
+    def _member_metrics(members: Sequence[MemberStatus]) -> Iterator[Metric]:
         from prometheus_client.core import GaugeMetricFamily
 
         lag = GaugeMetricFamily(
@@ -110,7 +110,7 @@ class _Collector:
         yield from (lag, link, clock)
 
 
-def _requests(statistics: Statistics) -> Mapping[tuple[str, str], int]:
+def _request_counts(statistics: Statistics) -> Mapping[tuple[str, str], int]:
     """Return the counts by command (without subcommand) and result: ``ok`` or the error code."""
     done = ((name, "ok", count) for name, count in list(statistics.command_counts.items()))
     errors = ((*key, count) for key, count in list(statistics.error_counts.items()))
@@ -120,7 +120,7 @@ def _requests(statistics: Statistics) -> Mapping[tuple[str, str], int]:
     return found
 
 
-def _histogram(durations: Durations) -> tuple[list[tuple[str, float]], float]:
+def _histogram(durations: LatencyHistogram) -> tuple[list[tuple[str, float]], float]:
     total = 0
     rows: list[tuple[str, float]] = []
     for power, count in enumerate(list(durations.counts)):
@@ -131,7 +131,7 @@ def _histogram(durations: Durations) -> tuple[list[tuple[str, float]], float]:
 
 
 def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
-    statistics, lost = service.statistics, service.store.moment.lost_counts
+    statistics, lost = service.statistics, service.store.moment.removed_counts
     accepted, refused = statistics.connections_count, statistics.refusals_count
     yield "kv_connections", "Client connections accepted.", accepted
     yield "kv_rejected_connections", "Client connections refused.", refused

@@ -32,9 +32,9 @@ from typing import Final
 
 from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
-from kvstore.server.connection_limit import Place, Port
+from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
 from kvstore.server.http import changes_route, command_route
-from kvstore.server.http.request import READ_S, HttpRequest, RefusedError
+from kvstore.server.http.request import READ_S, HttpError, HttpRequest
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
@@ -44,7 +44,7 @@ IDLE_S: Final = 15.0
 PAGE: Final = Path(__file__).with_name("page.html")
 
 
-class HttpPort(Port):
+class HttpServer(LimitedTCPServer):
     """The HTTP listener. It binds on creation and serves after ``start``."""
 
     task_reserve_share = 0.5  # so health checks are answered when no thread is left for clients
@@ -54,36 +54,36 @@ class HttpPort(Port):
         super().__init__(settings.host, settings.http_port)
         self.settings = settings
         self.service: Service | None = None  # until the node belongs to a cluster
-        self.waits_for: Callable[[], str] = lambda: "the node starts"
+        self.startup_status: Callable[[], str] = lambda: "the node starts"
         self._certificates = certificates
-        self._clients: set[Place] = set()  # connections that count as clients
+        self._client_slots: set[ConnectionSlot] = set()  # connections that count as clients
 
     @property
-    def places_max(self) -> int:
+    def slots_max(self) -> int:
         """The limit, plus one per client, so that clients never crowd out health checks."""
-        return super().places_max + len(self._clients)
+        return super().slots_max + len(self._client_slots)
 
-    def add_client(self, client: Client, place: Place) -> bool:
+    def add_client(self, client: Client, slot: ConnectionSlot) -> bool:
         """Register a connection as a client until it ends. Returns False if there are too many."""
         service = client.service
         has_thread = self._task_limit.allows_thread()
-        with self._change:
+        with self._slot_freed:
             if len(service.clients) >= service.settings.max_clients or not has_thread:
                 return False
             service.clients[client.id] = client
-            self._clients.add(place)
-            service.http_clients_count = len(self._clients)
+            self._client_slots.add(slot)
+            service.http_clients_count = len(self._client_slots)
             return True
 
     def close_request(self, request: object) -> None:
         """Release the connection's slot and its client registration."""
-        place = self._taken.get(request)
+        slot = self._slots.get(request)
         super().close_request(request)  # first, or the limit would briefly be too low
-        if place is not None and place in self._clients:
+        if slot is not None and slot in self._client_slots:
             assert self.service is not None
-            with self._change:
-                self._clients.remove(place)
-                self.service.http_clients_count = len(self._clients)
+            with self._slot_freed:
+                self._client_slots.remove(slot)
+                self.service.http_clients_count = len(self._client_slots)
 
     def start(self) -> None:
         """Start accepting connections."""
@@ -95,86 +95,86 @@ class HttpPort(Port):
     def finish_request(self, request: object, client_address: object) -> None:
         assert isinstance(request, socket.socket)
         request.settimeout(IDLE_S)
-        place = self.place_of(request)
+        slot = self.slot_of(request)
         if self._certificates is None:
-            _Handler(place, request, client_address, self)
+            _Router(slot, request, client_address, self)
         elif request.recv(1, socket.MSG_PEEK) == HELLO_BYTE:
             if self.settings.tls_auth_clients:
-                context = self._certificates.for_callers(ssl.CERT_OPTIONAL)
+                context = self._certificates.server_context(ssl.CERT_OPTIONAL)
             else:
-                context = self._certificates.for_callers(ssl.CERT_NONE)
-            encrypted = place.encrypt(context)
-            encrypted.shake_hands(IDLE_S)
-            _Handler(place, encrypted, client_address, self)
+                context = self._certificates.server_context(ssl.CERT_NONE)
+            encrypted = slot.start_tls(context)
+            encrypted.handshake(IDLE_S)
+            _Router(slot, encrypted, client_address, self)
 
 
-class _Handler(HttpRequest):
+class _Router(HttpRequest):
     """Routes each HTTP path to its handler."""
 
     # ``http.server`` dispatches on these names.
     def do_GET(self) -> None:  # noqa: N802
         path, _, query = self.path.partition("?")
         answer = {
-            "/livez": self._live,
-            "/readyz": lambda: self._ready(needs_primary=query == "primary"),
-            "/metrics": self._metrics,
-            "/status.json": self._status,
-            "/backup": self._back_up,
-            "/changes": lambda: changes_route.answer(self, query),
-            "/": self._page,
+            "/livez": self._serve_livez,
+            "/readyz": lambda: self._serve_readyz(needs_primary=query == "primary"),
+            "/metrics": self._serve_metrics,
+            "/status.json": self._serve_status,
+            "/backup": self._serve_backup,
+            "/changes": lambda: changes_route.handle(self, query),
+            "/": self._serve_page,
         }.get(path)
-        self._answer(answer or self._unknown)
+        self._run_handler(answer or self._not_found)
 
     do_HEAD = do_GET  # noqa: N815
 
     def do_POST(self) -> None:  # noqa: N802
         is_command = self.path == "/command"
-        self._answer(partial(command_route.answer, self) if is_command else self._unknown)
+        self._run_handler(partial(command_route.handle, self) if is_command else self._not_found)
 
-    def _answer(self, function: Callable[[], None]) -> None:
+    def _run_handler(self, function: Callable[[], None]) -> None:
         try:
             function()
-        except RefusedError as error:
+        except HttpError as error:
             self.send(error.status, f"{error}\n")
-            self.let_read(READ_S)  # the client may have sent more than was read
+            self.linger(READ_S)  # the client may have sent more than was read
 
-    def _unknown(self) -> None:
-        raise RefusedError(HTTPStatus.NOT_FOUND, "there is no such page. Start at /")
+    def _not_found(self) -> None:
+        raise HttpError(HTTPStatus.NOT_FOUND, "there is no such page. Start at /")
 
     # ---- No login needed ----
 
-    def _live(self) -> None:
+    def _serve_livez(self) -> None:
         self.send(HTTPStatus.OK, "ok\n")
 
-    def _ready(self, *, needs_primary: bool) -> None:
+    def _serve_readyz(self, *, needs_primary: bool) -> None:
         node = self.service.node
         status = node.status()
         if status.is_witness:
-            raise self.not_ready(NO_DATA_AT_WITNESS)
+            raise self.not_ready_error(NO_DATA_AT_WITNESS)
         if not status.is_serving:
-            raise self.not_ready(status.trouble or "no primary is known")
+            raise self.not_ready_error(status.trouble or "no primary is known")
         if needs_primary and not node.is_leader:
             name = status.leader.node_id if status.leader else "another node"
-            raise self.not_ready(f"{name} is the primary")
+            raise self.not_ready_error(f"{name} is the primary")
         self.send(HTTPStatus.OK, "ready\n")
 
     # ---- Login needed ----
 
-    def _metrics(self) -> None:
-        self.require(b"INFO")
+    def _serve_metrics(self) -> None:
+        self.authorize(b"INFO")
         try:
-            from kvstore.server.http.metrics import exposition
+            from kvstore.server.http.metrics import render_metrics
 
-            text, content_type = exposition(self.service)
+            text, content_type = render_metrics(self.service)
         except ImportError as error:
-            why = f"metrics need another prometheus_client: {error}"
+            reason = f"metrics need another prometheus_client: {error}"
             if isinstance(error, ModuleNotFoundError):
-                why = "metrics need the package prometheus_client: pip install prometheus_client"
-            raise RefusedError(HTTPStatus.NOT_IMPLEMENTED, why) from None
+                reason = "metrics need the package prometheus_client: pip install prometheus_client"
+            raise HttpError(HTTPStatus.NOT_IMPLEMENTED, reason) from None
         self.send(HTTPStatus.OK, text, content_type)
 
-    def _status(self) -> None:
-        client = self.require(b"CLUSTER")
+    def _serve_status(self) -> None:
+        client = self.authorize(b"CLUSTER")
         service = self.service
         fields = admin_commands.cluster_fields(service)
         fields["user"] = client.user.name if client.user else ""
@@ -186,19 +186,19 @@ class _Handler(HttpRequest):
         ]
         self.send(HTTPStatus.OK, json.dumps(fields), "application/json")
 
-    def _back_up(self) -> None:
-        self.require(b"BACKUP")
+    def _serve_backup(self) -> None:
+        self.authorize(b"BACKUP")
         service = self.service
         if not service.backups.acquire(blocking=False):
             text = "too many backups are in progress: try again later"
-            raise RefusedError(HTTPStatus.SERVICE_UNAVAILABLE, text)
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, text)
         try:
-            reader = admin_commands.open_copy(service.node, service.machine)
+            reader = admin_commands.open_backup(service.node, service.machine)
         except KVError as error:
             service.backups.release()
             is_full = isinstance(error, NoSpaceError)
             status = HTTPStatus.INSUFFICIENT_STORAGE if is_full else HTTPStatus.SERVICE_UNAVAILABLE
-            raise RefusedError(status, str(error)) from None
+            raise HttpError(status, str(error)) from None
         try:
             name = f"{service.node.identity.node_id}-{reader.header.applied_index}.backup"
             self.send_response(HTTPStatus.OK)
@@ -212,6 +212,6 @@ class _Handler(HttpRequest):
             reader.close()
             service.backups.release()
 
-    def _page(self) -> None:
-        self.require(b"CLUSTER")
+    def _serve_page(self) -> None:
+        self.authorize(b"CLUSTER")
         self.send(HTTPStatus.OK, PAGE.read_bytes(), "text/html; charset=utf-8")

@@ -29,18 +29,18 @@ from kvstore.commands import registry
 from kvstore.errors import AccessError
 from kvstore.handlers import witness_commands
 from kvstore.server.connection import RECEIVE_BYTES, STALL_S
-from kvstore.server.connection_limit import Place
+from kvstore.server.connection_limit import ConnectionSlot
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
-from raft.transport.sockets import configure
+from raft.transport.sockets import configure_socket
 
 log = logging.getLogger(__name__)
 
 READ_S: Final = 1.0  # time allowed for reading a response, unless a better bound is known
 
 
-class RefusedError(Exception):
+class HttpError(Exception):
     """Aborts a request with an HTTP status and a human-readable message."""
 
     def __init__(self, status: HTTPStatus, text: str) -> None:
@@ -53,9 +53,9 @@ class Server(Protocol):
 
     settings: Settings
     service: Service | None
-    waits_for: Callable[[], str]
+    startup_status: Callable[[], str]
 
-    def add_client(self, client: Client, place: Place) -> bool: ...
+    def add_client(self, client: Client, slot: ConnectionSlot) -> bool: ...
 
 
 class HttpRequest(BaseHTTPRequestHandler):
@@ -67,9 +67,9 @@ class HttpRequest(BaseHTTPRequestHandler):
     server: Server  # type: ignore[assignment]
 
     def __init__(
-        self, place: Place, sock: socket.socket, client_address: object, server: Server
+        self, slot: ConnectionSlot, sock: socket.socket, client_address: object, server: Server
     ) -> None:
-        self.place = place
+        self.slot = slot
         super().__init__(sock, client_address, server)  # type: ignore[arg-type]
 
     # ---- Authentication ----
@@ -77,45 +77,45 @@ class HttpRequest(BaseHTTPRequestHandler):
     @cached_property
     def service(self) -> Service:
         if self.server.service is None:
-            raise self.not_ready(self.server.waits_for())
+            raise self.not_ready_error(self.server.startup_status())
         return self.server.service
 
-    def client(self) -> Client:
+    def authenticate(self) -> Client:
         """Return a ``Client`` logged in with the request's credentials. Raises HttpError."""
         host, port = self.client_address[:2]
         client = Client(self.service, self.connection, f"{host}:{port}")
         client.language = "lines"
-        if self.server.settings.tls_auth_clients and not client.link.has_certificate:
+        if self.server.settings.tls_auth_clients and not client.socket.has_certificate:
             text = "this page needs a client certificate (--tls-auth-clients yes)"
-            raise RefusedError(HTTPStatus.FORBIDDEN, text)
-        self.place.client = client  # once authenticated, it can't be evicted
-        login = self._login()
+            raise HttpError(HTTPStatus.FORBIDDEN, text)
+        self.slot.client = client  # once authenticated, it can't be evicted
+        login = self._basic_credentials()
         if login is None:
             self.service.access.log_in_as_default(client)
         else:
             try:
                 self.service.log_in(client, *login)
             except AccessError as error:
-                raise RefusedError(HTTPStatus.UNAUTHORIZED, str(error)) from None
+                raise HttpError(HTTPStatus.UNAUTHORIZED, str(error)) from None
         user = client.user
         # A user without a password accepts any password, so only a verified one counts. A client
         # that presents a certificate has checked the name in ours.
-        is_proven = client.link.has_certificate or (
+        is_verified = client.socket.has_certificate or (
             login is not None and user is not None and user.has_password(login[1])
         )
-        if user is not None and not is_proven and not self._is_host_an_address():
+        if user is not None and not is_verified and not self._is_host_an_address():
             text = "without a password, ask for this page by an address or by localhost"
-            raise RefusedError(HTTPStatus.FORBIDDEN, text)
+            raise HttpError(HTTPStatus.FORBIDDEN, text)
         return client
 
-    def _login(self) -> tuple[bytes, bytes] | None:
+    def _basic_credentials(self) -> tuple[bytes, bytes] | None:
         kind, _, text = self.headers.get("Authorization", "").partition(" ")
         if kind.lower() != "basic":
             return None
         try:
             user, _, password = base64.b64decode(text, validate=True).partition(b":")
         except ValueError:
-            raise RefusedError(HTTPStatus.BAD_REQUEST, "the login is not Base64") from None
+            raise HttpError(HTTPStatus.BAD_REQUEST, "the login is not Base64") from None
         return user or b"default", password
 
     def _is_host_an_address(self) -> bool:
@@ -128,7 +128,7 @@ class HttpRequest(BaseHTTPRequestHandler):
             return False
         return True
 
-    def is_from_another_site(self) -> bool:
+    def is_cross_site(self) -> bool:
         """Whether a browser says that another site's page has made this request.
 
         Only new browsers send ``Sec-Fetch-Site``, and not to every address. It comes first, because a
@@ -140,51 +140,51 @@ class HttpRequest(BaseHTTPRequestHandler):
         origin = self.headers.get("Origin")
         return origin is not None and origin.partition("://")[2] != self.headers.get("Host")
 
-    def require(self, *words: bytes) -> Client:
+    def authorize(self, *args: bytes) -> Client:
         """Return the client if it may run this command. Raises HttpError."""
-        client = self.client()
-        refusal = self.service.access.refusal(client, registry.lookup(words), words)
+        client = self.authenticate()
+        refusal = self.service.access.permission_error(client, registry.lookup(args), args)
         if refusal is not None:
             known = client.user is not None
             status = HTTPStatus.FORBIDDEN if known else HTTPStatus.UNAUTHORIZED
-            raise RefusedError(status, str(refusal))
+            raise HttpError(status, str(refusal))
         if self.service.settings.witness and (
-            refusal := witness_commands.refusal(client, registry.lookup(words), words)
+            refusal := witness_commands.rejection(client, registry.lookup(args), args)
         ):
-            raise RefusedError(HTTPStatus.MISDIRECTED_REQUEST, str(refusal))
+            raise HttpError(HTTPStatus.MISDIRECTED_REQUEST, str(refusal))
         return client
 
-    def not_ready(self, why: str) -> RefusedError:
+    def not_ready_error(self, reason: str) -> HttpError:
         """Return a 503 error. The reason names nodes, so only authorized users see it."""
-        return RefusedError(
-            HTTPStatus.SERVICE_UNAVAILABLE, why if self._may_know() else "not ready"
+        return HttpError(
+            HTTPStatus.SERVICE_UNAVAILABLE, reason if self._may_see_status() else "not ready"
         )
 
-    def _may_know(self) -> bool:
+    def _may_see_status(self) -> bool:
         if self.server.service is None:  # the ACL is not loaded yet
             settings = self.server.settings
             is_open = settings.password_file is None and not settings.tls_auth_clients
             return is_open and is_loopback(self.client_address[0]) and self._is_host_an_address()
         try:
-            self.require(b"STATUS")
-        except RefusedError:
+            self.authorize(b"STATUS")
+        except HttpError:
             return False
         return True
 
     @contextmanager
-    def serving(self, client: Client) -> Iterator[None]:
+    def registered_client(self, client: Client) -> Iterator[None]:
         """Register the caller as a regular client for the duration of a long request.
 
         It then appears in CLIENT LIST, counts toward --max-clients, and follows ACL changes. Raises
         HttpError.
         """
         service = self.service
-        if not self.server.add_client(client, self.place):
-            raise RefusedError(HTTPStatus.SERVICE_UNAVAILABLE, "max number of clients reached")
+        if not self.server.add_client(client, self.slot):
+            raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, "max number of clients reached")
         try:
             service.statistics.connections_count += 1
-            configure(self.connection, service.live_settings.silence_s, STALL_S)
-            service.access.users_changed([client])  # the ACL may have changed since the login
+            configure_socket(self.connection, service.runtime_config.dead_peer_timeout_s, STALL_S)
+            service.access.on_users_changed([client])  # the ACL may have changed since the login
             yield
         finally:
             del service.clients[client.id]
@@ -218,7 +218,7 @@ class HttpRequest(BaseHTTPRequestHandler):
         )
         self.end_headers()
 
-    def let_read(self, within_s: float) -> None:
+    def linger(self, within_s: float) -> None:
         """Shut down the sending side, and wait up to ``within_s`` for the client to close.
 
         Closing with unread input would reset the connection and lose the response. Raises
@@ -226,9 +226,9 @@ class HttpRequest(BaseHTTPRequestHandler):
         """
         with suppress(OSError):  # already reset, which the next line detects
             self.connection.shutdown(socket.SHUT_WR)
-        self.has_ended(within_s)
+        self.wait_for_close(within_s)
 
-    def has_ended(self, within_s: float) -> bool:
+    def wait_for_close(self, within_s: float) -> bool:
         """Return whether the client closes within ``within_s``. Raises ConnectionError on a reset."""
         until_s = time.monotonic() + within_s
         with suppress(TimeoutError):

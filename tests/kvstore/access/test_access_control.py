@@ -16,24 +16,24 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.access.access_control import GUESSES_FREE, Guesses, is_loopback
-from kvstore.access.users import User, from_text
+from kvstore.access.access_control import AUTH_FAILURES_FREE, AuthThrottle, is_loopback
+from kvstore.access.users import User, parse_stored_user
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
 from kvstore.server import operations
 from kvstore.server.listener import TCPServer
 from kvstore.server.request import Request
 from kvstore.service.client import Client
-from kvstore.service.client_socket import Link
+from kvstore.service.client_socket import ClientSocket
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import LineConnection, eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, serving
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
 
 
 def client(server: TCPServer, user: str | None = None, password: str | None = None) -> redis.Redis:
@@ -52,11 +52,11 @@ def connect_to(server: TCPServer) -> socket.socket:
     return socket.create_connection(server.socket.getsockname(), timeout=30.0)
 
 
-def ann_on(server: TCPServer) -> Talk:
+def ann_on(server: TCPServer) -> RawClient:
     """A connection on which ann has logged in."""
-    talk = Talk(server)
-    talk.say("AUTH ann pw")
-    talk.hears("+OK")
+    talk = RawClient(server)
+    talk.send_lines("AUTH ann pw")
+    talk.expect("+OK")
     return talk
 
 
@@ -68,8 +68,8 @@ def guarded(tmp_path: Path) -> Iterator[TCPServer]:
         yield server
 
 
-def acl(server: TCPServer, *words: str) -> Any:
-    return client(server).execute_command("ACL", *words)  # type: ignore[no-untyped-call]
+def acl(server: TCPServer, *args: str) -> Any:
+    return client(server).execute_command("ACL", *args)  # type: ignore[no-untyped-call]
 
 
 @pytest.mark.parametrize("request_words", ["AUTH ann pw", "HELLO 2 AUTH ann pw"])
@@ -108,13 +108,13 @@ def test_client_list_when_the_name_of_a_user_is_no_text_then_it_is_shown(
         assert r"ann\udcff" in [row["user"] for row in client(server).client_list()]
 
 
-def test_login_asks_what_is_new_whether_the_password_is_right_or_wrong(
+def test_login_refreshes_users_whether_the_password_is_right_or_wrong(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else the time it takes would tell which, though a guess has to wait for its turn."""
+    """Otherwise the response time would reveal which, although guesses are rate-limited."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
     asked: list[str] = []
-    monkeypatch.setattr(server.service.proposals, "catch_up_soon", lambda: asked.append("news"))
+    monkeypatch.setattr(server.service.proposer, "try_catch_up", lambda: asked.append("news"))
 
     assert client(server).execute_command("AUTH", "ann", "pw")  # type: ignore[no-untyped-call]
     with pytest.raises(redis.AuthenticationError):
@@ -124,11 +124,11 @@ def test_login_asks_what_is_new_whether_the_password_is_right_or_wrong(
 
 
 def _set_ann_at_another_node(server: TCPServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """This node learns it only when it asks what is new."""
+    """This node learns of the user only at its next linearizable read."""
     node = server.service.node
     rules = b"on nopass ~* &* +@all"
 
-    def read_later(on_done: Callable[[Pending], None], **options: Any) -> None:
+    def read_later(on_done: Callable[[PendingRequest], None], **options: Any) -> None:
         payload = encode_payload(node.stamp_ms(), [b"SYSTEM", USER + b"ann", b"0", rules])
         node.propose_later([payload], on_done)
 
@@ -157,8 +157,10 @@ def test_user_when_set_then_it_logs_in_and_may_do_just_what_its_rules_say(server
     assert found >= {("key", "b"), ("command", "incrby"), ("auth", "AUTH")}
 
 
-def test_user_when_it_may_not_copy_all_data_then_is_told_which_right_it_lacks(server: TCPServer):
-    """Such a request names no key, so a word about one of its keys would puzzle."""
+def test_user_when_it_may_not_copy_all_data_then_error_names_the_missing_permission(
+    server: TCPServer,
+):
+    """Such a request names no key, so an error about a key would be confusing."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~a*", "+@all")
     with pytest.raises(redis.exceptions.NoPermissionError, match="who may read all keys"):
         client(server, "ann", "pw").execute_command("SYNC")  # type: ignore[no-untyped-call]
@@ -176,13 +178,13 @@ def test_user_when_it_changes_then_its_open_connections_follow(server: TCPServer
             ann.get("k")
 
 
-def test_user_when_it_deletes_itself_then_hears_so_before_its_connection_ends(
+def test_user_when_it_deletes_itself_then_gets_the_reply_before_the_connection_closes(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "+acl", "+ping")
-    talk = Talk(server)
-    talk.say("AUTH ann pw", "ACL DELUSER ann", "PING")
-    talk.hears("+OK :1")
+    talk = RawClient(server)
+    talk.send_lines("AUTH ann pw", "ACL DELUSER ann", "PING")
+    talk.expect("+OK :1")
     assert talk.file.read() == b""
 
 
@@ -218,32 +220,32 @@ def test_user_when_it_logs_in_then_its_rules_are_not_parsed_under_the_lock_of_al
 
     def parse(name: str, text: str) -> User:
         locked.append(server.service.access._lock.locked())
-        return from_text(name, text)
+        return parse_stored_user(name, text)
 
-    monkeypatch.setattr("kvstore.access.access_control.from_text", parse)
+    monkeypatch.setattr("kvstore.access.access_control.parse_stored_user", parse)
     acl(server, "SETUSER", "ann", "on", ">pw")
     talk = ann_on(server)
     acl(server, "SETUSER", "ann", "+ping")
-    talk.say("PING")
-    talk.hears("+PONG")
+    talk.send_lines("PING")
+    talk.expect("+PONG")
 
     assert locked == [False, False]
 
 
 def test_denial_when_it_is_in_a_transaction_then_the_log_says_so(server: TCPServer) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "+multi")
-    talk = Talk(server)
-    talk.say("AUTH ann pw", "GET a", "MULTI", "GET a")
+    talk = RawClient(server)
+    talk.send_lines("AUTH ann pw", "GET a", "MULTI", "GET a")
     for _ in range(4):
         talk.file.readline()
     assert [entry["context"] for entry in acl(server, "LOG")] == ["multi", "toplevel"]
 
 
-def test_write_when_it_is_checked_by_old_rules_then_its_basis_tells(
+def test_write_when_checked_by_old_rules_then_its_acl_index_shows_it(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """A change is in the state a moment before all clients follow it."""
-    machine, change = node.machine, server.service.users_changed
+    """A change reaches the state briefly before it reaches all clients."""
+    machine, change = node.machine, server.service.on_acl_change
     indexes = []
 
     def users_changed() -> None:
@@ -270,7 +272,7 @@ def test_write_when_it_is_checked_by_old_rules_then_its_basis_tells(
         ("MONITOR", "-monitor"),
     ],
 )
-def test_listener_when_it_loses_the_right_then_it_is_cut_off(
+def test_subscriber_when_it_loses_the_permission_then_is_disconnected(
     server: TCPServer, request_: str, rule: str
 ) -> None:
     """One that may still listen goes on."""
@@ -282,7 +284,7 @@ def test_listener_when_it_loses_the_right_then_it_is_cut_off(
     rules = ("on", ">pw", "&news", "&n*", "+subscribe", "+psubscribe", "+ssubscribe", "+monitor")
     acl(server, "SETUSER", "ann", *rules)
     talk = ann_on(server)
-    talk.say(request_)
+    talk.send_lines(request_)
     assert talk.sock.recv(1000)
     acl(server, "SETUSER", "ann", "-ping")
     publish("public")
@@ -293,42 +295,42 @@ def test_listener_when_it_loses_the_right_then_it_is_cut_off(
     assert b"secret" not in heard
 
 
-def test_listener_when_its_user_changes_just_before_it_begins_then_it_is_cut_off(
+def test_subscriber_when_its_user_changes_just_before_it_subscribes_then_is_disconnected(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its request was allowed a moment ago."""
     acl(server, "SETUSER", "ann", "on", ">pw", "&news", "+subscribe")
     subscribe = server.service.feeds.pubsub.subscribe
 
-    def change_user(*arguments: Any) -> None:  # this comes after the check of the rights
+    def change_user(*arguments: Any) -> None:  # runs after the permission check
         acl(server, "SETUSER", "ann", "resetchannels")
         subscribe(*arguments)
 
     talk = ann_on(server)
     monkeypatch.setattr(server.service.feeds.pubsub, "subscribe", change_user)
-    talk.say("SUBSCRIBE news")
-    talk.hears("*3 $9 subscribe $4 news :1")
+    talk.send_lines("SUBSCRIBE news")
+    talk.expect("*3 $9 subscribe $4 news :1")
     assert talk.file.read() == b""
 
 
-def test_request_when_it_takes_the_short_way_then_the_rules_hold_too(server: TCPServer) -> None:
-    """Plain requests on a connection that waits are read by another thread."""
+def test_request_when_it_takes_the_fast_path_then_the_rules_apply_too(server: TCPServer) -> None:
+    """Fast-path requests on an idle connection are read by another thread."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+get", "+set")
     talk = ann_on(server)
     for line in ("GET b", "GET b", "SET b x", "SET b x"):
-        talk.say(line)
+        talk.send_lines(line)
         assert talk.file.readline().startswith(b"-NOPERM")
 
 
-def test_transaction_when_the_user_loses_a_right_before_exec_then_nothing_is_done(
+def test_transaction_when_the_user_loses_a_permission_before_exec_then_nothing_is_executed(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
     talk = ann_on(server)
-    talk.say("MULTI", "SET k v")
-    talk.hears("+OK +QUEUED")
+    talk.send_lines("MULTI", "SET k v")
+    talk.expect("+OK +QUEUED")
     acl(server, "SETUSER", "ann", "-set")
-    talk.say("EXEC")
+    talk.send_lines("EXEC")
     assert talk.file.readline().startswith(b"-NOPERM")
     assert client(server).get("k") is None
 
@@ -389,13 +391,13 @@ def test_script_when_its_user_is_deleted_after_the_check_then_it_may_do_nothing(
 ) -> None:
     pytest.importorskip("lupa")
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+set", "+eval")
-    run_scripts = operations.run_scripts
+    run_scripts = operations.submit_scripts
 
     def delete_then_run(service: Service, requests: Sequence[Request], on_done: Any) -> None:
         requests[0].client.user = None
         run_scripts(service, requests, on_done)
 
-    monkeypatch.setattr(operations, "run_scripts", delete_then_run)
+    monkeypatch.setattr(operations, "submit_scripts", delete_then_run)
 
     with pytest.raises(redis.ResponseError, match="can't run this command"):
         client(server, "ann", "pw").eval("return redis.call('SET', 'a:1', 'x')", 0)
@@ -411,7 +413,7 @@ def test_script_when_it_has_broken_out_of_lua_then_it_still_writes_only_what_its
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+set", "+eval")
     ann = client(server, "ann", "pw")
     assert ann.eval("return redis.call('SET', 'a:1', 'x')", 0) == "OK"
-    process = server.service.scripts._process
+    process = server.service.scripts._worker
     assert process is not None
     said = [[b"DONE", b"0", b"0", b"1", b"0"], [b"+OK\r\n"], [b"SET", b"b", b"x"]]
     monkeypatch.setattr(process._pipe, "receive", lambda _: (0, said))
@@ -459,11 +461,11 @@ def test_password_file_when_given_then_clients_need_a_password_of_it(tmp_path: P
             assert client(server, password=password).set("k", "v")
         with pytest.raises(redis.AuthenticationError):
             client(server, password="  ").get("k")
-        assert not server.service.access.read_file()
+        assert not server.service.access.reload_password_file()
         before = passwords.stat()
         passwords.write_text("newer")
         os.utime(passwords, ns=(1, before.st_mtime_ns))  # NixOS, OSTree and cp -p keep the time
-        assert server.service.access.read_file()
+        assert server.service.access.reload_password_file()
         with pytest.raises(redis.AuthenticationError):
             client(server, password="old").get("k")
         assert client(server, password="newer").get("k") == "v"
@@ -479,11 +481,11 @@ def test_password_file_when_it_changes_while_a_user_is_looked_up_then_the_old_on
         def change_file(user: User, **changes: Any) -> User:
             monkeypatch.undo()
             passwords.write_text("new")
-            assert server.service.access.read_file()
+            assert server.service.access.reload_password_file()
             return replace(user, **changes)
 
         monkeypatch.setattr("kvstore.access.access_control.replace", change_file)
-        assert server.service.access.find("default")
+        assert server.service.access.find_user("default")
         with pytest.raises(redis.AuthenticationError):
             client(server, password="old").get("k")
         assert client(server, password="new").set("k", "v")
@@ -491,13 +493,15 @@ def test_password_file_when_it_changes_while_a_user_is_looked_up_then_the_old_on
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_denials_when_several_threads_note_them_at_once_then_none_fails(server: TCPServer) -> None:
-    """The one that reads for all clients notes some, too."""
+def test_denials_when_several_threads_record_them_at_once_then_none_fails(
+    server: TCPServer,
+) -> None:
+    """The event loop records denials too."""
 
     def refuse(thread: int) -> None:
         for number in range(500):
             error = ForbiddenError("no", "key", f"{thread}:{number}")
-            server.service.access.note_refusal(visitor, error)
+            server.service.access.record_denial(visitor, error)
 
     with socket.socket() as sock, ThreadPoolExecutor(4) as threads:
         visitor = Client(server.service, sock, "a test")
@@ -527,7 +531,7 @@ def test_request_when_it_is_large_then_only_users_may_send_it(guarded: TCPServer
 
 
 @pytest.mark.parametrize("speaks_tls", [False, True])
-def test_crowd_when_it_says_nothing_then_users_still_get_in(
+def test_unauthenticated_clients_when_many_are_idle_then_users_can_still_connect(
     tmp_path: Path, speaks_tls: bool
 ) -> None:
     passwords = tmp_path / "passwords"
@@ -548,16 +552,16 @@ def test_crowd_when_it_says_nothing_then_users_still_get_in(
         eventually(lambda: len(client_threads()) <= 5, "those that were cut off are gone")
 
 
-def test_crowd_when_it_guesses_passwords_then_it_takes_no_more_places_than_there_are(
+def test_unauthenticated_clients_when_many_guess_passwords_then_connection_limit_holds(
     server: TCPServer,
 ) -> None:
     """Each guess waits for long. Whoever is cut off then must not wait on, and nobody is cut twice."""
-    server.service.change_settings(replace(server.service.settings, max_clients=5))
+    server.service.apply_settings(replace(server.service.settings, max_clients=5))
     acl(server, "SETUSER", "default", ">pw")
     with connect_to(server) as user, ExitStack() as stack:
         user.sendall(encode_request([b"AUTH", b"pw"]))
         assert user.recv(100) == b"+OK\r\n"
-        for number in range(GUESSES_FREE + 20):
+        for number in range(AUTH_FAILURES_FREE + 20):
             guess = encode_request([b"AUTH", b"default", b"guess %d" % number])
             stack.enter_context(connect_to(server)).sendall(guess)
         user.sendall(encode_request([b"PING"]))
@@ -578,7 +582,7 @@ def test_request_when_it_comes_with_the_end_of_the_handshake_then_it_is_answered
     """Clients that have just connected do not wait before they ask."""
     certificates = Certificates(make_certificates(tmp_path))
     incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
-    tls = certificates.for_peers().wrap_bio(incoming, outgoing)
+    tls = certificates.client_context().wrap_bio(incoming, outgoing)
     with serving(PromptNode(), tmp_path) as server:
         server.service.certificates = certificates
         with connect_to(server) as sock:
@@ -621,18 +625,18 @@ def test_client_when_it_has_to_show_a_certificate_then_only_one_with_it_gets_in(
             redis.Redis(port=port, **tls).get("k")
 
 
-# ---- Strangers -----------------------------------------------------------------------------------
+# ---- Unauthenticated clients ---------------------------------------------------------------------
 
 
-def test_stranger_when_there_is_no_password_then_it_is_refused(
+def test_remote_client_when_there_is_no_password_then_is_refused(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ):
-    monkeypatch.setattr(Link, "is_stranger", True)
+    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
     with pytest.raises(redis.ResponseError, match="only clients on its own host"):
         client(server).get("k")
 
 
-SENTINEL_QUESTIONS = (
+SENTINEL_QUERIES = (
     *("HELLO 3 SETNAME me", "HELLO 2", "CLIENT SETINFO LIB-NAME some", "CLIENT SETNAME me", "PING"),
     "CLIENT MAINT_NOTIFICATIONS ON",
     *("SENTINEL MASTERS", "SENTINEL SENTINELS mymaster", "SENTINEL REPLICAS mymaster"),
@@ -643,17 +647,17 @@ SENTINEL_QUESTIONS = (
 
 
 def first_reply(server: TCPServer, request_: str) -> bytes:
-    """The first line that a new connection gets. ``Talk`` would expect an answer to its PING before."""
+    """The first line that a new connection gets. ``RawClient`` would expect an answer to its PING before."""
     with connect_to(server) as sock, sock.makefile("rb") as replies:
         sock.sendall(encode_request(request_.encode().split()))
         return replies.readline()
 
 
-def test_nobody_when_it_asks_as_it_would_ask_a_sentinel_then_is_answered(
+def test_unauthenticated_client_when_it_sends_sentinel_queries_then_is_answered(
     guarded: TCPServer,
 ) -> None:
-    """Most programs give their password for the data alone."""
-    for question in SENTINEL_QUESTIONS:
+    """Most applications configure their password for the data connection only."""
+    for question in SENTINEL_QUERIES:
         assert not first_reply(guarded, question).startswith(b"-NOAUTH"), question
 
 
@@ -666,28 +670,34 @@ def test_nobody_when_it_asks_as_it_would_ask_a_sentinel_then_is_answered(
         *("PSUBSCRIBE *", "PSUBSCRIBE +s*", "PUBSUB CHANNELS"),
     ],
 )
-def test_nobody_when_it_asks_for_more_then_is_refused(guarded: TCPServer, request_: str) -> None:
+def test_unauthenticated_client_when_it_sends_other_commands_then_is_refused(
+    guarded: TCPServer, request_: str
+) -> None:
     assert first_reply(guarded, request_).startswith(b"-NOAUTH")
 
 
-def test_nobody_when_sentinel_auth_is_set_then_is_told_nothing(tmp_path: Path) -> None:
+def test_unauthenticated_client_when_sentinel_auth_is_set_then_sentinel_queries_are_refused(
+    tmp_path: Path,
+) -> None:
     (tmp_path / "passwords").write_text("pw\n")
     flags = f"--password-file={tmp_path}/passwords", "--sentinel-auth=yes"
     with serving(PromptNode(), tmp_path, *flags) as server:
-        for question in SENTINEL_QUESTIONS:
+        for question in SENTINEL_QUERIES:
             assert first_reply(server, question).startswith(b"-NOAUTH"), question
 
 
-def test_stranger_when_it_asks_as_it_would_ask_a_sentinel_then_needs_a_password_to_be_there(
+def test_remote_client_when_it_sends_sentinel_queries_then_the_node_must_have_a_password(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node without one serves its own host alone."""
-    monkeypatch.setattr(Link, "is_stranger", True)
-    for question in SENTINEL_QUESTIONS:
+    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
+    for question in SENTINEL_QUERIES:
         assert first_reply(server, question).startswith(b"-DENIED"), question
 
 
-def test_stranger_when_it_sends_much_then_told_to_log_in(server: TCPServer) -> None:
+def test_unauthenticated_client_when_it_sends_much_then_is_asked_to_log_in(
+    server: TCPServer,
+) -> None:
     acl(server, "SETUSER", "default", ">pw")
     with connect_to(server) as stranger:
         stranger.sendall(encode_request([b"SET", b"k", b"v" * 20_000]))
@@ -696,11 +706,11 @@ def test_stranger_when_it_sends_much_then_told_to_log_in(server: TCPServer) -> N
         )
 
 
-def test_stranger_when_it_makes_up_commands_then_they_are_counted_as_one(
+def test_unauthenticated_client_when_it_invents_commands_then_they_share_one_counter(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each name that is kept takes memory, and names cost nothing."""
-    monkeypatch.setattr(Link, "is_stranger", True)
+    monkeypatch.setattr(ClientSocket, "is_untrusted_remote", True)
     service = server.service
     with connect_to(server) as sock, sock.makefile("rb") as replies:
         for number in range(100):
@@ -718,24 +728,26 @@ def test_address_when_it_is_loopback_then_it_is_known(host: str, expected: bool)
     assert is_loopback(host) is expected
 
 
-def test_guesser_when_it_goes_on_then_each_password_has_its_turn() -> None:
+def test_password_guesses_when_repeated_then_are_rate_limited() -> None:
     """It does not matter over how many connections they come. Beyond a few none may wait."""
     now_s = 100.0
-    guesses, whose = Guesses(lambda: now_s), ("10.0.0.1", "ann")
-    for number in range(GUESSES_FREE):
-        assert guesses.take_turn(whose, f"wrong {number}") == 0
-        guesses.note_wrong(whose, f"wrong {number}")
+    guesses, whose = AuthThrottle(lambda: now_s), ("10.0.0.1", "ann")
+    for number in range(AUTH_FAILURES_FREE):
+        assert guesses.reserve_attempt(whose, f"wrong {number}") == 0
+        guesses.record_failure(whose, f"wrong {number}")
 
-    turns = [guesses.take_turn(whose, f"guess {number}") for number in range(6)]
+    turns = [guesses.reserve_attempt(whose, f"guess {number}") for number in range(6)]
 
     assert turns == [0, 1, 2, 3, 4, 5]
     with pytest.raises(WrongPasswordError, match="too many"):
-        guesses.take_turn(whose, "one more")
-    assert guesses.take_turn(whose, "wrong 4") == 0  # an old password that a program still has
-    assert guesses.take_turn(("10.0.0.2", "ann"), "right") == 0
-    assert guesses.take_turn(("10.0.0.1", "bob"), "right") == 0
+        guesses.reserve_attempt(whose, "one more")
+    assert (
+        guesses.reserve_attempt(whose, "wrong 4") == 0
+    )  # an old password that an application still uses
+    assert guesses.reserve_attempt(("10.0.0.2", "ann"), "right") == 0
+    assert guesses.reserve_attempt(("10.0.0.1", "bob"), "right") == 0
     now_s += 60
-    assert guesses.take_turn(whose, "right") == 0
+    assert guesses.reserve_attempt(whose, "right") == 0
 
 
 def test_guesser_when_it_logs_in_as_somebody_else_then_its_guesses_still_count(
@@ -748,29 +760,29 @@ def test_guesser_when_it_logs_in_as_somebody_else_then_its_guesses_still_count(
         pauses.append(duration_s)
         return True
 
-    monkeypatch.setattr(Link, "rest", rest)
+    monkeypatch.setattr(ClientSocket, "sleep_while_connected", rest)
     for name in ("ann", "bob"):
         acl(server, "SETUSER", name, "on", f">{name}-pw")
 
-    talk = Talk(server)
-    for number in range(GUESSES_FREE + 2):
-        talk.say(f"AUTH ann guess{number}", "AUTH bob bob-pw")
+    talk = RawClient(server)
+    for number in range(AUTH_FAILURES_FREE + 2):
+        talk.send_lines(f"AUTH ann guess{number}", "AUTH bob bob-pw")
         assert talk.file.readline().startswith(b"-WRONGPASS")
-        talk.hears("+OK")
+        talk.expect("+OK")
 
     assert [pause_s for pause_s in pauses if pause_s > 0.5]
-    talk.say("AUTH ann ann-pw")
-    talk.hears("+OK")
+    talk.send_lines("AUTH ann ann-pw")
+    talk.expect("+OK")
 
 
 def test_guesser_when_it_makes_up_names_then_one_count_has_them_all(server: TCPServer) -> None:
     """Else they would take memory, or push out the count of a real user."""
-    talk = Talk(server)
-    for number in range(GUESSES_FREE):
-        talk.say(f"AUTH user{number} guess")
+    talk = RawClient(server)
+    for number in range(AUTH_FAILURES_FREE):
+        talk.send_lines(f"AUTH user{number} guess")
         assert talk.file.readline().startswith(b"-WRONGPASS")
-    assert server.service.access._guesses.take_turn(("127.0.0.1", ""), "first") == 0
-    assert server.service.access._guesses.take_turn(("127.0.0.1", ""), "second") > 0
+    assert server.service.access._throttle.reserve_attempt(("127.0.0.1", ""), "first") == 0
+    assert server.service.access._throttle.reserve_attempt(("127.0.0.1", ""), "second") > 0
 
 
 @pytest.mark.slow
@@ -778,17 +790,17 @@ def test_change_when_a_client_logs_in_meanwhile_then_it_has_the_new_rules(server
     """Whoever logs in just then must not keep the old ones."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
 
-    talk = Talk(server)
+    talk = RawClient(server)
 
     def log_in_again_and_again() -> None:
         for _ in range(300):
-            talk.say("AUTH ann pw")
-            talk.hears("+OK")
+            talk.send_lines("AUTH ann pw")
+            talk.expect("+OK")
 
     thread = threading.Thread(target=log_in_again_and_again)
     thread.start()
     for rule in ("-get", "+get") * 20 + ("-@all",):
         acl(server, "SETUSER", "ann", rule)
     thread.join()
-    talk.say("GET k")
+    talk.send_lines("GET k")
     assert talk.file.readline().startswith(b"-NOPERM")

@@ -16,9 +16,9 @@ import pytest
 import redis
 
 from kvstore.commands import registry
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.errors import KVError
-from tests.differential.histories import Writer
+from tests.differential.histories import HistoryGenerator
 from tests.differential.servers import our_server
 from tests.dumps.make_dumps import running
 from tests.dumps.test_servers import PROGRAMS
@@ -63,8 +63,8 @@ def random_rules(rng: random.Random, targets: Sequence[Sequence[str]]) -> list[s
 
 def requests_to_try(arities: dict[str, int]) -> Iterator[list[bytes]]:
     """Valid requests for the commands that both servers have."""
-    writer = Writer(1, for_redis=False)
-    candidates = [writer.words() for _ in range(1000)]
+    writer = HistoryGenerator(1, for_redis=False)
+    candidates = [writer.random_args() for _ in range(1000)]
     candidates += [
         line.split()
         for line in (b"SELECT 1", b"GET a", b"PSUBSCRIBE a*", b"SUBSCRIBE a bc", b"EVAL x 2 a b")
@@ -73,9 +73,9 @@ def requests_to_try(arities: dict[str, int]) -> Iterator[list[bytes]]:
         words = name.encode().split(b"|")
         candidates.append(words + [b"b"] * (abs(arity) - len(words)))
     for argv in candidates:
-        name = registry.full_name_of(argv).lower()
+        name = registry.full_command_name(argv).lower()
         try:
-            command = check(argv)
+            command = validate(argv)
         except KVError:
             continue
         if name == "pfmerge" and len(argv) == 2:

@@ -1,4 +1,4 @@
-"""Users and their rules, without a server: what they allow, and the text that stands for them."""
+"""Users and their ACL rules, without a server: what they allow, and their text form."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from kvstore.access.users import Denial, User, default_user, from_text, new_user, with_rules
+from kvstore.access.users import Denial, User, default_user, new_user, parse_stored_user, with_rules
 from kvstore.commands import registry
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.errors import BadRequestError
 from kvstore.handlers.handler_table import FUNCTIONS
-from kvstore.handlers.subcommands import Subcommands
+from kvstore.handlers.subcommands import SubcommandTable
 from kvstore.protocol import glob_patterns
 from kvstore.protocol.glob_patterns import Matcher
-from kvstore.protocol.redis_command_names import REDIS_ALONE
+from kvstore.protocol.redis_command_names import MISSING_TOP_LEVEL_COMMANDS
 
 HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"  # of "pw"
 
@@ -26,7 +26,7 @@ def user(rules: str) -> User:
 
 def denial(who: User, request: str) -> Denial | None:
     argv = request.encode().split()
-    found = who.denial(check(argv), argv)
+    found = who.denial(validate(argv), argv)
     return found and Denial(found.reason, found.object)
 
 
@@ -64,9 +64,9 @@ def denial(who: User, request: str) -> Denial | None:
         ("(~b) clearselectors (allkeys +@all)", "off resetchannels -@all (~* resetchannels +@all)"),
     ],
 )
-def test_rules_when_applied_then_make_the_text_of_redis(rules: str, text: str):
+def test_rules_when_applied_then_are_formatted_as_in_redis(rules: str, text: str):
     assert user(rules).text == text
-    assert from_text("ann", user(rules).stored_text) == user(rules)
+    assert parse_stored_user("ann", user(rules).stored_text) == user(rules)
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_rules_when_there_are_ten_times_as_many_then_so_is_the_work(rule: str) -
         previous = sys.gettrace()
         sys.settrace(trace)
         try:
-            from_text("ann", with_rules(new_user("ann"), rules).text)
+            parse_stored_user("ann", with_rules(new_user("ann"), rules).text)
         finally:
             sys.settrace(previous)
         return lines
@@ -161,7 +161,7 @@ def test_rules_when_they_exceed_the_limit_then_the_rest_is_not_read(rule: str) -
 
 
 def test_text_when_it_has_an_empty_subcommand_as_0_6_stored_it_then_it_means_the_command() -> None:
-    ann = from_text("ann", "on ~* +@all -get| (~* resetchannels -@all +get|)")
+    ann = parse_stored_user("ann", "on ~* +@all -get| (~* resetchannels -@all +get|)")
     assert ann.text == "on ~* resetchannels +@all -get (~* resetchannels -@all +get)"
 
 
@@ -237,17 +237,17 @@ def test_selector_when_it_allows_a_request_alone_then_the_user_may_send_it(
 @pytest.mark.parametrize(
     ("rules", "keys"),
     [
-        ("+follow ~a (~b +get)", b"a"),  # to get a key once is not to hear of it
+        ("+follow ~a (~b +get)", b"a"),  # reading a key does not imply following it
         ("~a +get (%R~b +follow) (%W~c +follow)", b"b"),
         ("+follow ~a (%R~b +@all)", b"ab"),
         ("~a (~b)", b""),
     ],
 )
-def test_selector_when_it_does_not_allow_follow_then_its_keys_are_not_told(
+def test_selector_when_it_does_not_allow_follow_then_its_keys_are_not_reported(
     rules: str, keys: bytes
 ) -> None:
     ann = user(rules)
-    assert bytes(key for key in b"abc" if ann.may_follow(bytes([key]))) == keys
+    assert bytes(key for key in b"abc" if ann.can_follow_key(bytes([key]))) == keys
 
 
 def test_sort_when_a_user_may_not_read_all_keys_then_it_shows_no_others():
@@ -278,7 +278,7 @@ def test_request_when_a_name_in_it_is_that_of_an_option_then_the_keys_are_the_sa
     request_: str, keys: str
 ) -> None:
     argv = request_.encode().split()
-    assert registry.keys_of(check(argv), argv) == keys.encode().split()
+    assert registry.keys_of(validate(argv), argv) == keys.encode().split()
 
 
 @pytest.mark.parametrize(
@@ -314,16 +314,18 @@ def test_rule_when_it_is_wrong_then_the_error_says_why(rule: str, says: str):
 def test_subcommands_when_a_client_can_send_them_then_rules_know_them():
     """And no command is in both tables: one that comes to exist leaves the other."""
     for name, function in FUNCTIONS.items():
-        if isinstance(function, Subcommands):
-            assert set(function.words) <= set(registry.COMMANDS[name].subcommands), name
-    assert not registry.COMMANDS.keys() & REDIS_ALONE.keys()
+        if isinstance(function, SubcommandTable):
+            assert set(function.names) <= set(registry.COMMANDS[name].subcommands), name
+    assert not registry.COMMANDS.keys() & MISSING_TOP_LEVEL_COMMANDS.keys()
 
 
 def test_text_when_a_newer_version_wrote_it_then_the_rest_of_it_counts():
-    ann = from_text("ann", "on ~* &* -@all +get +command-of-tomorrow (+command-of-tomorrow)")
+    ann = parse_stored_user(
+        "ann", "on ~* &* -@all +get +command-of-tomorrow (+command-of-tomorrow)"
+    )
     assert denial(ann, "GET a") is None
     assert denial(ann, "SET a b") == Denial("command", "set")
-    assert from_text("ann", "on ~* rule-of-tomorrow +@all") == new_user("ann")
+    assert parse_stored_user("ann", "on ~* rule-of-tomorrow +@all") == new_user("ann")
 
 
 def test_patterns_when_a_user_has_many_then_they_are_compiled_once(
@@ -355,7 +357,7 @@ def test_password_when_compared_then_only_the_right_one_fits():
 @pytest.mark.parametrize(
     "request_", ["BACKUP", "HANDOVER READ b", "HANDOVER SCAN 0", "PSYNC ? -1", "SYNC"]
 )
-def test_request_when_it_copies_all_keys_then_a_user_needs_the_right_to_read_them(
+def test_request_when_it_copies_all_keys_then_a_user_needs_permission_to_read_them(
     request_: str,
 ) -> None:
     assert denial(user("~a* %R~b* %W~* +@all"), request_) == Denial("key", "*")
@@ -387,10 +389,10 @@ def test_client_command_when_it_stops_others_then_it_is_for_operators() -> None:
 def test_user_that_0_6_stored_keeps_its_permissions_even_after_a_change(
     stored: str, request_: str, is_allowed: bool
 ) -> None:
-    ann = from_text("ann", f"on ~* {stored}")
-    changed = from_text("ann", with_rules(ann, [b"+ping"]).stored_text)
+    ann = parse_stored_user("ann", f"on ~* {stored}")
+    changed = parse_stored_user("ann", with_rules(ann, [b"+ping"]).stored_text)
 
-    for each in (ann, changed, from_text("", ann.rights)):
+    for each in (ann, changed, parse_stored_user("", ann.stored_permissions)):
         assert (denial(each, request_) is None) is is_allowed
 
 
@@ -411,4 +413,4 @@ def test_stored_text_names_delex_where_0_6_would_read_it_differently(
 
     assert ann.text == f"off resetchannels {rules}"
     assert ann.stored_text == ann.text + added
-    assert from_text("ann", ann.stored_text) == ann
+    assert parse_stored_user("ann", ann.stored_text) == ann

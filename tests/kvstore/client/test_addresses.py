@@ -1,4 +1,4 @@
-"""The client and its addresses: some lead nowhere, and some lead to another cluster than before."""
+"""The client with addresses that are unreachable or now belong to another cluster."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ import pytest
 
 from kvstore.client import Address, KVStoreClient
 from kvstore.client.login import Login
-from kvstore.client.pool import CONNECT_S_MIN, Directory, NodeConnection, View
+from kvstore.client.pool import CONNECT_S_MIN, ClusterView, NodeConnection, NodeDirectory
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError, OutcomeUnknownError
 from kvstore.protocol.replies import Reply
 from kvstore.state.store import KeyValueStore
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Cluster
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.fake_cluster import (
     FakeCluster,
     FakeNode,
@@ -98,18 +98,18 @@ def test_redirect_when_it_leads_to_a_silent_address_then_the_node_is_not_asked_w
 
 def test_silent_node_when_it_is_back_then_it_is_found_again(cluster: FakeCluster) -> None:
     """It is passed over only for a while, and not at all if there is no other node."""
-    directory = Directory([Address.parse(text) for text in cluster.addresses[:2]])
+    directory = NodeDirectory([Address.parse(text) for text in cluster.addresses[:2]])
     first, second = directory.nodes()
 
-    directory.not_reached(first, 1000.0)
-    assert {directory.pick([second]) for _ in range(9)} == {second}
-    directory.not_reached(second, 1000.0)
-    assert {directory.pick([first, second]) for _ in range(9)} == {first, second}
-    directory.reached(first)
-    assert {directory.pick([first]) for _ in range(9)} == {first}
-    directory.not_reached(first, 0.0)
-    directory.reached(second)
-    assert {directory.pick([first, second]) for _ in range(9)} == {first, second}
+    directory.mark_unreachable(first, 1000.0)
+    assert {directory.pick_node([second]) for _ in range(9)} == {second}
+    directory.mark_unreachable(second, 1000.0)
+    assert {directory.pick_node([first, second]) for _ in range(9)} == {first, second}
+    directory.mark_reachable(first)
+    assert {directory.pick_node([first]) for _ in range(9)} == {first}
+    directory.mark_unreachable(first, 0.0)
+    directory.mark_reachable(second)
+    assert {directory.pick_node([first, second]) for _ in range(9)} == {first, second}
 
 
 @pytest.mark.filterwarnings("error")
@@ -143,7 +143,7 @@ def test_node_of_another_cluster_when_it_has_a_dead_ones_address_then_is_passed_
     assert not other.received
 
 
-def found_anew(cluster: FakeCluster) -> None:
+def rebootstrap(cluster: FakeCluster) -> None:
     """Another cluster at the same addresses, with no data."""
     cluster.cluster_id = "e" * 16
     cluster.store = KeyValueStore()
@@ -151,7 +151,7 @@ def found_anew(cluster: FakeCluster) -> None:
         node.hang_up()
 
 
-def test_cluster_when_it_was_founded_anew_then_running_clients_go_on(
+def test_cluster_when_bootstrapped_again_then_running_clients_continue(
     cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each client opens a new session. In the new cluster the old id may belong to somebody else."""
@@ -166,7 +166,7 @@ def test_cluster_when_it_was_founded_anew_then_running_clients_go_on(
     with KVStoreClient(cluster.addresses) as one, KVStoreClient(cluster.addresses) as two:
         one.set("x", 1)
         two.set("x", 1)
-        found_anew(cluster)
+        rebootstrap(cluster)
 
         assert two.incr("b", 100) == 100
         assert one.incr("a", 5) == 5
@@ -207,7 +207,7 @@ def test_write_when_the_cluster_is_replaced_before_its_answer_then_is_unknown(
 ) -> None:
     """The old cluster may have done it. Asking the new one could do it a second time."""
     client.incr("n")
-    cluster.before_loss = lambda: found_anew(cluster)
+    cluster.before_loss = lambda: rebootstrap(cluster)
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
     with pytest.raises(OutcomeUnknownError):
@@ -230,16 +230,18 @@ def test_node_when_it_has_joined_no_cluster_yet_then_is_passed_over(
 def test_address_when_a_redis_is_there_then_the_error_says_so() -> None:
     """Its port is the default of both."""
     with pytest.raises(ConnectionError, match="no node of this store, maybe Redis"):
-        View.parse(BadRequestError("wrong number of arguments for 'cluster' command"))
+        ClusterView.parse(BadRequestError("wrong number of arguments for 'cluster' command"))
 
 
 def test_view_when_a_learner_serves_another_machine_then_it_is_no_address_to_try() -> None:
-    """Older nodes do not say which members are learners for good."""
+    """Older nodes do not report which members are permanent learners."""
     places = [{"host": "10.0.0.1", "port": 6379, "voter": True}]
     places += [{"host": "10.0.0.2", "port": 6379, "voter": False}]
     places += [{"host": "10.0.0.9", "port": 6379, "voter": False, "stays_learner": True}]
 
-    view = View.parse(json.dumps({"cluster_id": "c", "primary": None, "members": places}).encode())
+    view = ClusterView.parse(
+        json.dumps({"cluster_id": "c", "primary": None, "members": places}).encode()
+    )
 
     assert view.members == (("10.0.0.1", 6379), ("10.0.0.2", 6379))
 
@@ -251,8 +253,8 @@ def test_cluster_when_it_is_restored_under_running_clients_then_they_go_on(tmp_p
     with Cluster(*SHORT_TIMERS) as cluster:
         addresses = [":".join(map(str, cluster.address(node))) for node in cluster.node_ids]
         with (
-            KVStoreClient(addresses, timeout_s=PATIENCE_S) as one,
-            KVStoreClient(addresses, timeout_s=PATIENCE_S) as two,
+            KVStoreClient(addresses, timeout_s=WAIT_TIMEOUT_S) as one,
+            KVStoreClient(addresses, timeout_s=WAIT_TIMEOUT_S) as two,
         ):
             assert one.incr("n", 5) == 5
             cluster.manager.backup(tmp_path / "backup.kv", **silent)

@@ -1,4 +1,4 @@
-"""The client against nodes that redirect, hang, die and lose answers on command."""
+"""The client against fake nodes that redirect, hang, die and lose replies on demand."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from kvstore.client import JSONValue, KVStoreClient, Versioned
 from kvstore.client import client as client_module
-from kvstore.client.pool import Directory, NodeConnection
+from kvstore.client.pool import NodeConnection, NodeDirectory
 from kvstore.errors import (
     AccessError,
     BadRequestError,
@@ -95,7 +95,7 @@ def test_values_when_stored_then_are_read_back(client: KVStoreClient) -> None:
     assert client.dbsize() == 0
 
 
-def test_changes_when_made_then_the_result_is_told(client: KVStoreClient) -> None:
+def test_changes_when_made_then_the_result_is_returned(client: KVStoreClient) -> None:
     """set returns False if nx found the key, or xx did not; incr, decr and append the result."""
     assert not client.set("k", 1, xx=True)
     assert client.set("k", 2, nx=True)
@@ -139,7 +139,7 @@ def test_ttl_when_a_value_is_replaced_then_stays_if_that_was_asked_for(
 
 
 @pytest.mark.parametrize("options", [{}, {"ttl_s": 5}, {"keep_ttl": True}, {"ttl_s": math.inf}])
-def test_cas_when_the_version_is_old_then_tells_the_present_one_and_changes_nothing(
+def test_cas_when_the_version_is_old_then_returns_the_current_one_and_changes_nothing(
     client: KVStoreClient, options: dict[str, Any]
 ) -> None:
     """The expiry stays as well."""
@@ -269,7 +269,7 @@ def test_any_json_value_when_stored_then_round_trips_with_its_type() -> None:
 # ---- Finding the primary -------------------------------------------------------------------------
 
 
-def test_redirect_when_told_then_is_followed_and_remembered(cluster: FakeCluster) -> None:
+def test_redirect_when_received_then_is_followed_and_remembered(cluster: FakeCluster) -> None:
     """MOVED names the primary, and from then on the client asks it first."""
     cluster.primary = cluster.nodes[1]
     with KVStoreClient(cluster.addresses[1:2]) as client:
@@ -354,13 +354,13 @@ def test_no_node_when_the_deadline_passes_then_says_what_each_said(pauses: Pause
 
 
 @pytest.mark.slow
-def test_node_when_the_deadline_cuts_its_last_answer_off_then_the_one_before_is_told(
+def test_node_when_the_deadline_cuts_off_its_last_reply_then_the_previous_one_is_reported(
     cluster: FakeCluster,
 ) -> None:
     """A node without a primary holds each request for a while: "no answer" would hide the reason."""
     cluster.faults.extend([NoPrimaryError("no primary is known"), Fault.DONE_AND_SILENT])
     with KVStoreClient(cluster.addresses[:1], timeout_s=0.5) as client:
-        client._silence_s = 5.0
+        client._idle_timeout_s = 5.0
 
         with pytest.raises(NoPrimaryError, match="no primary is known"):
             client.get("k")
@@ -371,7 +371,7 @@ def test_node_when_the_deadline_cuts_its_last_answer_off_then_the_one_before_is_
 def test_node_when_it_hangs_or_is_no_store_then_no_request_is_risked_on_it(
     cluster: FakeCluster, greeting: bytes
 ) -> None:
-    """The kernel accepts connections for a hung process too, so the first question is CLUSTER."""
+    """The kernel accepts connections for a hung process too, so the first request is CLUSTER."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def speak() -> None:
@@ -384,7 +384,7 @@ def test_node_when_it_hangs_or_is_no_store_then_no_request_is_risked_on_it(
         host, port = listener.getsockname()
         # The nodes are asked in turn, so one of the first two calls meets the useless one.
         with KVStoreClient([f"{host}:{port}", cluster.addresses[0]], timeout_s=30) as client:
-            client._silence_s = 0.5  # a third of the time-out takes too long for a test
+            client._idle_timeout_s = 0.5  # a third of the time-out takes too long for a test
             assert [client.incr("n"), client.incr("n")] == [1, 2]
 
 
@@ -398,7 +398,7 @@ def test_node_when_it_hangs_or_is_no_store_then_no_request_is_risked_on_it(
 def test_request_when_its_answer_is_lost_then_is_sent_again_and_done_once(
     cluster: FakeCluster, client: KVStoreClient, command: str, call: Call, fault: Fault
 ) -> None:
-    """A read may be done twice. A write has a serial, so that it is done once (thesis 6.3)."""
+    """A read may be executed twice. A write has a serial, so it executes once (thesis 6.3)."""
     cluster.faults.append(fault)
 
     call(client)
@@ -433,7 +433,7 @@ def test_read_of_a_pipeline_when_it_is_sent_again_then_it_sees_no_later_write(
 def test_answer_when_it_was_lost_then_is_that_of_the_first_time(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """Done anew it would be answered differently, because its own first effect is there now."""
+    """Executing it again would give another reply, because its first effect is now visible."""
     for _ in range(6):
         cluster.faults.extend([Fault.DONE_AND_DROPPED, None])
 
@@ -491,10 +491,10 @@ def test_session_when_it_is_of_no_use_then_the_next_write_opens_another(
     assert len(cluster.store.sessions) == 2
 
 
-def test_session_when_it_ends_behind_a_write_without_an_answer_then_that_is_unknown(
+def test_session_when_it_expires_after_an_unanswered_write_then_the_outcome_is_unknown(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
-    """The record of what was done is gone with the session. In another one it might be done twice."""
+    """The deduplication record is gone with the session. In a new one the write might run twice."""
     client.incr("n")
     cluster.before_loss = lambda: end_sessions(cluster)
     cluster.faults.append(Fault.DONE_AND_DROPPED)
@@ -589,7 +589,7 @@ def test_request_when_its_last_byte_never_left_then_is_sent_again(
 def test_batch_when_it_can_not_be_sent_then_its_last_request_is_certainly_not_done(
     cluster: FakeCluster, client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The ones before may have left, and a message must not be heard twice."""
+    """The earlier requests may have been sent, and a message must not be published twice."""
     client.ping()
     whole = NodeConnection.send
 
@@ -622,7 +622,7 @@ def test_silent_primary_when_asked_to_read_then_another_attempt_is_made(
 ) -> None:
     """A request that can be repeated does not spend all its time on one silent node."""
     with KVStoreClient(cluster.addresses[:1], timeout_s=30) as client:
-        client._silence_s = 0.5  # a third of the time-out takes too long for a test
+        client._idle_timeout_s = 0.5  # a third of the time-out takes too long for a test
         client.set("k", 1)
         cluster.faults.append(Fault.DONE_AND_SILENT)
 
@@ -671,10 +671,10 @@ def test_write_when_nodes_let_the_client_in_no_more_then_is_unknown_if_it_may_ha
 
 
 @pytest.mark.parametrize("request_", [["PUBLISH", "c", "m"], ["EVAL", "return 1", "0"]])
-def test_request_when_no_session_can_tell_it_apart_then_is_sent_once(
+def test_request_when_no_session_can_deduplicate_it_then_is_sent_once(
     cluster: FakeCluster, client: KVStoreClient, request_: list[str]
 ) -> None:
-    """A script may count, and a message is heard. If the reply is lost, the caller has to decide."""
+    """Scripts and messages are not idempotent. If the reply is lost, the caller has to decide."""
     cluster.faults.append(Fault.DONE_AND_DROPPED)
 
     with pytest.raises(OutcomeUnknownError):
@@ -706,12 +706,12 @@ def test_busy_primary_when_it_stays_so_then_busy_is_the_answer(
     assert pauses.now_s == 5.0
 
 
-def test_pauses_when_they_grow_then_double_up_to_the_limit_with_chance() -> None:
+def test_backoff_when_it_grows_then_doubles_up_to_the_limit_with_jitter() -> None:
     """Back-off with jitter: many clients do not come back all at once."""
-    pauses = list(itertools.islice(client_module._pauses(), 12))
+    pauses = list(itertools.islice(client_module._backoff_delays(), 12))
 
     for number, pause_s in enumerate(pauses):
-        limit_s = min(client_module.PAUSE_S_MIN * 2**number, client_module.PAUSE_S_MAX)
+        limit_s = min(client_module.BACKOFF_S_MIN * 2**number, client_module.BACKOFF_S_MAX)
         assert limit_s / 2 <= pause_s <= limit_s
     assert len(set(pauses)) == len(pauses)
 
@@ -742,7 +742,7 @@ def test_batch_when_it_takes_all_the_time_then_the_rest_says_so(
     def served(*_: object) -> None:
         pauses.now_s += 1
 
-    monkeypatch.setattr(Directory, "served", served)
+    monkeypatch.setattr(NodeDirectory, "on_served", served)
     monkeypatch.setattr(client_module, "CHUNK_REQUESTS_MAX", 1)
     with KVStoreClient(cluster.addresses, timeout_s=5) as client:
         first, *_, last = client.execute_many([["GET", "k"]] * 9)
@@ -766,7 +766,7 @@ def test_batch_when_large_then_neither_side_waits_for_the_other(client: KVStoreC
 # ---- The client itself ---------------------------------------------------------------------------
 
 
-def test_status_when_asked_then_tells_of_one_node_or_of_all(
+def test_status_when_requested_then_describes_one_node_or_all(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
     """Any node answers STATUS about itself. A node that does not answer is None."""

@@ -1,4 +1,4 @@
-"""Lines for ``--load`` and ``import`` as people write them: what is clear counts, and the rest is refused."""
+"""JSON lines for ``--load`` and ``import``: unambiguous input is accepted, the rest is refused."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.client.json_lines import Entry, parse_entry
+from kvstore.client.json_lines import ParsedLine, parse_entry
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
@@ -20,7 +20,7 @@ NOW_MS: Final = 1_800_000_000_000
 LATER_MS: Final = 4_000_000_000_000
 
 
-def parse(fields: str) -> Entry:
+def parse(fields: str) -> ParsedLine:
     return parse_entry(f'{{"key": "k", {fields}}}'.encode(), None, NOW_MS)
 
 

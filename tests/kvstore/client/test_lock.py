@@ -102,7 +102,7 @@ def test_lock_while_it_is_held_then_is_renewed_and_keeps_its_number(client: KVSt
 
 
 @pytest.mark.usefixtures("quick_renewals")
-def test_lock_when_somebody_else_has_it_then_the_holder_is_told(client: KVStoreClient) -> None:
+def test_lock_when_somebody_else_has_it_then_the_holder_is_notified(client: KVStoreClient) -> None:
     """The end of its block does not release the other's lock."""
     with ExitStack() as others:
         with pytest.raises(LockLostError, match="'report'"), client.lock("report") as lock:
@@ -113,7 +113,7 @@ def test_lock_when_somebody_else_has_it_then_the_holder_is_told(client: KVStoreC
         assert other.is_held()
 
 
-def test_lock_when_it_is_deleted_after_the_last_renewal_then_the_end_notices(
+def test_lock_when_deleted_after_the_last_renewal_then_release_detects_it(
     client: KVStoreClient,
 ) -> None:
     with pytest.raises(LockLostError), client.lock("report") as lock:
@@ -140,7 +140,7 @@ def test_lock_when_a_renewal_fails_then_the_next_one_keeps_it(
 def test_lock_when_its_time_is_over_without_a_renewal_then_stays_lost(
     client: KVStoreClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The holder stood still. It needs no node to know, and does not hope when it finds the key."""
+    """The holder was paused. It knows this without a node, even if the key still exists."""
     now_ms = 0.0
     monkeypatch.setattr(lock_module, "steady_ms", lambda: now_ms)
     with pytest.raises(LockLostError), client.lock("report", ttl_s=3600) as lock:
@@ -156,7 +156,7 @@ def test_lock_when_its_time_is_over_without_a_renewal_then_stays_lost(
 
 
 def test_lock_when_no_node_answers_at_the_end_then_the_work_counts(cluster: FakeCluster) -> None:
-    """The lock was held while the work was done. It ends by itself later."""
+    """The lock was held while the work was done. It expires later."""
     with KVStoreClient(cluster.addresses, timeout_s=0.1) as client, client.lock("report"):
         cluster.primary = None
 
@@ -189,7 +189,7 @@ def test_lock_when_the_holder_forks_then_stays_with_the_parent(client: KVStoreCl
     assert child_status == 0
 
 
-# ---- The page ----------------------------------------------------------------------------------
+# ---- The manual --------------------------------------------------------------------------------
 
 
 def test_example_of_fencing_when_an_earlier_holder_writes_late_then_is_refused(

@@ -8,7 +8,7 @@ import traceback
 import pytest
 
 from kvstore.client.login import Login, parse_nodes
-from kvstore.manager.export import take_over
+from kvstore.manager.export import import_data
 from kvstore.reporting import ManagerError
 from raft.transport.sockets import listen
 from tests.support.fake_cluster import closed_address
@@ -55,7 +55,7 @@ def test_import_when_it_fails_then_the_error_does_not_show_the_password(
     path: str, said: str
 ) -> None:
     with closed_address() as address, pytest.raises(ManagerError, match=said) as caught:
-        take_over(f"redis://:s3cret@{address}{path}", [], Login(), lambda _: None)
+        import_data(f"redis://:s3cret@{address}{path}", [], Login(), lambda _: None)
     assert "s3cret" not in str(caught.value)
 
 

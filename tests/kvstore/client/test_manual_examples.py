@@ -1,4 +1,4 @@
-"""The pages for authors of clients: examples run, and names are complete."""
+"""The manual pages for client authors: examples run, and every name is documented."""
 
 from __future__ import annotations
 
@@ -62,7 +62,7 @@ def test_every_method_is_there_with_its_arguments() -> None:
     assert missing == []
 
 
-def test_every_word_of_an_error_is_there() -> None:
+def test_every_error_code_is_documented() -> None:
     """In Redis' protocol, and in plain text."""
     section = COMMANDS.partition("\n## Errors\n")[2].partition("\n## ")[0]
     named = vars(errors).values()

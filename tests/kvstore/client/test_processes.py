@@ -26,7 +26,7 @@ from tests.support.program import ROOT
 from tests.support.states import read_one
 
 FORK = multiprocessing.get_context("fork")
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 
 # ---- Forks ---------------------------------------------------------------------------------------
@@ -38,7 +38,7 @@ def forked(work: Callable[[], object]) -> Callable[[], None]:
     child.start()
 
     def wait() -> None:
-        child.join(PATIENCE_S)
+        child.join(TIMEOUT_S)
         if child.exitcode is None:
             child.kill()
             child.join()
@@ -106,7 +106,7 @@ def interrupt() -> None:
 def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], object]) -> bool:
     """Call ``handler`` before bytecode ``step`` of ``work``; returns False if ``work`` has fewer.
 
-    A bytecode counts once for each place that calls its function.
+    A bytecode counts once per call site of its function.
     """
     left = step
     seen = set()
@@ -124,7 +124,7 @@ def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], ob
         return trace
 
     def run() -> None:
-        gc.disable()  # it may find clients of other tests, whose ends swallow an interrupt
+        gc.disable()  # it may collect clients of other tests, whose finalizers swallow an interrupt
         sys.settrace(trace)
         try:
             work()
@@ -157,12 +157,12 @@ def test_interrupt_at_any_bytecode_of_a_write_then_comes_through_and_nothing_lea
     cluster: FakeCluster, stride: int, is_new: bool
 ) -> None:
     """No serial and no connection leaks, and the next request does not get a wrong answer."""
-    client = KVStoreClient(cluster.addresses, timeout_s=PATIENCE_S)
+    client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
     total = client.incr("n")
     for step in count(1, stride):
         if is_new:
             client.close()
-            client = KVStoreClient(cluster.addresses, timeout_s=PATIENCE_S)
+            client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
 
         was_interrupted = interrupt_at(step, lambda: client.incr("n"), interrupt)  # noqa: B023
 
@@ -186,7 +186,7 @@ def test_interrupt_at_any_bytecode_of_close_then_it_may_be_called_again(
 ) -> None:
     """After that call nothing is open."""
     for step in count(1, stride):
-        client = KVStoreClient(cluster.addresses, timeout_s=PATIENCE_S)
+        client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
         client.incr("n")
 
         was_interrupted = interrupt_at(step, client.close, interrupt)
@@ -204,10 +204,10 @@ def test_signal_handler_when_it_uses_the_client_that_it_interrupts_then_both_are
     cluster: FakeCluster,
 ) -> None:
     """With a lock, the handler would wait for ever for the call that it interrupts."""
-    client = KVStoreClient(cluster.addresses, timeout_s=PATIENCE_S)
+    client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
     for calls in count(1):
         client.close()
-        client = KVStoreClient(cluster.addresses, timeout_s=PATIENCE_S)
+        client = KVStoreClient(cluster.addresses, timeout_s=TIMEOUT_S)
         was_interrupted = interrupt_at(
             97 * calls,
             lambda: client.incr("n"),  # noqa: B023
@@ -242,7 +242,7 @@ def test_serials_when_threads_take_them_at_once_then_none_is_reported_as_answere
         serials = list(pool.map(write, range(3000)))
 
     assert sorted(serials) == list(range(1, 3001))
-    # A thread may have noted its serial late, after higher ones. The next write puts that right.
+    # A thread may record its serial late, after higher ones. The next write corrects that.
     assert session.next_serial() == 3001
     assert session.begin(object(), 0) == 3002
 
@@ -300,7 +300,7 @@ def test_client_when_nobody_closes_it_then_python_has_nothing_to_warn_of(
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=PATIENCE_S,
+        timeout=TIMEOUT_S,
         check=False,
     )
 

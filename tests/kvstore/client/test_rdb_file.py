@@ -1,4 +1,4 @@
-"""The file in which Redis keeps its data."""
+"""Reading Redis' RDB files."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import cast
 
 import pytest
 
-from kvstore.client.append_only import find_log
-from kvstore.client.rdb_file import LibraryCode, check, records
+from kvstore.client.append_only import find_aof
+from kvstore.client.rdb_file import LibraryCode, read_records, verify_checksum
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import HashValue, RdbError
 from tests.support.rdb_values import VALUES
@@ -45,10 +45,10 @@ def data(tmp_path: Path) -> Iterator[mmap]:
         yield mapped
 
 
-def test_all_keys_of_a_dump_come(data: mmap) -> None:
+def test_all_keys_of_a_dump_are_read(data: mmap) -> None:
     """What can't be stored says why."""
-    check(data)
-    found = [*records(data, 0, 0)]
+    verify_checksum(data)
+    found = [*read_records(data, 0, 0)]
 
     assert [record.content for record in found[1 : len(VALUES) + 1]] == [*VALUES.values()]
     assert [record[1:-1] for record in found[len(VALUES) + 1 :]] == [
@@ -77,7 +77,7 @@ _WITH_SLOTS_COMING = (
 
 def test_dump_when_hashes_share_names_then_each_gets_them(tmp_path: Path) -> None:
     with written(tmp_path / "dump.rdb", _WITH_TEMPLATE) as data:
-        _, *found = records(data, 0, 0)
+        _, *found = read_records(data, 0, 0)
 
     assert [(record.database, record.content) for record in found] == [
         (0, HashValue([(b"a", b"5"), (b"b", b"x")])),
@@ -85,22 +85,22 @@ def test_dump_when_hashes_share_names_then_each_gets_them(tmp_path: Path) -> Non
     ]
 
 
-def test_dump_when_slots_were_on_their_way_then_their_keys_are_not_taken(tmp_path: Path) -> None:
+def test_dump_when_slots_were_being_imported_then_their_keys_are_skipped(tmp_path: Path) -> None:
     """They may be incomplete, and the file of the other shard has them."""
     with written(tmp_path / "dump.rdb", _WITH_SLOTS_COMING) as data:
-        found = {record.key: record.content for record in records(data, 0, 0)}
+        found = {record.key: record.content for record in read_records(data, 0, 0)}
 
     assert found.pop(b"baz") == b"x"
     assert {str(why)[:8] for why in found.values()} == {"its slot"}
 
 
 @pytest.mark.parametrize("content", [b"".join(_PARTS), _WITH_TEMPLATE, _WITH_SLOTS_COMING])
-def test_keys_come_from_the_end_of_any_other_on(tmp_path: Path, content: bytes) -> None:
+def test_reading_can_resume_after_any_key(tmp_path: Path, content: bytes) -> None:
     with written(tmp_path / "dump.rdb", content) as data:
-        found = [*records(data, 0, 0)]
+        found = [*read_records(data, 0, 0)]
 
         for at, record in enumerate(found):
-            assert [*records(data, record.end, record.database)] == found[at + 1 :]
+            assert [*read_records(data, record.end, record.database)] == found[at + 1 :]
 
 
 @pytest.mark.parametrize(
@@ -113,7 +113,7 @@ def test_dump_when_a_type_is_unknown_then_the_key_is_named_behind_all_others(
     """Valkey gives numbers of its own, and so does Dragonfly, whose files look like those of an old Redis."""
     content = beginning + b"\xfe\x00\x00\x01k\x01v" + bytes([kind]) + b"\x03new\x01v\xff"
     with written(tmp_path / "dump.rdb", content) as data:
-        found = records(data, 0, 0)
+        found = read_records(data, 0, 0)
 
         assert next(found).key == b"k"
         with pytest.raises(RdbError, match=f'(at "new"|behind "k"): the type {kind}'):
@@ -129,13 +129,13 @@ def test_dump_that_is_damaged_or_cut_off_is_refused(tmp_path: Path, data: mmap) 
             mmap(file.fileno(), 0, access=ACCESS_READ) as mapped,
             pytest.raises(RdbError),
         ):
-            check(mapped)
+            verify_checksum(mapped)
 
 
 def test_dump_that_ends_within_a_key_is_refused(data: mmap) -> None:
     """Also without a checksum, as Redis may write it."""
     with pytest.raises(RdbError):
-        [*records(cast(mmap, data[:100]), 0, 0)]
+        [*read_records(cast(mmap, data[:100]), 0, 0)]
 
 
 _DUMP = b"REDIS0010\xfa\x05ctime\x04" + b"1000" + b"\xff" + bytes(8)
@@ -154,10 +154,10 @@ def test_dump_when_a_log_is_beside_it_then_that_is_found_whatever_its_time(
     for times in ((1000, 999), (1000, 1000), (1000, 1000.5), (5000, 4000), (1001, 1000)):
         for file, time_s in zip((path, log), times, strict=True):
             os.utime(file, (time_s, time_s))
-        found.append(find_log(path))
+        found.append(find_aof(path))
     assert found == [(log, is_newer) for is_newer in (False, False, True, True, False)]
     log.write_bytes(b"")
-    assert find_log(path) is None
+    assert find_aof(path) is None
 
 
 def test_dump_when_the_log_was_rewritten_then_its_base_is_found(tmp_path: Path) -> None:
@@ -169,8 +169,8 @@ def test_dump_when_the_log_was_rewritten_then_its_base_is_found(tmp_path: Path) 
     base.write_bytes(_DUMP)
     increment.touch()
 
-    assert find_log(path) == (base, False)
-    assert find_log(base) is None
+    assert find_aof(path) == (base, False)
+    assert find_aof(base) is None
     increment.write_bytes(b"*1\r\n$5\r\nMULTI\r\n")
     os.utime(increment, (1, 1))
-    assert find_log(base) == (increment, True)
+    assert find_aof(base) == (increment, True)

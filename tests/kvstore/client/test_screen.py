@@ -1,14 +1,14 @@
-"""What is printed while work is done: its end is not the end of the work."""
+"""Progress output: losing the terminal does not stop the work."""
 
 from __future__ import annotations
 
 import errno
 import io
 
-from kvstore.client.screen import steady, steady_console
+from kvstore.client.screen import safe_console, safe_printer
 
 
-class Gone(io.StringIO):
+class ClosedTerminal(io.StringIO):
     """A terminal that is gone."""
 
     def write(self, text: str) -> int:
@@ -21,9 +21,9 @@ class Gone(io.StringIO):
         return True
 
 
-def test_screen_is_gone_then_nobody_who_prints_hears_of_it() -> None:
+def test_screen_when_the_terminal_is_closed_then_printing_does_not_fail() -> None:
     from rich.progress import Progress
 
-    steady(Gone().write)("text")
-    with Progress(console=steady_console(Gone())) as progress:
+    safe_printer(ClosedTerminal().write)("text")
+    with Progress(console=safe_console(ClosedTerminal())) as progress:
         progress.update(progress.add_task("copied", total=2), completed=1)

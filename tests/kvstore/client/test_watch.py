@@ -37,7 +37,7 @@ def count_up(kv: KVStoreClient, key: str, stop: threading.Event) -> None:
 
 
 def collect(kv: KVStoreClient, changes: Changes, heard: list[Change], restart_every: int) -> None:
-    """Hear of all until the end. A program that restarts goes on from the revision that it has kept."""
+    """Collect all changes until the end. After a restart, resume from the saved revision."""
     while True:
         for change in changes:
             heard.append(change)
@@ -57,7 +57,7 @@ def test_watchers_when_nodes_are_killed_again_and_again_then_each_change_comes_o
     stop = threading.Event()
     names = [f"n:{number}" for number in range(KEYS)]
     with trio.client() as kv:
-        heard: dict[int, list[Change]] = {10**9: [], 50: []}  # by how often a program restarts
+        heard: dict[int, list[Change]] = {10**9: [], 50: []}  # by restart interval
         watchers = [
             threading.Thread(target=collect, args=(kv, kv.watch("n:*"), its, restart_every))
             for restart_every, its in heard.items()
@@ -85,7 +85,7 @@ def test_watchers_when_nodes_are_killed_again_and_again_then_each_change_comes_o
         assert versions == sorted(versions), (seed, restart_every)
 
 
-def test_watcher_when_one_node_has_forgotten_then_another_tells_what_it_missed(
+def test_watcher_when_one_node_lacks_the_history_then_another_sends_what_it_missed(
     trio: Cluster,
 ) -> None:
     """A node that was started just now knows nothing of before its last save."""
@@ -134,7 +134,7 @@ def test_watch_when_the_revision_is_text_then_says_what_it_has_to_be() -> None:
         kv.watch("*", since=cast("int", "1766"))
 
 
-def test_watch_when_a_revision_stands_among_the_patterns_then_says_where_it_belongs() -> None:
+def test_watch_when_a_revision_is_among_the_patterns_then_says_where_it_belongs() -> None:
     with KVStoreClient("127.0.0.1:1") as kv, pytest.raises(TypeError, match="not 1766"):
         kv.watch("*", cast("str", 1766))
 

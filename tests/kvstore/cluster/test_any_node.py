@@ -1,4 +1,4 @@
-"""Clients of Redis' protocol at any node: they need not know who leads, and notice no failover."""
+"""RESP clients at any node: they need not know the primary, and do not notice a failover."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.errors import KVError, NotPrimaryError
 from kvstore.protocol.replies import Reply
-from tests.support.cluster import PATIENCE_S, Cluster, RespConnection, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -40,7 +40,12 @@ def increment_and_read_by_script(connection: RespConnection, key: str) -> Reply:
     return int(reply) if isinstance(reply, bytes) else reply
 
 
-WAYS = (increment, increment_by_script, increment_in_transaction, increment_and_read_by_script)
+INCREMENT_METHODS = (
+    increment,
+    increment_by_script,
+    increment_in_transaction,
+    increment_and_read_by_script,
+)
 
 
 class Counter:
@@ -70,7 +75,7 @@ class Counter:
 
     def stop(self) -> None:
         self.stopping.set()
-        self._thread.join(PATIENCE_S)
+        self._thread.join(WAIT_TIMEOUT_S)
 
 
 @contextmanager
@@ -79,7 +84,7 @@ def counting(trio: Cluster, *node_ids: str) -> Iterator[list[Counter]]:
     with ExitStack() as stack:
         counters = []
         for node_id in node_ids:
-            for way in WAYS:
+            for way in INCREMENT_METHODS:
                 connection = stack.enter_context(trio.resp(node_id))
                 counters.append(Counter(connection, way))
                 stack.callback(counters[-1].stop)
@@ -199,14 +204,14 @@ def test_script_at_a_secondary_when_it_says_that_it_is_unknown_then_is_not_sent_
             assert client.ask("GET", "sent") == b"%d" % count
 
 
-def test_line_language_when_asked_at_a_secondary_then_it_is_refused(trio: Cluster) -> None:
+def test_text_protocol_when_used_at_a_secondary_then_is_refused(trio: Cluster) -> None:
     """As the user wanted it: only the primary answers."""
     for node_id in trio.secondaries():
         for line in ("SET k v", "GET k"):
             assert trio.ask(node_id, line)["code"] == "NOT_PRIMARY"
 
 
-def test_clients_when_the_leadership_is_handed_over_then_none_gets_an_error(trio: Cluster) -> None:
+def test_clients_when_leadership_is_transferred_then_none_gets_an_error(trio: Cluster) -> None:
     with counting(trio, *trio.node_ids):
         for _ in range(5):
             trio.ask(trio.primary(), "FAILOVER")
@@ -222,7 +227,7 @@ def test_clients_when_the_next_primary_awaits_the_end_of_a_lease_then_none_gets_
 def test_clients_when_the_primary_is_killed_then_those_of_others_get_no_error(
     trio: Cluster,
 ) -> None:
-    """What was under way is done, and only once."""
+    """Requests in flight are executed exactly once."""
     for _ in range(3):
         primary = trio.primary()
         with counting(trio, *trio.others(primary)):
@@ -231,7 +236,7 @@ def test_clients_when_the_primary_is_killed_then_those_of_others_get_no_error(
         trio.heal()
 
 
-def test_clients_when_the_primary_stands_still_then_those_of_others_get_no_error(
+def test_clients_when_the_primary_is_paused_then_those_of_other_nodes_get_no_error(
     trio: Cluster,
 ) -> None:
     primary = trio.primary()
@@ -241,7 +246,7 @@ def test_clients_when_the_primary_stands_still_then_those_of_others_get_no_error
         trio.resume(primary)
 
 
-def test_client_when_it_gave_up_while_the_primary_stood_still_then_its_write_is_not_done(
+def test_client_when_it_gave_up_while_the_primary_was_paused_then_its_write_is_not_executed(
     trio: Cluster,
 ) -> None:
     """It has asked again meanwhile, or will."""

@@ -1,4 +1,4 @@
-"""Real nodes ask each other: one that hangs, and one that runs an older program."""
+"""Cluster queries on real nodes, with a node that hangs or runs an older version."""
 
 from __future__ import annotations
 
@@ -47,14 +47,14 @@ def test_node_that_hangs_then_others_answer_without_it_and_wait_for_it_once() ->
         began_s = time.monotonic()
         for _ in range(100):
             assert _counts(asking[0]) == [2, 2]
-        assert time.monotonic() - began_s < 100  # a second for each question would take 200
+        assert time.monotonic() - began_s < 100  # a second per query would take 200
 
         cluster.resume(hung)
         cluster.eventually(lambda: _counts(asking[0]) == [3, 3], "it is asked again")
 
 
-def test_upgrade_when_half_done_then_nodes_of_0_5_0_are_left_in_peace(tmp_path: Path) -> None:
-    """That program ends at words that it does not know."""
+def test_upgrade_when_half_done_then_nodes_of_0_5_0_are_not_queried(tmp_path: Path) -> None:
+    """That version exits on messages that it does not know."""
     older = older_program(tmp_path, "0.5.0")
     with Cluster(*ENDLESS_TIMERS, server_script=older) as cluster, ExitStack() as stack:
         cluster.run_program(SERVER_SCRIPT)

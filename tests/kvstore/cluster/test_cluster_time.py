@@ -41,7 +41,7 @@ def cluster() -> Cluster:
 def test_lock_after_a_wall_clock_was_ahead_lasts_as_long_as_it_should(
     cluster: Cluster, who: str
 ) -> None:
-    """One write in the future, as after a wrong NTP answer, must not make time stand still."""
+    """One write in the future, as after a wrong NTP answer, must not stop cluster time."""
     with cluster:
         primary = cluster.primary()
         nodes = (primary,) if who == "the primary" else cluster.node_ids
@@ -87,7 +87,7 @@ def test_time_while_all_nodes_are_down_counts_by_most_of_the_clocks(cluster: Clu
         with cluster.resp(cluster.primary()) as client:
             assert client.ask("SET", "short", "v", "EX", "1800") == OK
             assert client.ask("SET", "long", "v", "EX", "7200") == OK
-        cluster.in_step()
+        cluster.await_in_sync()
         cluster.kill(*cluster.node_ids)
         set_clocks(cluster, HOUR_S)
         cluster.heal()
@@ -99,7 +99,7 @@ def test_time_while_all_nodes_are_down_counts_by_most_of_the_clocks(cluster: Clu
 def test_time_to_live_after_clocks_were_corrected_and_the_power_failed_goes_on(
     cluster: Cluster,
 ) -> None:
-    """How far Unix time is ahead stands in the log only, which a new primary has to apply first."""
+    """The offset of Unix time is only in the log, which a new primary has to apply first."""
     with cluster:
         with cluster.resp(cluster.primary()) as client:
             assert client.ask("SET", "k", "v", "EX", "1800") == OK

@@ -1,4 +1,4 @@
-"""Real nodes that join or found a cluster: one by one, all at once, or at wrong addresses."""
+"""Real nodes that join or bootstrap a cluster: one by one, all at once, or at wrong addresses."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class Nodes:
     def status(self, number: int) -> dict[str, Any]:
         return self.ask(number, "STATUS")
 
-    def trouble(self, number: int) -> str:
+    def alarm(self, number: int) -> str:
         return str(self.status(number).get("trouble") or "")
 
     def eventually(self, condition: Callable[[], object], what: str) -> None:
@@ -85,15 +85,15 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
     nodes.close()
 
 
-# ---- Founding ------------------------------------------------------------------------------------
+# ---- Bootstrap -----------------------------------------------------------------------------------
 
 
-def test_stranger_when_he_offers_a_cluster_then_a_node_that_waits_does_not_join_it(
+def test_unauthenticated_peer_when_it_offers_a_cluster_then_a_waiting_node_does_not_join(
     nodes: Nodes,
 ) -> None:
-    """He has no secret, and answers on the client port, as programs before 0.4.0 did."""
+    """The peer has no secret, and answers on the client port, as versions before 0.4.0 did."""
 
-    class Stranger(socketserver.StreamRequestHandler):
+    class UnauthenticatedPeer(socketserver.StreamRequestHandler):
         def handle(self) -> None:
             while line := self.rfile.readline():
                 asked.append(line)
@@ -102,7 +102,9 @@ def test_stranger_when_he_offers_a_cluster_then_a_node_that_waits_does_not_join_
 
     asked: list[bytes] = []
     (closed,) = free_ports(1)
-    with socketserver.ThreadingTCPServer(("127.0.0.1", nodes.ports[1]), Stranger) as stranger:
+    with socketserver.ThreadingTCPServer(
+        ("127.0.0.1", nodes.ports[1]), UnauthenticatedPeer
+    ) as stranger:
         stranger.daemon_threads = True
         threading.Thread(target=stranger.serve_forever, args=(0.05,), daemon=True).start()
         nodes.start(1, "--bootstrap-expect", "2", join=[2])
@@ -113,12 +115,12 @@ def test_stranger_when_he_offers_a_cluster_then_a_node_that_waits_does_not_join_
         stranger.shutdown()
 
 
-def test_bootstrap_expect_when_all_are_there_then_one_cluster_is_founded(nodes: Nodes) -> None:
+def test_bootstrap_expect_when_all_are_there_then_one_cluster_is_bootstrapped(nodes: Nodes) -> None:
     """The nodes start at any time, and one restarts meanwhile. Later a new node joins with the same flags."""
     flags = ("--bootstrap-expect", "3")
     nodes.start(3, *flags)
     nodes.start(1, *flags)
-    nodes.eventually(lambda: "waiting for" in nodes.trouble(1), "it waits, and STATUS says so")
+    nodes.eventually(lambda: "waiting for" in nodes.alarm(1), "it waits, and STATUS says so")
     waiting = nodes.status(1)
     assert (waiting["cluster_id"], waiting["serving"], waiting["role"]) == (None, False, "LEARNER")
     assert nodes.ask(1, "SET k v")["code"] == "NO_PRIMARY"
@@ -149,12 +151,12 @@ def test_bootstrap_expect_when_all_name_one_node_then_that_one_finds_the_others_
     assert nodes.await_one_cluster() == cluster_id
 
 
-def test_primary_when_its_disk_is_not_mounted_then_it_founds_no_second_cluster(
+def test_primary_when_its_disk_is_not_mounted_then_it_bootstraps_no_second_cluster(
     nodes: Nodes,
 ) -> None:
     """That looks like a first start, and the other nodes may only be down.
 
-    Nor do three nodes found three clusters if all of them are started with --primary.
+    Nor do three nodes bootstrap three clusters if all of them are started with --primary.
     """
     for number in (1, 2, 3):
         nodes.start(number, "--primary")
@@ -174,7 +176,7 @@ def test_primary_when_its_disk_is_not_mounted_then_it_founds_no_second_cluster(
 def test_cluster_when_it_is_empty_and_join_leads_to_another_then_takes_no_writes(
     nodes: Nodes,
 ) -> None:
-    """Two clusters were founded by mistake. A node whose --join names the other one says what to do."""
+    """Two clusters were bootstrapped by mistake. A node whose --join names the other says what to do."""
     nodes.start(1, "--primary", join=[1])
     nodes.start(2, "--primary", join=[2])
     for number in (1, 2):
@@ -188,7 +190,7 @@ def test_cluster_when_it_is_empty_and_join_leads_to_another_then_takes_no_writes
     refusal = nodes.ask(2, "SET k v")
     assert refusal["code"] == "NO_PRIMARY"
     assert "move their data directories away" in refusal["message"]
-    assert "there are two clusters" in nodes.trouble(2)
+    assert "there are two clusters" in nodes.alarm(2)
     nodes.kill(2)
     shutil.rmtree(nodes.directory / "node2")
     nodes.start(2)
@@ -198,7 +200,7 @@ def test_cluster_when_it_is_empty_and_join_leads_to_another_then_takes_no_writes
 # ---- Addresses -----------------------------------------------------------------------------------
 
 
-def test_newcomer_when_nobody_can_dial_it_then_it_is_told_and_joins_when_that_is_mended(
+def test_new_node_when_unreachable_then_is_notified_and_joins_once_that_is_fixed(
     nodes: Nodes,
 ) -> None:
     """Else it would be a member that never hears from a primary, and would not say why."""
@@ -208,14 +210,14 @@ def test_newcomer_when_nobody_can_dial_it_then_it_is_told_and_joins_when_that_is
 
     nodes.start(2, "--advertise-peer-port", nobody).await_output(text)
 
-    nodes.eventually(lambda: text in nodes.trouble(2), "STATUS says so")
+    nodes.eventually(lambda: text in nodes.alarm(2), "STATUS says so")
     assert [m["node_id"] for m in nodes.ask(1, "CLUSTER")["members"]] == ["node1"]
     nodes.kill(2)
     nodes.start(2)
     nodes.await_one_cluster(voters=2)
 
 
-def test_member_when_it_comes_back_at_a_wrong_address_then_it_says_so_until_that_is_mended(
+def test_member_when_it_returns_at_a_wrong_address_then_reports_it_until_fixed(
     nodes: Nodes,
 ) -> None:
     """For instance, after a reboot somebody forgets --host."""
@@ -227,11 +229,11 @@ def test_member_when_it_comes_back_at_a_wrong_address_then_it_says_so_until_that
 
     nodes.start(2, "--advertise-peer-port", nobody).await_output("can't be reached by its peers")
 
-    nodes.eventually(lambda: "can't be reached by its peers" in nodes.trouble(2), "STATUS as well")
+    nodes.eventually(lambda: "can't be reached by its peers" in nodes.alarm(2), "STATUS as well")
     nodes.kill(2)
     nodes.start(2)
     nodes.await_one_cluster()
-    nodes.eventually(lambda: not nodes.trouble(2), "nothing is wrong any more")
+    nodes.eventually(lambda: not nodes.alarm(2), "nothing is wrong any more")
 
 
 def test_newcomer_when_it_was_let_in_but_is_not_known_any_more_then_it_asks_again(

@@ -15,7 +15,7 @@ import redis
 
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.version import PROGRAM
-from tests.chaos.links import Network, Weather
+from tests.chaos.links import LinkConditions, Network
 from tests.chaos.stage import ChaosCluster
 from tests.support.cluster import Cluster, RespConnection, TermWatch
 from tests.support.older_server import older_program
@@ -24,8 +24,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 # It takes each link twice the longest election timeout.
 VALUE_BYTES = 12 << 20
-SLOW = Weather(bytes_per_s=1.5 * (1 << 20))
-PATIENCE_S = 300.0
+SLOW = LinkConditions(bytes_per_s=1.5 * (1 << 20))
+TIMEOUT_S = 300.0
 TIMERS = ("--heartbeat-interval=0.5", "--election-timeout=3.0-4.0")
 
 
@@ -46,7 +46,7 @@ def slow_cluster() -> Iterator[ChaosCluster]:
 def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_client(
     slow_cluster: ChaosCluster, at: str
 ) -> None:
-    """If a leader were heard only after all had arrived, the others would depose one after the other."""
+    """If only complete entries counted as contact, the followers would depose leader after leader."""
     cluster = slow_cluster
     with TermWatch(cluster) as watch, ThreadPoolExecutor(1) as pool:
         primary = watch.await_primary()
@@ -54,7 +54,7 @@ def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_clien
         if at == "the only secondary":
             cluster.kill(third)
         asked_node = primary if at == "the primary" else secondary
-        large = RespConnection(cluster.address(asked_node), timeout_s=PATIENCE_S)
+        large = RespConnection(cluster.address(asked_node), timeout_s=TIMEOUT_S)
         small = cluster.resp(primary)
         began = time.monotonic()
         answer = pool.submit(large.ask, "SET", "large", b"x" * VALUE_BYTES)
@@ -70,14 +70,14 @@ def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_clien
         assert took_s > VALUE_BYTES / SLOW.bytes_per_s
         assert longest_s < took_s / 4
     cluster.heal()
-    cluster.in_step()
+    cluster.await_in_sync()
 
 
 @pytest.mark.parametrize("version", ["0.4.0", "0.5.0"])
 def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
     tmp_path: Path, version: str
 ) -> None:
-    """An older primary sends pieces, a new one whole entries, and in the end parts."""
+    """An older primary sends legacy chunks, a new one whole entries, and finally chunks."""
     network = Network(1)
     cluster = ChaosCluster(
         network, *TIMERS, nodes=3, server_script=older_program(tmp_path, version)
@@ -86,7 +86,7 @@ def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
     def write(key: str, node_id: str) -> None:
         with cluster.resp(node_id) as connection:
             assert connection.ask("SET", key, key.encode() * (1 << 20)) == "OK"
-        cluster.in_step()
+        cluster.await_in_sync()
 
     try:
         cluster.heal()
@@ -103,7 +103,7 @@ def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
         write("whole", cluster.primary([second, third]))
         cluster.kill(first)
         cluster.heal()
-        cluster.eventually(lambda: cluster.in_step()["level"] == PROGRAM.level, "all agree")
+        cluster.eventually(lambda: cluster.await_in_sync()["level"] == PROGRAM.level, "all agree")
         write("parts", first)
         with cluster.resp(first) as connection:
             for key in ("pieces", "whole", "parts"):
@@ -113,7 +113,7 @@ def test_large_values_reach_all_nodes_in_each_step_of_an_upgrade(
         network.close()
 
 
-def test_large_value_is_written_on_every_road() -> None:
+def test_large_value_is_written_on_every_request_path() -> None:
     """At the primary and at a secondary; beside other clients' writes, which a script has to bear."""
     value = bytes(range(256)) * (3 << 12)
     script = "return redis.call('SET', KEYS[1], ARGV[1])"
@@ -128,7 +128,7 @@ def test_large_value_is_written_on_every_road() -> None:
         others = pool.submit(write_small)
         try:
             for node_id in (cluster.primary(), cluster.secondaries()[0]):
-                with redis.Redis(*cluster.address(node_id), socket_timeout=PATIENCE_S) as client:
+                with redis.Redis(*cluster.address(node_id), socket_timeout=TIMEOUT_S) as client:
                     client.flushall()
                     assert client.set("alone", value, ex=1000)
                     assert client.eval(script, 1, "script", value) == b"OK"
@@ -143,4 +143,4 @@ def test_large_value_is_written_on_every_road() -> None:
         finally:
             is_over.set()
         others.result()
-        cluster.in_step()
+        cluster.await_in_sync()

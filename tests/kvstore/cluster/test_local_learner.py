@@ -1,4 +1,4 @@
-"""Programs that have a node on their own machine notice the death of no other machine."""
+"""Applications with a node on their own machine do not notice the failure of another machine."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.reporting import silent
-from tests.support.cluster import ANSWER_S, PATIENCE_S, SHORT_TIMERS, Cluster
+from tests.support.cluster import ANSWER_S, SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
-class Program:
+class Application:
     """Counts by a plain client that has one address and tries nothing twice."""
 
     def __init__(self, port: int, key: str) -> None:
@@ -39,24 +39,22 @@ class Program:
 
     def stop(self) -> None:
         self._stopping.set()
-        self._thread.join(PATIENCE_S)
+        self._thread.join(WAIT_TIMEOUT_S)
         self._client.close()
 
 
-def await_progress(cluster: Cluster, programs: Sequence[Program]) -> None:
-    """Wait until each program has counted on, or is in trouble."""
-    goals = [program.count + 5 for program in programs]
+def await_progress(cluster: Cluster, applications: Sequence[Application]) -> None:
+    """Wait until each application has incremented its counter or failed."""
+    goals = [program.count + 5 for program in applications]
 
     def is_there() -> bool:
-        pairs = zip(programs, goals, strict=True)
+        pairs = zip(applications, goals, strict=True)
         return all(program.trouble or program.count >= goal for program, goal in pairs)
 
     cluster.eventually(is_there, "all programs count on")
 
 
-def test_programs_at_learners_when_one_primary_after_the_other_is_killed_then_see_no_error() -> (
-    None
-):
+def test_applications_at_learners_when_primaries_are_killed_repeatedly_then_see_no_error() -> None:
     """Each call is done once, and what one learner has answered, the other one shows."""
     with Cluster(*SHORT_TIMERS) as cluster:
         voters = cluster.node_ids
@@ -64,28 +62,28 @@ def test_programs_at_learners_when_one_primary_after_the_other_is_killed_then_se
         for name in learners:
             cluster.manager.add(name, learner=True, report=silent)
         ports = [cluster.node(name).port for name in learners]
-        programs = [Program(port, f"count:{port}:{n}") for port in ports for n in range(2)]
+        applications = [Application(port, f"count:{port}:{n}") for port in ports for n in range(2)]
         try:
-            await_progress(cluster, programs)
+            await_progress(cluster, applications)
             first = cluster.primary(among=voters)
             cluster.kill(first)
-            await_progress(cluster, programs)
+            await_progress(cluster, applications)
             cluster.start(first)
             cluster.manager.await_ready([first])
             cluster.kill(cluster.primary(among=voters))
-            await_progress(cluster, programs)
+            await_progress(cluster, applications)
         finally:
-            for program in programs:
+            for program in applications:
                 program.stop()
-        assert [program.trouble for program in programs] == [""] * len(programs)
-        keys = [program.key for program in programs]
+        assert [program.trouble for program in applications] == [""] * len(applications)
+        keys = [program.key for program in applications]
         for port in ports:
             with redis.Redis(port=port, decode_responses=True) as client:
-                assert client.mget(keys) == [str(program.count) for program in programs]
+                assert client.mget(keys) == [str(program.count) for program in applications]
 
 
 @pytest.mark.parametrize("role", ["PRIMARY", "SECONDARY", "WITNESS"])
-def test_programs_at_two_full_nodes_when_another_machine_dies_then_they_see_no_error(
+def test_applications_at_two_full_nodes_when_another_machine_dies_then_see_no_error(
     role: str,
 ) -> None:
     """There are twelve at each. Those whose own node dies lose no call that was answered."""
@@ -94,21 +92,21 @@ def test_programs_at_two_full_nodes_when_another_machine_dies_then_they_see_no_e
         secondary, witness = cluster.others(primary)
         victim = {"PRIMARY": primary, "SECONDARY": secondary, "WITNESS": witness}[role]
         at = {
-            name: [Program(cluster.node(name).port, f"count:{name}:{n}") for n in range(12)]
+            name: [Application(cluster.node(name).port, f"count:{name}:{n}") for n in range(12)]
             for name in (primary, secondary)
         }
-        programs = [*at[primary], *at[secondary]]
+        applications = [*at[primary], *at[secondary]]
         try:
-            await_progress(cluster, programs)
+            await_progress(cluster, applications)
             cluster.kill(victim)
-            await_progress(cluster, programs)
+            await_progress(cluster, applications)
             cluster.heal()
-            await_progress(cluster, programs)
+            await_progress(cluster, applications)
         finally:
-            for program in programs:
+            for program in applications:
                 program.stop()
         with cluster.client() as client:
-            for program in programs:
+            for program in applications:
                 unanswered = client.incr(program.key) - 1 - program.count
                 if program in at.get(victim, ()):
                     assert unanswered in (0, 1)

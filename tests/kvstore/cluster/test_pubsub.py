@@ -1,4 +1,4 @@
-"""Messages between real nodes: who listens at any of them hears what the primary publishes."""
+"""Pub/Sub on real nodes: subscribers at any node receive what the primary publishes."""
 
 from __future__ import annotations
 
@@ -42,10 +42,10 @@ def test_messages_when_published_then_listeners_at_all_nodes_get_them_in_order()
 
         alone = cluster.others(primary)[0]
         cluster.kill(*cluster.others(alone))
-        assert is_cut(listeners[alone])
+        assert is_disconnected(listeners[alone])
 
 
-def test_primary_when_killed_then_listeners_at_all_other_nodes_hear_who_leads() -> None:
+def test_primary_when_killed_then_subscribers_at_other_nodes_are_notified_of_the_new_one() -> None:
     """JedisSentinelPool, Lettuce and others go on only then."""
     with Cluster(*ENDLESS_TIMERS, "--service-name=accounts") as cluster, ExitStack() as stack:
         old = cluster.primary()
@@ -66,7 +66,7 @@ def test_primary_when_killed_then_listeners_at_all_other_nodes_hear_who_leads() 
             assert next(listener.replies()) == [b"message", b"+switch-master", news]
 
 
-def is_cut(listener: RespConnection) -> bool:
+def is_disconnected(listener: RespConnection) -> bool:
     """Wait for the end of the connection."""
     try:
         return next(listener.replies(), None) is None

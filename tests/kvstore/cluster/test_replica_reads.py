@@ -100,7 +100,7 @@ def test_stale_reads_when_the_majority_is_lost_then_save_the_data(stale_trio: Cl
         client.set("keep", 1)
         client.set("short", 1, ttl_s=0.2)
     alone = trio.secondaries()[0]
-    trio.in_step()
+    trio.await_in_sync()
     trio.leave_alone(alone)
 
     with reader(trio, alone) as connection:

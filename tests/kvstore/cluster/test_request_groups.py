@@ -1,4 +1,4 @@
-"""Pipelines of scripts and transactions while a node dies, stops, or hands over: each write is done once, and in order."""
+"""Pipelined scripts and transactions across a change of primary: each write runs once, in order."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ class Pusher:
                 self._is_ending.wait(0.05)
 
     def _push(self, client: RespConnection, replies: Iterator[Reply]) -> None:
-        """Send one pipeline, and note what its replies say."""
+        """Send one pipeline, and record its replies."""
         data, sent = [], []
         for form in FORMS * 10:
             number = next(self._numbers)
@@ -103,11 +103,11 @@ def stop(cluster: Cluster) -> None:
     cluster.heal()
 
 
-def hand_over(cluster: Cluster) -> None:
+def transfer_leadership(cluster: Cluster) -> None:
     cluster.ask(cluster.primary(), "FAILOVER")
 
 
-@pytest.mark.parametrize("fault", [kill, stop, hand_over])
+@pytest.mark.parametrize("fault", [kill, stop, transfer_leadership])
 def test_pipelines_when_the_primary_changes_then_each_write_is_done_once_and_in_order(
     fault: Callable[[Cluster], None],
 ) -> None:

@@ -124,7 +124,9 @@ def test_restart_when_the_password_changes_then_each_node_is_asked_with_its_own(
 
 
 @pytest.mark.parametrize("has_crashed", [False, True], ids=["serving", "after a crash"])
-def test_stranger_when_it_reaches_the_peer_port_then_it_has_no_say(has_crashed: bool) -> None:
+def test_unauthenticated_peer_when_it_reaches_the_peer_port_then_is_ignored(
+    has_crashed: bool,
+) -> None:
     """Whoever knows all ids, but not the secret, could otherwise depose the primary.
 
     A node that has just started has not applied its log yet, and must know all the same.
@@ -142,13 +144,13 @@ def test_stranger_when_it_reaches_the_peer_port_then_it_has_no_say(has_crashed: 
         ids = (told["cluster_id"], them["member_id"], told["member_id"], new_id())
         hello = Hello(*ids, lease_reads=False, node_id=other)
         address = ("127.0.0.1", cluster.node(target).peer_port)
-        for number in ("", "ab" * 16):  # an old program, and one that makes up its proof
+        for number in ("", "ab" * 16):  # an old version, and a peer that forges its authentication
             with (
                 closing(socket.create_connection(address)) as sock,
                 suppress(ConnectionError),  # it may hang up at any moment
             ):
                 sock.settimeout(30.0)
-                sock.sendall(encode_handshake(replace(hello, number=number)))
+                sock.sendall(encode_handshake(replace(hello, nonce=number)))
                 receive_handshake(sock, 10.0)
                 sock.sendall(encode_handshake(replace(hello, proof="cd" * 32)))
                 term = before + 1000
@@ -160,12 +162,12 @@ def test_stranger_when_it_reaches_the_peer_port_then_it_has_no_say(has_crashed: 
         assert after["term"] < before + 1000
 
 
-def test_certificate_when_it_has_run_out_then_the_cluster_goes_on_says_so_and_takes_a_new_one(
+def test_certificate_when_it_expires_then_the_cluster_keeps_running_warns_and_loads_a_new_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def make(days: float) -> None:
         monkeypatch.setattr(certificates, "CERTIFICATE_DAYS", days)
-        certificates.make(tmp_path, [], report=lambda _: None)
+        certificates.write_certificates(tmp_path, [], report=lambda _: None)
 
     make(397)
     own = tmp_path / "localhost"
@@ -180,11 +182,11 @@ def test_certificate_when_it_has_run_out_then_the_cluster_goes_on_says_so_and_ta
         cluster.kill(restarted)
         cluster.start(restarted)
 
-        def trouble() -> bool:
+        def has_alarm() -> bool:
             assert client.set("k", "v")
             return "certificate has expired" in str(client.execute_command("STATUS"))
 
-        cluster.eventually(lambda: trouble() or None, "the primary's STATUS says what is wrong")
+        cluster.eventually(lambda: has_alarm() or None, "the primary's STATUS says what is wrong")
         make(397)
         cluster.heal()
         assert client.get("k") == b"v"

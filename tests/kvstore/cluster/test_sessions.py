@@ -1,4 +1,4 @@
-"""Sessions as clients meet them: both languages, other people's libraries, nodes that are killed.
+"""Sessions as clients see them: both protocols, third-party libraries, killed nodes.
 
 What the state machine does with them is in ``tests/kvstore/state/test_sessions.py``.
 """
@@ -21,10 +21,12 @@ def single() -> Iterator[Cluster]:
         yield cluster
 
 
-# ---- Two languages -----------------------------------------------------------------------------
+# ---- Both protocols ----------------------------------------------------------------------------
 
 
-def test_lines_when_a_serial_comes_again_then_the_same_answer_and_version(single: Cluster) -> None:
+def test_text_protocol_when_a_serial_is_repeated_then_same_reply_and_version(
+    single: Cluster,
+) -> None:
     """A person with ``nc`` sees the fields of the command itself, as they were the first time."""
     with LineConnection(single.address("node1")) as connection:
         session = connection.ask("SESSION OPEN")["session"]
@@ -93,7 +95,7 @@ def test_serial_when_it_comes_again_to_the_next_primary_then_the_same_answer(
     for request in requests:
         assert trio.ask(trio.primary(), request) == answers[request]
     assert trio.ask(trio.primary(), "GET once")["value"] == "1x"
-    trio.in_step()
+    trio.await_in_sync()
 
 
 def test_client_when_writes_have_an_expiry_then_a_failover_repeats_and_drops_none(
@@ -114,4 +116,4 @@ def test_client_when_writes_have_an_expiry_then_a_failover_repeats_and_drops_non
             assert 900 < kept < 1000
         assert other.get("session") == {"user": 2}
     trio.heal()
-    trio.in_step()
+    trio.await_in_sync()

@@ -1,4 +1,4 @@
-"""A state on disk, and a log that is cut behind it: real processes with small logs."""
+"""Snapshots and log compaction, on real processes with small logs."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.cluster
 VALUE = "x" * 500
 
 
-def is_cut(cluster: Cluster, node_id: str) -> bool:
+def is_compacted(cluster: Cluster, node_id: str) -> bool:
     directory: Path = cluster.node(node_id).directory
     log_bytes = 0
     for path in directory.glob("log-*.seg"):
@@ -34,13 +34,15 @@ def test_log_when_much_is_written_then_it_does_not_grow_with_it() -> None:
                 pairs = [(f"key:{i}", f"{VALUE}{i}") for i in range(first, first + 100)]
                 assert connection.ask("MSET", *chain.from_iterable(pairs)) == "OK"
         for node_id in cluster.node_ids:
-            cluster.eventually(partial(is_cut, cluster, node_id), f"the log of {node_id} is cut")
-        before = cluster.in_step()
+            cluster.eventually(
+                partial(is_compacted, cluster, node_id), f"the log of {node_id} is cut"
+            )
+        before = cluster.await_in_sync()
 
         cluster.kill(*cluster.node_ids)
         cluster.start(*cluster.node_ids)
 
         primary = cluster.primary()  # it has applied all that was committed
-        after = cluster.in_step()
+        after = cluster.await_in_sync()
         assert (after["keys"], after["state_hash"]) == (before["keys"], before["state_hash"])
         assert cluster.ask(primary, "GET key:9999")["value"] == f"{VALUE}9999"

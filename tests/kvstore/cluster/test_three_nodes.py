@@ -11,7 +11,7 @@ import pytest
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import NoPrimaryError, NotPrimaryError, OutcomeUnknownError
 from kvstore.protocol.resp import encode_request
-from tests.support.cluster import PATIENCE_S, Cluster
+from tests.support.cluster import WAIT_TIMEOUT_S, Cluster
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -68,14 +68,14 @@ def test_no_primary_when_it_stays_so_then_a_pipeline_is_held_once_and_refused(
 
     with refusing_trio.resp(alone) as connection:
         began_s = time.monotonic()
-        for _ in range(int(PATIENCE_S)):
+        for _ in range(int(WAIT_TIMEOUT_S)):
             connection.send("GET", "k")
             connection.send("SET", "k", "v")
-        replies = list(itertools.islice(connection.replies(), 2 * int(PATIENCE_S)))
+        replies = list(itertools.islice(connection.replies(), 2 * int(WAIT_TIMEOUT_S)))
 
     assert all(isinstance(reply, NoPrimaryError) for reply in replies)
     # One second for each change would be twice as long.
-    assert 1.0 < time.monotonic() - began_s < PATIENCE_S
+    assert 1.0 < time.monotonic() - began_s < WAIT_TIMEOUT_S
 
 
 def _has_no_primary(cluster: Cluster, node_id: str) -> bool:
@@ -109,11 +109,11 @@ def _follows(cluster: Cluster, node_id: str, primary: str) -> bool:
 # ---- Expiry ------------------------------------------------------------------------------------
 
 
-def test_expired_key_when_the_primary_dies_then_it_is_gone_everywhere_for_good(
+def test_expired_key_when_the_primary_dies_then_stays_deleted_on_all_nodes(
     trio: Cluster,
 ) -> None:
     """It stays gone through a failover and a restart of all nodes (promise G5), and never goes early."""
-    others = trio.in_step()["keys"]
+    others = trio.await_in_sync()["keys"]
     with trio.client() as client:
         expires_s = time.monotonic() + 2.0
         client.set("short", "1", ttl_s=2.0)
@@ -136,7 +136,7 @@ def test_expired_key_when_the_primary_dies_then_it_is_gone_everywhere_for_good(
         assert client.get("short") is None
         assert _key_counts(trio) == {others + 1}
         assert 0 < (client.ttl("long") or 0) <= 3600.0
-    trio.in_step()
+    trio.await_in_sync()
 
 
 def _key_counts(cluster: Cluster) -> set[int]:

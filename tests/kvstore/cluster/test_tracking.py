@@ -1,4 +1,4 @@
-"""No client that keeps what it reads ends up with an old value, at any node, through a failover."""
+"""Client-side caching: no client keeps a stale value, at any node, through a failover."""
 
 from __future__ import annotations
 
@@ -22,20 +22,20 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 KEYS: Final = [b"k%d" % number for number in range(8)]
 ROUNDS: Final = 4
 WRITES: Final = 100  # of each writer in each round
-PADDING: Final = b"." * 100_000  # makes some replies so long that they are sent in parts
+PADDING: Final = b"." * 100_000  # makes some replies so long that they are sent in chunks
 
 
 class PushParser(ReplyParser):
     """Gives pushes among the replies, as lists."""
 
-    def _close_full(self, replies: list[Reply]) -> None:
+    def _close_aggregate(self, replies: list[Reply]) -> None:
         if self._open[-1].kind == ord(">"):
             self._open[-1].kind = ord("*")
-        super()._close_full(replies)
+        super()._close_aggregate(replies)
 
 
 class CachingReader:
-    """Keeps every value that it reads until it is told to drop it."""
+    """A client that caches every value it reads until the value is invalidated."""
 
     def __init__(self, connection: RespConnection, random: Random) -> None:
         self.cache: dict[bytes, Reply] = {}
@@ -141,7 +141,7 @@ def write_at(connection: RespConnection, random: Random) -> None:
 
 
 class Readers:
-    """Those of all nodes that stay alive."""
+    """The caching readers of all nodes that stay alive."""
 
     def __init__(self, readers: Sequence[CachingReader], asked: RespConnection) -> None:
         self.all = readers
@@ -193,7 +193,7 @@ def test_cached_values_when_nobody_writes_any_more_then_all_are_the_present_ones
 
 
 def test_own_writes_when_another_node_leads_then_noloop_still_knows_them(trio: Cluster) -> None:
-    """A client that says so keeps what it has written, and hears what others write."""
+    """A NOLOOP client keeps what it has written, and is notified of others' writes."""
     primary = trio.primary()
     with trio.resp(primary) as writer, trio.resp(trio.others(primary)[0]) as connection:
         reader = CachingReader(connection, Random())
@@ -207,7 +207,7 @@ def test_own_writes_when_another_node_leads_then_noloop_still_knows_them(trio: C
 
 
 def test_node_when_it_is_alone_then_its_clients_drop_everything(trio: Cluster) -> None:
-    """The others could have a primary that it does not hear. The connection stays."""
+    """The others could have a primary that this node can't reach. The connection stays open."""
     alone = trio.secondaries()[0]
     with trio.resp(alone) as connection:
         reader = CachingReader(connection, Random())

@@ -1,4 +1,4 @@
-"""Clusters whose members run different versions of the program, on the way up and back down."""
+"""Mixed-version clusters, during upgrades and downgrades."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ VOTE_S = 60.0  # a newcomer needs two seconds for it
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
 
-def newer_program(directory: Path) -> Path:
+def newer_version(directory: Path) -> Path:
     """A server that knows one more write command, APPENDIX."""
     copy_program(directory)
     level = PROGRAM.level + 1
@@ -56,11 +56,11 @@ def newer_program(directory: Path) -> Path:
 
 
 def restart(cluster: Cluster, node_id: str, program: Path) -> None:
-    """Stop one node, start it with another program, and wait until it has caught up."""
+    """Stop one node, start it with another version, and wait until it has caught up."""
     cluster.run_program(program)
     cluster.kill(node_id)
     cluster.start(node_id)
-    cluster.in_step()
+    cluster.await_in_sync()
 
 
 def level(cluster: Cluster, node_id: str) -> object:
@@ -70,7 +70,7 @@ def level(cluster: Cluster, node_id: str) -> object:
 
 def test_member_that_knows_more_proposes_nothing_that_others_do_not_know(tmp_path: Path) -> None:
     """And when all know it, it works; and a node that goes back does no harm, and says what it needs."""
-    newer = newer_program(tmp_path / "newer")
+    newer = newer_version(tmp_path / "newer")
     with Cluster(*SHORT_TIMERS) as cluster:
         restart(cluster, "node3", newer)
         with cluster.resp("node3") as client:  # it serves as before, though it does not lead
@@ -83,7 +83,7 @@ def test_member_that_knows_more_proposes_nothing_that_others_do_not_know(tmp_pat
             assert isinstance(refusal, BadRequestError)
             assert "not all members know" in str(refusal)
             assert client.ask("GET", "k") == b"a"
-        cluster.in_step()
+        cluster.await_in_sync()
 
         for node_id in ("node1", "node2"):
             restart(cluster, node_id, newer)
@@ -93,9 +93,9 @@ def test_member_that_knows_more_proposes_nothing_that_others_do_not_know(tmp_pat
         )
         with cluster.resp(cluster.primary()) as client:
             assert client.ask("APPENDIX", "k", "b") == 2
-        cluster.in_step()
+        cluster.await_in_sync()
 
-        # Back to the older program: it holds the log for the others, and does not guess.
+        # Back to the older version: it holds the log for the others, and does not guess.
         older, third = cluster.secondaries()
         cluster.run_program(SERVER_SCRIPT)
         cluster.kill(older)
@@ -111,7 +111,7 @@ def test_member_that_knows_more_proposes_nothing_that_others_do_not_know(tmp_pat
             with suppress(ConnectionError), cluster.resp(older) as client:
                 client.ask("READONLY")
                 return client.ask("GET", "k")
-            return None  # it ends the connections that it has when it stands still
+            return None  # it closes its connections when it halts
 
         # Not what it was long ago.
         assert isinstance(cluster.eventually(read, "it answers"), NotPrimaryError)
@@ -123,7 +123,7 @@ def test_member_that_knows_more_proposes_nothing_that_others_do_not_know(tmp_pat
         cluster.start(third)
         cluster.kill(older)
         cluster.start(older)
-        cluster.in_step()
+        cluster.await_in_sync()
 
 
 class Writers:
@@ -180,7 +180,7 @@ class Writers:
 def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
     tmp_path: Path, version: str
 ) -> None:
-    """It serves all the time, with both programs as primary and as secondary; no write is lost."""
+    """The cluster serves throughout, with both versions in both roles; no write is lost."""
     older = older_program(tmp_path / "older", version)
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
         writers = Writers(cluster)
@@ -194,7 +194,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
                 writers.await_more()
                 cluster.start(node_id)
                 writers.await_more()
-            cluster.in_step()
+            cluster.await_in_sync()
             writers.check()
 
         cluster.eventually(
@@ -206,7 +206,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
         with cluster.client() as client:
             client.append("long", "end")
             assert client.get("long") == f"{LONG}end"
-        cluster.in_step()
+        cluster.await_in_sync()
         writers.check()
 
         if version != "0.1.0":  # which can't say it
@@ -224,7 +224,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
 def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_versions(
     tmp_path: Path, version: str
 ) -> None:
-    """Whichever program leads, and whichever gets the requests."""
+    """Whichever version leads, and whichever gets the requests."""
     increment = "EVAL", "return redis.call('INCR', KEYS[1])", "1", "n"
     transaction = ("MULTI",), ("INCR", "n"), increment, ("EXEC",)
     requests = ("INCR", "n"), increment, increment, *transaction, ("GET", "n")
@@ -249,7 +249,7 @@ def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_version
         check(cluster)
         for node_id in cluster.node_ids:
             restart(cluster, node_id, SERVER_SCRIPT)
-            for leader in ("node1", "node3"):  # the first and the last one with the new program
+            for leader in ("node1", "node3"):  # the first and the last one with the new version
                 if cluster.primary() != leader:
                     cluster.ask(cluster.primary(), f"FAILOVER TO {leader}")
                 assert cluster.primary([leader]) == leader
@@ -259,7 +259,7 @@ def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_version
             "the members agree on this program's level",
         )
         check(cluster)
-        cluster.in_step()
+        cluster.await_in_sync()
 
 
 @pytest.mark.parametrize("version", RELEASED)
@@ -291,7 +291,7 @@ def test_node_that_lost_its_data_votes_again_while_the_primary_is_of_an_older_ve
 
         cluster.eventually(votes, "it votes again", within_s=VOTE_S)
         cluster.ask(primary, "SET k while-it-leads")
-        cluster.in_step()
+        cluster.await_in_sync()
         assert "unknown type" not in cluster.node(primary).log.read_text()
 
         for node_id in (other, primary):
@@ -300,7 +300,7 @@ def test_node_that_lost_its_data_votes_again_while_the_primary_is_of_an_older_ve
             assert client.get("k") == "while-it-leads"
 
 
-# Each makes a key. They take different ways: alone, in a row, from a script.
+# Each creates a key. They take different request paths: alone, pipelined, from a script.
 COLLECTIONS = ("HSET h a 1", "RPUSH l a b", "SADD s a", "ZADD z 1 a", "XADD x * a 1")
 SCRIPT = "return redis.call('SADD', 'from-script', 'a')"
 
@@ -321,7 +321,7 @@ def test_collections_are_refused_until_all_members_know_them(tmp_path: Path) -> 
             refusals.append(client.ask("EVAL", SCRIPT, "0"))
             assert [r for r in refusals if "not all members know" not in str(r)] == []
             assert client.ask("SET", "plain", "write") == OK
-        cluster.in_step()
+        cluster.await_in_sync()
 
         for node_id in ("node1", "node2"):
             restart(cluster, node_id, SERVER_SCRIPT)
@@ -334,7 +334,7 @@ def test_collections_are_refused_until_all_members_know_them(tmp_path: Path) -> 
             for line in COLLECTIONS:
                 assert not isinstance(client.ask(*line.split()), KVError), line
             assert client.ask("DBSIZE") == len(COLLECTIONS) + 2
-        cluster.in_step()
+        cluster.await_in_sync()
 
 
 # Each needs level 8. The last one is a read, which enters the log within a transaction.
@@ -357,7 +357,7 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
                     assert client.ask("EVAL", DRAWS, "1", "s") is None
                     client.ask("SPOP", "s", "9")
                     assert client.ask("SCARD", "s") == 41
-            cluster.in_step()
+            cluster.await_in_sync()
 
         with cluster.resp("node1") as client:
             assert client.ask("XGROUP", "CREATE", "x", "g", "0", "MKSTREAM") == OK
@@ -390,7 +390,7 @@ def test_level_8_waits_for_all_members_and_their_states_stay_equal(tmp_path: Pat
             assert [
                 line for line in LEVEL_8 if isinstance(client.ask(*line.split()), KVError)
             ] == []
-        cluster.in_step()
+        cluster.await_in_sync()
 
 
 def test_databases_beyond_the_first_16_come_when_all_members_know_them(
@@ -398,7 +398,7 @@ def test_databases_beyond_the_first_16_come_when_all_members_know_them(
 ) -> None:
     """Before, the log names none of them: members of version 0.5.0 would stop there."""
     older = older_program(tmp_path / "older", "0.5.0")
-    monkeypatch.setenv("KV_DATABASES", "20")  # which older programs do not read
+    monkeypatch.setenv("KV_DATABASES", "20")  # which older versions do not read
     too_early = ("SELECT 16", "MOVE k 16", "COPY k l DB 19", "SWAPDB 0 17")
     with Cluster(*SHORT_TIMERS, server_script=older) as cluster:
         restart(cluster, "node3", SERVER_SCRIPT)
@@ -415,7 +415,7 @@ def test_databases_beyond_the_first_16_come_when_all_members_know_them(
             replies = client.ask("EXEC")
             assert isinstance(replies, list)
             assert all(isinstance(reply, BadRequestError) for reply in replies)
-        cluster.in_step()
+        cluster.await_in_sync()
 
         for node_id in ("node1", "node2"):
             restart(cluster, node_id, SERVER_SCRIPT)
@@ -427,7 +427,7 @@ def test_databases_beyond_the_first_16_come_when_all_members_know_them(
             assert client.ask("MOVE", "k", "19") == 1
             assert client.ask("SELECT", "19") == OK
             assert client.ask("GET", "k") == b"v"
-        cluster.in_step()
+        cluster.await_in_sync()
 
 
 def test_pending_entries_when_members_are_upgraded_then_are_idle_since_they_were_delivered(
@@ -452,7 +452,7 @@ def test_pending_entries_when_members_are_upgraded_then_are_idle_since_they_were
             "the members agree on this program's level",
         )
         deliver()
-        cluster.in_step()
+        cluster.await_in_sync()
 
         with cluster.resp(cluster.primary()) as client:
             pending = client.ask("XPENDING", "s", "g", "-", "+", "9")

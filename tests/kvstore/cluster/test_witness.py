@@ -18,8 +18,8 @@ from kvstore import manual
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.manager.ports import free_ports
-from kvstore.manager.status_table import verdict
-from kvstore.node.backup_schedule import is_chosen
+from kvstore.manager.status_table import health_summary
+from kvstore.node.backup_schedule import is_backup_node
 from kvstore.reporting import silent
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
@@ -44,14 +44,14 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def ask(cluster: Cluster, node_id: str, *words: str) -> Any:
+def ask(cluster: Cluster, node_id: str, *args: str) -> Any:
     with cluster.resp(node_id) as connection:
-        return connection.ask(*words)
+        return connection.ask(*args)
 
 
-def fetch(cluster: Cluster, path: str, words: list[str] | None = None) -> tuple[int, str]:
+def fetch(cluster: Cluster, path: str, args: list[str] | None = None) -> tuple[int, str]:
     """What the witness answers by HTTP."""
-    body = None if words is None else json.dumps(words).encode()
+    body = None if args is None else json.dumps(args).encode()
     request = urllib.request.Request(
         f"{cluster.node(WITNESS).page}{path}", body, {"Content-Type": "application/json"}
     )
@@ -91,7 +91,7 @@ def test_backups_when_the_witness_has_the_first_id_then_the_secondary_makes_them
     chosen = [
         name
         for name in "abc"
-        if is_chosen(NodeStatus(Identity("", name, name), is_serving=True, members=members))
+        if is_backup_node(NodeStatus(Identity("", name, name), is_serving=True, members=members))
     ]
 
     assert chosen == ["c"]
@@ -101,7 +101,7 @@ def test_backups_when_the_witness_has_the_first_id_then_the_secondary_makes_them
 
 
 @pytest.mark.cluster
-def test_witness_tells_each_kind_of_client_where_to_go(shared: Cluster) -> None:
+def test_witness_redirects_each_kind_of_client(shared: Cluster) -> None:
     primary = shared.address(shared.primary())
 
     in_lines = shared.ask(WITNESS, "GET k")
@@ -118,7 +118,7 @@ def test_witness_tells_each_kind_of_client_where_to_go(shared: Cluster) -> None:
 
 
 @pytest.mark.cluster
-def test_witness_does_nothing_about_data_on_any_road(shared: Cluster) -> None:
+def test_witness_serves_no_data_on_any_request_path(shared: Cluster) -> None:
     requests = [
         *("SET k v", "GET k", "MULTI", "INCR k", "EXEC", "WATCH k", "EVAL return 0", "BLPOP k 0"),
         *("SUBSCRIBE news", "PSUBSCRIBE n*", "PUBLISH news x", "FOLLOW *", "MONITOR", "DBSIZE"),
@@ -160,11 +160,11 @@ def test_witness_is_a_sentinel_and_in_no_list_of_replicas(shared: Cluster) -> No
 
 
 @pytest.mark.cluster
-def test_witness_names_the_announced_master_when_another_node_leads(shared: Cluster) -> None:
+def test_witness_names_the_advertised_master_when_another_node_leads(shared: Cluster) -> None:
     question = "SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"
     for _ in FULL:
         shared.manager.failover(report=silent)
-        shared.in_step()
+        shared.await_in_sync()
 
         assert ask(shared, WITNESS, *question) == ask(shared, "node1", *question)
 
@@ -188,7 +188,7 @@ def test_libraries_that_know_only_the_witness_find_the_data(shared: Cluster) -> 
 def test_wait_does_not_count_the_witness(shared: Cluster, node_id: str) -> None:
     with shared.resp(node_id) as connection:
         connection.ask("SET", "k", "v")
-        shared.in_step()
+        shared.await_in_sync()
 
         assert connection.ask("WAIT", "1", "0") == 1
         assert connection.ask("WAIT", "2", "20") == 1
@@ -223,12 +223,12 @@ def test_manager_shows_the_witness_and_gives_it_no_work_of_a_full_node(
     manager = shared.manager
     status = manager.await_ready()
 
-    assert (status.row(WITNESS).role, status.row(WITNESS).keys) == ("WITNESS", None)
+    assert (status.node(WITNESS).role, status.node(WITNESS).keys) == ("WITNESS", None)
     assert (status.flaws, status.failures_tolerated) == ((), 1)
     with pytest.raises(ManagerError, match="is the witness"):
         manager.failover(WITNESS, silent)
     with pytest.raises(ManagerError, match="witness, which has no data"):
-        manager.rescue(WITNESS, tmp_path / "rescued.kv", silent)
+        manager.backup_from_survivor(WITNESS, tmp_path / "rescued.kv", silent)
     with pytest.raises(ManagerError, match="witness already"):
         manager.add("second", witness=True)
 
@@ -247,7 +247,7 @@ def test_users_that_the_witness_does_not_know_work_all_the_same(
     with KVStoreClient(seeds) as client:
         client.set("k", 1)
 
-    assert status.row(WITNESS).locked
+    assert status.node(WITNESS).locked
     assert status.healthy
 
 
@@ -258,12 +258,12 @@ def test_password_that_the_witness_does_not_know_then_the_manager_lacks_access(
     ask(cluster, "node1", "ACL", "SETUSER", "default", ">secret")
 
     cluster.eventually(
-        lambda: "refuse access" in str(verdict(cluster.manager.status())), "all have it"
+        lambda: "refuse access" in str(health_summary(cluster.manager.status())), "all have it"
     )
 
 
 @pytest.mark.cluster
-def test_witness_when_its_flag_is_forgotten_and_so_its_directory_then_is_told_so(
+def test_witness_when_its_flag_is_forgotten_and_so_its_directory_then_error_says_so(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     cluster.kill(WITNESS)
@@ -299,7 +299,7 @@ def test_empty_witness_when_no_majority_runs_then_its_old_directory_still_counts
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("node_id", ["node2", WITNESS])
-def test_node_when_started_in_the_other_role_then_ends_and_loses_nothing(
+def test_node_when_started_in_the_other_role_then_exits_and_loses_nothing(
     cluster: Cluster, node_id: str, tmp_path: Path
 ) -> None:
     cluster.kill(node_id)
@@ -317,7 +317,7 @@ def strand_node2(cluster: Cluster) -> None:
     """Let node1 die while node2 lacks more than the witness has."""
     with cluster.client() as client:
         client.set("early", 1)
-        last_index = cluster.in_step()["last_index"]
+        last_index = cluster.await_in_sync()["last_index"]
         cluster.kill("node2")
         client.set("late", 1)
 
@@ -335,7 +335,7 @@ def strand_node2(cluster: Cluster) -> None:
         status = cluster.ask(node_id, "STATUS")
         assert status["trouble"] == f"{advice}. See {manual.STRANDED}"
         assert (status["serving"], status["primary"]) == (False, None)
-    assert str(verdict(cluster.manager.status())) == f"Not healthy: {advice}."
+    assert str(health_summary(cluster.manager.status())) == f"Not healthy: {advice}."
     assert advice in str(ask(cluster, WITNESS, "SENTINEL", "CKQUORUM", "mymaster"))
 
 
@@ -350,7 +350,7 @@ def test_two_of_three_when_they_are_not_enough_then_say_what_to_start(cluster: C
 
 
 @pytest.mark.cluster
-def test_newest_data_when_it_is_gone_for_good_then_the_rest_can_be_restored(
+def test_newest_data_when_permanently_lost_then_the_rest_can_be_restored(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     strand_node2(cluster)
@@ -358,10 +358,11 @@ def test_newest_data_when_it_is_gone_for_good_then_the_rest_can_be_restored(
     shutil.rmtree(cluster.node("node1").directory)
     cluster.start("node1")
     cluster.eventually(
-        lambda: "start node1 with its old data" in cluster.manager.status().stranded, "it is said"
+        lambda: "start node1 with its old data" in cluster.manager.status().stranded_reason,
+        "it is said",
     )
 
-    cluster.manager.rescue("node2", rescued, silent)
+    cluster.manager.backup_from_survivor("node2", rescued, silent)
     cluster.manager.stop(silent)
     cluster.manager.restore(rescued, force=True, report=silent)
 
@@ -376,7 +377,7 @@ def test_members_come_and_go_and_one_with_data_always_stays(cluster: Cluster) ->
     cluster.kill(WITNESS)
     shutil.rmtree(cluster.node(WITNESS).directory)
     manager.replace(WITNESS, silent)
-    assert manager.status().row(WITNESS).witness
+    assert manager.status().node(WITNESS).witness
 
     manager.remove("node1", silent)
     with pytest.raises(ManagerError, match="last voter with data"):

@@ -1,4 +1,4 @@
-"""The keys that a request names are all that it touches: rights, caches and scripts rest on that.
+"""A request touches only the keys that it names: ACLs, caches and scripts rely on that.
 
 Keys, groups and members have the names of options here, which must not be taken for options.
 """
@@ -19,15 +19,15 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.access.users import User, default_user
 from kvstore.commands import registry
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.data.engine.value_types import Value
 from kvstore.errors import KVError
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import KeyValueStore
-from tests.differential.histories import Writer
+from tests.differential.histories import HistoryGenerator
 from tests.differential.servers import Connection, redis_server
 from tests.support.states import NOW, read_one
 
@@ -47,8 +47,8 @@ _ABOUT_ALL: Final = {"KEYS", "SCAN", "RANDOMKEY", "DBSIZE", "FLUSHALL", "FLUSHDB
 _KEEPS_NOTES: Final = {"XREADGROUP", "PFCOUNT", "PFDEBUG"}
 
 
-class Noted(dict[bytes, Value]):
-    """The keys of a database. It notes which ones are looked at, and which ones are changed."""
+class RecordingDict(dict[bytes, Value]):
+    """The keys of a database, recording which are read and which are changed."""
 
     def __init__(self) -> None:
         self.seen: set[bytes] = set()
@@ -75,10 +75,10 @@ class Noted(dict[bytes, Value]):
         super().update(new)
 
 
-def _noted_store() -> tuple[KeyValueStore, list[Noted]]:
+def _recording_store() -> tuple[KeyValueStore, list[RecordingDict]]:
     store, notes = new_store(), []
     for keys in store.databases:
-        keys._values = Noted()
+        keys._values = RecordingDict()
         notes.append(keys._values)
     return store, notes
 
@@ -92,23 +92,25 @@ def _user(names: Iterable[bytes], read_only: bytes | None = None) -> User:
     return replace(default_user(), keys=tuple(patterns))
 
 
-def _requests(seed: int) -> Iterator[tuple[Command, Argv]]:
+def _requests(seed: int) -> Iterator[tuple[CommandSpec, Argv]]:
     """Good requests of all commands on keys."""
-    writer = Writer(seed, for_redis=False)
+    writer = HistoryGenerator(seed, for_redis=False)
     while True:
-        argv = [_RENAMED.get(word, word) for word in writer.words()]
+        argv = [_RENAMED.get(word, word) for word in writer.random_args()]
         with suppress(KVError):
-            row = check(argv)
-            if row.name not in _ABOUT_ALL:
-                yield row, argv
+            spec = validate(argv)
+            if spec.name not in _ABOUT_ALL:
+                yield spec, argv
 
 
-def _touched(store: KeyValueStore, notes: list[Noted], row: Command, argv: Argv) -> set[bytes]:
-    """Do a request; the keys that it has looked at."""
+def _touched(
+    store: KeyValueStore, notes: list[RecordingDict], spec: CommandSpec, argv: Argv
+) -> set[bytes]:
+    """Execute a request, and return the keys that it accessed."""
     for each in notes:
         each.seen.clear()
         each.changed.clear()
-    if "write" in row.flags and not registry.only_reads(row, argv):
+    if "write" in spec.flags and not registry.only_reads(spec, argv):
         store.apply(store.applied_index + 1, encode_payload(NOW, argv))
     else:
         with suppress(KVError):
@@ -123,19 +125,19 @@ def _touched(store: KeyValueStore, notes: list[Noted], row: Command, argv: Argv)
 def test_request_when_it_is_done_then_it_touches_just_the_keys_that_it_names(
     seed: int, count: int
 ) -> None:
-    store, notes = _noted_store()
-    for row, argv in islice(_requests(seed), count):
-        names = registry.keys_of(row, argv)
-        if _user(names).denial(row, argv) is not None:
-            assert row.name in {"SORT", "SORT_RO"}, argv  # by patterns, it would read others
+    store, notes = _recording_store()
+    for spec, argv in islice(_requests(seed), count):
+        names = registry.keys_of(spec, argv)
+        if _user(names).denial(spec, argv) is not None:
+            assert spec.name in {"SORT", "SORT_RO"}, argv  # by patterns, it would read others
             continue
-        seen = _touched(store, notes, row, argv)
+        seen = _touched(store, notes, spec, argv)
         changed = set().union(*(each.changed for each in notes))
         assert seen | changed <= {*names}, argv
-        assert not changed or ("write" in row.flags and not registry.only_reads(row, argv)), argv
-        if row.name not in _KEEPS_NOTES:
+        assert not changed or ("write" in spec.flags and not registry.only_reads(spec, argv)), argv
+        if spec.name not in _KEEPS_NOTES:
             for name in changed:
-                assert _user(names, read_only=name).denial(row, argv) is not None, (argv, name)
+                assert _user(names, read_only=name).denial(spec, argv) is not None, (argv, name)
 
 
 @pytest.mark.cluster
@@ -145,7 +147,7 @@ def test_command_getkeys_when_redis_knows_the_command_then_the_answer_is_the_sam
 ) -> None:
     requests = [
         [b"COMMAND", b"GETKEYS", *argv]
-        for row, argv in islice(_requests(7), 5000)
+        for spec, argv in islice(_requests(7), 5000)
         if argv != [b"PFMERGE", argv[1]]  # Redis does it, but finds no key in it
     ]
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:

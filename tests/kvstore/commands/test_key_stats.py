@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.data.engine.execution_context import ExpiredKeysError
-from kvstore.state.store import READ_WORDS_MAX, KeyValueStore
+from kvstore.state.store import READ_ARGS_MAX, KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import agree_on
 from tests.support.states import NOW, read_made, read_one, write, write_lines
@@ -107,7 +107,7 @@ def test_write_when_it_answers_what_the_key_held_then_that_counts(
 
 def test_read_when_it_is_done_later_then_it_counts_once(store: KeyValueStore) -> None:
     """So it is with all that takes long, and others are served meanwhile."""
-    read_made(store, [b"HMGET", b"h", *[b"f"] * READ_WORDS_MAX], NOW)
+    read_made(store, [b"HMGET", b"h", *[b"f"] * READ_ARGS_MAX], NOW)
     assert (store.moment.hits, store.moment.misses) == (1, 0)
 
 

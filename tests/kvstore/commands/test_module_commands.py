@@ -12,7 +12,7 @@ from kvstore import manual
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError
 from kvstore.server.listener import TCPServer
-from tests.support.cluster import PATIENCE_S
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import client_of
 
 
@@ -57,7 +57,7 @@ def test_module_command_when_sent_alone_in_multi_or_as_text_then_it_has_the_hint
         with pytest.raises(redis.ResponseError, match="What is missing"):
             client.pipeline().set("a", 1).execute_command("BF.ADD", "k", "x").execute()
         assert client.get("a") is None
-    with socket.create_connection(server.socket.getsockname(), PATIENCE_S) as sock:
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
         sock.sendall(b"FT.SEARCH index word\n")
         with sock.makefile() as replies:
             assert json.loads(replies.readline())["message"].endswith(manual.MISSING)

@@ -1,4 +1,4 @@
-"""The command table, the checks that need no state, slots."""
+"""The command table, stateless validation, and hash slots."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.commands.dispatch import FUNCTIONS, check, is_blind
+from kvstore.commands.dispatch import COMMAND_FUNCTIONS, can_ack_before_apply, validate
 from kvstore.commands.registry import (
     COMMANDS,
     INTERNAL,
-    acting,
     crc16_slot,
-    help_rows,
+    help_entries,
     lookup,
     required_level,
+    unwrap_session,
 )
 from kvstore.commands.request_parser import RequestParser
 from kvstore.data.dump import encode_dump
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, INT64_MIN, parse_int
-from kvstore.protocol.command_spec import Command
+from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import PATTERN_BYTES_MAX
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, PROGRAM, USERS_LEVEL
@@ -31,14 +31,14 @@ from tests.support.usages import least, requests
 _KEYS = {"key", "source", "destination", "channel"}
 
 
-def words(line: str) -> list[bytes]:
+def to_argv(line: str) -> list[bytes]:
     return [word.encode() for word in line.split()]
 
 
 def refusal(line: str) -> str:
     """The objection of ``check`` to a request; empty if it has none."""
     try:
-        check(words(line))
+        validate(to_argv(line))
     except BadRequestError as error:
         return str(error)
     return ""
@@ -47,8 +47,8 @@ def refusal(line: str) -> str:
 # ---- The table ---------------------------------------------------------------------------------
 
 
-def test_table_when_read_then_each_row_agrees_with_its_usage() -> None:
-    """A row's arity and keys are those that its usage shows."""
+def test_table_when_read_then_each_spec_agrees_with_its_usage() -> None:
+    """A spec's arity and keys are those that its usage shows."""
     for name, command in COMMANDS.items():
         required = least(command.usage).split()
 
@@ -66,15 +66,15 @@ def test_table_when_read_then_each_row_agrees_with_its_usage() -> None:
 def test_table_when_read_then_what_touches_keys_is_either_read_or_write() -> None:
     """The server routes by these flags: a key command without one would bypass the log."""
     for command in COMMANDS.values():
-        assert all(f"``{flag}``" in (Command.__doc__ or "") for flag in command.flags)
+        assert all(f"``{flag}``" in (CommandSpec.__doc__ or "") for flag in command.flags)
         assert not {"read", "write"} <= command.flags
         names_keys = command.first_key and command.group != "pubsub" and command.name != "WATCH"
-        if names_keys or command.name in FUNCTIONS:
+        if names_keys or command.name in COMMAND_FUNCTIONS:
             assert command.flags & {"read", "write"}, command.name
-            assert command.name in FUNCTIONS, command.name
+            assert command.name in COMMAND_FUNCTIONS, command.name
 
 
-def test_table_when_read_then_no_row_is_of_a_higher_level_than_the_program() -> None:
+def test_table_when_read_then_no_spec_has_a_higher_level_than_this_version() -> None:
     """Such a command would be proposed before all members know it."""
     for command in COMMANDS.values():
         assert command.level <= PROGRAM.level, command.name
@@ -82,10 +82,10 @@ def test_table_when_read_then_no_row_is_of_a_higher_level_than_the_program() -> 
 
 def test_help_when_typed_as_a_line_then_that_is_the_request() -> None:
     """Requests as HELP teaches them for lines arrive as they are meant: ``v NX`` is a value there."""
-    rows = help_rows("lines")
+    rows = help_entries("lines")
 
     assert rows.keys() == {name for name, row in COMMANDS.items() if "resp" not in row.flags}
-    assert help_rows("resp").keys() == COMMANDS.keys() - {"BACKUP"}
+    assert help_entries("resp").keys() == COMMANDS.keys() - {"BACKUP"}
     for usage, _ in rows.values():
         for request in requests(usage):
             parser = RequestParser(KEY_BYTES_MAX)
@@ -108,7 +108,7 @@ def test_help_when_typed_as_a_line_then_that_is_the_request() -> None:
         ([b"\xff"], r"unknown command '\xff', with args beginning with: "),
     ],
 )
-def test_lookup_when_refused_then_words_are_those_of_redis(argv: list[bytes], text: str) -> None:
+def test_lookup_when_refused_then_error_text_is_that_of_redis(argv: list[bytes], text: str) -> None:
     """Clients show these texts, and some look into them."""
     with pytest.raises(BadRequestError) as caught:
         lookup(argv)
@@ -126,7 +126,7 @@ def test_lookup_when_unknown_request_is_huge_then_error_stays_short() -> None:
 
 
 def test_lookup_when_internal_then_unknown() -> None:
-    """A client can't purge: PURGE trusts the deadlines that it names."""
+    """A client can't purge: PURGE trusts the expiries that it names."""
     assert b"PURGE" in INTERNAL
     assert refusal("PURGE k 1").startswith("unknown command 'PURGE'")
 
@@ -151,9 +151,9 @@ def test_lookup_when_internal_then_unknown() -> None:
         ("GET k", False),
     ],
 )
-def test_is_blind_when_reply_may_depend_on_state_then_false(line: str, blind: bool) -> None:
+def test_ack_before_apply_when_reply_may_depend_on_state_then_false(line: str, blind: bool) -> None:
     """Only a write that answers OK whatever there is may be answered before it is applied."""
-    assert is_blind(words(line)) is blind
+    assert can_ack_before_apply(to_argv(line)) is blind
 
 
 # ---- Arguments ---------------------------------------------------------------------------------
@@ -246,9 +246,9 @@ def test_check_of_a_session_when_no_state_is_needed_then_answers_before_the_log(
 
 def test_acting_when_in_a_session_then_is_the_command_in_it() -> None:
     """This is the command that decides what a request does to the data."""
-    assert acting(words("session do 1 2 1 set k v")) == words("set k v")
+    assert unwrap_session(to_argv("session do 1 2 1 set k v")) == to_argv("set k v")
     for line in ("set k v", "session open", "mset a 1 b 2 c 3"):
-        assert acting(words(line)) == words(line)
+        assert unwrap_session(to_argv(line)) == to_argv(line)
 
 
 @pytest.mark.parametrize(
@@ -268,7 +268,7 @@ def test_check_of_a_write_when_a_key_is_too_long_then_refused(line: str) -> None
 
     assert refusal(line.format(longest)) == ""
     with pytest.raises(TooLargeError, match="a key may have 65536 bytes at most"):
-        check(words(line.format(longest + "k")))
+        validate(to_argv(line.format(longest + "k")))
 
 
 def test_check_when_only_values_are_long_or_nothing_is_written_then_passed() -> None:

@@ -1,4 +1,4 @@
-"""Requests in both languages: what the parser makes of a client's bytes, however they are cut."""
+"""The request parser, for RESP and the plain-text protocol, however the bytes are split."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from hypothesis import strategies as st
 import kvstore.protocol.resp
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.parser import LINE_BYTES_MAX, Item
+from kvstore.protocol.parser import LINE_BYTES_MAX, ParsedRequest
 from kvstore.protocol.resp import encode_request
 
 MEBIBYTE = 1024 * 1024
 PING = b"*1\r\n$4\r\nPING\r\n"
 
 
-def pieces(data: bytes, size: int) -> Iterator[bytes]:
+def split_into_chunks(data: bytes, size: int) -> Iterator[bytes]:
     return (data[at : at + size] for at in range(0, len(data), size))
 
 
@@ -38,15 +38,15 @@ def parse(chunks: Iterable[bytes], request_bytes_max: int = MEBIBYTE) -> tuple[l
     return items, parser.broken
 
 
-def comparable(item: Item) -> object:
+def comparable(item: ParsedRequest) -> object:
     return (type(item).__name__, str(item)) if isinstance(item, KVError) else item
 
 
 def outcome(data: bytes, request_bytes_max: int = MEBIBYTE) -> tuple[list[object], bool]:
-    """As ``parse``; also checks that neither cuts nor the way of parsing change the result."""
+    """Like ``parse``; also checks that neither splits nor the fast path change the result."""
     whole = parse([data], request_bytes_max)
     for size in (1, 10):
-        assert parse(pieces(data, size), request_bytes_max) == whole
+        assert parse(split_into_chunks(data, size), request_bytes_max) == whole
     assert parse_step_by_step([data], request_bytes_max) == whole
     return whole
 
@@ -54,7 +54,7 @@ def outcome(data: bytes, request_bytes_max: int = MEBIBYTE) -> tuple[list[object
 def parse_step_by_step(
     chunks: Iterable[bytes], request_bytes_max: int
 ) -> tuple[list[object], bool]:
-    """As ``parse``, without the short way for short requests."""
+    """Like ``parse``, without the fast path for short requests."""
     with patch.object(kvstore.protocol.resp, "_SPLIT_BYTES_MAX", 0):
         return parse(chunks, request_bytes_max)
 
@@ -123,7 +123,7 @@ def test_resp_when_unusual_then_taken_as_redis_takes_it(data: bytes, items: list
         (b"PING 'a\\'\r\n", "unbalanced quotes in request"),
     ],
 )
-def test_resp_when_malformed_then_words_of_redis_and_the_end(data: bytes, text: str) -> None:
+def test_resp_when_malformed_then_redis_error_and_parsing_stops(data: bytes, text: str) -> None:
     """The error is the last item. The requests before it are answered, and the rest is not read."""
     fault = ("ProtocolError", f"Protocol error: {text}")
 
@@ -150,7 +150,7 @@ def test_resp_when_a_line_does_not_end_then_cut_off(data: bytes, text: str) -> N
     "line", [b"POST / HTTP/1.1\r\n", b"post x\n", b"Host: x\r\n", b"GET / HTTP/1.1\r\n"]
 )
 @pytest.mark.parametrize("start", [PING, b"PING\n"])
-def test_either_language_when_a_browser_calls_then_closed_without_a_word(
+def test_either_protocol_when_a_browser_calls_then_closed_without_a_reply(
     line: bytes, start: bytes
 ) -> None:
     """A web page can make a browser send such requests. They must not write."""
@@ -222,13 +222,13 @@ def is_linear(work: Callable[[int], object], amount: int) -> bool:
 
 
 @pytest.mark.slow
-def test_resp_when_a_megabyte_comes_in_tiny_pieces_then_linear() -> None:
-    """A value in 16,000 pieces is not copied 16,000 times, nor is a line."""
+def test_resp_when_a_megabyte_comes_in_tiny_chunks_then_linear() -> None:
+    """A value in 16,000 chunks is not copied 16,000 times, nor is a line."""
 
     def send(size: int) -> None:
         value = b"v" * size
-        resp = parse(pieces(encode_request([b"SET", b"k", value]), 64), 8 * MEBIBYTE)
-        line = parse(pieces(b"SET k " + value + b"\n", 64), 8 * MEBIBYTE)
+        resp = parse(split_into_chunks(encode_request([b"SET", b"k", value]), 64), 8 * MEBIBYTE)
+        line = parse(split_into_chunks(b"SET k " + value + b"\n", 64), 8 * MEBIBYTE)
         assert resp == line == ([[b"SET", b"k", value]], False)
 
     assert is_linear(send, MEBIBYTE)
@@ -236,7 +236,7 @@ def test_resp_when_a_megabyte_comes_in_tiny_pieces_then_linear() -> None:
 
 @pytest.mark.slow
 def test_resp_when_many_are_pipelined_then_linear() -> None:
-    """No request causes the rest to be copied or split again, not even one that the short way refuses."""
+    """No request causes the rest to be copied or split again, even if the fast path refuses it."""
     odd = b"*2\r\n$4\r\nECHO\r\n$2\r\n\r\n\r\n"
 
     def send(count: int) -> None:
@@ -252,7 +252,7 @@ def test_resp_when_many_are_pipelined_then_linear() -> None:
     [
         (b"get a", [[b"get", b"a"]]),
         (b"GET a\nSTATUS", [[b"GET", b"a"], [b"STATUS"]]),
-        (b"PING", [[b"PING"]]),  # its language was not known yet
+        (b"PING", [[b"PING"]]),  # its protocol was not known yet
         (b"GET a\n", [[b"GET", b"a"]]),
         (b"*1\r\n$4\r\nPIN", []),
         (b"", []),
@@ -265,7 +265,7 @@ def test_end_when_the_last_line_has_no_newline_then_it_may_still_ask(
     parser = RequestParser(MEBIBYTE)
     parser.feed(data)
 
-    assert parser.take() + parser.end() == requests
+    assert parser.take() + parser.take_at_eof() == requests
 
 
 @pytest.mark.parametrize("before", [b"", b"GET a\n" * 1000])
@@ -284,7 +284,7 @@ def test_end_when_the_last_line_may_be_cut_then_it_changes_nothing(
     parser.feed(before + line)
     parser.take()
 
-    (refusal,) = parser.end()
+    (refusal,) = parser.take_at_eof()
 
     assert isinstance(refusal, BadRequestError)
     assert "not done" in str(refusal)
@@ -314,10 +314,10 @@ STREAMS = st.lists(TOKENS | st.binary(max_size=8), max_size=20).map(b"".join)
 
 @pytest.mark.slow
 @given(STREAMS, st.lists(st.integers(1, 12), max_size=60), st.sampled_from([20, 60, MEBIBYTE]))
-def test_parser_when_fed_anything_in_any_pieces_then_same_outcome(
+def test_parser_when_fed_anything_in_any_chunks_then_same_outcome(
     data: bytes, sizes: list[int], request_bytes_max: int
 ) -> None:
-    """The result does not depend on where the network cuts, nor on which way parses it."""
+    """The result depends neither on where the network splits the bytes nor on the fast path."""
     chunks = []
     rest = data
     for size in sizes:
@@ -413,8 +413,8 @@ def test_line_when_quotes_are_unbalanced_then_only_that_line_is_refused(line: by
     assert not broken
 
 
-def test_language_when_first_byte_is_no_star_then_lines_for_good() -> None:
-    """A connection speaks one language: a later ``*`` is a word like any other."""
+def test_protocol_when_first_byte_is_no_star_then_plain_text_permanently() -> None:
+    """A connection speaks one protocol: a later ``*`` is an ordinary argument."""
     parser = RequestParser(MEBIBYTE)
     parser.feed(b"PING\n*1\r\n")
 
@@ -442,9 +442,9 @@ def test_language_when_first_byte_is_no_star_then_lines_for_good() -> None:
         (b"AUTH secret\r", None),
     ],
 )
-def test_language_when_a_health_check_begins_then_resp(begin: bytes, language: str | None) -> None:
+def test_protocol_when_a_health_check_begins_then_resp(begin: bytes, language: str | None) -> None:
     """HAProxy and redis-benchmark send inline requests, and expect ``+OK`` and ``+PONG``."""
-    for chunks in ([begin], pieces(begin, 1)):
+    for chunks in ([begin], split_into_chunks(begin, 1)):
         parser = RequestParser(MEBIBYTE)
         taken: list[object] = []
         for chunk in chunks:
@@ -456,13 +456,13 @@ def test_language_when_a_health_check_begins_then_resp(begin: bytes, language: s
         assert bool(taken) is (language is not None)
 
 
-def test_language_when_a_password_never_ends_then_refused() -> None:
-    """A stranger can't fill the memory with it."""
+def test_protocol_when_a_password_never_ends_then_refused() -> None:
+    """An unauthenticated client can't fill the memory with it."""
     data = b"AUTH " + b"x" * 3000
     fault = ("TooLargeError", "the request is larger than 2000 bytes")
 
     assert parse([data], 2000) == ([fault], True)
-    assert parse(pieces(data, 999), 2000) == ([fault], True)
+    assert parse(split_into_chunks(data, 999), 2000) == ([fault], True)
 
 
 def test_line_when_longer_than_64_kib_then_only_a_value_may_be() -> None:
@@ -471,9 +471,12 @@ def test_line_when_longer_than_64_kib_then_only_a_value_may_be() -> None:
 
     assert parse([b"cas k 0 " + value + b"\n"]) == ([[b"cas", b"k", b"0", value]], False)
     once = b"session do 1234567 12 11 set k".split()
-    assert parse(pieces(b" ".join([*once, value]) + b"\n", 999)) == ([[*once, value]], False)
+    assert parse(split_into_chunks(b" ".join([*once, value]) + b"\n", 999)) == (
+        [[*once, value]],
+        False,
+    )
     for data in (b"GET " + value, b"GET " + value + b"\n"):
-        for chunks in ([b"PING\n" + data], pieces(b"PING\n" + data, 1000)):
+        for chunks in ([b"PING\n" + data], split_into_chunks(b"PING\n" + data, 1000)):
             items, broken = parse(chunks)
             assert items == [
                 [b"PING"],
@@ -489,4 +492,4 @@ def test_line_when_value_is_over_the_limit_then_refused(ending: bytes) -> None:
     fault = ("TooLargeError", f"the request is larger than {LINE_BYTES_MAX + 50} bytes")
 
     assert parse([data], LINE_BYTES_MAX + 50) == ([fault], True)
-    assert parse(pieces(data, 999), LINE_BYTES_MAX + 50) == ([fault], True)
+    assert parse(split_into_chunks(data, 999), LINE_BYTES_MAX + 50) == ([fault], True)

@@ -1,4 +1,4 @@
-"""What clients have taken and not got goes back to where it was."""
+"""Unacknowledged pops are requeued at their original position."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def deliver(store: KeyValueStore, line: str) -> Reply:
 
 
 @pytest.mark.parametrize("line", TAKES)
-def test_element_that_goes_back_then_all_is_as_before(line: str) -> None:
+def test_element_when_requeued_then_all_is_as_before(line: str) -> None:
     store = new_store()
     write_lines(store, *BEFORE)
     before = contents(store)
@@ -51,7 +51,7 @@ def new_store_like() -> KeyValueStore:
     return store
 
 
-def test_element_that_has_arrived_then_it_does_not_go_back() -> None:
+def test_element_when_acknowledged_then_is_not_requeued() -> None:
     store = new_store_like()
     deliver(store, "BLPOP l 0")
 
@@ -91,7 +91,7 @@ def test_value_of_another_type_in_its_place_then_that_stays(line: str) -> None:
     assert read_one(store, [b"GET", b"l"], NOW) == b"text"
 
 
-def test_delivery_in_another_database_then_it_goes_back_there() -> None:
+def test_delivery_in_another_database_then_is_requeued_there() -> None:
     store = new_store()
     write_lines(store, "IN 3 RPUSH l a", "IN 3 DELIVER name BLPOP l 0", "REQUEUE name")
 

@@ -1,4 +1,4 @@
-"""The line language: how keys, values and whole replies look in a line."""
+"""The plain-text protocol: how keys, values and whole replies are encoded in a line."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from kvstore.commands.text_protocol import (
     JSON_BYTES_MAX,
     JSONText,
     encode_line,
-    line_key,
-    line_value,
+    key_to_json,
+    value_to_json,
 )
 from kvstore.errors import BusyError
 from kvstore.protocol.replies import OK, Reply, Verbatim
@@ -46,7 +46,7 @@ def test_line_value_when_shown_then_json_as_stored_or_text_or_base64(
     reply: Reply, shown: str
 ) -> None:
     """An object that has only "base64" always means bytes that are not UTF-8."""
-    assert line_value(reply) == shown
+    assert value_to_json(reply) == shown
 
 
 # Documents as a program or a person may write them: odd numbers, blanks, keys that occur twice.
@@ -63,9 +63,9 @@ DOCUMENTS = st.recursive(
 
 @pytest.mark.proof
 @given(DOCUMENTS)
-def test_document_when_shown_in_a_line_then_stands_there_byte_for_byte(document: str) -> None:
+def test_document_when_shown_in_a_line_then_is_preserved_byte_for_byte(document: str) -> None:
     """Only its line breaks become blanks. They are never within a string."""
-    line = encode_line({"value": line_value(document.encode())})
+    line = encode_line({"value": value_to_json(document.encode())})
 
     shown = document.replace("\r", " ").replace("\n", " ")
     assert line.decode() == f'{{"value": {shown}}}\n'
@@ -76,15 +76,19 @@ def test_line_value_when_very_large_then_text_even_if_it_is_json() -> None:
     digits = JSON_BYTES_MAX // 2
     document, larger = b"[%b]" % (b" " * (JSON_BYTES_MAX - 2)), b'"%b"' % (b"1" * digits)
 
-    assert line_value(document) == document.decode()
-    assert line_value(document + b" ") == json.dumps(document.decode() + " ")
-    assert line_value([larger, b"1"]) == f"[{larger.decode()}, 1]"
-    assert json.loads(line_value([larger, larger, b"1"])) == [larger.decode(), larger.decode(), "1"]
+    assert value_to_json(document) == document.decode()
+    assert value_to_json(document + b" ") == json.dumps(document.decode() + " ")
+    assert value_to_json([larger, b"1"]) == f"[{larger.decode()}, 1]"
+    assert json.loads(value_to_json([larger, larger, b"1"])) == [
+        larger.decode(),
+        larger.decode(),
+        "1",
+    ]
 
 
 def test_line_key_when_it_looks_like_json_then_still_text() -> None:
     """Keys are names: the key ``1`` is not a number."""
-    assert [line_key(key) for key in (b"1", b"a b", b"\xff")] == ["1", "a b", {"base64": "/w=="}]
+    assert [key_to_json(key) for key in (b"1", b"a b", b"\xff")] == ["1", "a b", {"base64": "/w=="}]
 
 
 @pytest.mark.slow
@@ -92,7 +96,7 @@ def test_line_key_when_it_looks_like_json_then_still_text() -> None:
 def test_line_when_encoded_then_one_line_of_json(values: dict[str, bytes | str]) -> None:
     """Whatever is in the values, the reply is one line that any JSON reader takes."""
     fields = {
-        name: line_value(value) if isinstance(value, bytes) else value
+        name: value_to_json(value) if isinstance(value, bytes) else value
         for name, value in values.items()
     }
 

@@ -1,4 +1,4 @@
-"""Work ends at a LIMIT, and long reads leave the store's lock. The tests count blocks, not time."""
+"""Work stops at a LIMIT, and long reads release the store lock. The tests count blocks, not time."""
 
 from __future__ import annotations
 
@@ -10,14 +10,14 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.data.basic_types import strings
-from kvstore.data.basic_types.lcs import common_bytes, growth
+from kvstore.data.basic_types.lcs import backtrack_matches, lcs_rows
 from kvstore.data.engine.blocks import Blocks
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import TooLargeError
-from kvstore.protocol.replies import Later
+from kvstore.protocol.replies import LazyReply
 from kvstore.state import store as store_module
-from kvstore.state.entry_payload import PLAIN
+from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from tests.support.states import NOW, read_made, read_one, write, write_lines
@@ -25,7 +25,7 @@ from tests.support.states import NOW, read_made, read_one, write, write_lines
 _NUMBERS = [b"%d" % number for number in range(5000)]
 
 
-def _words(line: str) -> list[bytes]:
+def _to_argv(line: str) -> list[bytes]:
     return line.encode().split()
 
 
@@ -51,14 +51,14 @@ def large() -> KeyValueStore:
 )
 def test_read_ends_at_its_limit(large: KeyValueStore, line: str, reply: object) -> None:
     with patch.object(Blocks, "read", autospec=True, side_effect=Blocks.read) as read:
-        assert read_made(large, _words(line), NOW) == reply
+        assert read_made(large, _to_argv(line), NOW) == reply
 
     assert read.call_count < 8
 
 
 @pytest.mark.parametrize("limit", [1, 64, 65, 4999, 5000, 5001])
 def test_intersection_is_counted_up_to_the_limit(large: KeyValueStore, limit: int) -> None:
-    assert read_made(large, _words(f"ZINTERCARD 2 s z LIMIT {limit}"), NOW) == min(limit, 5000)
+    assert read_made(large, _to_argv(f"ZINTERCARD 2 s z LIMIT {limit}"), NOW) == min(limit, 5000)
 
 
 @pytest.fixture
@@ -89,11 +89,13 @@ def test_long_read_is_made_later_of_the_state_at_its_start(
     write(store, b"MSET", b"k", b"", *(word for n in _NUMBERS[:other_keys] for word in (n, n)))
     write(store, b"SET", b"now", b"later", stamp_ms=NOW + 10)  # w3 and w-hash have expired
 
-    reply = read_one(store, _words(line), NOW + 10)
-    in_transaction: Any = write(store, *encode_exec([(PLAIN, _words(line))]), stamp_ms=NOW + 10)
+    reply = read_one(store, _to_argv(line), NOW + 10)
+    in_transaction: Any = write(
+        store, *encode_exec([(NO_ENVELOPE, _to_argv(line))]), stamp_ms=NOW + 10
+    )
     write_lines(store, "SET w1 99", "HSET h2 f 99", "SETBIT bits 0 1", "LPOP l", "DEL w5")
 
-    assert isinstance(reply, Later)
+    assert isinstance(reply, LazyReply)
     assert [reply.make()] == in_transaction
 
 
@@ -102,20 +104,20 @@ def test_long_read_hides_no_key_before_the_log_says_that_it_has_expired(
     store: KeyValueStore, line: str
 ) -> None:
     with pytest.raises(ExpiredKeysError):
-        read_one(store, _words(line), NOW + 10)
+        read_one(store, _to_argv(line), NOW + 10)
 
 
 def test_bits_are_found_and_counted_across_chunks() -> None:
-    chance, store = random.Random(1), new_store()
+    rng, store = random.Random(1), new_store()
     size = 8 * 200_000
-    ones = sorted({*chance.sample(range(size), 6), 8 * 65536 - 1, 8 * 65536, size - 1})
+    ones = sorted({*rng.sample(range(size), 6), 8 * 65536 - 1, 8 * 65536, size - 1})
     write_lines(store, *(f"SETBIT k {at} 1" for at in ones), "BITOP NOT inverse k")
     for _ in range(20):
-        start, end = sorted(chance.choice(ones) - chance.randrange(2) for _ in range(2))
+        start, end = sorted(rng.choice(ones) - rng.randrange(2) for _ in range(2))
         inside = [at for at in ones if start <= at <= end]
         lines = ("BITCOUNT k", "BITPOS k 1", "BITPOS inverse 0")
 
-        found = [read_made(store, _words(f"{each} {start} {end} BIT"), NOW) for each in lines]
+        found = [read_made(store, _to_argv(f"{each} {start} {end} BIT"), NOW) for each in lines]
 
         assert found == [len(inside), *[min(inside, default=-1)] * 2]
 
@@ -124,9 +126,9 @@ def test_bits_are_found_and_counted_across_chunks() -> None:
 def test_sort_with_a_small_limit_gives_the_start_of_the_whole(
     large: KeyValueStore, order: str
 ) -> None:
-    whole: Any = read_made(large, _words(f"SORT l {order}"), NOW)
+    whole: Any = read_made(large, _to_argv(f"SORT l {order}"), NOW)
 
-    assert read_made(large, _words(f"SORT l {order} LIMIT 2 5"), NOW) == whole[2:7]
+    assert read_made(large, _to_argv(f"SORT l {order} LIMIT 2 5"), NOW) == whole[2:7]
 
 
 def test_lcs_does_not_step_through_a_long_gap() -> None:
@@ -140,9 +142,9 @@ def test_lcs_does_not_step_through_a_long_gap() -> None:
             return super().__getitem__(index)
 
     one, another = b"abc", b"a" + b"x" * 10_000 + b"cb"
-    rows = CountedRows(growth(one, another))
+    rows = CountedRows(lcs_rows(one, another))
 
-    assert [*common_bytes(one, another, rows)] == [(2, 10_001), (0, 0)]
+    assert [*backtrack_matches(one, another, rows)] == [(2, 10_001), (0, 0)]
     assert rows.reads < 20
 
 
@@ -151,7 +153,9 @@ def test_mget_ends_at_the_key_that_exceeds_its_limit(monkeypatch: pytest.MonkeyP
     store = new_store()
     write(store, b"SET", b"k", bytes(100_000))
 
-    with patch.object(Blocks, "pieces", autospec=True, side_effect=Blocks.pieces) as pieces:
+    with patch.object(
+        Blocks, "string_chunks", autospec=True, side_effect=Blocks.string_chunks
+    ) as pieces:
         assert isinstance(read_one(store, [b"MGET", *[b"k"] * 1000], NOW), TooLargeError)
 
     assert pieces.call_count == 3
@@ -163,14 +167,14 @@ def test_delconsumer_leaves_no_row_of_its_entries(claim: str) -> None:
     write_lines(store, *(f"XADD s {n} f v" for n in range(1, 401)), "XGROUP CREATE s g 0")
     write_lines(store, *(f"XREADGROUP GROUP g {c} COUNT 100 {claim} STREAMS s >" for c in "cdcd"))
 
-    assert write(store, *_words("XGROUP DELCONSUMER s g c")) == 200
-    assert read_one(store, _words("XPENDING s g"), NOW) == [
+    assert write(store, *_to_argv("XGROUP DELCONSUMER s g c")) == 200
+    assert read_one(store, _to_argv("XPENDING s g"), NOW) == [
         200,
         b"101-0",
         b"400-0",
         [[b"d", b"200"]],
     ]
-    assert write(store, *_words("XGROUP DELCONSUMER s g d")) == 200
+    assert write(store, *_to_argv("XGROUP DELCONSUMER s g d")) == 200
     assert {name[:1] for name in Stream(store.keys, b"s").groups.names()} == {b"g", b"n"}
 
 
@@ -195,6 +199,6 @@ def test_command_that_ends_early_in_a_logged_transaction_still_expires_all_its_k
     write(store, b"SET", b"long", bytes(100_000))
     write_lines(store, "SADD set ne", "SET gone 1 PX 1")
 
-    write(store, *encode_exec([(PLAIN, _words(line))]), stamp_ms=NOW + 10)
+    write(store, *encode_exec([(NO_ENVELOPE, _to_argv(line))]), stamp_ms=NOW + 10)
 
     assert sorted(store.databases[0]) == [b"long", b"set"]

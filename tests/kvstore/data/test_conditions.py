@@ -8,10 +8,10 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.access.command_rules import categories_of
-from kvstore.commands.dispatch import is_blind
+from kvstore.commands.dispatch import can_ack_before_apply
 from kvstore.commands.registry import COMMANDS, required_level
 from kvstore.data.engine.value_types import WrongTypeError
-from kvstore.protocol.replies import OK, Later
+from kvstore.protocol.replies import OK, LazyReply
 from kvstore.server.listener import TCPServer
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, read_one, write, write_lines
@@ -35,7 +35,7 @@ def test_only_new_conditions_need_the_new_level(line: str, level: int) -> None:
 
 
 def test_set_with_a_condition_is_not_answered_before_it_is_applied() -> None:
-    assert not is_blind(b"SET k v IFNE old".split())
+    assert not can_ack_before_apply(b"SET k v IFNE old".split())
 
 
 def test_delifeq_deletes_only_an_equal_string() -> None:
@@ -53,7 +53,7 @@ def test_digest_of_a_long_string_is_computed_while_others_are_served() -> None:
 
     reply = read_one(store, [b"DIGEST", b"k"], NOW)
 
-    assert isinstance(reply, Later)
+    assert isinstance(reply, LazyReply)
     digest = reply.make()
     assert isinstance(digest, bytes)
     assert write(store, b"SET", b"k", b"short", b"IFDEQ", digest) == OK

@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from kvstore.data.dump import DUMP_BYTES_MAX, check_dump, decode_dump, encode_dump, with_trailer
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import (
-    Content,
     ExpiringHashValue,
-    Group,
     HashValue,
     ListValue,
-    Pending,
+    RdbConsumerGroup,
+    RdbPendingEntry,
+    RdbValue,
     SetValue,
     SortedSetValue,
     StreamValue,
@@ -27,21 +27,21 @@ from tests.support.prompt_node import agree_on
 from tests.support.rdb_values import VALUES
 from tests.support.states import NOW, read_made, write
 
-_WORDS = [b"%d" % number for number in range(2000)]
+_ELEMENTS = [b"%d" % number for number in range(2000)]
 _GROUPS = [
-    Group(
+    RdbConsumerGroup(
         b"all",
         7,
         None,
         {b"ann": 5, b"bob": 6},
-        [Pending(3, 1, 2, b"bob"), Pending(4, 1, 1, b"ann")],
+        [RdbPendingEntry(3, 1, 2, b"bob"), RdbPendingEntry(4, 1, 1, b"ann")],
     ),
-    Group(b"none", 0, 0, {}, []),
+    RdbConsumerGroup(b"none", 0, 0, {}, []),
 ]
 
 
-def _contents(count: int) -> list[Content]:
-    words = _WORDS[:count]
+def _contents(count: int) -> list[RdbValue]:
+    words = _ELEMENTS[:count]
     return [
         b"".join(words) * 100,
         ListValue(words),
@@ -59,7 +59,7 @@ def _contents(count: int) -> list[Content]:
 @pytest.mark.parametrize(
     "content", [*_contents(1), *_contents(2000)], ids=lambda c: type(c).__name__
 )
-def test_restored_value_is_dumped_as_it_was(content: Content) -> None:
+def test_restored_value_is_dumped_as_it_was(content: RdbValue) -> None:
     """Whether it is kept whole or in blocks. Nothing is left of it when it is gone."""
     store, data = KeyValueStore(), encode_dump(content)
     agree_on(store, PROGRAM.level)
@@ -93,7 +93,7 @@ def test_dump_that_is_too_large_is_refused() -> None:
 
 
 @pytest.mark.parametrize("empty", [ListValue(), SetValue(), HashValue(), SortedSetValue()])
-def test_dump_of_nothing_is_refused(empty: Content) -> None:
+def test_dump_of_nothing_is_refused(empty: RdbValue) -> None:
     with pytest.raises(BadRequestError, match="Bad data format"):
         check_dump(encode_dump(empty))
 

@@ -1,4 +1,4 @@
-"""Places: the same on every machine, and none is missed. Replies are compared in tests/differential."""
+"""Geo commands: identical on every machine, and no point is missed. Replies: tests/differential."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from benchmarks.blocks import new_store, write
 from kvstore.data.zset import geohash
-from kvstore.data.zset.geohash import Area, Place
+from kvstore.data.zset.geohash import GeoPoint, SearchArea
 from kvstore.data.zset.trigonometry import arcsine, cosine, sine
 from tests.support.states import NOW, read_made
 
@@ -42,28 +42,28 @@ def test_sines_are_those_of_c_but_for_the_last_bits(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
-def test_search_finds_each_place_that_is_near_enough(seed: int) -> None:
+def test_search_finds_each_point_that_is_near_enough(seed: int) -> None:
     """Also beyond the 180th meridian, where the map ends.
 
     From a centre on that very line Redis finds those in the west alone, and so does this store.
     """
-    chance = random.Random(seed)
-    store, width = new_store(), chance.choice((0.01, 1, 30))
-    middle = Place(chance.choice((-180, 0, 77.7, 179.9)), chance.uniform(-50, 50))
+    rng = random.Random(seed)
+    store, width = new_store(), rng.choice((0.01, 1, 30))
+    middle = GeoPoint(rng.choice((-180, 0, 77.7, 179.9)), rng.uniform(-50, 50))
     words = []
     for number in range(1000):
-        longitude = (middle.longitude + chance.uniform(-width, width) + 180) % 360 - 180
-        latitude = middle.latitude + chance.uniform(-width, width) / 3
+        longitude = (middle.longitude + rng.uniform(-width, width) + 180) % 360 - 180
+        latitude = middle.latitude + rng.uniform(-width, width) / 3
         words += [b"%r" % longitude, b"%r" % latitude, b"%d" % number]
     write(store, b"GEOADD", b"a", *words)
     members = read_made(store, [b"ZRANGE", b"a", b"0", b"-1", b"WITHSCORES"], NOW)
     assert isinstance(members, list)
     places = {name: geohash.decode(score) for name, score in members}
     for _ in range(5):
-        half = width * 1e5 * chance.random()
-        area = Area(half, half * chance.random(), is_circle=False)
-        if chance.random() < 0.5:
-            area = Area(half, half, is_circle=True)
+        half = width * 1e5 * rng.random()
+        area = SearchArea(half, half * rng.random(), is_circle=False)
+        if rng.random() < 0.5:
+            area = SearchArea(half, half, is_circle=True)
         shape = f"BYRADIUS {half!r}"
         if not area.is_circle:
             shape = f"BYBOX {2 * half!r} {2 * area.half_height_m!r}"

@@ -1,4 +1,4 @@
-"""A line shows whatever a key holds as JSON."""
+"""The plain-text protocol shows a value of any type as JSON."""
 
 from __future__ import annotations
 

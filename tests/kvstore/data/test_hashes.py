@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.data.basic_types.hashes import find_fields
-from kvstore.data.engine.execution_context import Event, ExpiredKeysError
+from kvstore.data.basic_types.hashes import open_hash
+from kvstore.data.engine.execution_context import ExpiredKeysError, KeyspaceEvent
 from kvstore.data.keys import PURGED_FIELDS_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.state.internal_entries import purge_request
@@ -19,12 +19,12 @@ from tests.support.states import NOW, flush, load, open_db, read_one, state, wri
 
 def purge(store: KeyValueStore, now_ms: int) -> Reply:
     """What a primary does ten times a second."""
-    return write(store, *purge_request(store.due(now_ms, 500)), stamp_ms=now_ms)
+    return write(store, *purge_request(store.expired_keys(now_ms, 500)), stamp_ms=now_ms)
 
 
 def events_of(store: KeyValueStore, *lines: str, stamp_ms: int = NOW) -> list[str]:
     """What happens to keys while these commands are applied."""
-    events: list[Event] = []
+    events: list[KeyspaceEvent] = []
     store.moment.events = events
     for line in lines:
         write(store, *line.encode().split(), stamp_ms=stamp_ms)
@@ -57,27 +57,27 @@ def test_fields_while_clocks_jump_expire_by_the_time_that_they_were_given(
     seed: int, tmp_path: Path
 ) -> None:
     """What has expired never comes back, though Unix time may go back, and PURGE may be late."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     store, model = new_store(), Model()
-    names = [b"%d" % number * 9 for number in range(chance.choice((4, 40, 200)))]
+    names = [b"%d" % number * 9 for number in range(rng.choice((4, 40, 200)))]
     for _ in range(100):
-        model.now_ms += chance.randrange(3)
+        model.now_ms += rng.randrange(3)
         model.expire()
-        some = [*dict.fromkeys(chance.choices(names, k=chance.choice((1, 3, len(names) // 3))))]
+        some = [*dict.fromkeys(rng.choices(names, k=rng.choice((1, 3, len(names) // 3))))]
         there = [name for name in some if name in model.fields]
-        span_ms = chance.randrange(1, 30)
-        words: list[bytes] = []
-        match command := chance.choice(
+        span_ms = rng.randrange(1, 30)
+        args: list[bytes] = []
+        match command := rng.choice(
             ("HSET", "HDEL", "HPEXPIRE", "HPEXPIREAT", "HPERSIST", "HINCRBY")
         ):
             case "HSET":
-                words = [word for name in some for word in (name, b"1")]
+                args = [word for name in some for word in (name, b"1")]
                 model.fields.update(dict.fromkeys(some, (b"1", "", 0)))
             case "HDEL":
-                words = some
+                args = some
                 model.fields = {n: each for n, each in model.fields.items() if n not in some}
             case "HINCRBY":
-                words = [some[0], b"5"]
+                args = [some[0], b"5"]
                 value, by, end_ms = model.fields.get(some[0], (b"0", "", 0))
                 model.fields[some[0]] = (b"%d" % (int(value) + 5), by, end_ms)
             case "HPERSIST":
@@ -86,18 +86,18 @@ def test_fields_while_clocks_jump_expire_by_the_time_that_they_were_given(
                 end_ms = model.now_ms + span_ms
                 if command == "HPEXPIREAT":
                     end_ms += model.offset_ms
-                words = [b"%d" % (span_ms if command == "HPEXPIRE" else end_ms)]
+                args = [b"%d" % (span_ms if command == "HPEXPIRE" else end_ms)]
                 model.fields.update(
                     {name: (model.fields[name][0], command, end_ms) for name in there}
                 )
         if command.startswith("HP"):
-            words += [b"FIELDS", b"%d" % len(some), *some]
-        write(store, command.encode(), b"h", *words, stamp_ms=model.now_ms)
-        if chance.random() < 0.2:
-            model.offset_ms += chance.randint(-20, 20)
+            args += [b"FIELDS", b"%d" % len(some), *some]
+        write(store, command.encode(), b"h", *args, stamp_ms=model.now_ms)
+        if rng.random() < 0.2:
+            model.offset_ms += rng.randint(-20, 20)
             write(store, b"CLOCK", b"%d" % model.offset_ms, stamp_ms=model.now_ms)
             model.expire()
-        if chance.random() < 0.3:
+        if rng.random() < 0.3:
             purge(store, model.now_ms)
         _check(store, model, names)
 
@@ -114,8 +114,8 @@ def test_fields_while_clocks_jump_expire_by_the_time_that_they_were_given(
 def _check(store: KeyValueStore, model: Model, names: list[bytes]) -> None:
     """All that can be read is what the model holds."""
 
-    def ask(*words: bytes) -> Reply:
-        return read_one(store, words, model.now_ms)
+    def ask(*args: bytes) -> Reply:
+        return read_one(store, args, model.now_ms)
 
     expected = {name: value for name, (value, *_) in model.fields.items()}
     assert ask(b"HGETALL", b"h") == expected
@@ -142,20 +142,20 @@ def _check(store: KeyValueStore, model: Model, names: list[bytes]) -> None:
 # ---- How they go --------------------------------------------------------------------------------
 
 
-def test_read_when_a_field_is_due_asks_for_a_stamp_only_if_the_reply_depends_on_it() -> None:
+def test_read_when_a_field_is_due_needs_a_timestamp_only_if_the_reply_depends_on_it() -> None:
     """A reader's clock proves nothing: see rule 2 of the keyspace."""
     store = new_store()
     write_lines(store, "HSET h a 1 b 2", "HPEXPIRE h 10 FIELDS 1 a")
 
-    for words in (
+    for args in (
         [b"HGET", b"h", b"a"],
         [b"HLEN", b"h"],
         [b"HGETALL", b"h"],
         [b"HSCAN", b"h", b"0"],
     ):
         with pytest.raises(ExpiredKeysError):
-            read_one(store, words, NOW + 10)
-        assert read_one(store, words, NOW + 9)
+            read_one(store, args, NOW + 10)
+        assert read_one(store, args, NOW + 9)
     assert read_one(store, [b"HGET", b"h", b"b"], NOW + 10) == b"2"
     assert read_one(store, [b"EXISTS", b"h"], NOW + 10) == 1
     assert read_one(store, [b"HLEN", b"h"], NOW + 10, stale=True) == 1
@@ -168,7 +168,7 @@ def test_hash_when_its_last_field_has_expired_is_no_key() -> None:
     store = new_store()
     write_lines(store, "HSETEX h PX 10 FIELDS 2 a 1 b 2")
 
-    for words in (
+    for args in (
         [b"EXISTS", b"h"],
         [b"KEYS", b"*"],
         [b"TYPE", b"h"],
@@ -176,7 +176,7 @@ def test_hash_when_its_last_field_has_expired_is_no_key() -> None:
         [b"RANDOMKEY"],
     ):
         with pytest.raises(ExpiredKeysError):
-            read_one(store, words, NOW + 10)
+            read_one(store, args, NOW + 10)
     assert write(store, b"SETNX", b"h", b"new", stamp_ms=NOW + 10) == 1
 
 
@@ -187,7 +187,7 @@ def test_events_are_those_of_redis() -> None:
     assert events_of(store, "HPERSIST h FIELDS 1 a", "HPERSIST h FIELDS 1 a") == ["hpersist"]
     assert events_of(store, "HGETEX h PX 20 FIELDS 1 a", "HGETEX h FIELDS 1 a") == ["hexpire"]
     assert events_of(store, "HGETDEL h FIELDS 1 c", "HGETDEL h FIELDS 1 c") == ["hdel"]
-    events: list[Event] = []
+    events: list[KeyspaceEvent] = []
     store.moment.events = events
     for now_ms in (NOW + 9, NOW + 10, NOW + 20):
         purge(store, now_ms)
@@ -211,9 +211,9 @@ def test_fields_when_many_expire_at_once_are_removed_in_steps() -> None:
     for left in (2, 1, 1):
         purge(store, NOW + 10)
         assert read_one(store, [b"HLEN", b"h"], NOW + 10) == 1
-        fields = find_fields(store.keys, b"h")
+        fields = open_hash(store.keys, b"h")
         assert len(getattr(fields, "values", fields)) == left
-    assert store.due(NOW + 10, 1) == []
+    assert store.expired_keys(NOW + 10, 1) == []
 
 
 def test_fields_go_on_to_expire_under_another_name() -> None:
@@ -221,10 +221,10 @@ def test_fields_go_on_to_expire_under_another_name() -> None:
     write_lines(store, "HSET a x 1 y 2", "HPEXPIRE a 10 FIELDS 1 x", "COPY a b", "RENAME a c")
     write_lines(store, "MOVE c 3", "SWAPDB 0 3", "COPY c d")
 
-    assert [key for key, _ in store.due(NOW + 10, 9)] == [b"c", b"d"]
+    assert [key for key, _ in store.expired_keys(NOW + 10, 9)] == [b"c", b"d"]
     purge(store, NOW + 10)
     assert [read_one(store, [b"HLEN", key], NOW + 10) for key in (b"c", b"d")] == [1, 1]
-    assert store.due(NOW + 10, 9) == []
+    assert store.expired_keys(NOW + 10, 9) == []
 
 
 def test_watched_hash_has_changed_when_a_field_has_expired() -> None:

@@ -8,7 +8,7 @@ from zlib import crc32
 import pytest
 
 from benchmarks.blocks import new_store, write
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.data.basic_types import hyperloglog
 from kvstore.data.basic_types.hyperloglog import ELEMENT_BYTES_MAX, HyperLogLog
 from kvstore.errors import BadRequestError, TooLargeError
@@ -70,22 +70,22 @@ def test_elements_added_together_or_merged_make_the_same_bytes(size: int) -> Non
 @pytest.mark.parametrize("values_max", [3, 32, 51])
 def test_registers_keep_their_highest_value(values_max: int) -> None:
     """In both encodings, and from one to the other."""
-    chance = random.Random(values_max)
+    rng = random.Random(values_max)
     counter, expected = HyperLogLog(None), [0] * 16384
     for _ in range(3000):
-        index, register = chance.randrange(16384), chance.randint(1, values_max)
+        index, register = rng.randrange(16384), rng.randint(1, values_max)
         assert counter.raise_register(index, register) == (register > expected[index])
         expected[index] = max(expected[index], register)
 
     assert [*counter.registers()] == expected
 
 
-def test_looking_at_registers_is_no_change_for_those_who_watch() -> None:
-    """PFDEBUG GETREG keeps them in another encoding. Their deadline and version stay."""
+def test_reading_registers_is_no_change_for_watchers() -> None:
+    """PFDEBUG GETREG converts them to another encoding. The key's expiry and version stay."""
     store = new_store()
     write(store, b"PFADD", b"a", *elements(0, 10))
     write(store, b"PEXPIRE", b"a", b"1000")
-    before = store.keys.deadline(b"a"), store.keys.version(b"a")
+    before = store.keys.expiry_of(b"a"), store.keys.version(b"a")
 
     registers = HyperLogLog(value(store, b"a")).registers()
 
@@ -93,7 +93,7 @@ def test_looking_at_registers_is_no_change_for_those_who_watch() -> None:
 
     assert len(value(store, b"a")) == 12304
     assert HyperLogLog(value(store, b"a")).registers() == registers
-    assert (store.keys.deadline(b"a"), store.keys.version(b"a")) == before
+    assert (store.keys.expiry_of(b"a"), store.keys.version(b"a")) == before
 
 
 def test_self_test_when_a_register_is_lost_then_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,21 +106,21 @@ def test_self_test_when_a_register_is_lost_then_says_so(monkeypatch: pytest.Monk
 
 def test_pfadd_when_an_element_is_very_long_then_refuses() -> None:
     """Its hash would hold up each node."""
-    check([b"PFADD", b"a", b"x" * ELEMENT_BYTES_MAX])
+    validate([b"PFADD", b"a", b"x" * ELEMENT_BYTES_MAX])
     with pytest.raises(TooLargeError):
-        check([b"PFADD", b"a", b"x" * (ELEMENT_BYTES_MAX + 1)])
+        validate([b"PFADD", b"a", b"x" * (ELEMENT_BYTES_MAX + 1)])
 
 
 def test_damaged_values_are_refused_or_counted() -> None:
     """Clients can set any bytes. Another error than a KVError would stop each node."""
-    chance, store = random.Random(1), new_store()
+    rng, store = random.Random(1), new_store()
     write(store, b"PFADD", b"a", *elements(0, 700))
     for _ in range(150):
         data = bytearray(value(store, b"a"))
-        for _ in range(chance.randrange(1, 5)):
-            data[chance.randrange(4, len(data))] = chance.randrange(256)
-        write(store, b"SET", b"b", bytes(data[: chance.choice((None, None, -1, 100))]))
-        write(store, b"PFADD", b"b", *elements(0, chance.choice((1, 200))))
+        for _ in range(rng.randrange(1, 5)):
+            data[rng.randrange(4, len(data))] = rng.randrange(256)
+        write(store, b"SET", b"b", bytes(data[: rng.choice((None, None, -1, 100))]))
+        write(store, b"PFADD", b"b", *elements(0, rng.choice((1, 200))))
         write(store, b"PFMERGE", b"b", b"a")
 
         assert isinstance(count(store, b"b", b"a"), int | BadRequestError)

@@ -1,4 +1,4 @@
-"""Changes of many elements at once, in numbers around those at which another way is taken."""
+"""Bulk changes of collections, at sizes around the thresholds between code paths."""
 
 from __future__ import annotations
 
@@ -10,47 +10,47 @@ from kvstore.data.engine.block_layout import BLOCK_BYTES_MAX
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import Blocks
-from kvstore.data.engine.collection import _GAP, escape, escape_all, unescape_all
+from kvstore.data.engine.collection import _SEPARATOR, escape, escape_all, unescape_all
 from kvstore.data.zset.sorted_set import SortedSet
 from tests.kvstore.data.engine.test_blocks import check_blocks
 
-# Texts that are marks, or look like what stands between texts that are encoded together.
-_ENDS = (b"", b"", b"", b"\xfd", b"\xfe\x01", b"\xff", b"\x1e", _GAP, b"x" * 200)
+# Strings that are markers, or look like the separator of strings that are encoded together.
+_ENDS = (b"", b"", b"", b"\xfd", b"\xfe\x01", b"\xff", b"\x1e", _SEPARATOR, b"x" * 200)
 _COUNTS = (1, 2, 7, 8, 9, 10, 60, 500)
 
 
-def _some_names(chance: random.Random) -> list[bytes]:
+def _some_names(rng: random.Random) -> list[bytes]:
     """As many as _COUNTS say, side by side or far from each other."""
-    first, step = chance.randrange(3000), chance.choice((1, 1, 2, 40))
-    end = chance.choice(_ENDS)
-    numbers = range(first, first + step * chance.choice(_COUNTS), step)
-    return chance.sample([b"%05d" % number + end for number in numbers], len(numbers))
+    first, step = rng.randrange(3000), rng.choice((1, 1, 2, 40))
+    end = rng.choice(_ENDS)
+    numbers = range(first, first + step * rng.choice(_COUNTS), step)
+    return rng.sample([b"%05d" % number + end for number in numbers], len(numbers))
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_map_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", dict[bytes, bytes]()
     for _ in range(40):
-        names, some = BlockMap(blocks, part), _some_names(chance)
+        names, some = BlockMap(blocks, part), _some_names(rng)
         there = {name: expected[name] for name in some if name in expected}
         assert names.get_all(some) == there
-        match chance.choice(("exchange", "exchange", "exchange", "take", "remove", "draw")):
+        match rng.choice(("exchange", "exchange", "exchange", "take", "remove", "draw")):
             case "exchange":
-                new = {name: chance.choice(_ENDS) + b"%d" % chance.randrange(3) for name in some}
+                new = {name: rng.choice(_ENDS) + b"%d" % rng.randrange(3) for name in some}
                 assert names.exchange_all(new) == there
                 expected |= new
             case "take":
-                assert names.take_all([*some, *some]) == there
+                assert names.pop_all([*some, *some]) == there
                 expected = {name: value for name, value in expected.items() if name not in there}
             case "remove":
                 assert names.remove_all(some) == len(there)
                 expected = {name: value for name, value in expected.items() if name not in there}
             case _:
-                ranks = chance.sample(range(len(expected)), min(len(some), len(expected)))
-                assert len({*names.draw(ranks)} & expected.items()) == len(ranks)
-                taken = dict(names.take(ranks))
+                ranks = rng.sample(range(len(expected)), min(len(some), len(expected)))
+                assert len({*names.sample(ranks)} & expected.items()) == len(ranks)
+                taken = dict(names.pop_sample(ranks))
                 assert len(taken) == len(ranks)
                 assert taken.items() <= expected.items()
                 expected = {name: value for name, value in expected.items() if name not in taken}
@@ -58,7 +58,7 @@ def test_map_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
         assert names.slice(0, len(expected) + 1) == sorted(expected.items())
         assert names.names_between(3, 70) == sorted(expected)[3:70]
     check_blocks(blocks)
-    BlockMap(blocks, part).take_all(expected)
+    BlockMap(blocks, part).pop_all(expected)
 
     assert {*blocks} <= {b""}, "only the count of ids is left"
 
@@ -92,17 +92,17 @@ def test_blocks_that_many_removals_leave_are_merged() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_sorted_set_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     blocks, parts, expected = Blocks(17), (b"", b""), dict[bytes, float]()
     for _ in range(40):
-        members, some = SortedSet(blocks, parts), _some_names(chance)
+        members, some = SortedSet(blocks, parts), _some_names(rng)
         ordered = sorted(expected.items(), key=lambda pair: (pair[1], pair[0]))
         there = {name: expected[name] for name in some if name in expected}
         assert members.scores(some) == there
-        match chance.choice(("put", "put", "remove", "take")):
+        match rng.choice(("put", "put", "remove", "take")):
             case "put":
-                lowest = chance.choice((-5, 0))
-                new = {name: chance.randrange(lowest, 9) / 3 for name in some}
+                lowest = rng.choice((-5, 0))
+                new = {name: rng.randrange(lowest, 9) / 3 for name in some}
                 moved = sum(there[name] != new[name] for name in there)
                 assert members.put_all(new) == (len(some) - len(there), moved)
                 expected |= new
@@ -110,8 +110,8 @@ def test_sorted_set_when_many_change_then_it_holds_what_a_dict_does(seed: int) -
                 assert members.remove_all([*some, b"none"]) == len(there)
                 expected = {name: score for name, score in expected.items() if name not in there}
             case _:
-                start = chance.randrange(len(expected) + 1)
-                taken = members.take(start, start + len(some))
+                start = rng.randrange(len(expected) + 1)
+                taken = members.pop_range(start, start + len(some))
                 assert taken == ordered[start : start + len(some)]
                 expected = dict(ordered[:start] + ordered[start + len(some) :])
         parts = members.parts
@@ -137,7 +137,7 @@ def test_list_when_many_come_to_an_end_then_they_stand_there_in_order(
 
 
 @pytest.mark.parametrize("ends", [(b"a",), _ENDS, (b"\xff", b"")])
-def test_texts_are_encoded_together_as_one_by_one(ends: tuple[bytes, ...]) -> None:
+def test_strings_are_encoded_together_as_one_by_one(ends: tuple[bytes, ...]) -> None:
     texts = [b"%d" % number + end for number in range(5) for end in ends]
 
     assert [*escape_all(texts)] == [*map(escape, texts)]

@@ -9,7 +9,7 @@ import redis
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.basic_types.lcs import CELLS_MAX, common_bytes, growth
+from kvstore.data.basic_types.lcs import CELLS_MAX, backtrack_matches, lcs_rows
 from kvstore.server.listener import TCPServer
 from tests.support.prompt_node import client_of
 
@@ -32,13 +32,13 @@ def lengths(one: bytes, another: bytes) -> list[list[int]]:
 def test_rows_say_where_the_table_grows(one: bytes, another: bytes) -> None:
     """And the bytes that are found stand in both texts, in order, as many as there can be."""
     table = lengths(one, another)
-    rows = growth(one, another)
+    rows = lcs_rows(one, another)
 
     for row, bits in zip(table, rows, strict=True):
         assert [bits >> j & 1 for j in range(len(another))] == [
             after - before for before, after in pairwise(row)
         ]
-    places = list(common_bytes(one, another, rows))[::-1]
+    places = list(backtrack_matches(one, another, rows))[::-1]
     assert len(places) == table[-1][-1]
     assert all(one[i] == another[j] for i, j in places)
     assert places == sorted(places)

@@ -17,7 +17,9 @@ def ask(store: KeyValueStore, line: str) -> Reply:
     return read_one(store, line.encode().split(), NOW)
 
 
-def places(values: list[bytes], value: bytes, rank: int, count: int, length: int = 0) -> list[int]:
+def positions(
+    values: list[bytes], value: bytes, rank: int, count: int, length: int = 0
+) -> list[int]:
     """What LPOS answers, found in the simplest way."""
     numbered = [*enumerate(values)][:: 1 if rank > 0 else -1][: length or None]
     return [i for i, each in numbered if each == value][abs(rank) - 1 :][: count or None]
@@ -25,16 +27,16 @@ def places(values: list[bytes], value: bytes, rank: int, count: int, length: int
 
 @pytest.mark.parametrize("seed", range(8))
 def test_lists_of_any_length_hold_what_those_of_python_do(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     store = new_store()
-    expected = [b"%d" % chance.randrange(50) for _ in range(chance.choice((20, 1000, 5000)))]
+    expected = [b"%d" % rng.randrange(50) for _ in range(rng.choice((20, 1000, 5000)))]
     write(store, b"RPUSH", b"a", *expected)
     for _ in range(40):
-        value, rank, count = b"%d" % chance.randrange(50), chance.choice((-2, -1, 1, 2)), 30
-        match chance.choice(("LREM", "LINSERT", "LTRIM", "RPOP", "LMOVE")):
+        value, rank, count = b"%d" % rng.randrange(50), rng.choice((-2, -1, 1, 2)), 30
+        match rng.choice(("LREM", "LINSERT", "LTRIM", "RPOP", "LMOVE")):
             case "LREM":
                 write(store, b"LREM", b"a", b"%d" % (count * rank), value)
-                for at in sorted(places(expected, value, rank // abs(rank), count * abs(rank)))[
+                for at in sorted(positions(expected, value, rank // abs(rank), count * abs(rank)))[
                     ::-1
                 ]:
                     del expected[at]
@@ -51,9 +53,9 @@ def test_lists_of_any_length_hold_what_those_of_python_do(seed: int) -> None:
             case _:
                 write(store, b"LMOVE", b"a", b"a", b"LEFT", b"RIGHT")
                 expected = expected[1:] + expected[:1]
-        length = chance.randrange(len(expected) + 2)
+        length = rng.randrange(len(expected) + 2)
         found = ask(store, f"LPOS a {value.decode()} RANK {rank} COUNT 3 MAXLEN {length}")
-        assert found == places(expected, value, rank, 3, length)
+        assert found == positions(expected, value, rank, 3, length)
         assert ask(store, "LRANGE a 0 -1") == expected
 
     assert store.state_hash == store.recompute_state_hash()

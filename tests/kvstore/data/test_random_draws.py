@@ -1,4 +1,4 @@
-"""Random commands draw anew each time, also in scripts and transactions, and alike on every node."""
+"""Random commands draw again each time, also in scripts and transactions, and alike on every node."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.script_request import Job
+from kvstore.scripts.script_request import ScriptRequest
 from kvstore.server.listener import TCPServer
-from kvstore.state.entry_payload import PLAIN
+from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import Basis, encode_exec
+from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import DRAWS_LEVEL, PROGRAM
-from tests.support.cluster import PATIENCE_S
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, write
 
@@ -37,12 +37,12 @@ def _pops_in_one_transaction(level: int) -> list[bytes]:
     store = KeyValueStore()
     agree_on(store, level)
     commands: list[Argv] = [[b"SADD", b"s", *_MEMBERS], [b"SPOP", b"s"], [b"DEL", b"s"]]
-    replies = write(store, *encode_exec([(PLAIN, argv) for argv in commands * 50]))
+    replies = write(store, *encode_exec([(NO_ENVELOPE, argv) for argv in commands * 50]))
     assert isinstance(replies, list)
     return replies[1::3]
 
 
-def test_spop_in_a_transaction_draws_anew_each_time() -> None:
+def test_spop_in_a_transaction_draws_again_each_time() -> None:
     assert len({*_pops_in_one_transaction(DRAWS_LEVEL)}) > 30
 
 
@@ -55,7 +55,9 @@ def test_script_that_ran_before_the_level_rose_writes_nothing() -> None:
     store = KeyValueStore()
     agree_on(store, 7)
     write(store, b"SADD", b"s", *_MEMBERS)
-    entry = encode_exec([(PLAIN, [b"SPOP", b"s"])], basis=Basis(store.revision, NOW))
+    entry = encode_exec(
+        [(NO_ENVELOPE, [b"SPOP", b"s"])], read_version=ReadVersion(store.revision, NOW)
+    )
     agree_on(store, DRAWS_LEVEL)
 
     assert write(store, *entry) is None
@@ -92,7 +94,7 @@ def test_spop_in_scripts_takes_from_the_store_what_it_returns(
         "return redis.call('RANDOMKEY')",
     ],
 )
-def test_random_command_draws_anew_in_a_script_and_in_a_pipeline_of_scripts(
+def test_random_command_draws_again_in_a_script_and_in_a_pipeline_of_scripts(
     server: TCPServer, node: PromptNode, call: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
@@ -121,14 +123,17 @@ def test_spop_after_a_script_that_met_an_expired_key_removes_what_it_returns(
     write(node.store, b"SET", b"expired", b"1", b"PX", b"1", stamp_ms=0)
     ends: SimpleQueue[object] = SimpleQueue()
     runs = [
-        [(PLAIN, [b"EVAL", code.encode(), b"0"])]
+        [(NO_ENVELOPE, [b"EVAL", code.encode(), b"0"])]
         for code in (read, "return redis.call('SPOP', 's', 99)")
     ]
 
     server.service.scripts.submit(
-        [Job(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"") for run in runs]
+        [
+            ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")
+            for run in runs
+        ]
     )
-    _, popped = (ends.get(timeout=PATIENCE_S) for _ in runs)
+    _, popped = (ends.get(timeout=WAIT_TIMEOUT_S) for _ in runs)
 
     assert isinstance(popped, list)
     (left,) = client_of(server).smembers("s")

@@ -9,13 +9,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.rdb.listpack import decompress, read_listpack, write_listpack
+from kvstore.data.rdb.listpack import lzf_decompress, read_listpack, write_listpack
 from kvstore.data.rdb.serialization import (
-    Content,
     HashValue,
     ListValue,
     RdbError,
-    Reader,
+    RdbReader,
+    RdbValue,
     SetValue,
     SortedSetValue,
     read_value,
@@ -23,40 +23,40 @@ from kvstore.data.rdb.serialization import (
 )
 from tests.support.rdb_values import VALUES
 
-_ROOM_BYTES: Final = 1000  # for what was compressed
+_DECOMPRESSED_BYTES_MAX: Final = 1000  # for what was compressed
 
 
 @pytest.mark.parametrize(("written", "value"), VALUES.items(), ids=lambda v: str(v[0]))
-def test_value_that_redis_wrote_is_read(written: bytes, value: Content) -> None:
+def test_value_that_redis_wrote_is_read(written: bytes, value: RdbValue) -> None:
     """Also what a newer form of the same value becomes here."""
-    reader = Reader(written, _ROOM_BYTES)
+    reader = RdbReader(written, _DECOMPRESSED_BYTES_MAX)
 
     assert read_value(reader) == value
     assert reader.is_at_end
-    assert read_value(Reader(write_value(value), _ROOM_BYTES)) == value
+    assert read_value(RdbReader(write_value(value), _DECOMPRESSED_BYTES_MAX)) == value
 
 
 def test_value_with_something_that_modules_know_of_its_key_is_read() -> None:
     written = b"\xf3\x02" + b"abcd\x02\x07\x00" + b"efgh\x05\x01x\x00" + b"\x00\x01v"
 
-    assert read_value(Reader(written, _ROOM_BYTES)) == b"v"
+    assert read_value(RdbReader(written, _DECOMPRESSED_BYTES_MAX)) == b"v"
 
 
-_words = st.binary(max_size=80) | st.integers(-(2**63), 2**63 - 1).map(lambda n: b"%d" % n)
+_elements = st.binary(max_size=80) | st.integers(-(2**63), 2**63 - 1).map(lambda n: b"%d" % n)
 
 
 @pytest.mark.slow
 @given(
-    _words
-    | st.lists(_words).map(ListValue)
-    | st.sets(_words).map(SetValue)
-    | st.dictionaries(_words, _words).map(lambda pairs: HashValue(pairs.items()))
-    | st.dictionaries(_words, st.floats(allow_nan=False)).map(
+    _elements
+    | st.lists(_elements).map(ListValue)
+    | st.sets(_elements).map(SetValue)
+    | st.dictionaries(_elements, _elements).map(lambda pairs: HashValue(pairs.items()))
+    | st.dictionaries(_elements, st.floats(allow_nan=False)).map(
         lambda pairs: SortedSetValue(pairs.items())
     )
 )
-def test_value_comes_back(value: Content) -> None:
-    assert read_value(Reader(write_value(value), _ROOM_BYTES)) == value
+def test_value_comes_back(value: RdbValue) -> None:
+    assert read_value(RdbReader(write_value(value), _DECOMPRESSED_BYTES_MAX)) == value
 
 
 @pytest.mark.parametrize(
@@ -67,21 +67,23 @@ def test_element_of_any_length_comes_back(size_bytes: int) -> None:
     elements = [b"x" * size_bytes, b"y"]
 
     assert read_listpack(write_listpack(elements)) == elements
-    assert read_value(Reader(write_value(ListValue(elements)), _ROOM_BYTES)) == elements
+    assert (
+        read_value(RdbReader(write_value(ListValue(elements)), _DECOMPRESSED_BYTES_MAX)) == elements
+    )
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_damaged_value_is_read_or_refused(seed: int) -> None:
     """Whatever it claims, there is no other error, and no list that would fill the memory."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     for written in VALUES:
         data = bytearray(written)
-        for _ in range(chance.randint(1, 4)):
-            data[chance.randrange(1, len(data))] = chance.choice(
-                (0, 1, 127, 128, 129, 195, 254, 255)
-            )
+        for _ in range(rng.randint(1, 4)):
+            data[rng.randrange(1, len(data))] = rng.choice((0, 1, 127, 128, 129, 195, 254, 255))
         try:
-            read_value(Reader(bytes(data[: chance.randint(1, 2 * len(data))]), _ROOM_BYTES))
+            read_value(
+                RdbReader(bytes(data[: rng.randint(1, 2 * len(data))]), _DECOMPRESSED_BYTES_MAX)
+            )
         except RdbError:
             continue
 
@@ -105,7 +107,7 @@ def test_damaged_value_is_read_or_refused(seed: int) -> None:
 )
 def test_value_that_nothing_can_hold_is_refused(wrong: str) -> None:
     with pytest.raises(RdbError):
-        read_value(Reader(bytes.fromhex(wrong), room_bytes=9))
+        read_value(RdbReader(bytes.fromhex(wrong), decompress_budget=9))
 
 
 @pytest.mark.parametrize(
@@ -119,4 +121,4 @@ def test_value_that_nothing_can_hold_is_refused(wrong: str) -> None:
 def test_compressed_text_that_is_wrong_is_refused(data: bytes, size_bytes: int) -> None:
     """Its length is known beforehand, so it can't grow."""
     with pytest.raises(ValueError):
-        decompress(data, size_bytes)
+        lzf_decompress(data, size_bytes)

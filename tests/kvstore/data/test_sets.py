@@ -15,9 +15,9 @@ from tests.support.states import NOW, flush, load, open_db, read_made
 KEYS = (b"a", b"b", b"c")
 
 
-def ask(store: KeyValueStore, *words: bytes) -> Reply:
+def ask(store: KeyValueStore, *args: bytes) -> Reply:
     """The reply to a write or a read."""
-    return read_made(store, words, NOW)
+    return read_made(store, args, NOW)
 
 
 def members(store: KeyValueStore, key: bytes) -> set[Reply]:
@@ -30,14 +30,14 @@ def members(store: KeyValueStore, key: bytes) -> set[Reply]:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_sets_of_any_size_hold_what_those_of_python_do(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     store, expected = new_store(), {key: set[bytes]() for key in KEYS}
-    names = [b"%d" % number for number in range(chance.choice((5, 500, 5000)))]
+    names = [b"%d" % number for number in range(rng.choice((5, 500, 5000)))]
     for _ in range(60):
-        key, other, to = chance.choices(KEYS, k=3)
-        some = chance.choices(names, k=chance.choice((1, 3, len(names) // 4 + 1, len(names))))
+        key, other, to = rng.choices(KEYS, k=3)
+        some = rng.choices(names, k=rng.choice((1, 3, len(names) // 4 + 1, len(names))))
         one, another = expected[key], expected[other]
-        match chance.choice(("add", "add", "remove", "pop", "move", "inter", "union", "diff")):
+        match rng.choice(("add", "add", "remove", "pop", "move", "inter", "union", "diff")):
             case "add":
                 write(store, b"SADD", key, *some)
                 one.update(some)
@@ -86,7 +86,7 @@ def test_spop_removes_the_same_members_on_each_node(tmp_path: Path, count: int) 
     assert members(restarted, b"a") == members(store, b"a")
 
 
-def test_srandmember_gives_each_member_its_chance() -> None:
+def test_srandmember_can_return_every_member() -> None:
     store = new_store()
     names = {b"%d" % number for number in range(500)}
     write(store, b"SADD", b"a", *names)

@@ -21,27 +21,27 @@ _SCORES = (-inf, -1e300, -2.5, -1.0, -5e-324, -0.0, 0.0, 5e-324, 0.1, 1.0, 2.0, 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_sorted_set_holds_what_a_dict_does(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     blocks, parts, expected = Blocks(17), (b"", b""), dict[bytes, float]()
-    for step in range(chance.choice((30, 300, 3000))):
+    for step in range(rng.choice((30, 300, 3000))):
         members = SortedSet(blocks, parts)
-        member, score = b"\xff%d" % chance.randrange(500), chance.choice(_SCORES)
-        if chance.random() < 0.7:
+        member, score = b"\xff%d" % rng.randrange(500), rng.choice(_SCORES)
+        if rng.random() < 0.7:
             assert members.put(member, score) == expected.get(member)
             expected[member] = score
         else:
             assert members.remove(member) == (expected.pop(member, None) is not None)
         if step % 97 == 0:
             pairs = sorted(expected.items(), key=lambda pair: (pair[1], pair[0]))
-            start, stop = sorted(chance.choices(range(len(pairs) + 1), k=2))
+            start, stop = sorted(rng.choices(range(len(pairs) + 1), k=2))
             assert members.slice(start, stop) == pairs[start:stop]
             assert [members.rank(name) for name, _ in pairs] == [*range(len(pairs))]
             assert members.count_below(score) == sum(each < score for _, each in pairs)
             assert members.count_below(score, or_equal=True) == sum(s <= score for _, s in pairs)
-            if chance.random() < 0.3:
+            if rng.random() < 0.3:
                 members.delete(start, stop)
                 expected = dict(pairs[:start] + pairs[stop:])
-            some = {b"\xff%d" % number: chance.choice(_SCORES) for number in range(0, 500, 7)}
+            some = {b"\xff%d" % number: rng.choice(_SCORES) for number in range(0, 500, 7)}
             moved = [name for name in some.keys() & expected if expected[name] != some[name]]
             assert members.put_all(some) == (len(some.keys() - expected), len(moved))
             expected |= some
@@ -86,23 +86,23 @@ _WRITES = (
     *("ZDIFFSTORE {key} 2 {key} {key}", "ZRANGESTORE {key} {key} {count} -1"),
     *("COPY {key} {key} REPLACE", "RENAME {key} {key}"),
 )
-_WORDS = {"key": "aabc", "score": range(99), "member": range(999), "count": range(9)}
+_ARGS = {"key": "aabc", "score": range(99), "member": range(999), "count": range(9)}
 
 
 @pytest.mark.parametrize("seed", range(4))
 def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) -> None:
     """What a command does may depend on nothing that is not on the disk."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     store = new_store()
     for key in (b"a", b"b"):
-        pairs = ((b"%d" % chance.randrange(99), b"%d" % chance.randrange(999)) for _ in range(700))
+        pairs = ((b"%d" % rng.randrange(99), b"%d" % rng.randrange(999)) for _ in range(700))
         write(store, b"ZADD", key, *(word for pair in pairs for word in pair))
     with open_db(tmp_path) as db:
         flush(store, db)
     restarted = load(tmp_path)
     for _ in range(300):
         line = re.sub(
-            "{(.*?)}", lambda match: str(chance.choice(_WORDS[match[1]])), chance.choice(_WRITES)
+            "{(.*?)}", lambda match: str(rng.choice(_ARGS[match[1]])), rng.choice(_WRITES)
         )
         write_lines(store, line)
         write_lines(restarted, line)

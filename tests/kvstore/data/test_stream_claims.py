@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.commands.blocking import Queue, claim_wait_ms
+from kvstore.commands.blocking import WaitCondition, claim_wait_ms
 from kvstore.commands.registry import required_level
 from kvstore.data.engine.value_types import STREAM
 from kvstore.data.stream.stream_state import Stream
@@ -18,8 +18,8 @@ from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.cluster import Cluster, eventually
-from tests.support.effects import HeardEffects
-from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of
+from tests.support.effects import RecordedEffects
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
 from tests.support.states import NOW, flush, load, open_db, read_one, write, write_lines
 
 
@@ -124,7 +124,7 @@ def test_redis_replica_gets_commands_of_redis_7(
     store: KeyValueStore, line: str, effects: list[str]
 ) -> None:
     _do(store, "XACK s g 3")
-    heard = HeardEffects(store)
+    heard = RecordedEffects(store)
 
     _do(store, line)
 
@@ -142,8 +142,8 @@ def test_deletion_causes_the_event_xdel_and_a_release_none(store: KeyValueStore)
 def test_blocked_claim_knows_when_the_next_entry_is_idle_enough(store: KeyValueStore) -> None:
     _claim(store, 100, after_ms=0)
 
-    with store.looking(NOW + 30):
-        assert claim_wait_ms(store.keys, b"s", Queue(STREAM, b"g", claim_ms=100)) == 70
+    with store.viewed_at(NOW + 30):
+        assert claim_wait_ms(store.keys, b"s", WaitCondition(STREAM, b"g", claim_ms=100)) == 70
 
 
 @pytest.mark.slow
@@ -159,9 +159,9 @@ def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
     server: TCPServer, node: PromptNode, idle_ms: int, cause: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    client, waiting = client_of(server), Talk(server)
+    client, waiting = client_of(server), RawClient(server)
     client.xgroup_create("s", "g", 0, mkstream=True)
-    waiting.say(f"XREADGROUP GROUP g d BLOCK 0 CLAIM {idle_ms} STREAMS s >")
+    waiting.send_lines(f"XREADGROUP GROUP g d BLOCK 0 CLAIM {idle_ms} STREAMS s >")
     eventually(lambda: blocked(server) == 1, "the client is blocked")
 
     with client.pipeline() as transaction:
@@ -170,7 +170,7 @@ def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
         transaction.execute()
     client.execute_command(*cause.split())  # type: ignore[no-untyped-call]
 
-    waiting.hears("*1 *2 $1 s *1 *4 $3 1-0 *2 $1 f $1 v")
+    waiting.expect("*1 *2 $1 s *1 *4 $3 1-0 *2 $1 f $1 v")
     assert len(node.entries) < 15  # it did not poll
 
 
@@ -192,7 +192,7 @@ def test_claim_that_is_blocked_at_a_secondary_gets_an_idle_entry(trio: Cluster) 
     ((entry_id, _, idle_ms, deliveries),) = reply[0][1]
     assert (entry_id, deliveries) == (b"1-0", 1)
     assert idle_ms >= 500
-    trio.in_step()
+    trio.await_in_sync()
 
 
 @pytest.mark.parametrize(

@@ -11,8 +11,8 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.data.dump import encode_dump
 from kvstore.data.engine.blocks import Blocks
-from kvstore.data.rdb.serialization import Group, Pending, StreamValue
-from kvstore.data.stream.entries import Entries, Entry
+from kvstore.data.rdb.serialization import RdbConsumerGroup, RdbPendingEntry, StreamValue
+from kvstore.data.stream.entries import StreamEntries, StreamEntry
 from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
 from kvstore.protocol.replies import OK, Reply
 from kvstore.state.store import KeyValueStore
@@ -21,13 +21,13 @@ from tests.kvstore.data.engine.test_blocks import check_blocks
 from tests.support.states import NOW, flush, load, open_db, read_one, write, write_lines
 
 
-def _id(chance: random.Random) -> int:
-    return chance.getrandbits(chance.randrange(129))
+def _id(rng: random.Random) -> int:
+    return rng.getrandbits(rng.randrange(129))
 
 
 def test_packed_ids_are_in_the_order_of_ids() -> None:
-    chance = random.Random(1)
-    ids = sorted({0, 1, ID_MAX, *(_id(chance) for _ in range(1000))})
+    rng = random.Random(1)
+    ids = sorted({0, 1, ID_MAX, *(_id(rng) for _ in range(1000))})
     names = [*map(pack_id, ids)]
 
     assert names == sorted(names)
@@ -38,21 +38,21 @@ def test_packed_ids_are_in_the_order_of_ids() -> None:
 @pytest.mark.parametrize("seed", range(12))
 def test_entries_are_those_that_a_list_has(seed: int) -> None:
     """Whatever their names and values are, and whichever are deleted."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     texts = (b"", b"name", b"age", b"\xfd\xfe\xff", b"x" * 600)
-    blocks, number, expected = Blocks(17), 0, list[Entry]()
-    entries = Entries(blocks)
-    for _ in range(chance.choice((30, 300, 3000))):
-        if chance.random() < 0.8 or not expected:
-            number += 1 + chance.getrandbits(chance.choice((1, 8, 70)))
-            words = [b"%b%d" % (chance.choice(texts), chance.randrange(5)) for _ in range(4)]
+    blocks, number, expected = Blocks(17), 0, list[StreamEntry]()
+    entries = StreamEntries(blocks)
+    for _ in range(rng.choice((30, 300, 3000))):
+        if rng.random() < 0.8 or not expected:
+            number += 1 + rng.getrandbits(rng.choice((1, 8, 70)))
+            words = [b"%b%d" % (rng.choice(texts), rng.randrange(5)) for _ in range(4)]
             entries.append(number, words)
             expected.append((number, words))
         else:
-            entries.discard([expected.pop(chance.randrange(len(expected)))[0]])
-        entries = Entries(blocks, entries.part, entries.layouts)
+            entries.discard([expected.pop(rng.randrange(len(expected)))[0]])
+        entries = StreamEntries(blocks, entries.part, entries.layouts)
     check_blocks(blocks)
-    first, last = sorted((chance.randrange(number), chance.randrange(number)))
+    first, last = sorted((rng.randrange(number), rng.randrange(number)))
     inside = [entry for entry in expected if first <= entry[0] <= last]
 
     assert [*entries.between(0, ID_MAX)] == expected
@@ -77,14 +77,14 @@ _WRITES = (
 @pytest.mark.parametrize("seed", range(4))
 def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) -> None:
     """What a command does may depend on nothing that is not on the disk."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     ids = [f"{NOW}-{number}" for number in range(900)]
     words = {"key": "ab", "group": "gh", "consumer": "cde", "field": "fff", "id": ids}
     words["count"] = [*map(str, (1, 9, 99))]
 
     def line() -> str:
-        template = chance.choice(_WRITES)
-        return re.sub("{(.*?)}", lambda match: chance.choice(words[match[1]]), template)
+        template = rng.choice(_WRITES)
+        return re.sub("{(.*?)}", lambda match: rng.choice(words[match[1]]), template)
 
     store = new_store()
     write_lines(store, *(line() for _ in range(1500)))
@@ -103,14 +103,14 @@ def test_new_entry_leaves_the_row_of_its_stream_alone() -> None:
     """A row that stays the same is quickly written, however many groups and layouts are in it."""
     store = new_store()
     write(store, b"XADD", b"a", b"*", b"field", b"x" * 5000)
-    value = store.keys.held(b"a")
+    value = store.keys.peek(b"a")
     write(store, b"XADD", b"a", b"*", b"field", b"y")
 
-    assert store.keys.held(b"a") is value
+    assert store.keys.peek(b"a") is value
 
 
 def test_count_of_all_entries_goes_on_beyond_the_highest_that_a_client_sets() -> None:
-    """Each node would end for good if an entry of the log could not be applied."""
+    """Every node would fail permanently if a log entry could not be applied."""
     store = new_store()
     write(store, b"XADD", b"a", b"1-1", b"field", b"x")
     write(store, b"XDEL", b"a", b"1-1")
@@ -156,14 +156,14 @@ def store_with_work(level: int = IDLE_TIMES_LEVEL) -> KeyValueStore:
     return store
 
 
-def look(store: KeyValueStore, line: str, now_ms: int) -> Reply:
+def read_at(store: KeyValueStore, line: str, now_ms: int) -> Reply:
     return read_one(store, line.encode().split(), now_ms)
 
 
 def idle_ms(store: KeyValueStore, now_ms: int) -> list[object]:
     """For how long each entry was pending, and each consumer was away."""
-    pending = look(store, "XPENDING s g - + 9", now_ms)
-    consumers = look(store, "XINFO CONSUMERS s g", now_ms)
+    pending = read_at(store, "XPENDING s g - + 9", now_ms)
+    consumers = read_at(store, "XINFO CONSUMERS s g", now_ms)
     assert isinstance(pending, list)
     assert isinstance(consumers, list)
     return [*(each[2] for each in pending), *(each[b"idle"] for each in consumers)]
@@ -181,7 +181,7 @@ def test_work_of_a_dead_consumer_when_clocks_are_set_then_is_claimed_in_time(
 
     for each in (store, load(tmp_path)):
         assert idle_ms(each, NOW + 4999) == [4999] * 4
-        assert look(each, "XPENDING s g IDLE 5000 - + 9", NOW + 4999) == []
+        assert read_at(each, "XPENDING s g IDLE 5000 - + 9", NOW + 4999) == []
         claim = b"XAUTOCLAIM s g eve 5000 0 JUSTID".split()
         assert write(each, *claim, stamp_ms=NOW + 4999) == [b"0-0", [], []]
         assert write(each, *claim, stamp_ms=NOW + 5000) == [b"0-0", [b"1-1", b"1-2"], []]
@@ -192,7 +192,7 @@ def test_idle_time_that_xclaim_sets_goes_on_while_clocks_are_set(option: str) ->
     store = store_with_work()
     write_lines(store, f"XCLAIM s g bob 0 1-1 {option} RETRYCOUNT 7", "CLOCK -600000")
 
-    assert look(store, "XPENDING s g - + 1", NOW + 5) == [[b"1-1", b"bob", 3005, 7]]
+    assert read_at(store, "XPENDING s g - + 1", NOW + 5) == [[b"1-1", b"bob", 3005, 7]]
 
 
 def test_stream_that_is_restored_has_the_times_that_it_had() -> None:
@@ -201,29 +201,31 @@ def test_stream_that_is_restored_has_the_times_that_it_had() -> None:
     write(store, *f"XCLAIM s g bob 0 1-1 TIME {NOW - 3000}".encode().split())
     write(other, b"LEVEL", b"%d" % IDLE_TIMES_LEVEL, b"test", stamp_ms=0)
     write(other, b"CLOCK", b"%d" % day_ms, stamp_ms=0)
-    dump = look(store, "DUMP s", NOW)
+    dump = read_at(store, "DUMP s", NOW)
     assert isinstance(dump, bytes)
 
     write(other, b"RESTORE", b"s", b"0", dump, stamp_ms=NOW - day_ms)
 
     for line in ("DUMP s", "XINFO STREAM s FULL"):
-        assert look(other, line, NOW - day_ms) == look(store, line, NOW)
+        assert read_at(other, line, NOW - day_ms) == read_at(store, line, NOW)
     write(other, b"CLOCK", b"0", stamp_ms=0)
     assert idle_ms(other, NOW - day_ms + 5) == idle_ms(store, NOW + 5) == [3005, 5, 5, 5]
 
 
 def test_times_that_no_clock_shows_do_no_harm() -> None:
-    """RESTORE and XCLAIM take them. Each node would end for good if DUMP could not write them."""
+    """RESTORE and XCLAIM accept them. Every node would fail permanently if DUMP could not write them."""
     store = store_with_work()
     write_lines(store, "CLOCK 5000", "XCLAIM s g bob 0 1-1 TIME 0")
-    late = Group(b"g", 0, 0, {b"ann": 2**64 - 1}, [Pending(1 << 64, 2**64 - 1, 1, b"ann")])
+    late = RdbConsumerGroup(
+        b"g", 0, 0, {b"ann": 2**64 - 1}, [RdbPendingEntry(1 << 64, 2**64 - 1, 1, b"ann")]
+    )
     stream = StreamValue([(1 << 64, [b"a", b"1"])], 1 << 64, 0, 1, [late])
     write(store, b"RESTORE", b"late", b"0", encode_dump(stream))
 
     for offset_ms in (5000, 0, 9000):
         write(store, b"CLOCK", b"%d" % offset_ms)
         for key in ("s", "late"):
-            dump = look(store, f"DUMP {key}", NOW)
+            dump = read_at(store, f"DUMP {key}", NOW)
             assert isinstance(dump, bytes)
             assert write(store, b"RESTORE", b"copy", b"0", dump, b"REPLACE") is OK
 

@@ -1,4 +1,4 @@
-"""Collections on their way through JSON, and into the store in several pieces."""
+"""Collections exported to JSON, and imported into the store in several chunks."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from kvstore.client.json_lines import parse_entry
 from kvstore.client.json_values import from_json, to_json
 from kvstore.data.dump import decode_dump
 from kvstore.data.rdb.serialization import (
-    Content,
     ExpiringHashValue,
     HashValue,
     ListValue,
+    RdbValue,
     SetValue,
     SortedSetValue,
     StreamValue,
@@ -29,32 +29,32 @@ from tests.support.prompt_node import agree_on
 from tests.support.rdb_values import VALUES
 from tests.support.states import NOW, read_one, write
 
-_words = st.binary(max_size=4) | st.text(max_size=4).map(str.encode)
-_maps = st.dictionaries(_words, _words, min_size=1)
+_elements = st.binary(max_size=4) | st.text(max_size=4).map(str.encode)
+_maps = st.dictionaries(_elements, _elements, min_size=1)
 
 
 @pytest.mark.slow
 @given(
     st.sampled_from([v for v in VALUES.values() if not isinstance(v, bytes | ExpiringHashValue)])
     | st.just(ExpiringHashValue([(b"a", b"a", 0), (b"b", b"b", 5 * 10**12)]))
-    | st.lists(_words, min_size=1).map(ListValue)
-    | st.sets(_words, min_size=1).map(SetValue)
+    | st.lists(_elements, min_size=1).map(ListValue)
+    | st.sets(_elements, min_size=1).map(SetValue)
     | _maps.map(lambda pairs: HashValue(pairs.items()))
     | _maps.map(lambda pairs: ExpiringHashValue((*pair, 5 * 10**12) for pair in pairs.items()))
-    | st.dictionaries(_words, st.floats(allow_nan=False), min_size=1).map(
+    | st.dictionaries(_elements, st.floats(allow_nan=False), min_size=1).map(
         lambda m: SortedSetValue(m.items())
     )
-    | st.lists(_words, min_size=2, max_size=2).map(lambda pair: _stream(pair * 2))
+    | st.lists(_elements, min_size=2, max_size=2).map(lambda pair: _stream(pair * 2))
 )
-def test_collection_comes_back_from_json(content: Content) -> None:
+def test_collection_comes_back_from_json(content: RdbValue) -> None:
     """Also names that are no text, and fields that an entry has twice."""
     text = json.dumps({"key": "k", **to_json(content)}, allow_nan=False)
 
     assert parse_entry(text.encode(), None, 0).content == content
 
 
-def _stream(words: list[bytes]) -> StreamValue:
-    return StreamValue([(1, words)], 1, 0, 1, [])
+def _stream(elements: list[bytes]) -> StreamValue:
+    return StreamValue([(1, elements)], 1, 0, 1, [])
 
 
 @pytest.mark.parametrize(
@@ -87,18 +87,18 @@ def test_json_that_is_no_collection_is_refused(wrong: dict[str, object]) -> None
     ],
     ids=lambda content: type(content).__name__,
 )
-def test_large_collection_is_stored_in_pieces(
+def test_large_collection_is_stored_in_chunks(
     content: ListValue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It expires when it should all the same."""
-    monkeypatch.setattr(set_requests, "_PIECE_BYTES", 300)
+    monkeypatch.setattr(set_requests, "_CHUNK_BYTES", 300)
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
 
     requests = set_requests.requests_to_set(b"k", content, NOW + 5000)
     for request in requests:
-        words = [word if isinstance(word, bytes) else str(word).encode() for word in request]
-        assert not isinstance(write(store, *words), KVError)
+        elements = [word if isinstance(word, bytes) else str(word).encode() for word in request]
+        assert not isinstance(write(store, *elements), KVError)
 
     dump = read_one(store, [b"DUMP", b"k"], NOW)
     assert isinstance(dump, bytes)

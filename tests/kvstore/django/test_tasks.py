@@ -27,12 +27,12 @@ from django.test import override_settings
 from packaging.requirements import Requirement
 
 from kvstore.django import tasks
-from kvstore.django.tasks import Taken, TaskBackend, TaskResultDoesNotExist, task_backends
+from kvstore.django.tasks import ClaimedTask, TaskBackend, TaskResultDoesNotExist, task_backends
 from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
 from kvstore.protocol.resp import ReplyParser
 from tests.differential.servers import our_server, redis_server
 from tests.support import django_jobs
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Cluster, eventually
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
 from tests.support.django_jobs import (
     add,
     count_attempts,
@@ -86,15 +86,15 @@ def work(backend: TaskBackend, worker_id: str = "worker-1") -> None:
         pass
 
 
-def take(backend: TaskBackend, worker_id: str) -> Taken:
+def take(backend: TaskBackend, worker_id: str) -> ClaimedTask:
     """Begin the next task, as a worker that then dies, or is slow."""
-    taken = backend._take(QUEUES, worker_id)
+    taken = backend._claim(QUEUES, worker_id)
     assert taken
     return taken
 
 
 def make_due(store: redis.Redis) -> None:
-    """Let the moments of all tasks come: those of run_after, and the ends of leases."""
+    """Make all tasks due: their run_after times and their lease expiries."""
     for queue in QUEUES:
         later = f"django-tasks:default:later:{queue}"
         for task_id in store.zrange(later, 0, -1):
@@ -104,9 +104,9 @@ def make_due(store: redis.Redis) -> None:
 # ---- What Django's page says -------------------------------------------------------------------
 
 
-def test_task_is_done_then_its_result_tells(backend: TaskBackend) -> None:
+def test_task_is_done_then_its_result_shows_it(backend: TaskBackend) -> None:
     result = add.enqueue(1, 2)
-    assert (result.status, result.attempts, result.args) == ("READY", 0, [1, 2])
+    assert (result.status, result.speculative_runner, result.args) == ("READY", 0, [1, 2])
     assert result.task == add
 
     work(backend)
@@ -134,7 +134,7 @@ def test_task_fails_then_its_result_has_the_error(backend: TaskBackend) -> None:
     errors = []
     for result in results:
         result.refresh()
-        assert (result.status, result.attempts) == ("FAILED", 1)
+        assert (result.status, result.speculative_runner) == ("FAILED", 1)
         errors += result.errors
     assert [error.exception_class for error in errors] == [ZeroDivisionError, TypeError]
     assert "1 / number" in errors[0].traceback
@@ -153,8 +153,8 @@ def test_tasks_are_done_by_priority_then_by_age(backend: TaskBackend) -> None:
     assert turns == [["2"], ["4"], ["0"], ["1"], ["3"]]
 
 
-def test_task_waits_for_its_moment(backend: TaskBackend, store: redis.Redis) -> None:
-    """A moment that has passed is none to wait for."""
+def test_task_waits_until_run_after(backend: TaskBackend, store: redis.Redis) -> None:
+    """A time in the past causes no wait."""
     now = datetime.now(UTC)
     late, soon = (add.using(run_after=now + timedelta(days=days)).enqueue(1) for days in (1, -1))
     work(backend)
@@ -278,9 +278,9 @@ def test_reply_is_lost_then_the_task_is_there_once(
     evaluate = redis.Redis.eval
     requests: list[tuple[Any, ...]] = []
 
-    def lose_first_reply(node: redis.Redis, *words: Any) -> object:
-        requests.append(words)
-        reply = evaluate(node, *words)
+    def lose_first_reply(node: redis.Redis, *args: Any) -> object:
+        requests.append(args)
+        reply = evaluate(node, *args)
         if len(requests) == 1:
             raise error
         return reply
@@ -290,7 +290,7 @@ def test_reply_is_lost_then_the_task_is_there_once(
     assert requests[0] == requests[1]
 
     assert backend.run_next(QUEUES, "worker-1")
-    backend._ask(lambda node: node.eval(*requests[0]))
+    backend._request_with_retry(lambda node: node.eval(*requests[0]))
     assert not backend.run_next(QUEUES, "worker-1")
 
 
@@ -430,7 +430,7 @@ def test_worker_refuses_queues_that_its_backend_lacks(backend: TaskBackend) -> N
         call_command("kv_worker", "emial")
 
 
-def test_worker_is_stopped_while_no_node_answers_then_it_ends(
+def test_worker_is_stopped_while_no_node_answers_then_it_exits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(TaskBackend, "patience_s", 0)
@@ -495,7 +495,7 @@ def test_primary_and_a_worker_are_killed_then_every_task_is_done(tmp_path: Path)
             assert hanging.worker_ids[0] != hanging.worker_ids[-1]
             assert all(noted(f"{number}") for number in range(100))
             other.terminate()
-            assert other.wait(PATIENCE_S) == 0
+            assert other.wait(WAIT_TIMEOUT_S) == 0
 
 
 def _is_done(result: Any) -> bool:

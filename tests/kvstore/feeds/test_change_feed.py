@@ -1,4 +1,4 @@
-"""FOLLOW: what watchers are told, by a server in this process."""
+"""FOLLOW: what an in-process server sends to watchers."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ import pytest
 from kvstore.client.login import Login
 from kvstore.client.pool import NodeConnection
 from kvstore.client.watch import Changes
-from kvstore.commands.change_messages import GONE
+from kvstore.commands.change_messages import DELETED_TYPE
 from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.feeds import change_feed
 from kvstore.feeds.recent_changes import RecentChanges
@@ -26,7 +26,7 @@ from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import CHANGES_KEPT
 from kvstore.version import PROGRAM
-from tests.support.cluster import PATIENCE_S, LineConnection, RespConnection
+from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, RespConnection
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import write
 
@@ -34,15 +34,15 @@ BIG = 100_000
 KEPT = (CHANGES_KEPT, b"0", b"yes")
 
 
-class Follower(LineConnection):
-    """Follows keys, and reads what it is told."""
+class WatcherConnection(LineConnection):
+    """A connection that follows keys and reads their changes."""
 
     def __init__(self, server: TCPServer, request: str) -> None:
         super().__init__(server.socket.getsockname())
         self.send(request)
         self.began = self.answer()
 
-    def hears(self, count: int) -> list[dict[str, Any]]:
+    def read_changes(self, count: int) -> list[dict[str, Any]]:
         """The next changes, without the marks between them, and without their versions."""
         found: list[dict[str, Any]] = []
         while len(found) < count:
@@ -62,10 +62,10 @@ def writer(node: PromptNode, server: TCPServer) -> Iterator[RespConnection]:
         yield connection
 
 
-def test_watcher_hears_each_change_of_its_keys_in_order(
+def test_watcher_gets_each_change_of_its_keys_in_order(
     server: TCPServer, writer: RespConnection
 ) -> None:
-    with Follower(server, "FOLLOW a* x") as follower:
+    with WatcherConnection(server, "FOLLOW a* x") as follower:
         writer.ask("SET", "a1", '{"on": true}')
         writer.ask("SET", "b", "1")
         writer.ask("APPEND", "x", "text")
@@ -73,7 +73,7 @@ def test_watcher_hears_each_change_of_its_keys_in_order(
         writer.ask("RENAME", "a1", "a3")
         writer.ask("EXPIRE", "x", "0")
 
-        assert follower.hears(6) == [
+        assert follower.read_changes(6) == [
             {"key": "a1", "value": {"on": True}},
             {"key": "x", "value": "text"},
             {"key": "a2", "type": "list"},
@@ -83,7 +83,7 @@ def test_watcher_hears_each_change_of_its_keys_in_order(
         ]
 
 
-def test_transaction_is_told_together_and_as_it_ends(
+def test_transaction_is_reported_together_with_its_final_values(
     server: TCPServer, writer: RespConnection
 ) -> None:
     with RespConnection(server.socket.getsockname()) as follower:
@@ -101,27 +101,27 @@ def test_transaction_is_told_together_and_as_it_ends(
         ]
 
 
-def test_emptied_and_swapped_databases_are_told_key_by_key(
+def test_emptied_and_swapped_databases_are_reported_key_by_key(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("SET", "old", "1")
     writer.ask("SELECT", "1")
     writer.ask("SET", "new", "2")
-    with Follower(server, "FOLLOW *") as follower:
+    with WatcherConnection(server, "FOLLOW *") as follower:
         writer.ask("SWAPDB", "0", "1")
         writer.ask("FLUSHALL")
 
-        assert follower.hears(2) == [
+        assert follower.read_changes(2) == [
             {"key": "old", "deleted": True, "more": True},
             {"key": "new", "value": 2},
         ]
-        assert follower.hears(1) == [{"key": "new", "deleted": True}]
+        assert follower.read_changes(1) == [{"key": "new", "deleted": True}]
 
 
 def test_watcher_when_it_comes_back_then_it_goes_on_where_it_was(
     server: TCPServer, writer: RespConnection
 ) -> None:
-    with Follower(server, "FOLLOW k") as follower:
+    with WatcherConnection(server, "FOLLOW k") as follower:
         assert follower.began is not None
         since = follower.began["revision"]
     requests = [("SET", "k", str(number)) for number in range(9)]
@@ -130,37 +130,37 @@ def test_watcher_when_it_comes_back_then_it_goes_on_where_it_was(
     assert len([*islice(writer.replies(), 9)]) == 9
 
     for skipped in (0, 4, 8):
-        with Follower(server, f"FOLLOW k SINCE {since + skipped}") as follower:
-            values = [change["value"] for change in follower.hears(9 - skipped)]
+        with WatcherConnection(server, f"FOLLOW k SINCE {since + skipped}") as follower:
+            values = [change["value"] for change in follower.read_changes(9 - skipped)]
             assert values == [*range(skipped, 9)]
 
 
-def test_watcher_of_quiet_keys_when_its_node_ends_then_it_hears_how_far_it_is(
+def test_watcher_of_quiet_keys_when_its_node_stops_then_gets_the_current_revision(
     server: TCPServer, writer: RespConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The others may have been restarted just before, and know nothing of what was earlier."""
-    monkeypatch.setattr(change_feed, "MARK_S", 3600.0)
-    with Follower(server, "FOLLOW k") as follower:
+    monkeypatch.setattr(change_feed, "PROGRESS_INTERVAL_S", 3600.0)
+    with WatcherConnection(server, "FOLLOW k") as follower:
         assert follower.began is not None
         writer.ask("SET", "other", "1")
-        server.service.feeds.changes.mark_all()
+        server.service.feeds.changes.send_final_progress()
         assert follower.answer() == {"revision": follower.began["revision"] + 1}
 
 
-def test_watcher_when_it_begins_with_all_then_it_hears_of_present_keys_first(
+def test_watcher_when_it_begins_with_all_then_gets_existing_keys_first(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("MSET", "a", "1", "b", "2", "ab", "3")
-    with Follower(server, "FOLLOW a* SINCE 0") as follower:
+    with WatcherConnection(server, "FOLLOW a* SINCE 0") as follower:
         writer.ask("SET", "a", "4")
 
-        first, second, third = [follower.began, *follower.hears(2)]
+        first, second, third = [follower.began, *follower.read_changes(2)]
         assert first is not None
         assert {first["key"], second["key"]} == {"a", "ab"}
         assert third == {"key": "a", "value": 4}
 
 
-def test_revision_when_it_is_not_known_then_the_watcher_is_told_what_to_do(
+def test_revision_when_it_is_not_known_then_the_error_says_what_to_do(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """It may be too old, or of a cluster that is no more."""
@@ -181,18 +181,18 @@ def test_key_when_its_name_is_since_then_it_can_be_watched(
     server: TCPServer, writer: RespConnection
 ) -> None:
     def connect(address: Address, deadline: float) -> NodeConnection:
-        return NodeConnection(address, PATIENCE_S, Login())
+        return NodeConnection(address, WAIT_TIMEOUT_S, Login())
 
     node, patterns = Address(*server.socket.getsockname()), [b"k", b"since", b"0"]
-    with closing(Changes(lambda: [node], connect, patterns, None, PATIENCE_S)) as changes:
+    with closing(Changes(lambda: [node], connect, patterns, None, WAIT_TIMEOUT_S)) as changes:
         writer.ask("SET", "since", "1")
         assert next(changes).key == "since"
-    with Follower(server, "FOLLOW since") as follower:
+    with WatcherConnection(server, "FOLLOW since") as follower:
         writer.ask("SET", "since", "2")
-        assert follower.hears(1) == [{"key": "since", "value": 2}]
+        assert follower.read_changes(1) == [{"key": "since", "value": 2}]
 
 
-def test_user_hears_only_of_keys_that_it_may_read(
+def test_user_gets_changes_only_of_keys_that_it_may_read(
     server: TCPServer, writer: RespConnection
 ) -> None:
     writer.ask("ACL", "SETUSER", "ann", "on", ">pw", "~a*", "%W~b*", "+follow")
@@ -214,14 +214,14 @@ def test_watcher_when_it_reads_late_then_it_misses_nothing(
 ) -> None:
     """More waits for it than its socket takes."""
     count = 200
-    with Follower(server, "FOLLOW k*") as follower:
+    with WatcherConnection(server, "FOLLOW k*") as follower:
         for number in range(count):
             writer.ask("SET", f"k{number}", "x" * BIG)
 
-        keys = [change["key"] for change in follower.hears(count)]
+        keys = [change["key"] for change in follower.read_changes(count)]
         assert keys == [f"k{number}" for number in range(count)]
         writer.ask("SET", "k", "1")
-        assert follower.hears(1) == [{"key": "k", "value": 1}]
+        assert follower.read_changes(1) == [{"key": "k", "value": 1}]
 
 
 @pytest.mark.slow
@@ -229,7 +229,7 @@ def test_watcher_when_changes_are_forgotten_before_it_reads_then_it_is_cut_off(
     server: TCPServer, writer: RespConnection
 ) -> None:
     """Nothing is kept for it alone."""
-    with Follower(server, "FOLLOW k*") as follower:
+    with WatcherConnection(server, "FOLLOW k*") as follower:
         for number in range(3 * RECENT_BYTES_MAX // BIG):
             writer.ask("SET", f"k{number}", "x" * BIG)
 
@@ -239,11 +239,11 @@ def test_watcher_when_changes_are_forgotten_before_it_reads_then_it_is_cut_off(
         assert keys == [f"k{number}" for number in range(len(keys))]
 
 
-def test_write_when_it_is_larger_than_all_that_is_kept_then_watchers_hear_of_it() -> None:
+def test_write_when_it_is_larger_than_all_that_is_kept_then_watchers_get_it() -> None:
     """Otherwise one such write would end the connections of all watchers, at all nodes."""
     recent = RecentChanges(10, 1000)
     for revision, size_bytes in ((11, 100), (12, 2000), (13, 2000)):
-        recent.add(revision, ((0, b"k", revision, GONE, None),), size_bytes)
+        recent.add(revision, ((0, b"k", revision, DELETED_TYPE, None),), size_bytes)
 
         assert [at for at, _ in recent.after(revision - 1, 9)] == [revision]
         assert recent.begin < revision
@@ -259,13 +259,13 @@ def test_client_when_a_node_does_not_know_follow_yet_then_it_watches_at_another(
     refusal.pushes.return_value = [BadRequestError("unknown command 'FOLLOW'")]
 
     def connect(address: Address, deadline: float) -> NodeConnection:
-        return refusal if address == old else NodeConnection(address, PATIENCE_S, Login())
+        return refusal if address == old else NodeConnection(address, WAIT_TIMEOUT_S, Login())
 
-    with closing(Changes(lambda: [old, new], connect, [b"k"], None, PATIENCE_S)) as changes:
+    with closing(Changes(lambda: [old, new], connect, [b"k"], None, WAIT_TIMEOUT_S)) as changes:
         writer.ask("SET", "k", "1")
         assert next(changes).value == 1
     with pytest.raises(BadRequestError, match="unknown command"):
-        Changes(lambda: [old], connect, [b"k"], None, PATIENCE_S)
+        Changes(lambda: [old], connect, [b"k"], None, WAIT_TIMEOUT_S)
 
 
 def test_connection_when_reset_then_it_follows_no_more(
@@ -279,22 +279,25 @@ def test_connection_when_reset_then_it_follows_no_more(
         assert follower.ask("GET", "k") == b"1"
 
 
-def test_watcher_when_its_node_gets_the_state_of_another_then_it_is_told_that_something_is_missing(
+def test_watcher_when_its_node_installs_a_snapshot_then_is_notified_of_the_gap(
     node: PromptNode, server: TCPServer, writer: RespConnection, tmp_path: Path
 ) -> None:
     """Another node may know what it has missed."""
     (tmp_path / "other").mkdir()
-    with closing(StateDb(tmp_path / "other")) as file, Follower(server, "FOLLOW k") as follower:
+    with (
+        closing(StateDb(tmp_path / "other")) as file,
+        WatcherConnection(server, "FOLLOW k") as follower,
+    ):
         later = StoreMachine(file).store
         for request in ((b"LEVEL", b"6", b"x"), (b"RENEW", b"2000"), (b"SYSTEM", *KEPT)):
             write(later, *request, stamp_ms=0)
-        node.machine.replace(later)
+        node.machine.replace_store(later)
 
         assert (follower.answer() or {})["code"] == "GONE"
         assert follower.answer() is None, "the connection has ended"
-    with Follower(server, "FOLLOW k") as follower:
+    with WatcherConnection(server, "FOLLOW k") as follower:
         writer.ask("SET", "k", "1")
-        assert follower.hears(1) == [{"key": "k", "value": 1}]
+        assert follower.read_changes(1) == [{"key": "k", "value": 1}]
 
 
 def expect_list(reply: Reply) -> list[Reply]:

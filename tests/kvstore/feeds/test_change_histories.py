@@ -1,4 +1,4 @@
-"""Whoever follows keys knows at the end what they hold, whatever has happened to them."""
+"""Watchers end up with the current values of their keys, after any history of writes."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from random import Random
 import pytest
 
 from kvstore.commands import registry
-from kvstore.commands.change_messages import FIELDS, GONE
+from kvstore.commands.change_messages import DELETED_TYPE, FIELDS_PER_KEY
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.differential.histories import Writer
+from tests.differential.histories import HistoryGenerator
 from tests.support.cluster import RespConnection
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import write
@@ -29,7 +29,9 @@ State = dict[Reply, list[Reply]]  # type, version and value of each key
 def requests(random: Random, seed: int) -> Iterator[bytes]:
     """Writes to all types of keys, and transactions with some of them."""
     for number in range(HISTORIES):
-        for request in Writer(seed * HISTORIES + number, for_redis=False).history().requests:
+        for request in (
+            HistoryGenerator(seed * HISTORIES + number, for_redis=False).history().requests
+        ):
             row = registry.COMMANDS.get(request.name)
             if row is None or "write" not in row.flags or "blocking" in row.flags:
                 continue
@@ -64,13 +66,13 @@ def messages(follower: RespConnection) -> Iterator[tuple[int, list[Reply]]]:
             return
 
 
-def after(told: Iterable[tuple[int, list[Reply]]], state: State) -> State:
+def after(received: Iterable[tuple[int, list[Reply]]], state: State) -> State:
     """What these messages make of a state."""
     state = state.copy()
-    for _, fields in told:
-        for at in range(0, len(fields), FIELDS):
-            key, *shown = fields[at : at + FIELDS]
-            if shown[0] == GONE:
+    for _, fields in received:
+        for at in range(0, len(fields), FIELDS_PER_KEY):
+            key, *shown = fields[at : at + FIELDS_PER_KEY]
+            if shown[0] == DELETED_TYPE:
                 state.pop(key, None)
             else:
                 state[key] = shown

@@ -13,16 +13,16 @@ from hypothesis import strategies as st
 
 from kvstore.feeds import output_buffers
 from kvstore.feeds.output_buffers import (
+    CHUNK_BYTES,
     IDLE_S,
-    PART_BYTES,
     BufferLimit,
-    Outbox,
-    TwoWaySocket,
-    WaitingReplies,
-    grouped,
+    DuplexSocket,
+    OutputBuffer,
+    ReplySender,
+    coalesce_replies,
 )
-from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Pieces, Reply, joined
-from kvstore.protocol.resp import encode_pieces, encode_reply
+from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, Reply, join_encoded
+from kvstore.protocol.resp import encode_chunked, encode_reply
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 
 MIB = 1 << 20
@@ -36,19 +36,19 @@ replies = st.recursive(
 
 @pytest.mark.slow
 @given(replies)
-def test_reply_in_pieces_has_the_bytes_of_a_whole_one(reply: Reply) -> None:
+def test_chunked_reply_has_the_bytes_of_a_whole_one(reply: Reply) -> None:
     """A client can't tell how a reply was sent."""
-    assert b"".join(encode_pieces(reply)) == encode_reply(reply)
+    assert b"".join(encode_chunked(reply)) == encode_reply(reply)
 
 
 def test_grouped_joins_short_replies_and_hands_on_long_ones_as_they_are() -> None:
     """So a value that forty clients read is in memory only once."""
-    long, half = Pieces([bytes(REPLIES_BYTES_MAX)]), b"h" * (REPLIES_BYTES_MAX // 2)
+    long, half = ChunkedBytes([bytes(REPLIES_BYTES_MAX)]), b"h" * (REPLIES_BYTES_MAX // 2)
     replies: list[Encoded] = [b"a", b"b", long, b"c", half, half, half, b"d"]
 
-    groups = list(grouped(replies))
+    groups = list(coalesce_replies(replies))
 
-    assert joined(groups) == joined(replies)
+    assert join_encoded(groups) == join_encoded(replies)
     assert groups[0] == b"ab"
     assert groups[1] is long
     assert [len(group) // len(half) for group in groups[2:]] == [2, 1]
@@ -57,12 +57,12 @@ def test_grouped_joins_short_replies_and_hands_on_long_ones_as_they_are() -> Non
 class Readers:
     """Connections that each get a reply. ``cut`` has the numbers of those that were cut off."""
 
-    def __init__(self, waiting: WaitingReplies, replies: Sequence[Encoded]) -> None:
+    def __init__(self, waiting: ReplySender, replies: Sequence[Encoded]) -> None:
         self.cut: list[int] = []
         self._pairs = [socket.socketpair() for _ in replies]
         for ours, _ in self._pairs:
             # No part fits, so none is taken before the other side reads.
-            ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, PART_BYTES // 4)
+            ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, CHUNK_BYTES // 4)
         self._threads = [
             threading.Thread(target=self._send, args=(waiting, number, reply))
             for number, reply in enumerate(replies)
@@ -70,7 +70,7 @@ class Readers:
         for thread in self._threads:
             thread.start()
 
-    def _send(self, waiting: WaitingReplies, number: int, reply: Encoded) -> None:
+    def _send(self, waiting: ReplySender, number: int, reply: Encoded) -> None:
         ours, _ = self._pairs[number]
 
         def cut_off() -> None:
@@ -105,22 +105,22 @@ def test_waiting_replies_beyond_the_bound_then_who_reads_nothing_is_cut_off(
 ) -> None:
     """It first gets time to read, and no more clients are cut off than necessary.
 
-    Each reply is another value, whole or in pieces, which nothing but the reply keeps in memory.
+    Each reply is another value, whole or chunked, which only the reply keeps in memory.
     """
     now = [0.0]
-    waiting = WaitingReplies(10 * MIB, lambda: now[0])
+    waiting = ReplySender(10 * MIB, lambda: now[0])
     size_bytes = 4 * MIB // pieces
-    replies = [Pieces(bytes([i]) * size_bytes for _ in range(pieces)) for i in range(4)]
+    replies = [ChunkedBytes(bytes([i]) * size_bytes for _ in range(pieces)) for i in range(4)]
     readers = Readers(waiting, replies)
     stack.callback(readers.close)
     eventually(lambda: len(waiting._waiting) == 4, "all wait")
 
-    waiting.make_room()
+    waiting.enforce_limit()
     assert readers.cut == []
     now[0] = IDLE_S + 1
     readers.read(2, 2 * MIB)
-    eventually(lambda: any(w.moved_s > IDLE_S for w in waiting._waiting), "one is seen to read")
-    waiting.make_room()
+    eventually(lambda: any(w.progress_s > IDLE_S for w in waiting._waiting), "one is seen to read")
+    waiting.enforce_limit()
 
     assert len(readers.cut) == 2
     assert 2 not in readers.cut
@@ -130,8 +130,8 @@ def test_push_that_comes_while_a_long_reply_is_sent_then_after_it() -> None:
     """A client would take it for a part of the value."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        outbox = Outbox(ours, WaitingReplies())
-        reply = Pieces([b"r" * PART_BYTES] * 50)
+        outbox = OutputBuffer(ours, ReplySender())
+        reply = ChunkedBytes([b"r" * CHUNK_BYTES] * 50)
         sender = threading.Thread(target=outbox.send, args=(reply,))
         sender.start()
         received = theirs.recv(1)  # so the reply has begun
@@ -150,7 +150,7 @@ def test_client_that_reads_no_push_is_cut_off_once(
     monkeypatch.setattr(output_buffers, "PUSHES_WAITING_BYTES_MAX", 1_000_000)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        outbox = Outbox(ours, WaitingReplies())
+        outbox = OutputBuffer(ours, ReplySender())
         for _ in range(10):
             outbox.push(bytes(1_000_000))
         outbox.close()
@@ -176,7 +176,7 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
     now_s, message = 0, bytes(MIB)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        outbox = Outbox(ours, WaitingReplies(), lambda: limit, lambda: now_s, "127.0.0.1:7")
+        outbox = OutputBuffer(ours, ReplySender(), lambda: limit, lambda: now_s, "127.0.0.1:7")
         for _ in range(40):
             outbox.push(message)
         now_s += later_s
@@ -187,17 +187,17 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
     assert ("for 127.0.0.1:7, more than client-output-buffer-limit" in caplog.text) is is_cut_off
 
 
-def test_requests_of_a_client_that_never_reads_then_there_is_room_for_those_of_others() -> None:
-    """Each one gets as much as it leaves. What is taken or given up makes room again."""
-    waiting, kept = WaitingReplies(8 * MIB), []
+def test_requests_of_a_client_that_never_reads_then_buffer_space_is_left_for_others() -> None:
+    """Each client gets as much as it leaves free. Consumed or dropped requests free space again."""
+    waiting, kept = ReplySender(8 * MIB), []
     for _ in range(3):
         ours, theirs = socket.socketpair()
         with ours, theirs:
-            client = TwoWaySocket(ours, waiting, 60, lambda: True)
+            client = DuplexSocket(ours, waiting, 60, lambda: True)
             before = -1
             while client.received_bytes > before:
                 before = client.received_bytes
-                theirs.sendall(bytes(PART_BYTES))
+                theirs.sendall(bytes(CHUNK_BYTES))
                 client.receive_now()
             kept.append(client)
 

@@ -6,14 +6,14 @@ from random import Random
 
 import pytest
 
-from kvstore.commands.change_messages import Change, Form, encode
+from kvstore.commands.change_messages import Change, MessageFormat, encode_changes
 from kvstore.feeds.recent_changes import RecentChanges, writes_in
-from kvstore.feeds.watcher_index import START_BYTES_MAX, WatchIndex
+from kvstore.feeds.watcher_index import PREFIX_BYTES_MAX, WatchIndex
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.resp import encode_request
 
 PATTERNS = [b"*", b"a", b"a*", b"ab", b"ab*", b"*b", b"a?", b"[ab]b", b"a\\*", b"b*a", b"abc", b""]
-LONG = b"abc" * START_BYTES_MAX
+LONG = b"abc" * PREFIX_BYTES_MAX
 
 
 def change(key: bytes, revision: int) -> Change:
@@ -62,7 +62,7 @@ def test_sets_when_they_came_together_then_each_has_its_revision() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(20))
 def test_watchers_when_they_come_and_go_then_each_is_found_by_its_patterns(seed: int) -> None:
-    """Compared with a look at each pattern."""
+    """Compared with matching each pattern in turn."""
     random = Random(seed)
     index = WatchIndex[int]()
     watching: dict[int, list[bytes]] = {}
@@ -79,21 +79,21 @@ def test_watchers_when_they_come_and_go_then_each_is_found_by_its_patterns(seed:
         for key in keys:
             wanted = {w for w, its in watching.items() if any(compile_glob(p)(key) for p in its)}
             assert {*index.watchers(key)} == wanted
-            assert index.may_concern([key]) or not wanted
+            assert index.may_match([key]) or not wanted
 
     for watcher, patterns in watching.items():
         index.discard(watcher, patterns)
     assert not index
-    assert not index.may_concern(keys)
+    assert not index.may_match(keys)
 
 
 def test_message_when_a_write_changed_several_keys_then_only_the_last_event_has_an_id() -> None:
     """A browser comes back with the last id, and must not miss the others."""
     changes = [change(b"a", 7), (0, b"b", 7, b"none", None)]
 
-    assert encode(Form.EVENTS, 7, changes) == (
+    assert encode_changes(MessageFormat.EVENTS, 7, changes) == (
         b'data: {"key": "a", "value": "x", "version": 7, "more": true}\n\n'
         b'id: 7\ndata: {"key": "b", "deleted": true, "version": 7}\n\n'
     )
-    assert encode(Form.EVENTS, 7, []) == b"id: 7\n\n"
-    assert encode(Form.EVENTS, 0, changes[:1]).startswith(b"data: ")
+    assert encode_changes(MessageFormat.EVENTS, 7, []) == b"id: 7\n\n"
+    assert encode_changes(MessageFormat.EVENTS, 0, changes[:1]).startswith(b"data: ")

@@ -1,4 +1,4 @@
-"""The announced master: who is told to Redis' clients, and when that changes."""
+"""The advertised master: which node Redis clients see as the master, and when that changes."""
 
 from __future__ import annotations
 
@@ -10,22 +10,22 @@ from typing import Any
 import pytest
 
 from kvstore.handlers.advertised_master import (
-    CUT_OFF_S,
     DEAD_S,
-    Announcer,
-    as_told,
+    PARTITIONED_S,
+    MasterAdvertiser,
+    with_advertised_leader,
     without_other_learners,
 )
 from kvstore.handlers.discovery_commands import known_primary
-from kvstore.server.http.metrics import exposition
+from kvstore.server.http.metrics import render_metrics
 from kvstore.server.listener import TCPServer
-from kvstore.state.internal_entries import ANNOUNCED_MASTER, announcement
+from kvstore.state.internal_entries import ADVERTISED_MASTER, advertise_master_request
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import ENDLESS_TIMERS, Cluster, eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, serving
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
 from tests.support.states import write
 
 
@@ -35,7 +35,7 @@ def member(number: int, *, leads: int = 1, link: str = "up", voter: bool = True)
 
 
 def as_learner(status: MemberStatus) -> MemberStatus:
-    """The same member, if it were there for the programs of its machine."""
+    """The same member, as a learner for the applications on its machine."""
     return replace(status, member=status.member._replace(voter=False, stays_learner=True))
 
 
@@ -53,33 +53,37 @@ def status_of(me: int = 1, leads: int = 1, second: MemberStatus | None = None) -
     )
 
 
-# ---- What clients are told -----------------------------------------------------------------------
+# ---- What clients see ----------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("me", [1, 2, 3])
-def test_told_status_when_another_one_leads_then_the_announced_master_seems_to(me: int) -> None:
+def test_advertised_status_when_another_node_leads_then_the_advertised_master_seems_to(
+    me: int,
+) -> None:
     """All nodes say the same, also the two that it is about."""
-    told = as_told(status_of(me, leads=1), "m2")
+    told = with_advertised_leader(status_of(me, leads=1), "m2")
     assert told.leader == member(2).member
     assert [each.is_leader for each in told.members] == [False, True, False]
     assert (told.role is Role.LEADER) == (me == 2)
 
 
-def test_told_status_when_nobody_serves_then_there_is_no_master() -> None:
+def test_advertised_status_when_nobody_serves_then_there_is_no_master() -> None:
     """What it could name would answer nobody."""
     unsure = replace(status_of(me=1, leads=1), is_serving=False)
     leaderless = replace(status_of(me=3), leader=None)
-    assert known_primary(as_told(unsure, "m2")) is None
-    assert known_primary(as_told(leaderless, "m2")) is None
+    assert known_primary(with_advertised_leader(unsure, "m2")) is None
+    assert known_primary(with_advertised_leader(leaderless, "m2")) is None
 
 
-def test_told_status_when_no_member_is_announced_then_the_leader_is_the_master() -> None:
+def test_advertised_status_when_no_member_is_advertised_then_the_leader_is_the_master() -> None:
     """So it is in a new cluster, and after a restore."""
     status = status_of()
-    assert as_told(status, "") == as_told(status, "gone") == status
+    assert with_advertised_leader(status, "") == with_advertised_leader(status, "gone") == status
 
 
-def test_told_status_when_a_learner_serves_other_programs_then_clients_are_not_sent_there() -> None:
+def test_advertised_status_when_a_learner_serves_local_clients_then_others_are_not_sent_there() -> (
+    None
+):
     """Its machine may be hidden by a firewall. Its own clients do see it."""
     learner = as_learner(member(2))
 
@@ -108,22 +112,22 @@ class LeadingNode(PromptNode):
         super().assemble(*parts)
         self.peers.is_alive = self._is_alive  # type: ignore[method-assign]
 
-    def _is_alive(self, member_id: MemberId, *, but_for: str = "") -> bool:
+    def _is_alive(self, member_id: MemberId, *, except_boot_id: str = "") -> bool:
         self.was_asked |= member_id == self.dead
         return member_id != self.dead
 
 
 class Scene:
-    """Node 1 leads and node 2 is announced, as ``server`` sees it."""
+    """Node 1 leads and node 2 is advertised, as ``server`` sees it."""
 
     def __init__(self, node: LeadingNode, server: TCPServer, times: list[float]) -> None:
         self.node = node
         self.server = server
-        self.announcer = Announcer(server.service, lambda: times[-1])
+        self.announcer = MasterAdvertiser(server.service, lambda: times[-1])
 
-    def announce(self, name: MemberId) -> None:
-        write(self.node.store, *announcement(self.node.store, name), stamp_ms=0)
-        assert self.node.store.system_text(ANNOUNCED_MASTER) == name.encode()
+    def advertise(self, name: MemberId) -> None:
+        write(self.node.store, *advertise_master_request(self.node.store, name), stamp_ms=0)
+        assert self.node.store.system_value(ADVERTISED_MASTER) == name.encode()
 
 
 @pytest.fixture
@@ -138,11 +142,11 @@ def scene(tmp_path: Path, times: list[float]) -> Iterator[Scene]:
     with serving(node, tmp_path) as server:
         agree_on(node.store, PROGRAM.level)
         scene = Scene(node, server, times)
-        scene.announce("m2")
+        scene.advertise("m2")
         yield scene
 
 
-# ---- What its clients are told -------------------------------------------------------------------
+# ---- What its clients see ------------------------------------------------------------------------
 
 
 def test_clients_when_they_ask_a_node_by_any_command_then_all_agree_on_the_master(
@@ -178,101 +182,101 @@ def test_clients_when_secondaries_refuse_then_the_master_is_the_primary(tmp_path
     node = LeadingNode()
     with serving(node, tmp_path, "--secondaries=refuse") as server, client_of(server) as client:
         agree_on(node.store, PROGRAM.level)
-        write(node.store, *announcement(node.store, "m2"), stamp_ms=0)
+        write(node.store, *advertise_master_request(node.store, "m2"), stamp_ms=0)
         master = client.sentinel_master("mymaster")
         assert (master["port"], master["num-slaves"]) == (1, 0)
         assert client.sentinel_slaves("mymaster") == []
         assert client.config_get("replica-read-only") == {"replica-read-only": "yes"}
-        assert Announcer(server.service).due() is None
+        assert MasterAdvertiser(server.service).due_master() is None
 
 
 @pytest.mark.slow
-def test_listeners_when_another_master_is_announced_then_hear_it_with_its_replicas(
+def test_subscribers_when_another_master_is_advertised_then_are_notified_with_its_replicas(
     tmp_path: Path,
 ) -> None:
     """node-redis heeds +slave alone."""
     node = LeadingNode()
     with serving(node, tmp_path) as server:
         agree_on(node.store, PROGRAM.level)
-        talk = Talk(server)
-        talk.say("PSUBSCRIBE +s*")
-        talk.hears("*3 $10 psubscribe $3 +s* :1")
+        talk = RawClient(server)
+        talk.send_lines("PSUBSCRIBE +s*")
+        talk.expect("*3 $10 psubscribe $3 +s* :1")
 
-        def hear(channel: str, message: str) -> None:
-            talk.hears(f"*4 $8 pmessage $3 +s* ${len(channel)} {channel} ${len(message)}")
+        def expect(channel: str, message: str) -> None:
+            talk.expect(f"*4 $8 pmessage $3 +s* ${len(channel)} {channel} ${len(message)}")
             assert talk.file.readline() == f"{message}\r\n".encode()
 
         for former, new, replicas in ((2, 2, (1, 3)), (2, 3, (1, 2))):
-            write(node.store, *announcement(node.store, f"m{new}"), stamp_ms=0)
-            hear("+switch-master", f"mymaster 10.0.0.1 {former} 10.0.0.1 {new}")
+            write(node.store, *advertise_master_request(node.store, f"m{new}"), stamp_ms=0)
+            expect("+switch-master", f"mymaster 10.0.0.1 {former} 10.0.0.1 {new}")
             for port in replicas:
                 place = f"10.0.0.1:{port} 10.0.0.1 {port}"
-                hear("+slave", f"slave {place} @ mymaster 10.0.0.1 {new}")
+                expect("+slave", f"slave {place} @ mymaster 10.0.0.1 {new}")
 
 
-def test_question_when_the_master_has_just_died_then_waits_for_the_next_one(scene: Scene) -> None:
+def test_query_when_the_master_has_just_died_then_waits_for_the_next_one(scene: Scene) -> None:
     """The dead one would answer nobody."""
     scene.node.dead = "m2"
-    talk = Talk(scene.server)
-    talk.say("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
+    talk = RawClient(scene.server)
+    talk.send_lines("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
     eventually(lambda: scene.node.was_asked, "somebody looks whether it lives")
-    scene.announce("m3")
-    talk.hears("*2 $8 10.0.0.1 $1 3")
+    scene.advertise("m3")
+    talk.expect("*2 $8 10.0.0.1 $1 3")
 
 
-# ---- When the leader announces itself ------------------------------------------------------------
+# ---- When the leader advertises itself -----------------------------------------------------------
 
 
-def test_announcer_when_the_leadership_has_moved_then_the_master_stays(scene: Scene) -> None:
-    assert scene.announcer.due() is None
+def test_advertised_master_when_leadership_has_moved_then_stays(scene: Scene) -> None:
+    assert scene.announcer.due_master() is None
 
 
-def test_announcer_when_nobody_is_announced_then_it_is_the_leader(tmp_path: Path) -> None:
+def test_advertised_master_when_there_is_none_then_becomes_the_leader(tmp_path: Path) -> None:
     """But not as long as a member does not know that level."""
     node = LeadingNode()
     with serving(node, tmp_path) as server:
-        announcer = Announcer(server.service)
-        assert announcer.due() is None
+        announcer = MasterAdvertiser(server.service)
+        assert announcer.due_master() is None
         agree_on(node.store, PROGRAM.level)
-        assert announcer.due() == "m1"
+        assert announcer.due_master() == "m1"
         node.seen = status_of(me=1, leads=3)
-        assert announcer.due() is None
-        node.seen = replace(status_of(), is_serving=False)  # as while it hands over the leadership
-        assert announcer.due() is None
+        assert announcer.due_master() is None
+        node.seen = replace(status_of(), is_serving=False)  # as during a leadership transfer
+        assert announcer.due_master() is None
 
 
 @pytest.mark.parametrize("second", [member(2, voter=False), member(4)], ids=["learner", "gone"])
-def test_announcer_when_the_master_votes_no_more_then_it_is_replaced(
+def test_advertised_master_when_it_votes_no_more_then_is_replaced(
     scene: Scene, second: MemberStatus
 ) -> None:
     scene.node.seen = status_of(second=second)
-    assert scene.announcer.due() == "m1"
+    assert scene.announcer.due_master() == "m1"
 
 
-@pytest.mark.parametrize(("dead", "patience_s"), [("m2", DEAD_S), ("", CUT_OFF_S)])
-def test_announcer_when_the_master_is_not_reached_then_it_is_replaced_soon(
+@pytest.mark.parametrize(("dead", "patience_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
+def test_advertised_master_when_unreachable_then_is_replaced_soon(
     scene: Scene, times: list[float], dead: str, patience_s: float
 ) -> None:
     """Not at once: a connection may break, and be there again."""
     for _ in range(2):
         scene.node.seen, scene.node.dead = status_of(second=member(2, link="refused")), dead
-        assert scene.announcer.due() is None
+        assert scene.announcer.due_master() is None
         times.append(times[-1] + 0.9 * patience_s)
-        assert scene.announcer.due() is None
+        assert scene.announcer.due_master() is None
         scene.node.seen = status_of()
-        assert scene.announcer.due() is None
+        assert scene.announcer.due_master() is None
     scene.node.seen = status_of(second=member(2, link="refused"))
-    assert scene.announcer.due() is None
+    assert scene.announcer.due_master() is None
     times.append(times[-1] + 1.1 * patience_s)
-    assert scene.announcer.due() == "m1"
+    assert scene.announcer.due_master() == "m1"
 
 
 def test_announcement_when_another_one_came_first_then_it_does_nothing(scene: Scene) -> None:
     """Two leaders may propose at the same time."""
-    late = announcement(scene.node.store, "m3")
-    scene.announce("m1")
+    late = advertise_master_request(scene.node.store, "m3")
+    scene.advertise("m1")
     write(scene.node.store, *late, stamp_ms=0)
-    assert scene.node.store.system_text(ANNOUNCED_MASTER) == b"m1"
+    assert scene.node.store.system_value(ADVERTISED_MASTER) == b"m1"
 
 
 # ---- Three nodes ---------------------------------------------------------------------------------
@@ -281,8 +285,8 @@ def test_announcement_when_another_one_came_first_then_it_does_nothing(scene: Sc
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("leads", [False, True])
-def test_master_when_it_stops_then_another_one_is_announced_and_not_before(leads: bool) -> None:
-    """Silence causes no election here, so only its end can tell the others."""
+def test_master_when_it_stops_then_another_one_is_advertised_and_not_before(leads: bool) -> None:
+    """Silence causes no election here, so the others can only learn it from its exit."""
     with Cluster(*ENDLESS_TIMERS) as cluster:
 
         def masters() -> set[int]:
@@ -324,6 +328,6 @@ def test_metrics_when_a_learner_is_away_then_do_not_say_that_it_lags(
     learner = replace(as_learner(member(2, link=link)), lag=10**6)
     scene.node.seen = status_of(second=learner)
 
-    text, _ = exposition(scene.server.service)
+    text, _ = render_metrics(scene.server.service)
 
     assert (b'kv_member_lag_entries{member="node2"} 1e+06' in text) == is_told

@@ -9,7 +9,7 @@ from unittest.mock import Mock, call
 import pytest
 
 from kvstore.errors import NoPrimaryError
-from kvstore.handlers.admin_commands import backup, open_copy
+from kvstore.handlers.admin_commands import open_backup, stream_backup
 from raft.core.errors import NoLeaderError
 
 
@@ -18,7 +18,7 @@ def test_backup_when_a_secondary_is_asked_then_it_first_gets_all_that_was_answer
     node, machine = Mock(), Mock()
     node.attach_mock(machine, "machine")
 
-    open_copy(node, machine)
+    open_backup(node, machine)
 
     read = call.read_barrier(may_follow=True)
     assert node.mock_calls == [read, call.save_state(), call.machine.open_snapshot()]
@@ -30,8 +30,8 @@ def test_backup_when_no_majority_is_left_then_only_a_rescue_gets_what_the_node_h
     machine = Mock()
 
     with pytest.raises(NoPrimaryError, match="--from-node"):
-        open_copy(node, machine)
-    (line,) = backup(node, machine, Semaphore())
+        open_backup(node, machine)
+    (line,) = stream_backup(node, machine, Semaphore())
     assert json.loads(line)["code"] == "NO_PRIMARY"
 
-    assert open_copy(node, machine, whole=True) is machine.open_snapshot()
+    assert open_backup(node, machine, whole=True) is machine.open_snapshot()

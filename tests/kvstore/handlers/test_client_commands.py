@@ -34,9 +34,9 @@ def clients(trio: Cluster) -> Iterator[Clients]:
         yield Clients(*found)
 
 
-def rows(client: RespConnection, *words: str) -> list[dict[str, str]]:
+def rows(client: RespConnection, *args: str) -> list[dict[str, str]]:
     """What CLIENT LIST answers about the clients that have a name."""
-    text = client.ask("CLIENT", "LIST", *words)
+    text = client.ask("CLIENT", "LIST", *args)
     assert isinstance(text, bytes), text
     found = [dict(f.split("=", 1) for f in row.split()) for row in text.decode().splitlines()]
     return [row for row in found if row["name"]]
@@ -80,13 +80,13 @@ def test_node_that_hangs_then_lists_come_without_it_and_nobody_claims_to_know(
     trio.suspend("node3")
 
     assert {row["name"] for row in rows(clients.near)} == {"node1", "node2"}
-    for words in (
+    for args in (
         ("KILL", "ID", number),
         ("KILL", address_of(clients.other)),
         ("UNBLOCK", number),
         ("TRACKING", "ON", "REDIRECT", number),
     ):
-        reply = clients.near.ask("CLIENT", *words)
+        reply = clients.near.ask("CLIENT", *args)
         assert isinstance(reply, OutcomeUnknownError)
         assert "node3 did not answer" in str(reply)
     assert clients.near.ask("CLIENT", "UNBLOCK", id_of(clients.far)) == 0  # it does not wait
@@ -107,7 +107,7 @@ def test_kill_then_it_finds_the_client_at_any_node(trio: Cluster, clients: Clien
     assert str(clients.near.ask("CLIENT", "KILL", address_of(clients.other))) == "No such client"
 
 
-def test_kill_by_filters_then_it_counts_all_and_the_asking_client_is_told(
+def test_kill_by_filters_then_it_counts_all_and_the_caller_gets_its_reply(
     trio: Cluster, clients: Clients
 ) -> None:
     with trio.resp("node2") as second:
@@ -126,16 +126,16 @@ def test_kill_by_filters_then_it_counts_all_and_the_asking_client_is_told(
 
 def test_unblock_then_the_client_may_wait_at_any_node(clients: Clients) -> None:
     number = id_of(clients.far)
-    for words, reply in ((("BLPOP", "nothing", "0"), None), (("WAIT", "9", "0"), 2)):
+    for args, reply in ((("BLPOP", "nothing", "0"), None), (("WAIT", "9", "0"), 2)):
         assert clients.near.ask("CLIENT", "UNBLOCK", number) == 0
-        clients.far.send(*words)
+        clients.far.send(*args)
         eventually(lambda: clients.near.ask("CLIENT", "UNBLOCK", number) == 1, "it waits")
         assert next(clients.far.replies()) == reply
 
 
 def test_transaction_then_it_reaches_all_nodes_too(clients: Clients) -> None:
-    for words in (("MULTI",), ("CLIENT", "KILL", "ID", id_of(clients.far)), ("GET", "a")):
-        clients.near.ask(*words)
+    for args in (("MULTI",), ("CLIENT", "KILL", "ID", id_of(clients.far)), ("GET", "a")):
+        clients.near.ask(*args)
 
     assert clients.near.ask("EXEC") == [1, None]
     assert is_cut_off(clients.far)
@@ -145,7 +145,7 @@ def test_transaction_then_it_reaches_all_nodes_too(clients: Clients) -> None:
 
 
 def redirect(reader: RespConnection, listener: RespConnection) -> str:
-    """Let the listener hear what the reader has to drop; returns its id."""
+    """Redirect the reader's invalidations to the listener; returns the listener's id."""
     number = id_of(listener)
     listener.ask("SUBSCRIBE", "__redis__:invalidate")
     assert reader.ask("CLIENT", "TRACKING", "ON", "REDIRECT", number) == "OK"

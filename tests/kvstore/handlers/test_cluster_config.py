@@ -16,12 +16,12 @@ from kvstore.handlers.config_parameters import FOR_ALL_NODES, PARAMETERS
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
 from kvstore.service.redis_config import SETTABLE
-from kvstore.state.entry_payload import encode_payload, encode_words
+from kvstore.state.entry_payload import encode_argvs, encode_payload
 from kvstore.state.store import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
 from raft.core.entries import Entry, EntryKind
 from tests.support.cluster import SHORT_TIMERS, Cluster, ask
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, serving
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def client(node: PromptNode, server: TCPServer) -> Iterator[redis.Redis]:
 
 def setting(version: int, *pairs: tuple[bytes, bytes]) -> list[bytes]:
     """The command of the log that sets these."""
-    return [b"SYSTEM", SETTINGS, b"%d" % version, encode_words(0, pairs)]
+    return [b"SYSTEM", SETTINGS, b"%d" % version, encode_argvs(0, pairs)]
 
 
 def value(client: redis.Redis, name: str) -> str:
@@ -61,7 +61,7 @@ def test_default_when_it_is_set_then_the_node_has_its_own_value_again(
                 "hz": "10",
                 "maxclients": "70",
             }
-            assert node.store.system_text(SETTINGS) is None
+            assert node.store.system_value(SETTINGS) is None
 
 
 def test_events_when_their_letters_are_empty_then_there_are_none(
@@ -80,7 +80,7 @@ def test_events_when_their_letters_are_empty_then_there_are_none(
 
 
 def test_default_when_redis_takes_it_for_a_text_then_it_is_one(client: redis.Redis) -> None:
-    """All other settings refuse the word, so there it can mean something else."""
+    """All other settings refuse "default" as a value, so there it can mean something else."""
     texts = {name for name in SETTABLE if _is_text(name)}
     assert texts == {"ignore-warnings", "proc-title-template"}
 
@@ -116,7 +116,7 @@ def test_config_set_when_one_value_is_wrong_then_the_state_stays(
     with pytest.raises(redis.ResponseError, match="between 1 and 4294967295"):
         client.config_set("maxmemory", 1, "maxclients", 0)
 
-    assert node.store.system_text(SETTINGS) is None
+    assert node.store.system_value(SETTINGS) is None
 
 
 def test_setting_that_fails_at_a_node_then_the_log_goes_on(
@@ -154,16 +154,16 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
     node: PromptNode, server: TCPServer, client: redis.Redis
 ) -> None:
     """ioBroker connects again while it waits for CONFIG SET, and misses a connection that is ready before."""
-    live = server.service.live_settings
+    live = server.service.runtime_config
     follow = server.service.machine.on_settings
     threads: list[threading.Thread] = []
     were_answered: list[bool] = []
 
     def connect_again() -> None:
-        (answered,) = live.unanswered.values()
+        (answered,) = live.pending_config_sets.values()
 
         def ready() -> None:
-            live.wait_for_earlier(0)
+            live.wait_for_config_sets(0)
             were_answered.append(answered.is_set())
 
         threads.append(threading.Thread(target=ready))
@@ -171,12 +171,12 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
         follow()
 
     server.service.machine.on_settings = connect_again
-    with patch("kvstore.service.runtime_config.EARLIER_S_MAX", 60):
+    with patch("kvstore.service.runtime_config.CONFIG_SET_WAIT_S_MAX", 60):
         client.config_set("notify-keyspace-events", "Exe")
         threads[0].join()
 
     assert were_answered == [True]
-    with patch.object(live, "wait_for_earlier") as wait:
+    with patch.object(live, "wait_for_config_sets") as wait:
         client.info()
     wait.assert_called_once()
 
@@ -191,7 +191,7 @@ def test_config_set_when_a_member_is_older_then_it_holds_for_this_node(
             "maxmemory": "5",
             "busy-reply-threshold": "7",
         }
-        assert node.store.system_text(SETTINGS) is None
+        assert node.store.system_value(SETTINGS) is None
 
         agree_on(node.store, SETTINGS_LEVEL)
         assert value(client, "maxmemory") == "5"
@@ -204,9 +204,9 @@ def test_events_when_writes_come_together_with_the_setting_then_none_is_missing(
 ) -> None:
     """A node that was behind gets many entries at once, and clients elsewhere know that events are on."""
     agree_on(node.store, PROGRAM.level)
-    listener = Talk(server)
-    listener.say("SUBSCRIBE __keyspace@0__:a")
-    listener.hears("*3 $9 subscribe $16 __keyspace@0__:a :1")
+    listener = RawClient(server)
+    listener.send_lines("SUBSCRIBE __keyspace@0__:a")
+    listener.expect("*3 $9 subscribe $16 __keyspace@0__:a :1")
     start = node.store.applied_index + 1
     commands = [setting(0, (b"notify-keyspace-events", b"KEA")), [b"APPEND", b"a", b"1"]]
     entries = [
@@ -217,7 +217,7 @@ def test_events_when_writes_come_together_with_the_setting_then_none_is_missing(
     while entries:
         entries = entries[len(node.machine.apply(entries)) :]
 
-    listener.hears("*3 $7 message $16 __keyspace@0__:a $6 append")
+    listener.expect("*3 $7 message $16 __keyspace@0__:a $6 append")
 
 
 def test_value_when_another_version_has_set_it_then_this_node_goes_on_with_its_own(
@@ -337,7 +337,7 @@ def clients_of(trio: Cluster) -> dict[str, redis.Redis]:
 
 
 def await_level(trio: Cluster) -> None:
-    """Wait until the members have agreed on what this program knows."""
+    """Wait until the cluster level has reached that of this version."""
     primary = trio.primary()
     trio.eventually(
         lambda: (status := trio.status(primary)) and status["level"] == PROGRAM.level,
@@ -347,7 +347,7 @@ def await_level(trio: Cluster) -> None:
 
 @pytest.mark.cluster
 def test_setting_when_a_node_has_answered_then_all_others_show_it(trio: Cluster) -> None:
-    """Programs set at one node what they look for at another one."""
+    """Applications set a value at one node and read it at another."""
     await_level(trio)
     clients = clients_of(trio)
     for number in range(1, 10):

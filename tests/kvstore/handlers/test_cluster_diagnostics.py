@@ -1,4 +1,4 @@
-"""SLOWLOG, ACL LOG, FUNCTION STATS and CONFIG RESETSTAT at one node tell of all: nobody knows where to look."""
+"""SLOWLOG, ACL LOG, FUNCTION STATS and CONFIG RESETSTAT at any node cover the whole cluster."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ def address_of(client: RespConnection) -> bytes:
     return "{}:{}".format(*client.sock.getsockname()).encode()
 
 
-def slow(client: RespConnection, *words: str) -> list[Any]:
-    """The entries about these words, as this node tells them."""
+def slow(client: RespConnection, *args: str) -> list[Any]:
+    """The slow log entries with these arguments, as this node reports them."""
     rows: Any = client.ask("SLOWLOG", "GET", "-1")
-    return [row for row in rows if row[3] == [word.encode() for word in words]]
+    return [row for row in rows if row[3] == [word.encode() for word in args]]
 
 
 def test_slow_requests_when_any_node_is_asked_then_each_is_shown_once_with_its_client(
@@ -53,13 +53,13 @@ def test_slow_requests_when_any_node_is_asked_then_each_is_shown_once_with_its_c
         client.ask("MULTI")
         client.ask("APPEND", node_id, "v")
         client.ask("EXEC")
-        client.ask("PING")  # what comes before it has been noted
+        client.ask("PING")  # earlier requests have been recorded by now
 
     for asked in clients.values():
         for node_id, client in clients.items():
-            for words in (("GET", node_id), ("SET", node_id, "v"), ("APPEND", node_id, "v")):
-                (row,) = slow(asked, *words)
-                assert row[4] == address_of(client), words
+            for args in (("GET", node_id), ("SET", node_id, "v"), ("APPEND", node_id, "v")):
+                (row,) = slow(asked, *args)
+                assert row[4] == address_of(client), args
 
 
 def test_slow_log_then_the_newest_comes_first_and_is_counted(
@@ -150,7 +150,7 @@ def test_refused_requests_when_any_node_is_asked_then_those_of_all_are_shown(
     first.ask("ACL", "DELUSER", "guest")
 
 
-def test_figures_when_one_node_resets_them_then_all_begin_anew(
+def test_stats_when_one_node_resets_them_then_all_are_reset(
     clients: dict[str, RespConnection],
 ) -> None:
     def counted(client: RespConnection) -> bool:

@@ -11,7 +11,7 @@ import redis
 from kvstore.server.connection import STALL_S
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import Talk, agree_on, client_of, connect
+from tests.support.prompt_node import RawClient, agree_on, client_of, connect
 
 
 def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: TCPServer) -> None:
@@ -171,7 +171,9 @@ def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_re
     with client_of(server) as client:
         assert client.config_set("tcp-keepalive", 5)
     with connect(server):
-        (connection,) = (each for each in server._connections if each.client.last.command == "PING")
+        (connection,) = (
+            each for each in server._connections if each.client.last_request.command == "PING"
+        )
         idle_s, read_ms = (
             connection._sock.getsockopt(socket.IPPROTO_TCP, option)
             for option in (socket.TCP_KEEPIDLE, socket.TCP_USER_TIMEOUT)
@@ -183,14 +185,14 @@ def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_re
 def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(
     server: TCPServer,
 ) -> None:
-    idle, listener = Talk(server), Talk(server)
-    listener.say("SUBSCRIBE a")
-    listener.hears("*3 $9 subscribe $1 a :1")
+    idle, listener = RawClient(server), RawClient(server)
+    listener.send_lines("SUBSCRIBE a")
+    listener.expect("*3 $9 subscribe $1 a :1")
     with client_of(server) as client:
         assert client.config_set("timeout", 50)
         for each in list(server.service.clients.values()):
-            if each.last.command != "CONFIG|SET":
-                each.last.at_s -= 100
+            if each.last_request.command != "CONFIG|SET":
+                each.last_request.at_s -= 100
 
         assert idle.sock.recv(1) == b""
         assert client.publish("a", "b") == 1
@@ -227,6 +229,6 @@ def test_buffer_limit_when_classes_are_set_one_by_one_then_all_nodes_get_all_of_
                 client.config_set(name, wrong)
 
         assert client.config_get(name) == {name: both}
-        assert server.service.live_settings.agreed == {name: both.encode()}
+        assert server.service.runtime_config.cluster_values == {name: both.encode()}
         client.config_set(name, "default")
         assert client.config_get(name) == before

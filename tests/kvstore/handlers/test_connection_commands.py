@@ -9,12 +9,12 @@ import redis
 
 from kvstore.handlers.connection_commands import NAME_BYTES_MAX
 from kvstore.protocol.resp import encode_request
-from kvstore.server.executor import answer_peer
+from kvstore.server.executor import answer_admin_request
 from kvstore.server.listener import TCPServer
-from kvstore.service.client_pause import Pause
+from kvstore.service.client_pause import ClientPause
 from kvstore.version import PROGRAM
-from tests.support.cluster import PATIENCE_S, eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, connect
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
 
 # Of Redis 7.0.15.
 FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbuf-free argv-mem multi-mem
@@ -26,9 +26,9 @@ def test_list_when_asked_then_shows_what_each_client_does(
 ) -> None:
     """In the fields that libraries read, and by kind or number."""
     agree_on(node.store, PROGRAM.level)
-    listener = Talk(server)
-    listener.say("SUBSCRIBE news")
-    listener.hears("*3 $9 subscribe $4 news :1")
+    listener = RawClient(server)
+    listener.send_lines("SUBSCRIBE news")
+    listener.expect("*3 $9 subscribe $4 news :1")
 
     with client_of(server) as client:
         client.client_setname("me")
@@ -44,8 +44,8 @@ def test_list_when_asked_then_shows_what_each_client_does(
         assert [row["name"] for row in client.client_list(client_id=[mine["id"]])] == ["me"]
 
 
-def test_list_when_a_client_makes_up_a_subcommand_then_it_adds_no_row(server: TCPServer) -> None:
-    """Rows are lines, and a command is the last but two of their fields."""
+def test_list_when_a_client_invents_a_subcommand_then_it_adds_no_line(server: TCPServer) -> None:
+    """Each client has one line, and its command is the last field but two."""
     with connect(server) as sock, client_of(server) as client:
         sock.sendall(encode_request([b"CLIENT", b"x\nid=7 addr=10.0.0.1:1 name=forged"]))
         assert sock.recv(1000).startswith(b"-ERR")
@@ -66,9 +66,9 @@ def test_kill_when_a_filter_matches_then_that_client_is_cut_off(server: TCPServe
         assert bystander.recv(1) == b""
 
     eventually(lambda: not server.service.clients, "all are gone")
-    talk = Talk(server)
-    talk.say("CLIENT KILL TYPE normal SKIPME no")
-    talk.hears(":1")
+    talk = RawClient(server)
+    talk.send_lines("CLIENT KILL TYPE normal SKIPME no")
+    talk.expect(":1")
     assert talk.sock.recv(1) == b""
 
 
@@ -109,38 +109,38 @@ def test_kill_when_by_user_age_or_own_address_then_only_those_end(server: TCPSer
 def test_pause_when_it_is_for_writes_then_reads_go_on(
     server: TCPServer, node: PromptNode, lines: list[str], at_once: str, later: str
 ) -> None:
-    """Whatever way a write comes, it waits. The longer one of two pauses counts."""
+    """A write waits on every request path. The longer of two pauses counts."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as operator:
         assert operator.execute_command("CLIENT PAUSE 100000 WRITE") == "OK"
         assert operator.execute_command("CLIENT PAUSE 1 WRITE") == "OK"
-        writer = Talk(server)
-        writer.say(*lines)
+        writer = RawClient(server)
+        writer.send_lines(*lines)
         if at_once:
-            writer.hears(at_once)
+            writer.expect(at_once)
         eventually(lambda: operator.info("clients")["blocked_clients"] == 1, "it waits")
         assert operator.get("n") is None
         waiting = next(row["id"] for row in operator.client_list() if "b" in row["flags"])
         assert operator.client_unblock(waiting) == 0  # as that is for WAIT
 
         assert operator.client_unpause()
-        writer.hears(later)
+        writer.expect(later)
 
 
 def test_pause_when_it_is_for_all_then_the_cluster_goes_on(server: TCPServer) -> None:
     """STATUS is what operators and other nodes ask. And the one who paused can take it back."""
     with client_of(server) as operator:
         operator.execute_command("CLIENT PAUSE 100000")
-        reader = Talk.__new__(Talk)
-        reader.sock = socket.create_connection(server.socket.getsockname(), timeout=PATIENCE_S)
+        reader = RawClient.__new__(RawClient)
+        reader.sock = socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
         reader.file = reader.sock.makefile("rb")
-        reader.say("PING")
+        reader.send_lines("PING")
         eventually(lambda: any(c.blocked_by for c in list(server.service.clients.values())), "wait")
         assert b"node1" in operator.execute_command("STATUS").encode()
-        assert answer_peer(server.service, b"STATUS")
+        assert answer_admin_request(server.service, b"STATUS")
 
         assert operator.client_unpause()
-        reader.hears("+PONG")
+        reader.expect("+PONG")
 
 
 def test_pause_when_a_client_is_killed_meanwhile_then_its_write_is_not_done(
@@ -149,8 +149,8 @@ def test_pause_when_a_client_is_killed_meanwhile_then_its_write_is_not_done(
     """That may be why the operator has paused them."""
     with client_of(server) as operator:
         operator.execute_command("CLIENT PAUSE 100000 WRITE")
-        writer = Talk(server)
-        writer.say("INCR n")
+        writer = RawClient(server)
+        writer.send_lines("INCR n")
         eventually(lambda: operator.info("clients")["blocked_clients"] == 1, "it waits")
         host, port = writer.sock.getsockname()
         assert operator.client_kill(f"{host}:{port}")
@@ -160,26 +160,26 @@ def test_pause_when_a_client_is_killed_meanwhile_then_its_write_is_not_done(
         assert operator.get("n") is None
 
 
-def test_pause_when_the_node_steps_down_then_its_clients_hear_where_to_go(
+def test_pause_when_the_node_steps_down_then_its_clients_are_redirected(
     server: TCPServer,
 ) -> None:
     """And one that is gone is held no longer."""
-    talk = Talk(server)
-    talk.say("CLIENT PAUSE 100000 WRITE", "INCR n")
-    talk.hears("+OK")
+    talk = RawClient(server)
+    talk.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n")
+    talk.expect("+OK")
     server.close_clients()
-    talk.hears(":1")
+    talk.expect(":1")
 
 
 def test_unblock_when_a_client_waits_for_others_then_it_gets_its_answer(server: TCPServer) -> None:
     """WAIT is the only command here that blocks."""
-    waiter = Talk(server)
+    waiter = RawClient(server)
     with client_of(server) as client:
         number = next(c.id for c in server.service.clients.values())
         assert client.client_unblock(number) == 0
 
         for words, answer in (("", ":0"), (" ERROR", "-UNBLOCKED")):
-            waiter.say("WAIT 5 0")
+            waiter.send_lines("WAIT 5 0")
             eventually(lambda: client.info("clients")["blocked_clients"] == 1, "it waits")
             assert client.execute_command(f"CLIENT UNBLOCK {number}{words}") == 1
             assert waiter.file.readline().decode().startswith(answer)
@@ -187,36 +187,40 @@ def test_unblock_when_a_client_waits_for_others_then_it_gets_its_answer(server: 
 
 def test_reply_when_it_is_off_then_requests_are_done_in_silence(server: TCPServer) -> None:
     """Also those that came with the one that turns replies on again."""
-    talk = Talk(server)
-    talk.say("CLIENT REPLY OFF", "INCR n", "GET n", "NOSUCH", "INCR n", "CLIENT REPLY ON", "GET n")
-    talk.hears("+OK $1 2")
+    talk = RawClient(server)
+    talk.send_lines(
+        "CLIENT REPLY OFF", "INCR n", "GET n", "NOSUCH", "INCR n", "CLIENT REPLY ON", "GET n"
+    )
+    talk.expect("+OK $1 2")
 
-    talk.say("CLIENT REPLY OFF")
-    talk.say("INCR n")
-    talk.say("CLIENT REPLY ON")
-    talk.hears("+OK")
-    talk.say("GET n")
-    talk.hears("$1 3")
+    talk.send_lines("CLIENT REPLY OFF")
+    talk.send_lines("INCR n")
+    talk.send_lines("CLIENT REPLY ON")
+    talk.expect("+OK")
+    talk.send_lines("GET n")
+    talk.expect("$1 3")
 
 
 def test_reply_when_one_is_skipped_then_the_next_request_has_none(server: TCPServer) -> None:
     """Nor has CLIENT REPLY SKIP itself."""
-    talk = Talk(server)
-    talk.say("CLIENT REPLY SKIP", "INCR n", "INCR n")
-    talk.hears(":2")
-    talk.say("CLIENT REPLY SKIP")
+    talk = RawClient(server)
+    talk.send_lines("CLIENT REPLY SKIP", "INCR n", "INCR n")
+    talk.expect(":2")
+    talk.send_lines("CLIENT REPLY SKIP")
     talk.sock.sendall(encode_request([b"INCR", b"n"]))
-    talk.say("INCR n")
-    talk.hears(":4")
+    talk.send_lines("INCR n")
+    talk.expect(":4")
 
 
 def test_reply_that_is_skipped_when_replies_are_off_then_they_stay_off(
     server: TCPServer, node: PromptNode
 ) -> None:
-    talk = Talk(server)
-    talk.say("CLIENT REPLY OFF", "CLIENT REPLY SKIP", "PING", "PING", "CLIENT REPLY ON", "ECHO end")
+    talk = RawClient(server)
+    talk.send_lines(
+        "CLIENT REPLY OFF", "CLIENT REPLY SKIP", "PING", "PING", "CLIENT REPLY ON", "ECHO end"
+    )
 
-    talk.hears("+OK $3 end")
+    talk.expect("+OK $3 end")
 
 
 def test_name_when_it_is_very_long_then_refused(server: TCPServer) -> None:
@@ -227,13 +231,13 @@ def test_name_when_it_is_very_long_then_refused(server: TCPServer) -> None:
 
 
 def test_pause_when_an_earlier_one_has_expired_unnoticed_then_only_the_new_one_counts() -> None:
-    pause = Pause()
+    pause = ClientPause()
     pause.begin(0.0, only_writes=False)
 
     pause.begin(3600.0, only_writes=True)
 
-    assert pause.stops_writes
-    assert not pause.stops_all
+    assert pause.pauses_writes
+    assert not pause.pauses_all
 
 
 @pytest.mark.parametrize("mode", ["SKIP", "OFF"])
@@ -241,10 +245,10 @@ def test_client_reply_when_queued_in_multi_then_every_request_still_gets_its_rep
     server: TCPServer, mode: str
 ) -> None:
     agree_on(server.service.store, PROGRAM.level)
-    talk = Talk(server)
+    talk = RawClient(server)
 
-    talk.say("MULTI", f"CLIENT REPLY {mode}", "SET a 1", "EXEC", "GET a")
+    talk.send_lines("MULTI", f"CLIENT REPLY {mode}", "SET a 1", "EXEC", "GET a")
 
-    talk.hears("+OK +QUEUED +QUEUED *2")
+    talk.expect("+OK +QUEUED +QUEUED *2")
     assert b"not allowed inside a transaction" in talk.file.readline()
-    talk.hears("+OK $1 1")
+    talk.expect("+OK $1 1")

@@ -14,13 +14,13 @@ from kvstore.feeds import monitor
 from kvstore.protocol.parser import quoted
 from kvstore.protocol.replies import Argv
 from kvstore.server.listener import TCPServer
-from kvstore.state.entry_payload import PLAIN
+from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
-from tests.raft.support.waits import PATIENCE_S, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
 from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 
 
 @pytest.mark.parametrize(
@@ -32,34 +32,34 @@ from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
         (b"\x00\x7f\xff", r'"\x00\x7f\xff"'),
     ],
 )
-def test_word_is_shown_as_redis_shows_it(word: bytes, shown: str) -> None:
+def test_argument_is_shown_as_redis_shows_it(word: bytes, shown: str) -> None:
     """So that a line stays a line."""
     assert quoted(word).decode() == shown
 
 
 def test_monitor_sees_what_is_done_until_reset(server: TCPServer, node: PromptNode) -> None:
-    """Of all clients, whichever way their requests take."""
+    """Requests of all clients, on every request path."""
     agree_on(node.store, PROGRAM.level)
-    watcher, other = Talk(server), Talk(server)
-    watcher.say("MONITOR")
-    watcher.hears("+OK")
+    watcher, other = RawClient(server), RawClient(server)
+    watcher.send_lines("MONITOR")
+    watcher.expect("+OK")
 
-    other.say("SET k v")
-    other.hears("+OK")
-    other.say("SELECT 2", "GET k")
-    other.hears("+OK $-1")
+    other.send_lines("SET k v")
+    other.expect("+OK")
+    other.send_lines("SELECT 2", "GET k")
+    other.expect("+OK $-1")
 
     assert seen_by(watcher, 3) == ['0 "SET" "k" "v"', '2 "SELECT" "2"', '2 "GET" "k"']
 
-    watcher.say("RESET")
-    watcher.hears("+RESET")
-    other.say("GET k")
-    other.hears("$-1")
-    watcher.say("PING")
-    watcher.hears("+PONG")
+    watcher.send_lines("RESET")
+    watcher.expect("+RESET")
+    other.send_lines("GET k")
+    other.expect("$-1")
+    watcher.send_lines("PING")
+    watcher.expect("+PONG")
 
 
-def seen_by(watcher: Talk, count: int) -> list[str]:
+def seen_by(watcher: RawClient, count: int) -> list[str]:
     """The next lines of MONITOR, each as the database and the request."""
     lines = [watcher.file.readline().decode() for _ in range(count)]
     pattern = r'\+\d+\.\d{6} \[(\d+) 127\.0\.0\.1:\d+\] (".*")\r\n'
@@ -71,12 +71,12 @@ def test_monitor_sees_a_transaction_when_it_is_done_and_nothing_that_was_refused
 ) -> None:
     """What only operators may send is not shown either. All this is as in Redis."""
     agree_on(node.store, PROGRAM.level)
-    watcher, other = Talk(server), Talk(server)
-    watcher.say("MONITOR")
-    watcher.hears("+OK")
+    watcher, other = RawClient(server), RawClient(server)
+    watcher.send_lines("MONITOR")
+    watcher.expect("+OK")
 
-    other.say("MULTI", "SET k v", "SELECT 1", "GET k", "EXEC", "CONFIG GET save", "NONSENSE")
-    other.say(
+    other.send_lines("MULTI", "SET k v", "SELECT 1", "GET k", "EXEC", "CONFIG GET save", "NONSENSE")
+    other.send_lines(
         "SET k v EX", "SUBSCRIBE c", "GET k", "UNSUBSCRIBE", "MULTI", "GET k", "DISCARD", "PING"
     )
 
@@ -91,31 +91,36 @@ def test_monitor_when_a_client_waits_then_shows_that_at_once(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    watcher, alone, behind, pusher = Talk(server), Talk(server), Talk(server), Talk(server)
-    watcher.say("MONITOR")
-    watcher.hears("+OK")
+    watcher, alone, behind, pusher = (
+        RawClient(server),
+        RawClient(server),
+        RawClient(server),
+        RawClient(server),
+    )
+    watcher.send_lines("MONITOR")
+    watcher.expect("+OK")
 
-    alone.say("BLPOP a 0")
+    alone.send_lines("BLPOP a 0")
     assert seen_by(watcher, 1) == ['0 "BLPOP" "a" "0"']
-    behind.say("PING", "BLPOP b 0")
+    behind.send_lines("PING", "BLPOP b 0")
     assert seen_by(watcher, 2) == ['0 "PING"', '0 "BLPOP" "b" "0"']
 
-    pusher.say("RPUSH a x", "RPUSH b x", "ECHO end")
+    pusher.send_lines("RPUSH a x", "RPUSH b x", "ECHO end")
     assert seen_by(watcher, 3) == ['0 "RPUSH" "a" "x"', '0 "RPUSH" "b" "x"', '0 "ECHO" "end"']
 
 
 def test_monitor_when_it_asks_for_keys_then_is_refused(server: TCPServer) -> None:
     """A second MONITOR has no answer."""
-    watcher = Talk(server)
-    watcher.say("MONITOR", "MONITOR", "GET k", "PING")
+    watcher = RawClient(server)
+    watcher.send_lines("MONITOR", "MONITOR", "GET k", "PING")
 
-    watcher.hears("+OK")
+    watcher.expect("+OK")
     assert watcher.file.readline() == b"-ERR Replica can't interact with the keyspace\r\n"
-    watcher.hears("+PONG")
+    watcher.expect("+PONG")
     assert seen_by(watcher, 1) == ['0 "PING"']
 
 
-def test_monitor_when_a_word_is_long_then_it_is_quoted_in_parts(
+def test_monitor_when_an_argument_is_long_then_it_is_quoted_in_chunks(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a whole, one of 60 MB would stop all threads for seconds, and the primary would be replaced."""
@@ -126,14 +131,14 @@ def test_monitor_when_a_word_is_long_then_it_is_quoted_in_parts(
         return quoted(word)
 
     monkeypatch.setattr(monitor, "quoted", noted)
-    watcher, other = Talk(server), Talk(server)
-    watcher.say("MONITOR")
-    watcher.hears("+OK")
+    watcher, other = RawClient(server), RawClient(server)
+    watcher.send_lines("MONITOR")
+    watcher.expect("+OK")
 
-    other.say('ECHO "' + "x" * 50_000)
+    other.send_lines('ECHO "' + "x" * 50_000)
 
     assert watcher.file.readline().endswith(b' "ECHO" "\\"' + b"x" * 50_000 + b'"\r\n')
-    assert max(lengths) == monitor.PART_BYTES
+    assert max(lengths) == monitor.CHUNK_BYTES
 
 
 def test_slow_log_when_commands_touch_no_data_then_they_are_in_it_without_passwords(
@@ -176,13 +181,13 @@ def test_slow_log_when_a_client_has_waited_then_it_shows_what_that_has_said(
 ) -> None:
     """The log of the cluster has it inside of another command."""
     agree_on(node.store, PROGRAM.level)
-    waiting = Talk(server)
-    waiting.say("BLPOP l 0")
+    waiting = RawClient(server)
+    waiting.send_lines("BLPOP l 0")
     with client_of(server) as client:
         eventually(lambda: client.info("clients")["blocked_clients"], "it waits")
         client.config_set("slowlog-log-slower-than", 0)
         client.rpush("l", "a")
-        waiting.hears("*2 $1 l $1 a")
+        waiting.expect("*2 $1 l $1 a")
 
         assert b"BLPOP l 0" in [entry["command"] for entry in client.slowlog_get()]
 
@@ -209,13 +214,13 @@ def test_slow_log_when_transactions_are_slow_then_it_shows_each_of_their_slow_co
 
 
 def test_slow_log_when_a_transaction_is_long_then_its_short_commands_are_not_in_it() -> None:
-    log, writes = SlowLog(), [(PLAIN, [b"SET", b"%d" % number, b"v"]) for number in range(3)]
+    log, writes = SlowLog(), [(NO_ENVELOPE, [b"SET", b"%d" % number, b"v"]) for number in range(3)]
     log.slower_than_s = 2.0
 
-    log.note_transaction(writes, [10.0, 11.0, 13.5, 15.0])
-    log.note(5.0, [encode_exec(writes)])
+    log.record_transaction(writes, [10.0, 11.0, 13.5, 15.0])
+    log.record(5.0, [encode_exec(writes)])
 
-    assert [(entry.words[1], entry.duration_us) for entry in log.entries] == [(b"1", 2_500_000)]
+    assert [(entry.args[1], entry.duration_us) for entry in log.entries] == [(b"1", 2_500_000)]
 
 
 def test_slow_log_when_a_user_is_set_then_it_shows_no_hash_of_a_password(
@@ -235,26 +240,26 @@ def test_slow_log_when_a_user_is_set_then_it_shows_no_hash_of_a_password(
 def test_slow_log_when_a_command_is_between_nodes_then_it_shows_its_name_alone() -> None:
     log = SlowLog()
     for name in (b"JOB", b"CALLED", b"UNREAD"):
-        log.note(1.0, [[name, b"id", b"\x03\x00set"]])
+        log.record(1.0, [[name, b"id", b"\x03\x00set"]])
 
-    shown = [b" ".join(entry.words) for entry in log.entries]
+    shown = [b" ".join(entry.args) for entry in log.entries]
     assert shown == [b"JOB id (redacted)", b"CALLED id (redacted)", b"UNREAD id (redacted)"]
 
 
 def test_slow_log_when_many_writes_are_answered_then_it_takes_new_ones_meanwhile() -> None:
     """The thread that applies entries writes into it."""
     log, long_key = SlowLog(), b"k" * 500
-    log.note(1.0, [[b"SET", long_key, b"1"]], index=1)
-    log.note(1.0, [[b"SET", b"a", b"1"]], index=2)
-    log.note(1.0, [[b"FLUSHALL"]], index=3)
+    log.record(1.0, [[b"SET", long_key, b"1"]], index=1)
+    log.record(1.0, [[b"SET", b"a", b"1"]], index=2)
+    log.record(1.0, [[b"FLUSHALL"]], index=3)
 
     def run() -> Iterator[Argv]:
-        in_thread(lambda: log.note(1.0, [[b"SET", b"b", b"1"]], index=4)).result(PATIENCE_S)
+        in_thread(lambda: log.record(1.0, [[b"SET", b"b", b"1"]], index=4)).result(WAIT_TIMEOUT_S)
         yield [b"SET", long_key, b"1"]
         yield [b"SET", b"a", b"another value"]
         yield [b"FLUSHALL"]
 
-    log.claim(4, [(run(), "host:1", b"name")])
+    log.attribute_to_clients(4, [(run(), "host:1", b"name")])
 
     assert [entry.address for entry in log.entries] == ["host:1", "", "host:1", ""]
 
@@ -282,7 +287,7 @@ def test_slow_log_has_the_commands_that_took_long(server: TCPServer) -> None:
         assert client.slowlog_len() == 0
 
 
-def test_slow_log_when_there_are_too_many_words_then_it_says_so(server: TCPServer) -> None:
+def test_slow_log_when_there_are_too_many_arguments_then_it_says_so(server: TCPServer) -> None:
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="for 'GET'"):
         client.execute_command("SLOWLOG", "GET", "1", "2")
 

@@ -1,4 +1,4 @@
-"""What Sentinel's clients hear when another node leads."""
+"""The notifications that Sentinel clients get when another node leads."""
 
 from __future__ import annotations
 
@@ -11,54 +11,56 @@ import redis
 from raft.core.membership import Member
 from raft.core.ready import Role
 from raft.status import NodeStatus
-from tests.support.prompt_node import PromptNode, Talk, client_of, serving
+from tests.support.prompt_node import PromptNode, RawClient, client_of, serving
 
 
 class FollowingNode(PromptNode):
-    """Hears of leaders as the test says."""
+    """A node whose leader the test sets."""
 
     leader: Member | None = None
 
     def status(self) -> NodeStatus:
         return replace(super().status(), role=Role.FOLLOWER, leader=self.leader)
 
-    def hear_of(self, number: int) -> None:
+    def set_leader(self, number: int) -> None:
         """This one leads now."""
         self.leader = Member(str(number), "", f"10.0.0.{number}", 6379, 16379, voter=True)
         self.driver.leader_changes += 1
 
 
 @pytest.mark.slow
-def test_listeners_when_another_node_leads_then_hear_it_as_from_a_sentinel(tmp_path: Path) -> None:
+def test_subscribers_when_another_node_leads_then_are_notified_as_by_a_sentinel(
+    tmp_path: Path,
+) -> None:
     """Also those of a secondary, and those who know no channel by its name."""
     node = FollowingNode()
     with serving(node, tmp_path, "--service-name=accounts") as server:
-        by_name, by_pattern = Talk(server), Talk(server)
-        by_name.say("SUBSCRIBE +switch-master")
-        by_name.hears("*3 $9 subscribe $14 +switch-master :1")
-        by_pattern.say("PSUBSCRIBE *")
-        by_pattern.hears("*3 $10 psubscribe $1 * :1")
+        by_name, by_pattern = RawClient(server), RawClient(server)
+        by_name.send_lines("SUBSCRIBE +switch-master")
+        by_name.expect("*3 $9 subscribe $14 +switch-master :1")
+        by_pattern.send_lines("PSUBSCRIBE *")
+        by_pattern.expect("*3 $10 psubscribe $1 * :1")
 
-        def hear(message: str) -> None:
-            by_name.hears(f"*3 $7 message $14 +switch-master ${len(message)}")
-            by_pattern.hears(f"*4 $8 pmessage $1 * $14 +switch-master ${len(message)}")
+        def expect(message: str) -> None:
+            by_name.expect(f"*3 $7 message $14 +switch-master ${len(message)}")
+            by_pattern.expect(f"*4 $8 pmessage $1 * $14 +switch-master ${len(message)}")
             for talk in (by_name, by_pattern):
                 assert talk.file.readline() == f"{message}\r\n".encode()
 
-        node.hear_of(1)
-        hear("accounts 10.0.0.1 6379 10.0.0.1 6379")
+        node.set_leader(1)
+        expect("accounts 10.0.0.1 6379 10.0.0.1 6379")
         node.leader = None  # an election
-        node.hear_of(2)
-        hear("accounts 10.0.0.1 6379 10.0.0.2 6379")
-        node.hear_of(2)  # again, in another term: no news
-        node.hear_of(3)
-        hear("accounts 10.0.0.2 6379 10.0.0.3 6379")
-        node.driver.leader_changes += 1  # another one led for less than it takes to look
-        node.hear_of(3)
-        hear("accounts 10.0.0.3 6379 10.0.0.3 6379")
+        node.set_leader(2)
+        expect("accounts 10.0.0.1 6379 10.0.0.2 6379")
+        node.set_leader(2)  # again, in another term: no news
+        node.set_leader(3)
+        expect("accounts 10.0.0.2 6379 10.0.0.3 6379")
+        node.driver.leader_changes += 1  # another one led for less than a polling interval
+        node.set_leader(3)
+        expect("accounts 10.0.0.3 6379 10.0.0.3 6379")
 
 
-def test_publish_when_a_program_claims_to_know_the_primary_then_refused(tmp_path: Path) -> None:
+def test_publish_when_a_client_claims_to_know_the_primary_then_refused(tmp_path: Path) -> None:
     """It could lead all of Sentinel's clients to another server."""
     claim = ("+switch-master", "mymaster 10.0.0.1 6379 10.0.0.9 6379")
     with (

@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 import redis
 
-from kvstore.feeds.output_buffers import Flow
+from kvstore.feeds.output_buffers import ByteCounter
 from kvstore.server.listener import TCPServer
-from kvstore.service.stats import Excess
+from kvstore.service.stats import OverLimitTimer
 from kvstore.state.function_libraries import Function, Library, encode_libraries
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM
-from tests.raft.support.waits import PATIENCE_S, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
 from tests.support.prompt_node import PromptNode, agree_on, blocked, client_of, connect
 from tests.support.states import write
 
@@ -92,23 +92,23 @@ def test_traffic_when_a_request_comes_then_its_bytes_and_those_of_the_reply_coun
 ) -> None:
     with connect(server) as sock:  # whose PING was read, so it is counted
         traffic = server.service.statistics.traffic
-        received_before, sent_before = traffic.received.look(), traffic.sent.look()
+        received_before, sent_before = traffic.received.totals(), traffic.sent.totals()
         sock.sendall(b"*2\r\n$4\r\nECHO\r\n$2\r\nab\r\n")
         assert sock.recv(100) == b"$2\r\nab\r\n"
         sock.sendall(b"*1\r\n$4\r\nPING\r\n")  # by its reply, the one before it is counted
         assert sock.recv(100) == b"+PONG\r\n"
 
-    received_bytes, receives_count = traffic.received.look()
+    received_bytes, receives_count = traffic.received.totals()
     assert received_bytes - received_before[0] == 22 + 14
     assert receives_count - received_before[1] == 2
-    assert traffic.sent.look()[0] - sent_before[0] >= 8
+    assert traffic.sent.totals()[0] - sent_before[0] >= 8
 
 
 def test_traffic_when_a_client_takes_nothing_then_no_sending_counts() -> None:
-    sent = Flow()
-    sent.note(0)
-    sent.note(5)
-    assert sent.look() == (5, 1)
+    sent = ByteCounter()
+    sent.record(0)
+    sent.record(5)
+    assert sent.totals() == (5, 1)
 
 
 def test_blocked_clients_when_one_waits_then_it_counts_until_it_leaves(
@@ -132,10 +132,10 @@ def test_blocked_clients_when_one_waits_then_it_counts_until_it_leaves(
     assert not server.service.blocked
 
 
-def test_commandstats_when_a_command_has_subcommands_then_each_has_a_row(
+def test_commandstats_when_a_command_has_subcommands_then_each_has_a_line(
     client: redis.Redis,
 ) -> None:
-    """As in Redis. A made-up word gets none."""
+    """As in Redis. An unknown subcommand gets none."""
     client.set("a", "x")
     client.config_get("maxmemory")
     client.object("encoding", "a")
@@ -150,10 +150,10 @@ def test_commandstats_when_a_command_has_subcommands_then_each_has_a_row(
 def test_latencystats_when_most_are_fast_then_only_the_last_percentile_is_slow(
     server: TCPServer, client: redis.Redis
 ) -> None:
-    """The figures are the ends of classes that double."""
+    """The figures are the upper bounds of buckets that double in size."""
     server.service.statistics.reads.reset()
-    server.service.statistics.reads.note(100e-6, 990)
-    server.service.statistics.reads.note(0.1, 10)
+    server.service.statistics.reads.record(100e-6, 990)
+    server.service.statistics.reads.record(0.1, 10)
 
     row = client.info("latencystats")["latency_percentiles_usec_read"]
     assert row == {"p50": 128, "p99": 128, "p99.9": 131072}
@@ -177,17 +177,17 @@ def test_avg_ttl_when_keys_expire_then_it_is_their_mean(client: redis.Redis) -> 
 
 def test_excess_when_it_comes_and_goes_then_all_times_are_added() -> None:
     times = iter((1.0, 3.0, 6.0, 6.5, 6.5))
-    excess = Excess(lambda: next(times))
+    excess = OverLimitTimer(lambda: next(times))
     for is_too_much in (False, True, True, False, True):
-        excess.sample(is_too_much=is_too_much)
-    assert (excess.now_s, excess.total_s) == (0.5, 2.5)
+        excess.sample(is_over_limit=is_too_much)
+    assert (excess.current_s, excess.total_s) == (0.5, 2.5)
 
     excess.reset()
     assert excess.total_s == 0
 
 
-def test_excess_when_it_begins_anew_meanwhile_then_there_is_none() -> None:
-    """CONFIG RESETSTAT comes from another thread than the samples, without which a node ends."""
+def test_excess_when_it_is_reset_meanwhile_then_there_is_none() -> None:
+    """CONFIG RESETSTAT runs on another thread than the sampler, whose failure stops the node."""
 
     def read_clock() -> float:
         if has_begun:
@@ -195,20 +195,20 @@ def test_excess_when_it_begins_anew_meanwhile_then_there_is_none() -> None:
         return 5.0
 
     has_begun = False
-    excess = Excess(read_clock)
-    excess.sample(is_too_much=True)
+    excess = OverLimitTimer(read_clock)
+    excess.sample(is_over_limit=True)
     has_begun = True
 
-    excess.sample(is_too_much=False)
+    excess.sample(is_over_limit=False)
 
-    assert excess.now_s == 0
+    assert excess.current_s == 0
 
 
 def test_errors_when_scripts_add_others_meanwhile_then_they_are_counted(
     server: TCPServer,
 ) -> None:
-    class Word(str):
-        """While somebody looks at it, there is another one."""
+    class ErrorCode(str):
+        """An error code that adds another one while it is hashed."""
 
         __slots__ = ()
         __eq__ = str.__eq__
@@ -218,11 +218,11 @@ def test_errors_when_scripts_add_others_meanwhile_then_they_are_counted(
             return super().__hash__()
 
     statistics = server.service.statistics
-    passed = statistics.passed_errors
-    passed[Word("WRONGTYPE")] = 1
-    statistics.note_error("GET", "ERR", 3)
+    passed = statistics.propagated_errors
+    passed[ErrorCode("WRONGTYPE")] = 1
+    statistics.record_error("GET", "ERR", 3)
 
-    assert statistics.errors() == {"ERR": 3}
+    assert statistics.errors_by_code() == {"ERR": 3}
 
 
 def test_scripts_when_the_store_is_busy_then_they_are_counted_without_it(
@@ -231,7 +231,7 @@ def test_scripts_when_the_store_is_busy_then_they_are_counted_without_it(
     """ioredis sends INFO whenever it connects."""
     with node.machine.lock:
         usage = in_thread(server.service.scripts.cache.usage)
-        assert usage.result(PATIENCE_S) == (0, 0)
+        assert usage.result(WAIT_TIMEOUT_S) == (0, 0)
 
 
 def test_functions_when_there_are_libraries_then_they_are_counted(

@@ -37,7 +37,7 @@ def test_bgrewriteaof_when_nothing_waits_for_the_disk_then_this_does(
     with serving(node, tmp_path, "--fsync", "no") as server, client_of(server) as client:
         assert client.bgrewriteaof()
 
-    assert sync.called
+    assert sync.eval_scripts
 
 
 def test_secondaries_when_one_is_gone_then_it_is_not_counted(
@@ -92,7 +92,7 @@ def test_memory_when_it_is_not_about_a_key_then_every_node_answers(
         assert client.execute_command("MEMORY DOCTOR")
 
 
-def test_info_when_asked_what_commands_did_then_each_has_its_row(
+def test_info_when_asked_what_commands_did_then_each_has_its_line(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Calls that were refused, and calls that failed, are told apart as in Redis."""
@@ -130,15 +130,15 @@ def test_info_when_asked_what_commands_did_then_each_has_its_row(
         assert "cmdstat_get" not in client.info("commandstats")
 
 
-def test_config_resetstat_begins_all_figures_anew_that_redis_does(
+def test_config_resetstat_resets_all_stats_that_redis_does(
     server: TCPServer,
 ) -> None:
     """Otherwise the time of each call would still be the mean since the start."""
     service = server.service
     for timer in (service.statistics.reads, service.statistics.writes, service.statistics.scripts):
-        timer.note(1.0, 100)
-    service.replicas.full_count = service.replicas.partial_count = 7
-    service.replicas.partial_error_count = 7
+        timer.record(1.0, 100)
+    service.redis_replicas.full_count = service.redis_replicas.partial_count = 7
+    service.redis_replicas.partial_error_count = 7
     service.statistics.commands_rate.sample(0)
     with client_of(server) as client:
         client.set("a", 1)
@@ -154,7 +154,7 @@ def test_config_resetstat_begins_all_figures_anew_that_redis_does(
         assert service.statistics.commands_rate.per_second == 0
 
 
-def test_command_when_about_keys_of_a_script_then_clients_are_told_to_ask(
+def test_command_when_about_keys_of_a_script_then_reports_movable_keys(
     server: TCPServer,
 ) -> None:
     """Where they are depends on the request: clients then send COMMAND GETKEYS."""
@@ -164,6 +164,6 @@ def test_command_when_about_keys_of_a_script_then_clients_are_told_to_ask(
 
 
 def test_command_when_asked_about_very_many_then_refused(server: TCPServer) -> None:
-    """Each name costs a row, however often it comes."""
+    """Each name adds to the reply, however often it is repeated."""
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="may name"):
         client.execute_command("COMMAND INFO", *["get"] * 1000)

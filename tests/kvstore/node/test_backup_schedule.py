@@ -12,10 +12,10 @@ import pytest
 
 from kvstore.manager.backups import verify
 from kvstore.node import backup_schedule
-from kvstore.node.backup_schedule import BackupSchedule, is_chosen
+from kvstore.node.backup_schedule import BackupSchedule, is_backup_node
 from kvstore.state.store import KeyValueStore
 from raft.core.membership import Identity, Member
-from raft.core.messages import FIRST_PROGRAM
+from raft.core.messages import FIRST_VERSION
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.states import NOW, flush, open_db, snapshot, write_numbered
@@ -30,7 +30,7 @@ def status(me: str, links: dict[str, str], leader: str = "a") -> NodeStatus:
             None,
             link,
             None,
-            FIRST_PROGRAM,
+            FIRST_VERSION,
             None,
         )
         for name, link in links.items()
@@ -53,7 +53,7 @@ def status(me: str, links: dict[str, str], leader: str = "a") -> NodeStatus:
 def test_node_when_it_is_the_first_secondary_there_then_it_makes_the_backup(
     me: str, links: dict[str, str], chosen: bool
 ) -> None:
-    assert is_chosen(status(me, links)) is chosen
+    assert is_backup_node(status(me, links)) is chosen
 
 
 def test_schedule_when_the_newest_backup_is_old_then_one_is_due(tmp_path: Path) -> None:
@@ -89,7 +89,7 @@ def test_schedule_when_a_clock_was_a_year_ahead_then_backups_go_on_and_the_newes
         schedule = BackupSchedule(Mock(settings=settings, node=node, machine=machine))
         assert schedule.is_due()
 
-        made = schedule.make()
+        made = schedule.make_backup()
 
     assert set(folder.iterdir()) == {late[1], made}
     assert not schedule.is_due()
@@ -103,23 +103,23 @@ def test_schedule_when_its_folder_fails_then_says_so_until_all_is_well(tmp_path:
     service = Mock(settings=Mock(backup_every_s=3600.0, backup_to=folder))
     service.node.identity = Identity("c", "a", "a")
     schedule = BackupSchedule(service)
-    schedule.look()
-    assert "the host is down" in service.troubles.note.call_args.args[1]
+    schedule.back_up_if_due()
+    assert "the host is down" in service.alarms.record.call_args.args[1]
     (tmp_path / "kv-1-c.backup").touch()
     folder.glob = tmp_path.glob
-    schedule.look()
-    service.troubles.note.assert_called_with("backups", "")
+    schedule.back_up_if_due()
+    service.alarms.record.assert_called_with("backups", "")
 
 
 def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_the_rest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_new = Mock(side_effect=OSError)
-    monkeypatch.setattr(backup_schedule, "write_new", write_new)
+    monkeypatch.setattr(backup_schedule, "write_new_file", write_new)
     service = Mock(settings=Mock(backup_to=tmp_path))
     service.node.identity = Identity("c", "a", "node1")
     with pytest.raises(OSError):
-        BackupSchedule(service).make()
+        BackupSchedule(service).make_backup()
     assert write_new.call_args.args[0] == tmp_path / "kv-a.partial"
 
 
@@ -148,15 +148,15 @@ def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes
         ours, other = schedule("a" * 16, "node1"), schedule("b" * 16, "f" * 16)
 
         assert other.is_due() and not ours.is_due()
-        made = other.make()
+        made = other.make_backup()
         assert former.exists() and not other.is_due()
         former.touch()
         os.utime(former, (0, 0))
         assert ours.is_due()
-        assert {unknown, made, ours.make()} == set(folder.iterdir())
+        assert {unknown, made, ours.make_backup()} == set(folder.iterdir())
 
 
-def test_schedule_when_the_log_goes_back_to_a_backup_then_tells_since_when_restores_do(
+def test_schedule_when_the_log_goes_back_to_a_backup_then_reports_the_earliest_restore_time(
     tmp_path: Path,
 ) -> None:
     """What a node lacks between two segments counts against the older backups."""
@@ -174,11 +174,11 @@ def test_schedule_when_the_log_goes_back_to_a_backup_then_tells_since_when_resto
 
     (tmp_path / f"log-{7:08x}-{4:016x}-{9:016x}.kept").touch()
     (tmp_path / f"log-{8:08x}-{9:016x}.seg").touch()
-    schedule.look_at_log()
+    schedule.trim_log_archive()
     assert service.restorable_since_ms == NOW
 
     (tmp_path / f"log-{7:08x}-{4:016x}-{9:016x}.kept").unlink()
-    schedule.look_at_log()
+    schedule.trim_log_archive()
     assert service.restorable_since_ms is None
 
 

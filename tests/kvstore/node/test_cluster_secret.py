@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.node import cluster_secret
-from kvstore.node.cluster_secret import ProofRule, SecretFile, SecretFileError
+from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
 
 
 def test_default_file_when_many_nodes_start_at_once_then_all_have_the_same(
@@ -20,7 +20,7 @@ def test_default_file_when_many_nodes_start_at_once_then_all_have_the_same(
     )
     with ThreadPoolExecutor(20) as pool:
         files = list(pool.map(lambda n: SecretFile(None, tmp_path / f"node{n}"), range(40)))
-    assert len({file.known() for file in files}) == 1
+    assert len({file.secrets() for file in files}) == 1
     (path,) = (tmp_path / "home").iterdir()
     assert path.stat().st_mode & 0o777 == 0o600
 
@@ -44,7 +44,7 @@ def test_default_file_when_there_is_no_home_then_nodes_still_find_the_same(
     assert nodes[0].path == nodes[1].path == tmp_path / "shared" / "s"
 
 
-def test_default_file_when_no_place_is_shared_then_it_is_with_the_data(
+def test_default_file_when_no_directory_is_shared_then_it_is_with_the_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
@@ -54,7 +54,7 @@ def test_default_file_when_no_place_is_shared_then_it_is_with_the_data(
 
 
 @pytest.mark.parametrize("planted", ["link", "directory", "file", "in a place for everybody"])
-def test_default_file_when_somebody_else_may_have_put_it_there_then_another_place_is_taken(
+def test_default_file_when_somebody_else_may_have_put_it_there_then_another_path_is_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, planted: str
 ) -> None:
     """Everybody may write to /var/tmp, and could let root believe in a secret of theirs."""
@@ -95,12 +95,12 @@ def test_file_when_it_changes_then_the_new_secrets_count_and_a_damage_does_not(
     path.write_text("the first secret of all\n")
     file = SecretFile(path, tmp_path)
     path.write_text("another secret, which is newer\nthe first secret of all\n")
-    both = file.known()
+    both = file.secrets()
     assert both[:2] == (b"another secret, which is newer", b"the first secret of all")
     path.write_text("")
-    assert file.known() == both
+    assert file.secrets() == both
     path.unlink()
-    assert file.known() == both
+    assert file.secrets() == both
 
 
 def test_file_when_another_has_the_same_time_and_size_then_its_secret_counts(
@@ -112,17 +112,17 @@ def test_file_when_another_has_the_same_time_and_size_then_its_secret_counts(
     before = path.stat()
     path.write_text("the other secret of all\n")
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
-    assert file.known()[0] == b"the other secret of all"
+    assert file.secrets()[0] == b"the other secret of all"
 
 
 def test_file_when_an_editor_has_put_a_mark_before_it_then_nodes_with_and_without_agree(
     tmp_path: Path,
 ) -> None:
-    """Programs that took the mark for a part of the secret are believed as well, and believe."""
+    """Versions that took the byte order mark as part of the secret still authenticate, both ways."""
     plain, marked, other = (tmp_path / name for name in ("plain", "marked", "other"))
     plain.write_bytes(b"the first secret of all\n")
     marked.write_bytes(b"\xef\xbb\xbfthe first secret of all \r\n")
-    known = [SecretFile(path, tmp_path).known() for path in (plain, marked)]
+    known = [SecretFile(path, tmp_path).secrets() for path in (plain, marked)]
     assert known[0][0] in known[1]
     assert known[1][0] in known[0]
     assert known[1][0] == b"\xef\xbb\xbfthe first secret of all"
@@ -131,40 +131,40 @@ def test_file_when_an_editor_has_put_a_mark_before_it_then_nodes_with_and_withou
         SecretFile(other, tmp_path)
 
 
-def test_secret_when_noted_then_the_data_finds_it_whoever_starts_the_node(
+def test_secret_when_recorded_then_the_data_finds_it_whoever_starts_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """sudo and cron have other home directories, and that of a container may be new each time."""
     data, home = tmp_path / "data", tmp_path / "home" / "cluster-secret"
     data.mkdir()
     monkeypatch.setattr(cluster_secret, "default_paths", lambda: [home])
-    SecretFile(None, data).note()
-    known = SecretFile(None, data).known()
+    SecretFile(None, data).record_in_data_dir()
+    known = SecretFile(None, data).secrets()
     monkeypatch.setattr(
         cluster_secret, "default_paths", lambda: [tmp_path / "root" / "cluster-secret"]
     )
     assert SecretFile(None, data).path == home
     assert SecretFile(None, tmp_path / "new").path == home, "a new node beside it"
-    assert SecretFile(None, tmp_path / "elsewhere" / "new").known() != known
+    assert SecretFile(None, tmp_path / "elsewhere" / "new").secrets() != known
     tmp_path.chmod(0o777)
-    assert SecretFile(None, tmp_path / "new").known() != known, "anybody could have put it there"
+    assert SecretFile(None, tmp_path / "new").secrets() != known, "anybody could have put it there"
     tmp_path.chmod(0o700)
     home.write_text("renewed, while this node was down\n")
     file = SecretFile(None, data)
-    assert file.known()[0] == b"renewed, while this node was down"
-    file.note()
-    known = file.known()
+    assert file.secrets()[0] == b"renewed, while this node was down"
+    file.record_in_data_dir()
+    known = file.secrets()
     home.unlink()
-    SecretFile(None, data).note()
+    SecretFile(None, data).record_in_data_dir()
     home.write_text("that of another cluster\n")
-    assert SecretFile(None, data).known() == known
-    assert SecretFile(None, tmp_path / "newer").known() == known
+    assert SecretFile(None, data).secrets() == known
+    assert SecretFile(None, tmp_path / "newer").secrets() == known
 
 
-def test_proofs_when_they_were_needed_once_then_also_after_a_crash(tmp_path: Path) -> None:
+def test_peer_authentication_when_required_once_then_also_after_a_crash(tmp_path: Path) -> None:
     """The data directory of a cluster from before 0.4.0 does not want them at first."""
-    rule = ProofRule(tmp_path)
-    assert not rule.are_needed()
-    rule.demand()
-    assert rule.are_needed()
-    assert ProofRule(tmp_path).are_needed()
+    rule = PeerAuthPolicy(tmp_path)
+    assert not rule.is_required()
+    rule.require()
+    assert rule.is_required()
+    assert PeerAuthPolicy(tmp_path).is_required()

@@ -25,10 +25,10 @@ import pytest
 from kv_store_server import EXIT_FAULT
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import free_ports
-from kvstore.node.host import data_dir_at, logout_warning, port_user, root_warning
+from kvstore.node.host import data_dir_at, logout_warning, port_owner, root_warning
 from kvstore.settings.config import PEER_PORT_OFFSET
 from tests.manager.managed import command
-from tests.support.cluster import PATIENCE_S, RespConnection, ask, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, RespConnection, ask, eventually
 from tests.support.single_node import SingleNode
 
 ROOT = SERVER_SCRIPT.parent
@@ -56,7 +56,7 @@ def test_signal_when_it_is_no_order_to_stop_then_the_node_goes_on(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("what", [".", "lock", "identity.json", "log-*.seg", "state.db"])
-def test_files_when_deleted_under_a_node_then_it_says_so_and_ends(
+def test_files_when_deleted_under_a_node_then_it_says_so_and_exits(
     start: Callable[..., SingleNode], what: str
 ) -> None:
     """Else it would acknowledge writes that no restart finds again."""
@@ -93,10 +93,10 @@ def test_start_when_the_host_has_no_such_address_yet_then_it_waits(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize("offset", [0, PEER_PORT_OFFSET], ids=["clients", "peers"])
-def test_start_when_another_process_has_the_port_then_it_waits_for_its_end(
+def test_start_when_another_process_has_the_port_then_it_waits_for_its_exit(
     start: Callable[..., SingleNode], offset: int
 ) -> None:
-    """A node may be restarted before the old process has ended."""
+    """A node may be restarted before the old process has exited."""
     (port,) = free_ports(1)
     with socket.create_server(("127.0.0.1", port + offset)):
         node = start(port=port)
@@ -107,7 +107,7 @@ def test_start_when_another_process_has_the_port_then_it_waits_for_its_end(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_start_when_the_old_process_still_has_the_directory_then_it_waits_for_its_end(
+def test_start_when_the_old_process_still_has_the_directory_then_it_waits_for_its_exit(
     start: Callable[..., SingleNode],
 ) -> None:
     """The directory is what a process frees last."""
@@ -155,7 +155,7 @@ def test_start_when_sudo_has_left_files_of_root_then_says_how_to_get_them_back(
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can make files of others")
-def test_root_when_it_works_in_another_users_directory_then_is_told_how_to_give_it_back(
+def test_root_when_it_works_in_another_users_directory_then_is_warned_to_give_it_back(
     tmp_path: Path,
 ) -> None:
     """That user could not start the node any more."""
@@ -199,10 +199,10 @@ def test_port_when_psutil_is_missing_then_its_user_is_not_said_to_be_hidden(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "psutil", None)
-    assert port_user(1) == "another process, or an outgoing connection"
+    assert port_owner(1) == "another process, or an outgoing connection"
 
 
-def test_memory_when_a_logout_would_clear_it_then_the_user_is_told(tmp_path: Path) -> None:
+def test_memory_when_a_logout_would_clear_it_then_the_user_is_warned(tmp_path: Path) -> None:
     """systemd spares its own users, and those that may linger."""
     nobody = pwd.getpwnam("nobody")
     (tmp_path / "run/systemd/seats").mkdir(parents=True)
@@ -343,6 +343,6 @@ def test_manager_when_its_standard_streams_are_closed_then_it_works(
 
     def manage(action: str) -> int:
         line = f"{shlex.join(command('--action', action, *shape))} {closed}"
-        return subprocess.run(["sh", "-c", line], timeout=PATIENCE_S, check=False).returncode
+        return subprocess.run(["sh", "-c", line], timeout=WAIT_TIMEOUT_S, check=False).returncode
 
     assert [manage(action) for action in ("start", "status", "stop")] == [0, 0, 0]

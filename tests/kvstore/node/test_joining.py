@@ -1,4 +1,4 @@
-"""Who founds a cluster, and what a node answers before it belongs to one."""
+"""Which node bootstraps a cluster, and what a node answers before it belongs to one."""
 
 from __future__ import annotations
 
@@ -16,32 +16,32 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.errors import AccessError
-from kvstore.handlers.admin_commands import move
+from kvstore.handlers.admin_commands import update_member_address
 from kvstore.node import joining
 from kvstore.node.joining import (
-    Caller,
+    AdminClient,
+    BootstrapListener,
     JoinError,
-    Lobby,
-    LoneNode,
-    check_none_serves,
+    UnjoinedNode,
+    check_no_running_cluster,
     join_cluster,
-    objection_to_founding,
     open_identity,
+    reason_not_to_bootstrap,
 )
 from kvstore.settings.address import Address
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity, Member, Membership, new_id
 from raft.storage.wal import ReplicationLog
-from raft.transport.admin_requests import ASK_TIMEOUT_S
+from raft.transport.admin_requests import HANDSHAKE_TIMEOUT_S
 from raft.transport.frames import Refused, encode_handshake
 from raft.transport.handshake import receive_handshake
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 
 HERE, THERE, ELSEWHERE = (Address(f"10.0.0.{number}", 6379) for number in (1, 2, 3))
-ME = LoneNode("node1", "b1", may_found=True)
-OTHER = LoneNode("node2", "b2", may_found=True, heard=("b1",))
-THIRD = LoneNode("node3", "b3", may_found=True, heard=("b1",))
+ME = UnjoinedNode("node1", "b1", may_found=True)
+OTHER = UnjoinedNode("node2", "b2", may_found=True, heard=("b1",))
+THIRD = UnjoinedNode("node3", "b3", may_found=True, heard=("b1",))
 
 
 # ---- Who it is ---------------------------------------------------------------------------------
@@ -74,7 +74,7 @@ def test_members_when_a_learner_gets_the_address_of_another_then_each_has_a_name
     node = Mock()
     node.settled_membership.return_value = Membership((voter, here, there))
 
-    move(node, there._replace(node_id=here.node_id, host=here.host))
+    update_member_address(node, there._replace(node_id=here.node_id, host=here.host))
 
     _, changed = node.change_members.call_args.args
     names = {member.member_id: member.node_id for member in changed.members}
@@ -107,17 +107,17 @@ def test_members_when_a_learner_gets_the_address_of_another_then_each_has_a_name
         *("not the first", "first, but joins only", "namesakes", "one-way", "itself"),
     ],
 )
-def test_founding_when_another_might_do_it_too_then_waits_and_says_for_whom(
+def test_bootstrap_when_another_might_do_it_too_then_waits_and_says_for_whom(
     answers, expected, objection
 ):
     """Each node decides by the same rule, from the answers of all others."""
-    said = objection_to_founding(ME, answers, expected)
+    said = reason_not_to_bootstrap(ME, answers, expected)
 
     assert said.startswith(objection) if objection.startswith("waiting") else objection in said
     assert bool(said) == bool(objection)
 
 
-def test_question_when_the_answer_is_nested_without_end_then_it_is_none() -> None:
+def test_join_request_when_the_answer_is_nested_without_end_then_it_is_none() -> None:
     """Anybody may have got the address of a node, and the thread that asks must not die of it."""
     with socket.create_server(("127.0.0.1", 0)) as there:
 
@@ -129,13 +129,15 @@ def test_question_when_the_answer_is_nested_without_end_then_it_is_none() -> Non
 
         thread = threading.Thread(target=answer)
         thread.start()
-        caller = Caller(Identity("", "m", "node1"), "boot", Trust())
-        assert caller.ask(there.getsockname(), "STATUS") is None
+        caller = AdminClient(Identity("", "m", "node1"), "boot", PeerAuth())
+        assert caller.request(there.getsockname(), "STATUS") is None
         thread.join()
 
 
-def test_question_when_a_member_runs_the_first_program_then_the_refusal_says_what_to_do() -> None:
-    """It refuses the question. That is no silence, after which this node might found a cluster."""
+def test_join_request_when_a_member_runs_the_first_version_then_the_refusal_says_what_to_do() -> (
+    None
+):
+    """A refusal is not silence, after which this node might bootstrap a cluster."""
     here = "127.0.0.1", 0
     with socket.create_server(here) as clients, socket.create_server(here) as peers:
 
@@ -146,16 +148,16 @@ def test_question_when_a_member_runs_the_first_program_then_the_refusal_says_wha
                 sock.sendall(b'{"status": "OK", "peer_port": %d}\n' % peers.getsockname()[1])
             sock, _ = peers.accept()
             with sock:
-                hello = receive_handshake(sock, ASK_TIMEOUT_S)
+                hello = receive_handshake(sock, HANDSHAKE_TIMEOUT_S)
                 ids = ("0c" * 8, "0b" * 8, hello.sender, "0d" * 8)
                 sock.sendall(encode_handshake(Refused(*ids, "not of that cluster")))
-                sock.recv(100)  # nothing: it would not understand a question
+                sock.recv(100)  # nothing: it would not understand the request
 
         thread = threading.Thread(target=answer)
         thread.start()
-        trust = Trust(lambda: [b"secret"], is_required=lambda: True)
-        caller = Caller(Identity("", "0a" * 8, "node1"), "0e" * 8, trust)
-        said = caller.ask(Address(*clients.getsockname()), "MEMBER JOIN")
+        trust = PeerAuth(lambda: [b"secret"], is_required=lambda: True)
+        caller = AdminClient(Identity("", "0a" * 8, "node1"), "0e" * 8, trust)
+        said = caller.request(Address(*clients.getsockname()), "MEMBER JOIN")
         thread.join()
 
     assert said is not None
@@ -165,10 +167,10 @@ def test_question_when_a_member_runs_the_first_program_then_the_refusal_says_wha
 
 def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> None:
     """Else one only sees that they do not answer."""
-    trust = Trust(certificates=Mock(trouble=lambda now_s: "its certificate is for servers only"))
+    trust = PeerAuth(certificates=Mock(trouble=lambda now_s: "its certificate is for servers only"))
     settings = parse_settings(["--join", "127.0.0.1:1"], {})
     me = Member("m", "node1", "127.0.0.1", 6379, 1, voter=False)
-    lobby = Lobby(me, Caller(Identity("", "m", "node1"), "boot", trust), settings)
+    lobby = BootstrapListener(me, AdminClient(Identity("", "m", "node1"), "boot", trust), settings)
 
     with pytest.raises(Killed):
         join_cluster(lobby, Mock(side_effect=Killed))
@@ -188,12 +190,12 @@ def test_learner_when_there_is_no_cluster_then_only_primary_creates_one(
 ) -> None:
     """Machines may share settings with ``bootstrap-expect`` or ``learner``, but --primary is explicit."""
     me = Member("m", "app", "127.0.0.1", 6379, 1, voter=False)
-    caller = Caller(Identity("", "m", "app"), "boot", Trust())
+    caller = AdminClient(Identity("", "m", "app"), "boot", PeerAuth())
     settings = parse_settings(
         ["--learner", flag, "--join=127.0.0.1:1", f"--data-dir={tmp_path}"], {}
     )
 
-    objection = Lobby(me, caller, settings).weigh({})
+    objection = BootstrapListener(me, caller, settings).evaluate_answers({})
 
     assert waits_for in objection
     assert bool(objection) == bool(waits_for)
@@ -207,11 +209,11 @@ def test_answer_when_only_the_cluster_speaks_tls_then_says_what_the_node_lacks(
 ) -> None:
     """Before, the node seemed to wait for a cluster that was not there."""
     told = {**LOCKED, "message": "this port speaks TLS: use rediss://", "peer_port": 16379}
-    monkeypatch.setattr(joining, "_ask_as_client", lambda *_: told)
-    monkeypatch.setattr(joining, "ask", Mock(side_effect=ConnectionResetError))
-    caller = Caller(Identity("", new_id(), "n"), new_id(), Trust(is_required=lambda: True))
+    monkeypatch.setattr(joining, "_request_as_client", lambda *_: told)
+    monkeypatch.setattr(joining, "send_admin_request", Mock(side_effect=ConnectionResetError))
+    caller = AdminClient(Identity("", new_id(), "n"), new_id(), PeerAuth(is_required=lambda: True))
 
-    answer = caller.ask(THERE, "STATUS")
+    answer = caller.request(THERE, "STATUS")
 
     assert answer is not None
     assert "10.0.0.2:6379 speaks TLS, and this node does not" in str(answer["message"])
@@ -229,19 +231,19 @@ def restoring(*flags: str) -> Settings:
 
 
 @pytest.mark.parametrize("answer", [MEMBER, LOCKED], ids=["open", "with passwords"])
-def test_restore_when_a_cluster_answers_then_it_founds_none_beside_it(
+def test_restore_when_a_cluster_answers_then_it_bootstraps_none_beside_it(
     monkeypatch: pytest.MonkeyPatch, answer: Mapping[str, object]
 ) -> None:
     """Also if the cluster has no primary now: its nodes may come back."""
     answers = {Address("127.0.0.1", 6380): answer}
-    monkeypatch.setattr(joining, "_ask_as_client", lambda address, line: answers.get(address))
+    monkeypatch.setattr(joining, "_request_as_client", lambda address, line: answers.get(address))
 
     with pytest.raises(JoinError, match=r"6380 already belongs to one.*--join 127\.0\.0\.1:7000"):
-        check_none_serves(restoring())
+        check_no_running_cluster(restoring())
     with pytest.raises(JoinError, match="6380 already belongs to one"):
-        check_none_serves(restoring("--join=127.0.0.1:6379,127.0.0.1:6380"))
+        check_no_running_cluster(restoring("--join=127.0.0.1:6379,127.0.0.1:6380"))
 
-    check_none_serves(restoring("--join=127.0.0.1:7000"))
+    check_no_running_cluster(restoring("--join=127.0.0.1:7000"))
 
 
 def test_restore_when_the_manager_has_a_cluster_beside_it_then_its_nodes_are_asked(
@@ -249,50 +251,54 @@ def test_restore_when_the_manager_has_a_cluster_beside_it_then_its_nodes_are_ask
 ) -> None:
     (tmp_path / "cluster.json").write_text('{"nodes": {"node1": {"port": 7500}, "node2": 5}}')
     answers = {Address("127.0.0.1", 7500): MEMBER}
-    monkeypatch.setattr(joining, "_ask_as_client", lambda address, line: answers.get(address))
+    monkeypatch.setattr(joining, "_request_as_client", lambda address, line: answers.get(address))
 
     with pytest.raises(JoinError, match="7500 already belongs to one"):
-        check_none_serves(restoring(f"--data-dir={tmp_path / 'node9'}"))
+        check_no_running_cluster(restoring(f"--data-dir={tmp_path / 'node9'}"))
 
 
 @pytest.mark.parametrize("answer", [None, WAITS], ids=["nobody is there", "others wait"])
-def test_restore_when_no_cluster_answers_then_it_may_found_one(
+def test_restore_when_no_cluster_answers_then_it_may_bootstrap_one(
     monkeypatch: pytest.MonkeyPatch, answer: Mapping[str, object] | None
 ) -> None:
-    monkeypatch.setattr(joining, "_ask_as_client", lambda address, line: answer)
+    monkeypatch.setattr(joining, "_request_as_client", lambda address, line: answer)
 
-    check_none_serves(restoring())
+    check_no_running_cluster(restoring())
 
 
 # ---- Any order of events -------------------------------------------------------------------------
 
 
 class Killed(BaseException):
-    """This node's process has ended."""
+    """This node's process was killed."""
 
 
-def _settings(host: str, named: set[str], *founds: str) -> Settings:
+def _settings(host: str, named: set[str], *bootstrap_flags: str) -> Settings:
     join = ",".join(f"{other}:6379" for other in sorted(named))
-    return parse_settings(["--host", host, "--join", join, "--node-id", f"n-{host}", *founds], {})
+    return parse_settings(
+        ["--host", host, "--join", join, "--node-id", f"n-{host}", *bootstrap_flags], {}
+    )
 
 
-def question(me: Member, boot_id: str) -> bytes:
+def join_request(me: Member, boot_id: str) -> bytes:
     """The request of a node that wants to join."""
     text = f"MEMBER JOIN {me.node_id} {me.member_id} {me.host} {me.port} 1 {boot_id}"
     return text.encode()
 
 
 class Node:
-    """A node that joins or founds a cluster. Its thread runs only while it has its turn."""
+    """A node that joins or bootstraps a cluster. Its thread runs only while it is scheduled."""
 
-    def __init__(self, stage: Stage, settings: Settings) -> None:
+    def __init__(self, stage: Simulation, settings: Settings) -> None:
         self.stage = stage
         self.settings = settings
         self.address = Address(settings.advertise_host, settings.port)
         self.boot_id = new_id()
         self.me = Member(new_id(), settings.node_id, *self.address, 1, voter=False)
-        caller = Caller(Identity("", self.me.member_id, settings.node_id), self.boot_id, Trust())
-        self.lobby = Lobby(self.me, caller, settings)
+        caller = AdminClient(
+            Identity("", self.me.member_id, settings.node_id), self.boot_id, PeerAuth()
+        )
+        self.lobby = BootstrapListener(self.me, caller, settings)
         self.cluster_id: str | None = None
         self.is_killed = False
         self.has_turn = threading.Semaphore(0)
@@ -305,7 +311,7 @@ class Node:
             if self.is_killed:
                 return
             found = join_cluster(self.lobby, self.wait)
-            self.cluster_id = found or self.stage.found(self)
+            self.cluster_id = found or self.stage.bootstrap(self)
         except Killed:
             pass
         except BaseException as error:
@@ -315,15 +321,15 @@ class Node:
             self.stage.turn_over.release()
 
     def wait(self) -> None:
-        """Let others have their turns."""
+        """Yield to the other nodes."""
         self.stage.turn_over.release()
         self.has_turn.acquire()
         if self.is_killed:
             raise Killed
 
 
-class Stage:
-    """Nodes that ask, answer, decide and die in an order that chance decides."""
+class Simulation:
+    """Nodes that ask, answer, decide and die in random order."""
 
     def __init__(self, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
         self.rng = random.Random(seed)
@@ -332,15 +338,18 @@ class Stage:
         self.errors: list[BaseException] = []
         self.losses = self.rng.choice((0.0, 0.3))
         monkeypatch.setattr(
-            joining.Caller,
-            "ask_to_join",
+            joining.AdminClient,
+            "request_join",
             lambda caller, address, me: self.ask(address, me, caller.boot_id),
         )
-        monkeypatch.setattr(joining, "_refuses", lambda address: address not in self.nodes)
+        monkeypatch.setattr(
+            joining, "_refuses_connections", lambda address: address not in self.nodes
+        )
         count = self.rng.randint(2, 5)
         hosts = [f"10.0.0.{number}" for number in self.rng.sample(range(1, 9), count)]
         # --join names all nodes; or one; or of each two nodes, only one names the other. In the
-        # last case no node may die: if it forgot who had asked it, it could found a second cluster.
+        # last case no node may die: if it forgot who had asked it, it could bootstrap a second
+        # cluster.
         self.lists = self.rng.choice(("all", "one", "half"))
         named = {host: set(hosts if self.lists == "all" else hosts[:1]) for host in hosts}
         if self.lists == "half":
@@ -352,7 +361,7 @@ class Stage:
         if self.lists == "half" or (self.lists == "all" and self.rng.random() < 0.5):
             founds = ["--primary"]
         self.all_settings = [_settings(host, named[host], *founds) for host in hosts]
-        self.guest = _settings("10.0.0.9", set(hosts))  # it asks, and dies for good
+        self.guest = _settings("10.0.0.9", set(hosts))  # it asks, and never restarts
         self.nodes: dict[Address, Node] = {}
 
     def start(self, settings: Settings) -> None:
@@ -362,19 +371,19 @@ class Stage:
     def kill(self, node: Node) -> None:
         del self.nodes[node.address]
         node.is_killed = True
-        self.give_turn(node)
+        self.schedule(node)
 
-    def give_turn(self, node: Node) -> None:
+    def schedule(self, node: Node) -> None:
         node.has_turn.release()
         assert self.turn_over.acquire(timeout=60)
         assert not self.errors
 
-    def found(self, node: Node) -> str:
+    def bootstrap(self, node: Node) -> str:
         self.founders.append(node.settings.node_id)
         return f"cluster of {node.settings.node_id}"
 
     def ask(self, address: Address, me: Member, boot_id: str) -> dict[str, object] | None:
-        """Takes the place of ``Caller.ask_to_join``. Others have their turns before and after the answer."""
+        """Replaces ``Caller.ask_to_join``. Other nodes run before and after the answer."""
         asker = next(n for n in self.nodes.values() if n.boot_id == boot_id)
         asker.wait()
         node = self.nodes.get(address)
@@ -382,15 +391,15 @@ class Stage:
             return None
         answer: dict[str, object] = {"status": "OK", "cluster_id": node.cluster_id}
         if not node.cluster_id:
-            answer = json.loads(node.lobby.answer_question(question(me, boot_id)))
+            answer = json.loads(node.lobby.handle_admin_request(join_request(me, boot_id)))
         asker.wait()
         return None if self.rng.random() < self.losses else answer
 
-    def tell_of_members(self, node: Node) -> None:
+    def contact_from_members(self, node: Node) -> None:
         """Members ask a node that waits to join, if --join names it, because it may not know of them."""
         for other in self.nodes.values():
             if other.cluster_id and node.address in other.settings.join:
-                node.lobby.answer_question(question(other.me, other.boot_id))
+                node.lobby.handle_admin_request(join_request(other.me, other.boot_id))
 
     def run(self) -> None:
         """Let nodes run and die for a while, then run without faults until all belong to a cluster."""
@@ -407,7 +416,7 @@ class Stage:
                 self.start(late.pop())
             waiting = [node for node in self.nodes.values() if not node.cluster_id]
             for node in waiting:
-                self.tell_of_members(node)
+                self.contact_from_members(node)
             if not waiting and not late:
                 return
             if waiting:
@@ -416,7 +425,7 @@ class Stage:
                     self.kill(node)
                     late.append(node.settings)
                 else:
-                    self.give_turn(node)
+                    self.schedule(node)
         raise AssertionError("they wait for each other for ever")
 
 
@@ -424,12 +433,12 @@ class Stage:
 @pytest.mark.parametrize(
     "seeds", [range(20), pytest.param(range(20, 500), marks=pytest.mark.proof)], ids=["few", "many"]
 )
-def test_founding_whatever_the_order_of_events_then_one_founds_and_all_others_join(
+def test_bootstrap_in_any_order_of_events_then_one_bootstraps_and_all_others_join(
     seeds: range, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nodes start at any time, die while they wait, and lose questions and answers."""
+    """Nodes start at any time, die while they wait, and lose requests and replies."""
     for seed in seeds:
-        stage = Stage(seed, monkeypatch)
+        stage = Simulation(seed, monkeypatch)
 
         stage.run()
 

@@ -22,7 +22,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import free_ports
 from kvstore.node.log_output import FLUSH_S, RECORDS_MAX, LogQueue, formatter_for
 from kvstore.settings.parsing import parse_settings
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, ask, eventually
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, ask, eventually
 
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
@@ -113,7 +113,7 @@ def test_line_when_logged_then_it_is_written_as_its_caller_logged_it(
         ("\x1b[2J\u2028\\x20", r"\x1b[2J\x2028\x5cx20"),
     ],
 )
-def test_line_when_a_stranger_chose_a_name_in_it_then_it_can_not_pass_for_more(
+def test_line_when_an_unauthenticated_client_chose_a_name_in_it_then_it_can_not_forge_lines(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger, name: str, shown: str
 ) -> None:
     """Programs that read the log block addresses that they find in it."""
@@ -125,7 +125,7 @@ def test_line_when_a_stranger_chose_a_name_in_it_then_it_can_not_pass_for_more(
 
 
 @pytest.mark.slow
-def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_told(
+def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_reported(
     pipe: Pipe, queue: LogQueue, logger: logging.Logger
 ) -> None:
     """The timer of Raft logs too: it must never wait for a disk or a reader."""
@@ -135,7 +135,7 @@ def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_told(
     began_s = time.monotonic()
     for number in range(1, 5 * RECORDS_MAX):
         logger.warning("number %d", number)
-    assert time.monotonic() - began_s < PATIENCE_S
+    assert time.monotonic() - began_s < WAIT_TIMEOUT_S
 
     text = pipe.read()
     queue.flush()
@@ -161,7 +161,7 @@ def test_flush_when_nobody_reads_then_it_gives_up(
 
     queue.flush()
 
-    assert FLUSH_S <= time.monotonic() - began_s < FLUSH_S + PATIENCE_S
+    assert FLUSH_S <= time.monotonic() - began_s < FLUSH_S + WAIT_TIMEOUT_S
 
 
 @pytest.fixture
@@ -184,7 +184,7 @@ def unread(pipe: Pipe, tmp_path: Path) -> Iterator[Callable[..., subprocess.Pope
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_server_when_nobody_reads_its_log_then_it_serves_and_ends_well(
+def test_server_when_nobody_reads_its_log_then_it_serves_and_exits_cleanly(
     pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]]
 ) -> None:
     """The program that starts a node may keep its stderr and never read it."""
@@ -195,16 +195,16 @@ def test_server_when_nobody_reads_its_log_then_it_serves_and_ends_well(
 
     process.send_signal(signal.SIGTERM)
 
-    assert process.wait(PATIENCE_S) == 0
+    assert process.wait(WAIT_TIMEOUT_S) == 0
 
 
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("is_full", [False, True])
-def test_server_when_a_fault_ends_it_then_its_last_words_are_written_if_they_can_be(
+def test_server_when_a_fault_stops_it_then_its_last_message_is_written_if_possible(
     pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]], tmp_path: Path, is_full: bool
 ) -> None:
-    """The last words say what to do."""
+    """The last message says what to do."""
     (port,) = free_ports(1)
     process = unread(port)
     eventually(lambda: _says_ok(port, "SET k v"), "it serves")
@@ -213,7 +213,7 @@ def test_server_when_a_fault_ends_it_then_its_last_words_are_written_if_they_can
 
     shutil.rmtree(tmp_path / "data")
 
-    assert process.wait(PATIENCE_S) == 1
+    assert process.wait(WAIT_TIMEOUT_S) == 1
     assert is_full or "the process ends" in pipe.read()
 
 

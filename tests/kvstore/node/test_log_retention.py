@@ -8,15 +8,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore.node.log_retention import ROOM_BYTES, KeptLog, remove_old
-from kvstore.state.point_in_time import Base
-from raft.storage.log_archive import kept_stretches
+from kvstore.node.log_retention import FREE_BYTES_MIN, LogRetention, remove_expired_segments
+from kvstore.state.point_in_time import BaseBackup
+from raft.storage.log_archive import archived_ranges
 
 NOW_S = 1_700_000_000
 SIZE_BYTES = 1000
 
 
-class Keeper:
+class RetainingNode:
     """A node with five kept segments, one for each of the last hours."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -39,23 +39,23 @@ class Keeper:
 
     def remove_old(self, *backups: tuple[int, int]) -> list[int]:
         """What is left, with backups of so many entries that are so many hours old."""
-        bases = [Base(index, 1000 * (NOW_S - 3600 * hours)) for index, hours in backups]
-        remove_old(self.service, bases)
+        bases = [BaseBackup(index, 1000 * (NOW_S - 3600 * hours)) for index, hours in backups]
+        remove_expired_segments(self.service, bases)
         return self.left()
 
 
 @pytest.fixture
-def keeper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Keeper:
-    return Keeper(tmp_path, monkeypatch)
+def keeper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RetainingNode:
+    return RetainingNode(tmp_path, monkeypatch)
 
 
-def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(keeper: Keeper) -> None:
+def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(keeper: RetainingNode) -> None:
     assert keeper.remove_old((1, 4), (3, 2)) == [1, 2, 3, 4, 5]
     keeper.service.settings.backup_keep = 2
     assert keeper.remove_old((3, 2), (5, 0)) == [3, 4, 5]
 
 
-def test_kept_log_when_a_time_is_set_then_older_segments_go(keeper: Keeper) -> None:
+def test_kept_log_when_a_time_is_set_then_older_segments_go(keeper: RetainingNode) -> None:
     """But for those that follow the backup with which the oldest restore begins."""
     keeper.service.settings.backup_log_s = 5400.0
     assert keeper.remove_old((1, 4), (2, 3), (4, 1)) == [3, 4, 5]
@@ -63,7 +63,7 @@ def test_kept_log_when_a_time_is_set_then_older_segments_go(keeper: Keeper) -> N
 
 
 def test_kept_log_when_the_clock_was_a_year_ahead_then_old_segments_go_all_the_same(
-    keeper: Keeper,
+    keeper: RetainingNode,
 ) -> None:
     """The first one would keep all that follow."""
     first = min(keeper.directory.glob("*.kept"))
@@ -74,14 +74,14 @@ def test_kept_log_when_the_clock_was_a_year_ahead_then_old_segments_go_all_the_s
 
 
 def test_kept_log_when_no_backup_was_made_for_long_then_all_since_the_last_one_stays(
-    keeper: Keeper,
+    keeper: RetainingNode,
 ) -> None:
     keeper.service.settings.backup_keep = 1
     assert keeper.remove_old((2, 30)) == [3, 4, 5]
 
 
 def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_nothing(
-    keeper: Keeper,
+    keeper: RetainingNode,
 ) -> None:
     """That clock may be a year ahead."""
     keeper.service.settings.backup_log_s = 1.0
@@ -89,31 +89,33 @@ def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_noth
     assert keeper.remove_old() == [1, 2, 3, 4, 5]
 
 
-def test_kept_log_when_it_is_turned_off_then_nothing_stays(keeper: Keeper) -> None:
+def test_kept_log_when_it_is_turned_off_then_nothing_stays(keeper: RetainingNode) -> None:
     keeper.service.settings.backup_log_s = 0.0
-    KeptLog(keeper.service).look()
+    LogRetention(keeper.service).cron()
     assert keeper.left() == []
 
 
-def test_kept_log_when_the_disk_gets_full_then_leaves_as_much_as_it_takes(keeper: Keeper) -> None:
-    """That is a trouble only where a time was promised."""
-    keeper.free_bytes = ROOM_BYTES + 2 * SIZE_BYTES
-    KeptLog(keeper.service).look()
+def test_kept_log_when_the_disk_gets_full_then_leaves_as_much_as_it_takes(
+    keeper: RetainingNode,
+) -> None:
+    """That raises an alarm only if a retention time is configured."""
+    keeper.free_bytes = FREE_BYTES_MIN + 2 * SIZE_BYTES
+    LogRetention(keeper.service).cron()
     assert keeper.left() == [3, 4, 5]
-    keeper.service.troubles.note.assert_called_with("kept log", "")
+    keeper.service.alarms.record.assert_called_with("kept log", "")
     keeper.service.settings.backup_log_s = 86400.0
-    keeper.free_bytes = ROOM_BYTES
-    KeptLog(keeper.service).look()
+    keeper.free_bytes = FREE_BYTES_MIN
+    LogRetention(keeper.service).cron()
     assert keeper.left() == [5]
-    assert "--backup-log" in keeper.service.troubles.note.call_args.args[1]
+    assert "--backup-log" in keeper.service.alarms.record.call_args.args[1]
 
 
-def test_kept_log_when_a_segment_goes_during_the_look_then_that_is_no_trouble(
-    keeper: Keeper, monkeypatch: pytest.MonkeyPatch
+def test_kept_log_when_a_segment_goes_during_the_check_then_there_is_no_alarm(
+    keeper: RetainingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread removes what is too old."""
-    stretches = kept_stretches(keeper.directory)
-    monkeypatch.setattr("kvstore.node.log_retention.kept_stretches", lambda _: stretches)
+    stretches = archived_ranges(keeper.directory)
+    monkeypatch.setattr("kvstore.node.log_retention.archived_ranges", lambda _: stretches)
     stretches[0].path.unlink()
-    KeptLog(keeper.service).look()
-    assert not [call for call in keeper.service.troubles.note.mock_calls if call.args[1]]
+    LogRetention(keeper.service).cron()
+    assert not [call for call in keeper.service.alarms.record.mock_calls if call.args[1]]

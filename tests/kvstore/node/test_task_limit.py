@@ -14,11 +14,11 @@ import pytest
 
 from kvstore.node import task_limit
 from kvstore.node.task_limit import TaskLimit
-from kvstore.server.http.port import HttpPort
+from kvstore.server.http.port import HttpServer
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import listen_at
 from raft.transport.sockets import listen
-from tests.support.cluster import PATIENCE_S
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, connect, serving
 
 REFUSAL = b"-ERR max number of clients reached\r\n"
@@ -94,12 +94,12 @@ def test_client_beyond_the_limit_is_refused_and_others_are_served(
     server._task_limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 20})
     with connect(server) as early:
         (tmp_path / "pids.current").write_text("96")
-        with socket.create_connection(server.socket.getsockname(), PATIENCE_S) as late:
+        with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as late:
             assert late.recv(100) == REFUSAL
 
         early.sendall(b"PING\r\n")
         assert early.recv(100) == b"+PONG\r\n"
-    assert server._task_limit.allows_thread(HttpPort.task_reserve_share)
+    assert server._task_limit.allows_thread(HttpServer.task_reserve_share)
 
 
 def test_unauthenticated_client_yields_its_thread(node: PromptNode, tmp_path: Path) -> None:
@@ -125,5 +125,5 @@ def test_burst_of_connections_waits_in_the_listen_queue(tmp_path: Path, kind: st
     with closing(listening), ExitStack() as clients:
         for _ in range(burst):
             client = clients.enter_context(socket.socket(listening.family))
-            client.settimeout(PATIENCE_S)
+            client.settimeout(WAIT_TIMEOUT_S)
             assert client.connect_ex(listening.getsockname()) == 0

@@ -16,14 +16,20 @@ import pytest
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.ports import free_ports
 from kvstore.node.host import RECORD_NAME
-from kvstore.node.joining import Caller, JoinError, Lobby, LoneNode, check_address_unchanged
+from kvstore.node.joining import (
+    AdminClient,
+    BootstrapListener,
+    JoinError,
+    UnjoinedNode,
+    check_address_unchanged,
+)
 from kvstore.node.unused_data import sibling_warning
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG
 from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity, Member, new_id
 from raft.storage.wal import ReplicationLog
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
 from tests.support.program import ROOT
 
@@ -42,10 +48,12 @@ def open_member(name: str, *, cluster_id: str = "c" * 16, directory: str = "") -
     return disk
 
 
-def lobby_of(*flags: str) -> Lobby:
+def lobby_of(*flags: str) -> BootstrapListener:
     settings = parse_settings(flags, {})
     me = Member("m", settings.node_id, "127.0.0.1", 1, 1, voter=False)
-    return Lobby(me, Caller(Identity("", "m", settings.node_id), "boot", Trust()), settings)
+    return BootstrapListener(
+        me, AdminClient(Identity("", "m", settings.node_id), "boot", PeerAuth()), settings
+    )
 
 
 def test_node_with_a_new_address_stops_and_names_the_flag() -> None:
@@ -60,7 +68,9 @@ def test_stopped_peer_on_the_same_machine_is_waited_for() -> None:
 
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
-    assert lobby_of(*BY_ADDRESS).weigh({OTHER: None}).startswith("waiting for 127.0.0.1:2")
+    assert (
+        lobby_of(*BY_ADDRESS).evaluate_answers({OTHER: None}).startswith("waiting for 127.0.0.1:2")
+    )
 
 
 def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> None:
@@ -69,7 +79,9 @@ def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> No
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
     with pytest.raises(JoinError, match=r"\.broken"):
-        lobby_of(*BY_ADDRESS).weigh({OTHER: LoneNode("127.0.0.1-2", "b", True, (), ("boot",))})
+        lobby_of(*BY_ADDRESS).evaluate_answers(
+            {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
+        )
 
 
 def test_manager_creates_no_cluster_beside_the_data_of_other_nodes() -> None:
@@ -83,43 +95,45 @@ def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
     open_member("127.0.0.1-2").close()
 
     with pytest.raises(JoinError, match=re.escape("data/127.0.0.1-2")):
-        lobby_of(*BY_ADDRESS).weigh({OTHER: LoneNode("127.0.0.1-2", "b", True, (), ("boot",))})
+        lobby_of(*BY_ADDRESS).evaluate_answers(
+            {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
+        )
 
 
 def test_renamed_primary_stops_and_names_the_directory() -> None:
     open_member("old", directory="moved here").close()
 
     with pytest.raises(JoinError, match="--node-id old --data-dir 'data/moved here'"):
-        lobby_of("--primary", "--node-id=new").weigh({})
+        lobby_of("--primary", "--node-id=new").evaluate_answers({})
 
 
 def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
     open_member("old").close()
     lobby = lobby_of("--node-id=new")
-    founder = LoneNode("first", "b", may_found=True)
+    founder = UnjoinedNode("first", "b", may_found=True)
 
-    lobby.weigh({OTHER: founder, Address("127.0.0.1", 3): None})
-    assert not lobby._me_locked().heard  # which the founder waits for
+    lobby.evaluate_answers({OTHER: founder, Address("127.0.0.1", 3): None})
+    assert not lobby._describe_self_locked().heard  # which the bootstrap node waits for
     with pytest.raises(JoinError, match="data/old"):
-        lobby.weigh({OTHER: founder})
+        lobby.evaluate_answers({OTHER: founder})
 
 
 def test_node_that_only_joins_waits_for_the_stopped_cluster() -> None:
     open_member("node1").close()
 
-    assert lobby_of("--node-id=node2").weigh({}).startswith("waiting for a cluster")
+    assert lobby_of("--node-id=node2").evaluate_answers({}).startswith("waiting for a cluster")
 
 
 def test_running_nodes_and_directories_without_a_cluster_are_no_obstacle() -> None:
     open_member("never-joined", cluster_id="").close()
     with closing(open_member("running")):
-        assert lobby_of("--primary", "--node-id=new").weigh({}) == ""
+        assert lobby_of("--primary", "--node-id=new").evaluate_answers({}) == ""
 
 
 def test_explicit_data_directory_creates_a_second_cluster() -> None:
     open_member("old").close()
 
-    assert lobby_of("--primary", "--node-id=new", "--data-dir=data/new").weigh({}) == ""
+    assert lobby_of("--primary", "--node-id=new", "--data-dir=data/new").evaluate_answers({}) == ""
 
 
 @pytest.mark.parametrize(
@@ -135,11 +149,11 @@ def test_primary_stops_if_its_data_is_one_level_above_or_below(
     open_member("old", directory=directory).close()
 
     with pytest.raises(JoinError, match=rf"start it with {way_back}\. ") as stopped:
-        lobby_of("--primary", "--node-id=old", *flags).weigh({})
+        lobby_of("--primary", "--node-id=old", *flags).evaluate_answers({})
 
     assert "rebuild" not in str(stopped.value)
-    assert lobby_of("--primary", *way_back.split()).weigh({}) == ""
-    assert lobby_of("--primary", "--node-id=old", way_out).weigh({}) == ""
+    assert lobby_of("--primary", *way_back.split()).evaluate_answers({}) == ""
+    assert lobby_of("--primary", "--node-id=old", way_out).evaluate_answers({}) == ""
 
 
 def test_advice_for_data_that_was_moved_aside_offers_the_rebuild() -> None:

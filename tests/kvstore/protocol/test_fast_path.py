@@ -1,4 +1,4 @@
-"""Plain SETs and GETs that are taken, logged and done together do what each would do alone."""
+"""Batched fast-path SETs and GETs have the same effect as executing them one by one."""
 
 from __future__ import annotations
 
@@ -17,41 +17,41 @@ from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
 from kvstore.commands.request_parser import RequestParser
-from kvstore.data.engine.dirty_rows import Copied, Slice
+from kvstore.data.engine.dirty_rows import CachedRows, RowBatch
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.errors import KVError
-from kvstore.protocol.fast_path import PlainGets, PlainSets
-from kvstore.protocol.parser import Item
+from kvstore.protocol.fast_path import FastPathGets, FastPathSets
+from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import (
     encode_request,
-    encode_short,
+    encode_short_replies,
     encode_strings,
-    scan_whole,
+    scan_complete_requests,
 )
 from kvstore.server import operations
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
-    PLAIN,
+    NO_ENVELOPE,
     decode_payload,
     encode_payload,
     encode_sets,
-    grouped_sets,
+    group_sets,
 )
 from kvstore.state.store import KeyValueStore, Result
 from tests.support.states import NOW, small_blocks, state
 
 NAMES = st.sampled_from([b"SET", b"set", b"SET", b"SeT", b"GET"])
-WORDS = (
+ARGS = (
     st.sampled_from([b"", b"*3", b"$3", b"SET", b"\r\n", b"$3\r\nSET", b"*3\r\n$3"]) | st.binary()
 )
-REQUESTS = st.lists(st.lists(WORDS, max_size=3).map(lambda rest: [b"SET", *rest]), min_size=1)
+REQUESTS = st.lists(st.lists(ARGS, max_size=3).map(lambda rest: [b"SET", *rest]), min_size=1)
 
 
-def parsed(data: bytes) -> Sequence[Item]:
+def parsed(data: bytes) -> Sequence[ParsedRequest]:
     parser = RequestParser(1_000_000)
     parser.feed(data)
     return [item for item in parser.take() if not isinstance(item, KVError)]
@@ -59,20 +59,20 @@ def parsed(data: bytes) -> Sequence[Item]:
 
 @pytest.mark.slow
 @given(
-    st.lists(st.tuples(NAMES, WORDS, WORDS) | st.tuples(NAMES, WORDS), min_size=1, max_size=5),
+    st.lists(st.tuples(NAMES, ARGS, ARGS) | st.tuples(NAMES, ARGS), min_size=1, max_size=5),
     st.integers(0, 30),
     st.binary(max_size=3),
 )
 def test_requests_when_nothing_else_came_then_as_the_parser_takes_them(
     requests: list[tuple[bytes, ...]], cut: int, more: bytes
 ) -> None:
-    """Or they are left to the parser, whatever their words hold."""
+    """Or they are left to the parser, whatever their arguments hold."""
     data = b"".join(map(encode_request, requests))
     holds_line_end = any(b"\r\n" in word for words in requests for word in words)
-    assert (len(scan_whole(data)) == len(requests)) != holds_line_end
+    assert (len(scan_complete_requests(data)) == len(requests)) != holds_line_end
 
     for received in (data, data[: len(data) - cut], data[:-cut] + more + data[-cut:]):
-        assert [*scan_whole(received)] in ([], parsed(received))
+        assert [*scan_complete_requests(received)] in ([], parsed(received))
 
 
 def test_set_when_its_value_looks_like_more_sets_then_they_are_not_done() -> None:
@@ -81,25 +81,25 @@ def test_set_when_its_value_looks_like_more_sets_then_they_are_not_done() -> Non
     data = encode_request([b"SET", b"k", b"v\r\n" + inner.removesuffix(b"\r\n")])
 
     assert data.count(b"\r\n") == 2 * inner.count(b"\r\n")
-    assert not scan_whole(data)
+    assert not scan_complete_requests(data)
 
 
-def sets_of(pairs: Sequence[tuple[bytes, bytes]]) -> PlainSets:
-    sets = scan_whole(b"".join(encode_request([b"SET", *pair]) for pair in pairs))
-    assert isinstance(sets, PlainSets)
+def sets_of(pairs: Sequence[tuple[bytes, bytes]]) -> FastPathSets:
+    sets = scan_complete_requests(b"".join(encode_request([b"SET", *pair]) for pair in pairs))
+    assert isinstance(sets, FastPathSets)
     return sets
 
 
 def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
-    """The runs of a few clients fit into one, and no run is divided."""
+    """The commands of a few clients fit into one entry, and no client's commands are split."""
     runs = [sets_of([(b"%d" % n, b"x" * 1000)] * n) for n in (1, 10, 30, 30, 60, 1)]
 
-    payloads = [encode_sets(NOW, group) for group in grouped_sets(runs)]
+    payloads = [encode_sets(NOW, group) for group in group_sets(runs)]
 
     assert [len(decode_payload(payload)[1]) for payload in payloads] == [41, 30, 60, 1]
     assert max(map(len, payloads[:2])) <= BATCH_BYTES_MAX
     assert [w for data in payloads for w in decode_payload(data)[1]] == [
-        (PLAIN, argv) for run in runs for argv in run
+        (NO_ENVELOPE, argv) for run in runs for argv in run
     ]
 
 
@@ -112,7 +112,7 @@ def test_payload_when_changed_then_refused() -> None:
             decode_payload(data)
 
 
-# ---- Both ways to apply them ---------------------------------------------------------------------
+# ---- Batched and one by one ----------------------------------------------------------------------
 
 KEYS = [b"%d" % number for number in range(30)]
 # What else happens to these keys. A database that is swapped brings its own.
@@ -135,17 +135,17 @@ class Node:
     def __init__(self, *, has_events: bool, is_copied: bool) -> None:
         self.store = new_store()
         self.store.moment.events = [] if has_events else None
-        self.copied = self.store.keys.changes.copied = Copied() if is_copied else None
+        self.copied = self.store.keys.dirty.cached_rows = CachedRows() if is_copied else None
         self.watch = WatchedKeys()
-        self.saved: list[Slice] = []
-        self.flush: Iterator[Slice] = iter(())
+        self.saved: list[RowBatch] = []
+        self.flush: Iterator[RowBatch] = iter(())
 
     def apply(self, data: bytes, *, together: bool) -> list[Reply]:
         index = self.store.applied_index + 1
-        results = self.store.set_together(index, data) if together else ()
-        return [reply for reply, _ in results or self.store.begin(index, data)]
+        results = self.store.apply_fast_path_sets(index, data) if together else ()
+        return [reply for reply, _ in results or self.store.apply_steps(index, data)]
 
-    def look(self, keys: Sequence[bytes], *, saves: bool, is_saved: bool) -> None:
+    def simulate_activity(self, keys: Sequence[bytes], *, saves: bool, is_saved: bool) -> None:
         """What clients, scripts and the flusher do meanwhile."""
         self.store.keys.watches = {key: {self.watch} for key in keys}
         self.watch.is_touched = False
@@ -159,19 +159,23 @@ class Node:
         self.saved += islice(self.flush, 2)
 
     def seen(self) -> object:
-        """All that must not depend on the way."""
+        """Everything that must not depend on the code path."""
         store = self.store
         return (
             state(store),
             *(store.revision, store.memory_bytes, store.hash_at(store.applied_index)),
-            *(store.moment.events, store.due(NOW * 2, 1000), store.keys.order().page(0, 1000)),
+            *(
+                store.moment.events,
+                store.expired_keys(NOW * 2, 1000),
+                store.keys.scan_order().page(0, 1000),
+            ),
             *(self.watch.is_touched, self.copied and [*self.copied.changed], self.saved),
         )
 
 
 def gets_of(names: Sequence[bytes], database: int = 0) -> Request:
-    run = scan_whole(b"".join(encode_request([b"get", name]) for name in names))
-    assert type(run) is PlainGets
+    run = scan_complete_requests(b"".join(encode_request([b"get", name]) for name in names))
+    assert type(run) is FastPathGets
     return Request(cast(Client, SimpleNamespace(database=database)), run, "read")
 
 
@@ -182,33 +186,35 @@ def counts(store: KeyValueStore) -> Counter[str]:
 @pytest.mark.parametrize("seed", range(16))
 def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: int) -> None:
     """Whatever the keys hold, and if some have expired: then only their own requests are left."""
-    chance, store = random.Random(seed), new_store()
+    rng, store = random.Random(seed), new_store()
     with small_blocks():
         for now_ms in range(NOW, NOW + 150):
-            line = chance.choice((*OTHERS, f"PEXPIREAT {{key}} {now_ms + 3}"))
-            argv = line.format(key=chance.randrange(30)).encode().split()
+            line = rng.choice((*OTHERS, f"PEXPIREAT {{key}} {now_ms + 3}"))
+            argv = line.format(key=rng.randrange(30)).encode().split()
             store.apply(store.applied_index + 1, encode_payload(now_ms, argv))
-            sizes = chance.choices((1, 1, 2, 5), k=6)
-            requests = [gets_of(chance.choices(KEYS, k=n), chance.randrange(2)) for n in sizes]
+            sizes = rng.choices((1, 1, 2, 5), k=6)
+            requests = [gets_of(rng.choices(KEYS, k=n), rng.randrange(2)) for n in sizes]
 
             before = counts(store)
-            left = operations._read_gets(store, requests, now_ms + 2, math.inf)
+            left = operations._read_fast_path_gets(store, requests, now_ms + 2, math.inf)
             together, alone = counts(store) - before, Counter[str]()
 
-            assert left == [request for request in requests if not request.is_plain]
+            assert left == [request for request in requests if not request.is_fast_path]
             for request in requests:
                 results: list[Result] = []
                 before = counts(store)
                 with suppress(ExpiredKeysError):
-                    store.read_run([*request.run], now_ms + 2, results, database=request.database)
+                    store.read_commands(
+                        [*request.argvs], now_ms + 2, results, database=request.database
+                    )
                 replies = [reply for reply, _ in results]
-                if request.is_plain:
+                if request.is_fast_path:
                     alone += counts(store) - before
-                    assert encode_strings(request.strings, 3) == encode_short(results, 3)
+                    assert encode_strings(request.strings, 3) == encode_short_replies(results, 3)
                 else:
                     keys = store.databases[request.database]
-                    names = [name for _, name in request.run if name in keys]
-                    assert any(not keys.is_alive(n) or type(keys.held(n)) is str for n in names), (
+                    names = [name for _, name in request.argvs if name in keys]
+                    assert any(not keys.is_alive(n) or type(keys.peek(n)) is str for n in names), (
                         replies
                     )
             assert together == alone
@@ -217,9 +223,9 @@ def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: 
 def test_gets_when_the_time_is_over_then_the_store_is_let_go_after_one_look_up() -> None:
     requests = [gets_of([b"k"] * 1000) for _ in range(9)]
 
-    operations._read_gets(new_store(), requests, NOW, until_s=0.0)
+    operations._read_fast_path_gets(new_store(), requests, NOW, until_s=0.0)
 
-    assert [request.is_plain for request in requests] == [True] * 5 + [False] * 4
+    assert [request.is_fast_path for request in requests] == [True] * 5 + [False] * 4
 
 
 def test_strings_when_they_are_long_then_are_left_to_a_thread_that_may_wait() -> None:
@@ -228,10 +234,10 @@ def test_strings_when_they_are_long_then_are_left_to_a_thread_that_may_wait() ->
 
 def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_the_others() -> None:
     runs = [sets_of([(b"a", b"1")]), sets_of([(b"b", b"2"), (b"a", b"3")])]
-    (sets,), stores = grouped_sets(runs), (new_store(), new_store())
+    (sets,), stores = group_sets(runs), (new_store(), new_store())
     data = encode_sets(NOW, sets)
 
-    stores[0].expect_sets(sets)
+    stores[0].cache_decoded_sets(sets)
     results = [store.apply(store.applied_index + 1, data) for store in stores]
 
     assert (results[0], stores[0].state_hash) == (results[1], stores[1].state_hash)
@@ -241,24 +247,24 @@ def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_t
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(16))
 def test_sets_when_done_together_then_all_is_as_after_one_by_one(seed: int) -> None:
-    """The replies, the state, its hash, what a flush saves, and what others hear of the changes."""
-    chance = random.Random(seed)
+    """The replies, the state, its hash, what a flush saves, and the notifications of the changes."""
+    rng = random.Random(seed)
     nodes = [Node(has_events=seed % 4 == 0, is_copied=seed % 4 == 1) for _ in range(2)]
     now_ms = NOW
     with small_blocks():
         for _ in range(150):
-            now_ms += chance.choice((0, 1, 5))
-            keys = chance.sample(KEYS, chance.randrange(6))
-            saves, is_saved = chance.random() < 0.1, chance.random() < 0.7
-            line = chance.choice(OTHERS).format(key=chance.randrange(30)).encode()
+            now_ms += rng.choice((0, 1, 5))
+            keys = rng.sample(KEYS, rng.randrange(6))
+            saves, is_saved = rng.random() < 0.1, rng.random() < 0.7
+            line = rng.choice(OTHERS).format(key=rng.randrange(30)).encode()
             other = encode_payload(now_ms, line.split())
-            names = chance.choices(KEYS, k=chance.choice((1, 3, 5, 20, 100)))
-            runs = [sets_of([(name, b"%d" % chance.randrange(10**6)) for name in names])]
-            sets = encode_sets(now_ms, PlainSets.joined(runs))
+            names = rng.choices(KEYS, k=rng.choice((1, 3, 5, 20, 100)))
+            runs = [sets_of([(name, b"%d" % rng.randrange(10**6)) for name in names])]
+            sets = encode_sets(now_ms, FastPathSets.concat(runs))
 
             seen = []
             for node, together in zip(nodes, (True, False), strict=True):
-                node.look(keys, saves=saves, is_saved=is_saved)
+                node.simulate_activity(keys, saves=saves, is_saved=is_saved)
                 node.apply(other, together=False)
                 replies = node.apply(sets, together=together)
                 seen.append((replies, node.seen()))

@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from kvstore.errors import TooLargeError
 from kvstore.protocol.glob_patterns import (
-    PART_CHARS_MAX,
     PATTERN_BYTES_MAX,
+    SEGMENT_CHARS_MAX,
     SHORT_BYTES_MAX,
     glob_match,
 )
@@ -72,7 +72,7 @@ def test_glob_when_many_stars_nearly_match_then_not_exponential() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("tail", [b"b", b"b*"])
-def test_glob_when_a_long_part_nearly_matches_everywhere_then_not_tried_at_each_place(
+def test_glob_when_a_long_part_nearly_matches_everywhere_then_not_tried_at_each_position(
     tail: bytes,
 ) -> None:
     """Pattern times text would be 10^11 steps here, and no other thread runs meanwhile."""
@@ -85,7 +85,7 @@ def test_glob_when_a_long_part_nearly_matches_everywhere_then_not_tried_at_each_
 def test_glob_when_a_text_is_long_then_decides_in_the_same_way(
     pattern: bytes, text: bytes, more: int
 ) -> None:
-    """Long texts take a way of their own. What makes this one long fits ``?`` and ``*`` alone."""
+    """Long texts take their own code path. The padding of this one matches only ``?`` and ``*``."""
     if b"[" in pattern or pattern.endswith(b"\\"):
         return  # what follows would be a part of that
     pattern = pattern + b"*c?[ab]*" + pattern
@@ -95,7 +95,7 @@ def test_glob_when_a_text_is_long_then_decides_in_the_same_way(
 
 
 @pytest.mark.parametrize(
-    "pattern", [b"a" * (PATTERN_BYTES_MAX + 1), b"*" + b"?" * (PART_CHARS_MAX + 1) + b"*"]
+    "pattern", [b"a" * (PATTERN_BYTES_MAX + 1), b"*" + b"?" * (SEGMENT_CHARS_MAX + 1) + b"*"]
 )
 def test_glob_when_pattern_is_long_then_refused(pattern: bytes) -> None:
     """The cost of a pattern is bounded."""

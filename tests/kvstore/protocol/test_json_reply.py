@@ -51,7 +51,7 @@ def test_error_is_an_object_of_its_own() -> None:
 
 
 def fed(data: bytes, size: int) -> bytes:
-    """The JSON, if the reply comes in pieces of this size."""
+    """The JSON, if the reply comes in chunks of this size."""
     reply = JsonReply()
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
     return b"".join(map(reply.feed, pieces))

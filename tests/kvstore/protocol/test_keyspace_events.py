@@ -1,14 +1,14 @@
-"""Keyspace events: the letters that choose them, and what Redis 7.0.15 was heard to send."""
+"""Keyspace events: the letters that choose them, and what Redis 7.0.15 was observed to send."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvstore.data.engine.execution_context import Event
-from kvstore.protocol.keyspace_events import messages, parse_classes, show_classes
+from kvstore.data.engine.execution_context import KeyspaceEvent
+from kvstore.protocol.keyspace_events import event_messages, format_classes, parse_classes
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, Talk, agree_on
+from tests.support.prompt_node import PromptNode, RawClient, agree_on
 
 
 @pytest.mark.parametrize(
@@ -17,7 +17,7 @@ from tests.support.prompt_node import PromptNode, Talk, agree_on
 )
 def test_letters_are_shown_in_the_order_of_redis(text: str, shown: str) -> None:
     """CONFIG GET answers with them."""
-    assert show_classes(parse_classes(text)) == shown
+    assert format_classes(parse_classes(text)) == shown
 
 
 def test_unknown_letter_is_refused() -> None:
@@ -30,13 +30,17 @@ def test_unknown_letter_is_refused() -> None:
 
 def test_event_goes_to_the_chosen_channels() -> None:
     """One is about the key, the other about the event."""
-    events = [Event("set", 3, b"a"), Event("del", 3, b"a"), Event("expired", 0, b"b")]
+    events = [
+        KeyspaceEvent("set", 3, b"a"),
+        KeyspaceEvent("del", 3, b"a"),
+        KeyspaceEvent("expired", 0, b"b"),
+    ]
 
-    assert list(messages(events, parse_classes("K$x"))) == [
+    assert list(event_messages(events, parse_classes("K$x"))) == [
         (b"__keyspace@3__:a", b"set"),
         (b"__keyspace@0__:b", b"expired"),
     ]
-    assert list(messages(events, parse_classes("Eg"))) == [(b"__keyevent@3__:del", b"a")]
+    assert list(event_messages(events, parse_classes("Eg"))) == [(b"__keyevent@3__:del", b"a")]
 
 
 # What Redis 7.0.15 sends for these, one after the other, when the classes are KAn.
@@ -126,13 +130,13 @@ REDIS: list[tuple[str, str]] = [
 def test_commands_send_the_events_of_redis(node: PromptNode, server: TCPServer) -> None:
     """Each event is there before the command is answered."""
     agree_on(node.store, PROGRAM.level)
-    client = Talk(server, 3)
-    client.say("CONFIG SET notify-keyspace-events KAn", "PSUBSCRIBE __key*", "ECHO .")
-    client.hears("+OK >3 $10 psubscribe $6 __key* :1 $1 .")
+    client = RawClient(server, 3)
+    client.send_lines("CONFIG SET notify-keyspace-events KAn", "PSUBSCRIBE __key*", "ECHO .")
+    client.expect("+OK >3 $10 psubscribe $6 __key* :1 $1 .")
 
     for request, events in REDIS:
-        client.say(request, "ECHO .")
+        client.send_lines(request, "ECHO .")
         for event in events.split():
-            client.hears(f">4 $8 pmessage $6 __key* $16 __keyspace@0__:a ${len(event)} {event}")
+            client.expect(f">4 $8 pmessage $6 __key* $16 __keyspace@0__:a ${len(event)} {event}")
         while (line := client.file.readline()) != b".\r\n":
             assert line[:1] not in b"->", (request, line)

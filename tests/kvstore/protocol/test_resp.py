@@ -34,8 +34,8 @@ from kvstore.protocol.replies import (
     Verbatim,
     reply_size_bytes,
 )
-from kvstore.protocol.resp import ReplyParser, encode_reply, encode_short
-from tests.kvstore.commands.test_request_parser import is_linear, pieces
+from kvstore.protocol.resp import ReplyParser, encode_reply, encode_short_replies
+from tests.kvstore.commands.test_request_parser import is_linear, split_into_chunks
 
 
 @pytest.mark.parametrize(
@@ -139,7 +139,11 @@ def test_reply_when_encoded_and_parsed_then_unchanged(replies: list[Reply], size
     resp2 = b"".join(encode_reply(reply, 2) for reply in replies)
     resp3 = b"".join(encode_reply(reply, 3) for reply in replies)
 
-    assert replies_of([resp3]) == replies_of(pieces(resp3, size)) == list(map(shape, replies))
+    assert (
+        replies_of([resp3])
+        == replies_of(split_into_chunks(resp3, size))
+        == list(map(shape, replies))
+    )
     assert replies_of([resp2]) == [shape(in_resp2(reply)) for reply in replies]
 
 
@@ -148,8 +152,8 @@ def test_reply_when_encoded_and_parsed_then_unchanged(replies: list[Reply], size
 def test_short_replies_when_encoded_together_then_each_is_as_alone(
     replies: list[Reply], protocol: int
 ) -> None:
-    """Or the longer way is left to others."""
-    encoded = encode_short([(reply, 0) for reply in replies], protocol)
+    """Or they are left to the slow path."""
+    encoded = encode_short_replies([(reply, 0) for reply in replies], protocol)
 
     assert encoded in (b"", b"".join(encode_reply(reply, protocol) for reply in replies))
 
@@ -157,8 +161,8 @@ def test_short_replies_when_encoded_together_then_each_is_as_alone(
 def test_short_lists_are_sent_at_once_and_long_ones_are_not() -> None:
     entries: Reply = [[b"stream", [[b"1-0", [b"field", b"value"]]]]]
 
-    assert encode_short([(entries, 0)], 2) == encode_reply(entries)
-    assert encode_short([([b"x" * 40_000] * 2, 0)], 2) == b""
+    assert encode_short_replies([(entries, 0)], 2) == encode_reply(entries)
+    assert encode_short_replies([([b"x" * 40_000] * 2, 0)], 2) == b""
 
 
 @pytest.mark.parametrize(
@@ -178,7 +182,7 @@ def test_short_lists_are_sent_at_once_and_long_ones_are_not() -> None:
         ("", BadRequestError, ""),
     ],
 )
-def test_error_when_read_then_its_class_is_that_of_its_first_word(
+def test_error_when_read_then_its_class_is_that_of_its_error_code(
     line: str, kind: type[KVError], text: str
 ) -> None:
     """The client can tell a definite error from an unknown outcome (promise G4)."""
@@ -215,7 +219,7 @@ def test_resp3_when_pushed_or_annotated_then_only_replies_remain() -> None:
         (type(None), None),
     ]
     assert replies_of([data]) == replies
-    assert replies_of(pieces(data, 1)) == replies
+    assert replies_of(split_into_chunks(data, 1)) == replies
 
 
 @pytest.mark.parametrize(
@@ -251,19 +255,19 @@ def test_reply_parser_when_fed_anything_then_replies_or_protocol_error(
     """The client survives garbage, and the result does not depend on the cuts, nor on how much there is."""
     replies = replies_of([data])
 
-    assert replies_of(pieces(data, size)) == replies
+    assert replies_of(split_into_chunks(data, size)) == replies
     with mock.patch.object(resp, "_UNSPLIT_BYTES_MAX", 0):
         assert replies_of([data]) == replies
-        assert replies_of(pieces(data, size)) == replies
+        assert replies_of(split_into_chunks(data, size)) == replies
 
 
 @pytest.mark.slow
 def test_reply_parser_when_array_is_large_then_linear() -> None:
-    """The reply to KEYS may arrive in many pieces. None is parsed twice."""
+    """The reply to KEYS may arrive in many chunks. None is parsed twice."""
 
     def receive(count: int) -> None:
         keys: list[Reply] = [b"key:%d" % i for i in range(count)]
-        (reply,) = replies_of(pieces(encode_reply(keys), 256))
+        (reply,) = replies_of(split_into_chunks(encode_reply(keys), 256))
         assert reply == shape(keys)
 
     assert is_linear(receive, 20_000)

@@ -1,4 +1,4 @@
-"""Scripts of clients at other nodes: what a primary does with them. ``test_any_node.py`` has real ones."""
+"""Scripts forwarded to the primary by other nodes. ``test_any_node.py`` uses real nodes."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ import pytest
 
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv, EncodedReply
-from kvstore.scripts.forwarded import ForwardedJobs
+from kvstore.scripts.forwarded import ScriptForwarder
 from kvstore.scripts.scheduler import NotBusyError
 from kvstore.scripts.script_cache import ScriptCache
-from kvstore.scripts.script_request import Job, Outcome
+from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.server.listener import TCPServer
-from kvstore.state.entry_payload import PLAIN, Write, encode_words
-from kvstore.state.forwarded_scripts import JobAnswer, answer_request, decode_answer
+from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
+from kvstore.state.forwarded_scripts import ScriptResult, decode_answer, encode_answer
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM
 from raft.core.errors import OutcomeUnknownError
-from raft.requests.pending import Pending
-from tests.support.cluster import PATIENCE_S
+from raft.requests.pending import PendingRequest
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import read_one, write
 
@@ -38,53 +38,63 @@ def store() -> KeyValueStore:
 
 
 @pytest.mark.slow
-def test_job_when_the_last_primary_has_done_it_then_others_of_its_turn_see_nothing_of_it(
+def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_nothing_of_it(
     server: TCPServer, node: PromptNode
 ) -> None:
     """It is run again if the next primary sees it before its answer."""
     agree_on(node.store, PROGRAM.level)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
-    def job(name: bytes) -> Job:
-        return Job(
-            *([(PLAIN, INCREMENT)], default_user(), 2, {}, lambda end, _: ends.put(end), "", b""),
+    def job(name: bytes) -> ScriptRequest:
+        return ScriptRequest(
+            *(
+                [(NO_ENVELOPE, INCREMENT)],
+                default_user(),
+                2,
+                {},
+                lambda end, _: ends.put(end),
+                "",
+                b"",
+            ),
             name=name,
         )
 
     server.service.scripts.submit([job(b"done before"), job(b"")])
 
-    assert ends.get(timeout=PATIENCE_S) == [EncodedReply(b":1\r\n")]
+    assert ends.get(timeout=WAIT_TIMEOUT_S) == [EncodedReply(b":1\r\n")]
 
 
 def test_answer_when_it_comes_again_then_nothing_is_done(store: KeyValueStore) -> None:
-    """Two primaries may run the same job."""
+    """Two primaries may run the same script request."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
     assert store.jobs == {b"name": b"text"}
-    answer = answer_request(b"name", [b":1\r\n"], [(PLAIN, [b"INCR", b"n"])])
+    answer = encode_answer(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
 
     assert [write(store, *answer, stamp_ms=0) for _ in range(2)] == [1, 0]
 
     assert read_one(store, [b"GET", b"n"], 0) == b"1"
     assert not store.jobs
-    assert store.take_job_news() == [JobAnswer(b"name", [b":1\r\n"], store.applied_index - 1, True)]
+    assert store.take_script_results() == [
+        ScriptResult(b"name", [b":1\r\n"], store.applied_index - 1, True)
+    ]
 
 
-def test_answer_when_it_tells_the_calls_then_they_reach_the_node_that_has_asked(
+def test_answer_when_it_lists_the_calls_then_they_reach_the_node_that_has_asked(
     store: KeyValueStore,
 ) -> None:
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
-    answer = answer_request(b"name", [b":1\r\n"], [(PLAIN, [b"INCR", b"n"])])
+    answer = encode_answer(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
 
     write(store, b"CALLED", b"name", b"the calls", stamp_ms=0)
     write(store, *answer, stamp_ms=0)
 
     assert read_one(store, [b"GET", b"n"], 0) == b"1"
-    assert store.take_job_news() == [
-        JobAnswer(b"name", [b":1\r\n"], store.applied_index, True, b"the calls")
+    assert store.take_script_results() == [
+        ScriptResult(b"name", [b":1\r\n"], store.applied_index, True, b"the calls")
     ]
 
 
-def test_jobs_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyValueStore) -> None:
+def test_requests_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyValueStore) -> None:
     """Their clients belong to another cluster."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
 
@@ -93,23 +103,23 @@ def test_jobs_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyValue
     assert not store.jobs
 
 
-def job_text(deadline_ms: int, *request: bytes) -> bytes:
-    run = [(PLAIN, request or [b"EVAL", b"return 1", b"0"])]
+def encode_script_request(deadline_ms: int, *request: bytes) -> bytes:
+    run = [(NO_ENVELOPE, request or [b"EVAL", b"return 1", b"0"])]
     words = [b"%d" % deadline_ms, b"2", b"default", b"", b"", *encode_exec(run, {})]
-    return encode_words(0, [words])
+    return encode_argvs(0, [words])
 
 
 def at_a_primary(
     jobs: dict[bytes, bytes],
     now_ms: Callable[[], int],
     *,
-    propose: Callable[[Sequence[Write], Callable[[Pending], None]], None] = lambda *_: None,
-    run: Callable[[Sequence[Job]], None] = lambda _: None,
+    propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None] = lambda *_: None,
+    run: Callable[[Sequence[ScriptRequest]], None] = lambda _: None,
     kill: Callable[[str], None] = lambda _: None,
     level: int = PROGRAM.level,
     wants_words: bool = False,
-) -> ForwardedJobs:
-    """One that finds these jobs in the state."""
+) -> ScriptForwarder:
+    """A primary that finds these script requests in the state."""
     clock, agreement = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
     machine = cast(
         Any,
@@ -117,12 +127,12 @@ def at_a_primary(
             store=SimpleNamespace(jobs=jobs, agreement=agreement, system_text=lambda _: None)
         ),
     )
-    return ForwardedJobs(
+    return ScriptForwarder(
         cast(Any, SimpleNamespace(is_leader=True, term=1, cluster_clock=clock)),
         machine,
         ScriptCache(machine),
         propose=propose,
-        run=run,
+        submit=run,
         kill=kill,
         script_s_max=lambda: 5.0,
         find_user=cast(Any, lambda _: None),
@@ -130,35 +140,35 @@ def at_a_primary(
     )
 
 
-def test_jobs_when_one_ends_while_the_primary_looks_at_them_then_it_goes_on() -> None:
-    """The timer looks too, beside the thread that applies the answers."""
-    jobs = {b"a": job_text(9), b"b": job_text(9)}
+def test_requests_when_one_ends_while_the_primary_scans_them_then_it_continues() -> None:
+    """The timer scans them too, concurrently with the thread that applies the answers."""
+    jobs = {b"a": encode_script_request(9), b"b": encode_script_request(9)}
 
     def now_ms() -> int:
         jobs.clear()
         return 0
 
-    begun: list[Job] = []
+    begun: list[ScriptRequest] = []
 
-    at_a_primary(jobs, now_ms, run=begun.extend).look()
+    at_a_primary(jobs, now_ms, run=begun.extend).cron()
 
     assert [job.name for job in begun] == [b"a", b"b"]
 
 
-def test_job_when_no_primary_has_begun_it_in_time_then_its_client_learns_that() -> None:
+def test_request_when_no_primary_has_begun_it_in_time_then_its_client_learns_that() -> None:
     """And if the answer is lost, it comes again."""
     answers: list[Argv] = []
     losses = [OutcomeUnknownError("lost"), None]
 
-    def propose(writes: Sequence[Write], on_done: Callable[[Pending], None]) -> None:
+    def propose(writes: Sequence[Write], on_done: Callable[[PendingRequest], None]) -> None:
         answers.extend(argv for _, argv in writes)
-        pending = Pending(1, 0.0, on_done)
+        pending = PendingRequest(1, 0.0, on_done)
         pending.error = losses.pop(0)
         pending.finish()
 
-    forwarded = at_a_primary({b"a": job_text(9)}, lambda: 10, propose=propose)
+    forwarded = at_a_primary({b"a": encode_script_request(9)}, lambda: 10, propose=propose)
     for _ in range(3):
-        forwarded.look()
+        forwarded.cron()
 
     (replies, written), again = map(decode_answer, answers)
     assert again == (replies, written)
@@ -167,15 +177,15 @@ def test_job_when_no_primary_has_begun_it_in_time_then_its_client_learns_that() 
     assert not written
 
 
-def test_job_when_no_primary_can_read_it_then_it_is_refused() -> None:
-    """Else it would end each of them, one after the other."""
+def test_request_when_no_primary_can_read_it_then_it_is_refused() -> None:
+    """Otherwise it would crash one primary after the other."""
     answers: list[Argv] = []
 
     at_a_primary(
         {b"a": b"nonsense"},
         lambda: 0,
         propose=lambda writes, _: answers.extend(argv for _, argv in writes),
-    ).look()
+    ).cron()
 
     replies, *_ = decode_answer(answers[0])
     assert b"Nothing of it was done" in replies[1]
@@ -190,12 +200,15 @@ def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> N
             raise NotBusyError("nothing runs")
 
     at_a_primary(
-        {b"a": job_text(9, b"script", b"kill"), b"b": job_text(9, b"FUNCTION", b"KILL")},
+        {
+            b"a": encode_script_request(9, b"script", b"kill"),
+            b"b": encode_script_request(9, b"FUNCTION", b"KILL"),
+        },
         lambda: 0,
         propose=lambda writes, _: answers.extend(argv for _, argv in writes),
         run=lambda jobs: pytest.fail("it waits") if jobs else None,
         kill=kill,
-    ).look()
+    ).cron()
 
     assert [decode_answer(each)[0] for each in answers] == [
         [b"", b"NOTBUSY nothing runs"],
@@ -204,28 +217,28 @@ def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> N
 
 
 def test_transaction_from_another_node_when_its_first_key_is_called_kill_then_is_run() -> None:
-    begun: list[Job] = []
+    begun: list[ScriptRequest] = []
 
     at_a_primary(
-        {b"a": job_text(9, b"GET", b"kill")},
+        {b"a": encode_script_request(9, b"GET", b"kill")},
         lambda: 0,
         run=begun.extend,
         kill=lambda kind: pytest.fail(f"{kind} is no script"),
-    ).look()
+    ).cron()
 
     assert [job.name for job in begun] == [b"a"]
 
 
-def test_job_when_it_names_a_script_many_times_then_the_script_goes_with_it_once() -> None:
+def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_once() -> None:
     """Else a transaction of short requests could be too long for a message."""
     posted: list[Argv] = []
     jobs = at_a_primary(
         {}, lambda: 0, propose=lambda writes, _: posted.extend(argv for _, argv in writes)
     )
-    sha = jobs._cache.keep(b"return 1 -- " + b"x" * 1000)
-    run = [(PLAIN, [b"EVALSHA", sha, b"0"])] * 100
+    sha = jobs._cache.add_local(b"return 1 -- " + b"x" * 1000)
+    run = [(NO_ENVELOPE, [b"EVALSHA", sha, b"0"])] * 100
 
-    jobs.post([Job(run, default_user(), 2, {}, lambda *_: None, "", b"")])
+    jobs.post([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"")])
 
     ((_, _, text),) = posted
     assert text.count(b"xxx" * 300) == 1
@@ -233,38 +246,40 @@ def test_job_when_it_names_a_script_many_times_then_the_script_goes_with_it_once
 
 
 @pytest.mark.parametrize("level", [CALLS_LEVEL - 1, CALLS_LEVEL])
-def test_job_when_somebody_monitors_its_node_then_the_primary_learns_that(level: int) -> None:
-    """One that runs an older version would not understand the job."""
+def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(level: int) -> None:
+    """A primary that runs an older version would not understand the script request."""
     posted: list[Argv] = []
-    begun: list[Job] = []
+    begun: list[ScriptRequest] = []
     at_a_primary(
         *({}, lambda: 0),
         propose=lambda writes, _: posted.extend(argv for _, argv in writes),
         level=level,
         wants_words=True,
-    ).post([Job([(PLAIN, INCREMENT)], default_user(), 2, {}, lambda *_: None, "", b"")])
+    ).post(
+        [ScriptRequest([(NO_ENVELOPE, INCREMENT)], default_user(), 2, {}, lambda *_: None, "", b"")]
+    )
     ((_, name, text),) = posted
 
-    at_a_primary({name: text}, lambda: 0, run=begun.extend).look()
+    at_a_primary({name: text}, lambda: 0, run=begun.extend).cron()
 
-    assert [(job.run, job.wants_words) for job in begun] == [
-        ([(PLAIN, INCREMENT)], level == CALLS_LEVEL)
+    assert [(job.commands, job.wants_argv) for job in begun] == [
+        ([(NO_ENVELOPE, INCREMENT)], level == CALLS_LEVEL)
     ]
 
 
-def test_job_when_a_received_state_hides_its_answer_then_its_client_is_told_at_once(
+def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at_once(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Nobody will ever say what came of it."""
     agree_on(node.store, PROGRAM.level)
-    jobs = server.service.forwarded_jobs
-    monkeypatch.setattr(jobs, "_run", lambda _: None)
+    jobs = server.service.forwarded_scripts
+    monkeypatch.setattr(jobs, "_submit", lambda _: None)
     ends: SimpleQueue[Outcome] = SimpleQueue()
-    run = [(PLAIN, INCREMENT)]
-    jobs.post([Job(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")])
+    run = [(NO_ENVELOPE, INCREMENT)]
+    jobs.post([ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")])
     assert node.store.jobs
     assert ends.empty()
 
-    node.machine.replace(KeyValueStore())
+    node.machine.replace_store(KeyValueStore())
 
-    assert isinstance(ends.get(timeout=PATIENCE_S), OutcomeUnknownError)
+    assert isinstance(ends.get(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)

@@ -141,7 +141,7 @@ def test_library_of_a_member_that_knows_none_is_refused(
         for request in (("FUNCTION", "LOAD", COUNT), ("FCALL", "count", 0)):
             with pytest.raises(redis.ResponseError, match="not all members"):
                 client.execute_command(*request)
-    assert node.store.system_text(LIBRARIES) is None
+    assert node.store.system_value(LIBRARIES) is None
 
 
 def test_libraries_when_they_are_too_large_then_the_last_one_is_refused(

@@ -12,7 +12,7 @@ from kvstore.scripts.lua_sandbox import MEMORY_BYTES_MAX, Sandbox, ScriptError
 
 pytest.importorskip("lupa")
 
-# What ``redis.call`` returns in these tests, by the first word.
+# What ``redis.call`` returns in these tests, by command name.
 REPLIES: dict[bytes, Reply] = {
     b"int": 7,
     b"bulk": b"x",
@@ -111,7 +111,9 @@ def test_value_when_it_passes_between_lua_and_resp_then_as_in_redis(
         ),
     ],
 )
-def test_call_with_as_many_words_as_unpack_gives(sandbox: Sandbox, call: str, reply: str) -> None:
+def test_call_with_as_many_arguments_as_unpack_gives(
+    sandbox: Sandbox, call: str, reply: str
+) -> None:
     code = "local words = {} for i = 1, 7999 do words[i] = i end return "
 
     assert run(sandbox, code + call) == reply
@@ -208,7 +210,7 @@ def test_copy_of_a_library_is_the_script_s_own(sandbox: Sandbox) -> None:
 
 
 @pytest.mark.parametrize("call", ["rawset(_G, 'x', 1)", "setmetatable(_G, {})"])
-def test_change_of_a_library_is_refused_in_redis_words(sandbox: Sandbox, call: str) -> None:
+def test_change_of_a_library_is_refused_with_the_redis_error(sandbox: Sandbox, call: str) -> None:
     text = "Attempt to modify a readonly table"
 
     assert run(sandbox, call) == f"-ERR {text} script: <sha>, on @user_script:1."
@@ -363,7 +365,7 @@ def test_command_that_meets_a_bug_ends_the_sandbox() -> None:
 
 
 @pytest.mark.slow
-def test_large_reply_when_lua_has_no_room_for_it_then_it_is_an_error(sandbox: Sandbox) -> None:
+def test_large_reply_when_lua_has_no_memory_for_it_then_it_is_an_error(sandbox: Sandbox) -> None:
     code = """local kept = {}
     for i = 1, 9 do
       local reply = redis.pcall('large', i)
@@ -427,7 +429,7 @@ def test_library_when_its_input_is_hostile_then_it_fails_soon(
 def test_library_that_loads_can_only_register_functions(sandbox: Sandbox, name: str) -> None:
     """Scripts that come after it see what they saw before."""
     with pytest.raises(ScriptError, match=r"^Error registering functions: ERR user_function:2: "):
-        sandbox.load(f"\nlocal found = {name}".encode())
+        sandbox.load_library(f"\nlocal found = {name}".encode())
 
     assert run(sandbox, "return type(redis.call) .. #KEYS") == "$9 function2"
     assert run(sandbox, "return redis.register_function") == "$-1"
@@ -438,16 +440,16 @@ def test_library_that_loads_for_long_is_ended(sandbox: Sandbox) -> None:
     """Its functions may take longer when they are called."""
     mistake = r"^Error registering functions: ERR FUNCTION LOAD timeout$"
     with pytest.raises(ScriptError, match=mistake):
-        sandbox.load(b"while true do end")
+        sandbox.load_library(b"while true do end")
 
-    functions = sandbox.load(
+    functions = sandbox.load_library(
         b"redis.register_function('f', function() for i = 1, 1e8 do end return 1 end)"
     )
     assert sandbox.run(functions[b"f"].callback, b"f", [], [], 2, is_function=True) == b":1\r\n"
 
 
 def test_function_keeps_what_its_library_has_set(sandbox: Sandbox) -> None:
-    functions = sandbox.load(
+    functions = sandbox.load_library(
         b"local n = 0 redis.register_function('f', function(keys, args)"
         b" n = n + 1 return {n, keys[1], #args} end)"
     )

@@ -1,4 +1,4 @@
-"""Scripts that go through keys wait for few questions, and what they do not need is seldom asked for."""
+"""Prefetching: scripts that iterate over keys need few round trips, and fetch little in vain."""
 
 from __future__ import annotations
 
@@ -9,22 +9,22 @@ from uuid import UUID
 import pytest
 
 from kvstore.protocol.replies import Double, Pairs, Reply, SetReply
-from kvstore.scripts.prefetch import ReadAhead, Walk
+from kvstore.scripts.prefetch import AccessPattern, Prefetcher
 
 IDS = [b"%d" % number for number in range(3000, 0, -1)]
-CHANCE = random.Random(1)
-UUIDS = [str(UUID(int=CHANCE.getrandbits(128))).encode() for _ in range(3000)]
+RNG = random.Random(1)
+UUIDS = [str(UUID(int=RNG.getrandbits(128))).encode() for _ in range(3000)]
 
 
 class Script:
-    """A script that needs keys, as the process for scripts serves it."""
+    """A script that needs keys, as the script worker serves it."""
 
-    def __init__(self, *replies: Reply, ahead: ReadAhead | None = None) -> None:
+    def __init__(self, *replies: Reply, ahead: Prefetcher | None = None) -> None:
         """It has read these."""
-        self.ahead = ahead or ReadAhead()
+        self.ahead = ahead or Prefetcher()
         for reply in replies:
-            self.ahead.note(reply)
-        self.came: dict[bytes, Walk] = {}  # ahead
+            self.ahead.observe_reply(reply)
+        self.came: dict[bytes, AccessPattern] = {}  # ahead
         self.known: set[bytes] = set()
         self.questions_count = 0
 
@@ -37,15 +37,15 @@ class Script:
                 lacking.append(key)
             self.known.add(key)
         for key in lacking:
-            new = self.ahead.next_keys(key, lambda e: e not in self.known and e not in self.came)
+            new = self.ahead.predict_keys(key, lambda e: e not in self.known and e not in self.came)
             for walk in new.values():
-                walk.ahead += 1
+                walk.prefetched += 1
             self.came |= new
         self.questions_count += bool(lacking)
 
     def take(self, queue: Sequence[bytes], at: int) -> None:
         """Another script takes this element, and needs its key."""
-        self.ahead.note_popped(queue[at], iter(queue[at + 1 : at + 64]))
+        self.ahead.observe_pop(queue[at], iter(queue[at + 1 : at + 64]))
         self.need(b"job:" + queue[at])
         self.ahead.end_script()
 
@@ -128,7 +128,7 @@ def test_keys_of_one_command_come_together() -> None:
     assert not script.came
 
 
-def test_several_lists_may_take_turns() -> None:
+def test_several_lists_may_alternate() -> None:
     others = [b"mail-" + each for each in UUIDS]
     script = Script(UUIDS, others)
 
@@ -143,7 +143,7 @@ def test_replies_of_the_keys_themselves_do_not_displace_the_list() -> None:
 
     for element in UUIDS:
         script.need(b"job:" + element)
-        script.ahead.note([b"name", b"mail", b"to", element])
+        script.ahead.observe_reply([b"name", b"mail", b"to", element])
 
     assert script.questions_count < 30
 
@@ -158,7 +158,7 @@ def test_next_script_begins_with_as_many_as_the_last_one_needed() -> None:
 
 
 def test_scripts_that_take_one_element_each_get_others_again_after_wrong_guesses() -> None:
-    ahead = ReadAhead()
+    ahead = Prefetcher()
     for at in range(0, 500, 50):  # others have taken those between
         Script(ahead=ahead).take(UUIDS, at)
     script = Script(ahead=ahead)
@@ -174,15 +174,15 @@ def test_scripts_that_take_one_element_each_get_others_again_after_wrong_guesses
 
 @pytest.mark.parametrize("elements", [[], UUIDS, IDS], ids=["no list", "uuids", "numbers"])
 def test_keys_at_random_bring_hardly_any_others(elements: Sequence[bytes]) -> None:
-    chance = random.Random(3)
+    rng = random.Random(3)
 
-    script = Script(elements).go(b"job:" + each for each in chance.sample(elements or IDS, 1000))
+    script = Script(elements).go(b"job:" + each for each in rng.sample(elements or IDS, 1000))
 
     assert len(script.came) < 30
 
 
 def test_script_that_needs_one_key_of_each_list_soon_gets_no_others() -> None:
-    ahead = ReadAhead()
+    ahead = Prefetcher()
     for at in range(0, 3000, 10):
         script = Script(UUIDS[at : at + 10], ahead=ahead).go([b"job:" + UUIDS[at]])
         ahead.end_script()
@@ -192,18 +192,18 @@ def test_script_that_needs_one_key_of_each_list_soon_gets_no_others() -> None:
 @pytest.mark.parametrize("seed", range(20))
 def test_no_more_is_asked_in_vain_than_twice_of_what_was_needed(seed: int) -> None:
     """Whatever scripts do, but for a few keys at the start."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     script = Script(UUIDS, IDS)
     for _ in range(100):
-        elements, start = chance.choice((UUIDS, IDS)), chance.randrange(3000)
-        stop, step = start + chance.choice((1, 3, 30, 300)), chance.choice((1, 1, 2, 7))
-        name = chance.choice((b"job:%b", b"job:%b:logs", b"q1:%b"))
+        elements, start = rng.choice((UUIDS, IDS)), rng.randrange(3000)
+        stop, step = start + rng.choice((1, 3, 30, 300)), rng.choice((1, 1, 2, 7))
+        name = rng.choice((b"job:%b", b"job:%b:logs", b"q1:%b"))
         script.go(name % element for element in elements[start:stop:step])
 
     assert len(script.came) < 2 * len(script.known) + 50
 
 
-def test_long_list_is_looked_at_bit_by_bit() -> None:
+def test_long_list_is_scanned_incrementally() -> None:
     """Nothing of it before a key is missing."""
 
     class Long(list[bytes]):

@@ -1,4 +1,4 @@
-"""Scripts for a client: one after the other, and nothing in between."""
+"""The script scheduler: scripts run one after the other, and atomically."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ from kvstore.data.dump import with_trailer
 from kvstore.protocol.replies import EncodedReply
 from kvstore.scripts import scheduler as scripts
 from kvstore.scripts import worker_process as script_process
-from kvstore.scripts.runner import TURN_BYTES_MAX
-from kvstore.scripts.script_request import Job
+from kvstore.scripts.runner import BATCH_BYTES_MAX
+from kvstore.scripts.script_request import ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.service import stats as stats_module
 from kvstore.state.entry_payload import IN_DATABASE
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
-from tests.support.cluster import PATIENCE_S, LineConnection, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.rdb_values import VALUES
 from tests.support.states import write
@@ -132,7 +132,7 @@ def test_script_that_writes_nothing_then_a_pause_of_writes_does_not_hold_it_up(
 def test_script_that_fails_then_it_is_counted_as_other_errors_are(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By its first word, alone, and among other requests. Scripts can't make up words without end."""
+    """By its error code, alone and among other requests. The number of codes is bounded."""
     monkeypatch.setattr(stats_module, "ERROR_COUNTS_MAX", 2)
     client = connect()
     client.config_resetstat()
@@ -213,7 +213,10 @@ def test_keys_that_scripts_use_are_in_use_for_a_cache(connect: Connect, server: 
 
     client.eval("for _ = 1, 3 do redis.call('GET', 'hot') end", 0)
 
-    assert server.service.machine.uses.worth(0, b"hot", 1) == (6, 0)  # new uses count twice
+    assert server.service.machine.key_access.eviction_rank(0, b"hot", 1) == (
+        6,
+        0,
+    )  # new uses count twice
 
 
 READ_THEN_WRITE = """
@@ -233,7 +236,7 @@ def run_on_threads(connect: Connect, count: int, job: Callable[[redis.Redis], No
 def test_scripts_of_many_clients_are_done_one_after_the_other(
     connect: Connect, node: PromptNode
 ) -> None:
-    """What each one reads is what the last one wrote, also if plain writes come between."""
+    """Each script reads what the last one wrote, even with ordinary writes in between."""
     numbers: list[int] = []
 
     def count(client: redis.Redis) -> None:
@@ -286,13 +289,13 @@ def test_script_that_never_ends_holds_up_no_plain_write(
 
 
 def test_script_that_has_ended_then_nobody_can_kill_it(connect: Connect, node: PromptNode) -> None:
-    """What it wrote is under way. OK would say that nothing of it is done."""
+    """Its writes are in flight. OK would mean that none of them takes effect."""
     client = connect()
     node.disk_hangs = True
     with ThreadPoolExecutor(1) as threads:
         slow = threads.submit(connect().eval, "for i = 1, 4e7 do end " + INCREMENT, 1, "n")
         try:
-            assert node.hangs.wait(PATIENCE_S)
+            assert node.hangs.wait(WAIT_TIMEOUT_S)
             with pytest.raises(redis.ResponseError, match="No scripts in execution"):
                 client.script_kill()
         finally:
@@ -304,13 +307,13 @@ def test_script_that_has_ended_then_nobody_can_kill_it(connect: Connect, node: P
 def test_script_that_ends_while_it_is_killed_then_nothing_of_it_is_done(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its results were already on their way when SCRIPT KILL said OK."""
+    """Its results were already in flight when SCRIPT KILL replied OK."""
 
-    def kill_too_late(process: script_process.ScriptProcess, why: str) -> None:
-        process._why = why
+    def kill_too_late(process: script_process.ScriptWorker, why: str) -> None:
+        process._kill_reason = why
 
     client = connect()
-    monkeypatch.setattr(script_process.ScriptProcess, "kill", kill_too_late)
+    monkeypatch.setattr(script_process.ScriptWorker, "kill", kill_too_late)
     with ThreadPoolExecutor(1) as threads:
         slow = threads.submit(connect().eval, "for i = 1, 4e7 do end " + INCREMENT, 1, "n")
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
@@ -322,8 +325,8 @@ def test_script_that_ends_while_it_is_killed_then_nothing_of_it_is_done(
     assert client.eval(INCREMENT, 1, "n") == 1
 
 
-def test_script_that_takes_too_long_is_ended(connect: Connect, server: TCPServer) -> None:
-    """Even within a function of C, where Lua looks at nothing."""
+def test_script_that_takes_too_long_is_killed(connect: Connect, server: TCPServer) -> None:
+    """Even within a C function, where Lua runs no hooks."""
     server.service.scripts.script_s_max = 0.2
     code = "return string.find(string.rep('a', 10000), string.rep('a*', 20) .. 'b')"
     client = connect()
@@ -344,12 +347,13 @@ def test_script_when_its_process_gets_no_processor_then_that_time_does_not_count
     with ThreadPoolExecutor(1) as threads:
         slow = threads.submit(connect().eval, "for i = 1, 2e8 do end return 1", 0)
         eventually(lambda: scripts._is_busy, "it takes long")
-        assert scripts._process is not None
-        scripts._process._process.send_signal(signal.SIGSTOP)
+        assert scripts._worker is not None
+        scripts._worker._process.send_signal(signal.SIGSTOP)
         eventually(
-            lambda: scripts.present and scripts.present[1] > 3.5, "more than its time is over"
+            lambda: scripts.running_step and scripts.running_step[1] > 3.5,
+            "more than its time is over",
         )
-        scripts._process._process.send_signal(signal.SIGCONT)
+        scripts._worker._process.send_signal(signal.SIGCONT)
         assert slow.result() == 1
 
 
@@ -357,13 +361,13 @@ def test_script_when_its_process_gets_no_processor_then_that_time_does_not_count
 def test_busy_threshold_when_it_is_long_then_scripts_have_more_time(
     connect: Connect, server: TCPServer, threshold_ms: int, seconds: float
 ) -> None:
-    """Programs that expect BUSY lower it, and none of their scripts may end sooner for that."""
+    """Applications that expect BUSY lower it, which must not kill their scripts sooner."""
     connect().config_set("busy-reply-threshold", threshold_ms)
 
     assert server.service.scripts.script_s_max == seconds
 
 
-def test_process_for_scripts_when_its_server_is_gone_then_ends(
+def test_script_worker_when_its_server_is_gone_then_exits(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even amid an endless script, and after the machine has slept."""
@@ -371,19 +375,19 @@ def test_process_for_scripts_when_its_server_is_gone_then_ends(
     with ThreadPoolExecutor(1) as threads:
         endless = threads.submit(connect().eval, "while true do end", 0)
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
-        process = server.service.scripts._process
+        process = server.service.scripts._worker
         assert process is not None
         process._process.send_signal(signal.SIGSTOP)
         os.waitpid(process._process.pid, os.WUNTRACED)
         process._process.send_signal(signal.SIGCONT)
         monkeypatch.setattr(process._process, "kill", lambda: None)  # nobody does
         process._pipe._sock.shutdown(socket.SHUT_RDWR)
-        assert process._process.wait(PATIENCE_S) == 0
+        assert process._process.wait(WAIT_TIMEOUT_S) == 0
         with pytest.raises(redis.ResponseError, match="Nothing of it was done"):
             endless.result()
 
 
-def test_script_that_asks_for_keys_without_end_is_ended_too(
+def test_script_that_asks_for_keys_without_end_is_killed_too(
     connect: Connect, server: TCPServer
 ) -> None:
     """And it holds up no plain write, though the process never falls silent."""
@@ -404,7 +408,7 @@ def test_short_script_when_others_never_end_then_it_is_answered(
 ) -> None:
     """However soon their clients send them again."""
     server.service.scripts.script_s_max = 0.5
-    monkeypatch.setattr(scripts, "SHORT_S", 0.1)
+    monkeypatch.setattr(scripts, "SHORT_SCRIPT_S", 0.1)
     client, is_over = connect(), threading.Event()
 
     def loop(looping: redis.Redis) -> None:
@@ -426,7 +430,7 @@ def test_slow_script_when_others_wait_then_it_is_done_after_them(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It begins again, and nothing of its first attempt is left."""
-    monkeypatch.setattr(scripts, "SHORT_S", 0.0)
+    monkeypatch.setattr(scripts, "SHORT_SCRIPT_S", 0.0)
     client = connect()
     client.set("rounds", 10**15)
     slow = (
@@ -457,25 +461,28 @@ def test_slow_script_when_others_write_all_the_time_then_it_is_done(connect: Con
 
 
 @pytest.mark.usefixtures("connect")
-def test_scripts_that_do_much_together_then_have_several_turns(
+def test_scripts_that_do_much_together_then_run_in_several_batches(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """The writes of others wait for one of these turns only. Large answers take as long as slow scripts."""
+    """Other writes wait for one batch only. Large replies take as long as slow scripts."""
     code = b"redis.call('INCR', KEYS[1]) return string.rep('x', ARGV[1])"
-    run = [(IN_DATABASE[0], [b"EVAL", code, b"1", b"n", b"%d" % (TURN_BYTES_MAX // 4)])]
+    run = [(IN_DATABASE[0], [b"EVAL", code, b"1", b"n", b"%d" % (BATCH_BYTES_MAX // 4)])]
     ends: SimpleQueue[object] = SimpleQueue()
 
     server.service.scripts.submit(
-        [Job(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"") for _ in range(20)]
+        [
+            ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")
+            for _ in range(20)
+        ]
     )
-    found = [ends.get(timeout=PATIENCE_S) for _ in range(20)]
+    found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(20)]
 
     assert all(isinstance(end, list) for end in found)
     assert node.store.keys.get(b"n") == b"20"
     assert len(node.entries) >= 5
 
 
-def test_process_that_says_nonsense_is_ended(
+def test_worker_that_sends_nonsense_is_killed(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A script that broke out of Lua could make it say anything. The node takes no harm."""
@@ -493,7 +500,7 @@ def test_process_that_says_nonsense_is_ended(
         [[b"ROWS"]],
     ):
         assert client.eval(INCREMENT, 1, "n") > 0
-        process = server.service.scripts._process
+        process = server.service.scripts._worker
         assert process is not None
         monkeypatch.setattr(process._pipe, "receive", lambda _, said=message: (0, said))
 
@@ -538,10 +545,10 @@ def test_session_beside_a_script_in_a_transaction_is_refused_alone(
     assert "beside a script" in str(refusal)
 
 
-def test_scripts_of_one_turn_when_they_ask_for_the_time_then_each_gets_its_own(
+def test_scripts_of_one_batch_when_they_ask_for_the_time_then_each_gets_its_own(
     connect: Connect,
 ) -> None:
-    """Rate limiters name requests so. Within a script time stands still, and TIME goes on from there."""
+    """Rate limiters name requests by time. The clock is frozen in a script; TIME counts on from it."""
     client = connect()
     with client.pipeline(transaction=True) as transaction:
         for _ in range(300):
@@ -555,7 +562,7 @@ def test_scripts_of_one_turn_when_they_ask_for_the_time_then_each_gets_its_own(
 
 
 def test_script_publishes_after_its_writes(connect: Connect, node: PromptNode) -> None:
-    """Whoever hears of a change can read it. What was not done is not told."""
+    """A subscriber that is notified of a change can read it. Discarded writes publish nothing."""
     listener: Any = connect().pubsub(ignore_subscribe_messages=True)
     listener.subscribe("changes")
     assert listener.get_message(timeout=30) is None  # the confirmation
@@ -576,7 +583,7 @@ def test_script_publishes_after_its_writes(connect: Connect, node: PromptNode) -
     assert b"c" not in heard
 
 
-def test_script_in_a_line_is_refused(server: TCPServer, node: PromptNode) -> None:
+def test_script_in_the_text_protocol_is_refused(server: TCPServer, node: PromptNode) -> None:
     """Its replies are made for Redis' protocol. A transaction with one is not done at all."""
     agree_on(node.store, PROGRAM.level)
     with LineConnection(server.socket.getsockname()) as connection:
@@ -615,7 +622,7 @@ def test_script_when_lupa_has_another_lua_then_the_error_says_so(
 def test_script_when_its_process_can_not_begin_then_the_error_does_not_blame_it(
     connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Whatever is wrong stands on the stderr of the node."""
+    """The cause is on the node's stderr."""
     monkeypatch.setattr(script_process, "_ROOT", "/")  # where Python finds no kvstore
 
     with pytest.raises(redis.ResponseError, match="ended before it ran any"):
@@ -623,10 +630,10 @@ def test_script_when_its_process_can_not_begin_then_the_error_does_not_blame_it(
 
 
 @pytest.mark.parametrize("version", [[], ["0.5.9"]])
-def test_process_when_an_upgrade_has_replaced_the_program_then_it_says_what_to_do(
+def test_worker_when_an_upgrade_has_replaced_the_code_then_it_says_what_to_do(
     version: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The node is still the old one, and speaks to it in the old way."""
+    """The node still runs the old version, and speaks the old protocol to the worker."""
     monkeypatch.setattr(sys, "argv", ["process", "3", "4", "7.4.0", *version])
 
     with pytest.raises(SystemExit, match="until this node is restarted"):
@@ -653,15 +660,15 @@ def test_script_when_memory_is_short_then_its_flags_decide(
     [
         ("subprocess.Popen", OSError("Too many open files")),
         ("subprocess.Popen", AttributeError("this Python lacks something")),
-        ("kvstore.scripts.scheduler.Turn", TypeError("a mistake before the script")),
-        ("kvstore.scripts.script_batch.read_calls", TypeError("a mistake after it")),
+        ("kvstore.scripts.scheduler.ScriptBatch", TypeError("a mistake before the script")),
+        ("kvstore.scripts.script_batch.decode_call_report", TypeError("a mistake after it")),
         ("kvstore.scripts.scheduler.encode_batch", MemoryError("no room for the entry")),
     ],
 )
 def test_script_when_anything_goes_wrong_then_the_node_goes_on(
     connect: Connect, monkeypatch: pytest.MonkeyPatch, place: str, error: Exception
 ) -> None:
-    """Else the next primary would run the script too, and end as well."""
+    """Otherwise the next primary would run the script too, and crash as well."""
     client = connect()
     with monkeypatch.context() as patch:
         patch.setattr(place, Mock(side_effect=error))
@@ -672,18 +679,18 @@ def test_script_when_anything_goes_wrong_then_the_node_goes_on(
 
 
 @pytest.mark.usefixtures("connect")
-def test_script_when_its_user_was_deleted_before_its_turn_then_it_may_do_nothing(
+def test_script_when_its_user_was_deleted_before_it_ran_then_it_may_do_nothing(
     server: TCPServer,
 ) -> None:
     """Otherwise it could read what was written since."""
     ends: SimpleQueue[object] = SimpleQueue()
     run = [(IN_DATABASE[0], [b"EVAL", INCREMENT.encode(), b"1", b"n"])]
     user = replace(default_user(), name="deleted")
-    job = Job(run, user, 2, {}, lambda end, _: ends.put(end), "a test", b"")
+    job = ScriptRequest(run, user, 2, {}, lambda end, _: ends.put(end), "a test", b"")
 
     server.service.scripts.submit([job])
 
-    assert "The user executing the script can't run" in str(ends.get(timeout=PATIENCE_S))
+    assert "The user executing the script can't run" in str(ends.get(timeout=WAIT_TIMEOUT_S))
 
 
 @pytest.mark.usefixtures("connect")
@@ -697,15 +704,15 @@ def test_scripts_when_one_meets_a_mistake_of_the_server_then_the_others_are_done
         assert argv[-1] != b"b"
         return keys_of(command, argv)
 
-    def job(key: bytes) -> Job:
+    def job(key: bytes) -> ScriptRequest:
         run = [(IN_DATABASE[0], [b"EVAL", INCREMENT.encode(), b"1", key])]
-        return Job(
+        return ScriptRequest(
             run, default_user(), 2, {}, lambda outcome, _: ends.put((key, outcome)), "a test", b""
         )
 
     monkeypatch.setattr(registry, "keys_of", fail_at_b)
     server.service.scripts.submit([job(b"a"), job(b"b"), job(b"c")])
-    found = dict(ends.get(timeout=PATIENCE_S) for _ in range(3))
+    found = dict(ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(3))
 
     assert found[b"a"] == found[b"c"] == [EncodedReply(b":1\r\n")]
     assert "Nothing of it was done" in str(found[b"b"])
@@ -743,13 +750,13 @@ def test_script_when_it_swaps_databases_then_it_sees_the_keys_of_the_other(
     assert client.eval("return redis.call('GET', 'a')", 0) == b"a1"
 
 
-def test_expired_key_when_a_script_scans_then_it_is_gone_for_good(
+def test_expired_key_when_a_script_scans_then_it_is_deleted_permanently(
     connect: Connect, node: PromptNode
 ) -> None:
     """Another primary's clock may be behind. So the log has to say that the key has expired."""
     client = connect()
     client.set("a", 1, px=50)
-    deadline_ms = node.store.databases[0].deadline_ms(b"a")
+    deadline_ms = node.store.databases[0].expiry_ms(b"a")
     assert deadline_ms is not None
 
     eventually(lambda: not client.eval("return redis.call('SCAN', 0)[2]", 0), "it has expired")
@@ -757,7 +764,7 @@ def test_expired_key_when_a_script_scans_then_it_is_gone_for_good(
     assert node.store.last_stamp_ms >= deadline_ms
 
 
-def test_script_when_a_key_expires_at_a_moment_in_unix_time_then_keeps_it(connect: Connect) -> None:
+def test_script_when_a_key_expires_at_a_unix_timestamp_then_keeps_it(connect: Connect) -> None:
     client, moment = connect(), 4102444800
 
     client.eval("return redis.call('SET', KEYS[1], 1, 'EXAT', ARGV[1])", 1, "n", moment)
@@ -766,7 +773,7 @@ def test_script_when_a_key_expires_at_a_moment_in_unix_time_then_keeps_it(connec
     assert client.expiretime("n") == moment
 
 
-def test_script_when_many_large_ones_ran_before_then_it_has_room(connect: Connect) -> None:
+def test_script_when_many_large_ones_ran_before_then_it_has_enough_memory(connect: Connect) -> None:
     client = connect()
     for number in range(12):
         code = f"return #'{number}{'x' * (12 * 2**20)}'"
@@ -788,7 +795,7 @@ def test_script_when_all_are_forgotten_then_clients_have_to_send_it_again(
     assert client.eval("return 1", 0) == client.evalsha(sha, 0) == 1
 
 
-def test_scripts_that_write_make_room_in_a_cache(connect: Connect, server: TCPServer) -> None:
+def test_scripts_that_write_evict_keys_in_a_cache(connect: Connect, server: TCPServer) -> None:
     """What they add is evicted again in their own entries, so that they can't outrun that."""
     client = connect()
     client.config_set("maxmemory", "2mb", "maxmemory-policy", "allkeys-random")
@@ -852,7 +859,7 @@ def test_script_when_the_node_did_not_lead_the_first_time_then_it_is_done_the_se
     [
         ("", range(1, 41), 0),
         ("another write", range(2, 42), 2),
-        ("no leader", range(1, 21), 1),  # the first turn fails
+        ("no leader", range(1, 21), 1),  # the first batch fails
         ("another copy", range(1, 41), 1),
     ],
 )
@@ -868,9 +875,9 @@ def test_scripts_that_overlap_see_what_those_before_them_have_written(
     ends: SimpleQueue[object] = SimpleQueue()
     finished: list[object] = []
     repeats: list[object] = []
-    finish, repeat = scripts.Scripts._finish, scripts.Scripts._repeat
+    finish, repeat = scripts.ScriptScheduler._commit_batch, scripts.ScriptScheduler._rerun_batch
 
-    def finish_in_trouble(self: scripts.Scripts, turn: Any) -> None:
+    def finish_with_fault(self: scripts.ScriptScheduler, turn: Any) -> None:
         finished.append(turn)
         if len(finished) == 1:
             if trouble == "another write":
@@ -881,21 +888,21 @@ def test_scripts_that_overlap_see_what_those_before_them_have_written(
                 turn.end.left = turn.end.left[0], b"1"  # it has counted other ids
         finish(self, turn)
 
-    def count_and_repeat(self: scripts.Scripts, turn: Any) -> None:
+    def count_and_repeat(self: scripts.ScriptScheduler, turn: Any) -> None:
         repeats.append(turn)
         repeat(self, turn)
 
     monkeypatch.setattr(scripts, "OVERLAP_S_MIN", 0.0)
-    monkeypatch.setattr(scripts.Scripts, "_finish", finish_in_trouble)
-    monkeypatch.setattr(scripts.Scripts, "_repeat", count_and_repeat)
+    monkeypatch.setattr(scripts.ScriptScheduler, "_commit_batch", finish_with_fault)
+    monkeypatch.setattr(scripts.ScriptScheduler, "_rerun_batch", count_and_repeat)
     run = [(IN_DATABASE[0], [b"EVAL", READ_THEN_WRITE.encode(), b"1", b"n"])]
     server.service.scripts.submit(
         [
-            Job(run, default_user(), 2, {}, lambda end, _: ends.put(end), "a test", b"")
+            ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "a test", b"")
             for _ in range(40)
         ]
     )
-    found = [ends.get(timeout=PATIENCE_S) for _ in range(40)]
+    found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(40)]
 
     replies = [int(each[0].data[1:]) for each in found if isinstance(each, list)]
     assert sorted(replies) == [*counted]
@@ -918,20 +925,20 @@ def test_script_of_another_node_when_it_was_done_before_then_others_see_it_done_
     connect: Connect, node: PromptNode, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new primary finds it in its state before it has applied what the last one did."""
-    monkeypatch.setattr(server.service.forwarded_jobs, "look", lambda *_: None)
-    node.machine.on_jobs = None
+    monkeypatch.setattr(server.service.forwarded_scripts, "cron", lambda *_: None)
+    node.machine.on_script_requests = None
     write(node.store, b"JOB", b"waits", b"text")
     ends: SimpleQueue[object] = SimpleQueue()
 
-    def job(name: bytes) -> Job:
+    def job(name: bytes) -> ScriptRequest:
         run = [(IN_DATABASE[0], [b"EVAL", READ_THEN_WRITE.encode(), b"1", b"n"])]
-        return Job(
+        return ScriptRequest(
             run, default_user(), 2, {}, lambda end, _: ends.put(end), "a test", b"", name=name
         )
 
     server.service.scripts.submit([job(b"done"), job(b"waits"), job(b"waits")])
 
-    end = ends.get(timeout=PATIENCE_S)
+    end = ends.get(timeout=WAIT_TIMEOUT_S)
     assert isinstance(end, list)
     assert [reply.data for reply in end] == [b":1\r\n"]
     assert connect().get("n") == b"1"
@@ -948,7 +955,7 @@ def test_script_when_every_node_serves_then_the_next_primary_may_take_what_it_wr
 ) -> None:
     """Else its client would get UNKNOWN when this node loses the lead."""
     service = server.service
-    service.change_settings(replace(service.settings, secondaries="serve" if serves else "refuse"))
+    service.apply_settings(replace(service.settings, secondaries="serve" if serves else "refuse"))
     propose = Mock(side_effect=node.propose_later)
     monkeypatch.setattr(node, "propose_later", propose)
 
@@ -965,16 +972,16 @@ def test_scripts_that_write_too_much_together_when_the_lead_is_lost_then_each_is
     monkeypatch.setattr("kvstore.scripts.scheduler.COMMANDS_BYTES_MAX", 10_000)
     ends: SimpleQueue[tuple[bytes, object]] = SimpleQueue()
 
-    def job(key: bytes) -> Job:
+    def job(key: bytes) -> ScriptRequest:
         code = b"return redis.call('APPEND', KEYS[1], string.rep('x', 4000))"
         run = [(IN_DATABASE[0], [b"EVAL", code, b"1", key])]
-        return Job(
+        return ScriptRequest(
             run, default_user(), 2, {}, lambda outcome, _: ends.put((key, outcome)), "a test", b""
         )
 
     node.refusals = 1
     server.service.scripts.submit([job(b"a"), job(b"b"), job(b"c")])
-    found = [ends.get(timeout=PATIENCE_S) for _ in range(3)]
+    found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(3)]
 
     assert [key for key, outcome in found if isinstance(outcome, NoLeaderError)] == [b"a", b"b"]
     assert found[2] == (b"c", [EncodedReply(b":4000\r\n")])
@@ -1012,7 +1019,7 @@ def test_script_works_on_collections(connect: Connect) -> None:
 
 
 def test_script_when_it_reads_a_long_value_then_it_is_a_string(connect: Connect) -> None:
-    """The store keeps and sends it in pieces."""
+    """The store keeps and sends it in chunks."""
     client, value = connect(), b"x" * 100_000
     client.set("k", value)
 
@@ -1020,10 +1027,10 @@ def test_script_when_it_reads_a_long_value_then_it_is_a_string(connect: Connect)
     assert client.eval(script, 1, "k") == [value, [value]]
 
 
-def test_restore_when_a_member_would_not_know_the_dump_then_no_way_leads_into_the_log(
+def test_restore_when_a_member_would_not_know_the_dump_then_no_request_path_logs_it(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """That member would stop. When it is upgraded too, all ways lead there."""
+    """That member would halt. Once it is upgraded too, all request paths work."""
     dump = with_trailer(next(data for data in VALUES if data[0] == 27))
     script = "return redis.call('RESTORE', KEYS[1], 0, ARGV[1])"
 

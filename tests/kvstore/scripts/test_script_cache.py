@@ -1,4 +1,4 @@
-"""Scripts that were loaded: programs load theirs once, at any node, and name them at every other from then on."""
+"""The script cache: applications load a script once, at any node, and then call it at any other."""
 
 from __future__ import annotations
 
@@ -99,7 +99,9 @@ def test_scripts_when_the_state_is_loaded_then_their_order_is_known(tmp_path: Pa
 
 @pytest.mark.cluster
 @pytest.mark.slow
-def test_script_when_one_node_has_loaded_it_then_all_run_it_on_every_road(trio: Cluster) -> None:
+def test_script_when_one_node_has_loaded_it_then_all_run_it_on_every_request_path(
+    trio: Cluster,
+) -> None:
     for loader in trio.node_ids:
         code, sha = script(f"from {loader}")
         wanted = f"from {loader}".encode()
@@ -156,7 +158,7 @@ def test_script_when_a_node_has_run_it_then_all_know_it_until_it_is_flushed(trio
 def test_script_when_all_nodes_are_restarted_one_by_one_then_they_still_know_it(
     trio: Cluster,
 ) -> None:
-    """A program that runs meanwhile does not load it again."""
+    """An application that runs meanwhile does not load it again."""
     code, sha = script("x" * 5_000_000)
     with trio.resp(trio.secondaries()[0]) as client:
         assert client.ask("SCRIPT", "LOAD", code) == sha.encode()
@@ -175,10 +177,10 @@ def test_script_when_all_nodes_are_restarted_one_by_one_then_they_still_know_it(
 
 @pytest.mark.cluster
 @pytest.mark.proof
-def test_script_when_a_member_has_an_older_program_then_it_is_as_before(tmp_path: Path) -> None:
+def test_script_when_a_member_has_an_older_version_then_it_is_as_before(tmp_path: Path) -> None:
     """Each node knows its own, and the log names none: members of version 0.5.0 know nothing of them.
 
-    Neither do they hear the questions of the others.
+    Nor are they sent cluster queries.
     """
     older = older_program(tmp_path / "older", "0.5.0")
     code, sha = script("loaded")
@@ -196,4 +198,4 @@ def test_script_when_a_member_has_an_older_program_then_it_is_as_before(tmp_path
                 assert client.ask("SCRIPT", "EXISTS", sha) == [0]
                 for line in ("SLOWLOG GET", "ACL LOG", "FUNCTION STATS", "CONFIG RESETSTAT"):
                     assert not isinstance(client.ask(*line.split()), KVError), line
-        cluster.in_step()
+        cluster.await_in_sync()

@@ -1,6 +1,7 @@
-"""What a script was told is what was done.
+"""The replies that a script sees match what is applied from the log.
 
-A script runs before its writes get into the log. So what SPOP took there, and which id XADD gave, has to
+A script runs before its writes get into the log. So what SPOP took there, and which id XADD gave,
+has to
 come out again on every node that applies them.
 """
 
@@ -45,13 +46,13 @@ _COMMANDS = (
 )
 
 
-def _some_commands(chance: random.Random) -> list[list[str]]:
+def _some_commands(rng: random.Random) -> list[list[str]]:
     found = []
-    for _ in range(chance.randrange(1, 8)):
-        words = chance.choice(_COMMANDS).replace("#", "{}").split()
+    for _ in range(rng.randrange(1, 8)):
+        words = rng.choice(_COMMANDS).replace("#", "{}").split()
         found.append(
             [
-                f"{chance.randrange(90):-<100}" if word == "?" else word.format(chance.randrange(2))
+                f"{rng.randrange(90):-<100}" if word == "?" else word.format(rng.randrange(2))
                 for word in words
             ]
         )
@@ -101,16 +102,16 @@ def _replayed(entries: list[bytes]) -> dict[str, list[tuple[list[str], object]]]
 def test_replies_that_scripts_got_are_what_every_node_makes_of_their_writes(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Of the first and the second command, script and turn, while others write between them."""
+    """Of the first and the second command, script and batch, while others write between them."""
     agree_on(node.store, PROGRAM.level)
     told: dict[str, list[tuple[list[str], object]]] = {}
 
     def run(number: int) -> None:
-        chance = random.Random(number)
+        rng = random.Random(number)
         with client_of(server) as client:
             for turn in range(40):
                 mark = f"{number}.{turn}"
-                scripts = [_some_commands(chance) for _ in range(chance.randrange(1, 4))]
+                scripts = [_some_commands(rng) for _ in range(rng.randrange(1, 4))]
                 scripts[0].insert(0, ["SET", mark, ""])
                 with client.pipeline() as transaction:
                     for commands in scripts:

@@ -16,20 +16,20 @@ import pytest
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts import speculative
-from kvstore.scripts.runner import TURN_BYTES_MAX
-from kvstore.scripts.script_batch import Turn
+from kvstore.scripts.runner import BATCH_BYTES_MAX
+from kvstore.scripts.script_batch import ScriptBatch
 from kvstore.scripts.script_cache import ScriptCache, sha_of
-from kvstore.scripts.script_request import Job, Outcome
-from kvstore.scripts.speculative import TRIES_MAX, Attempt, Attempts
+from kvstore.scripts.script_request import Outcome, ScriptRequest
+from kvstore.scripts.speculative import TRIES_MAX, SpeculativeRun, SpeculativeRunner
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import IN_DATABASE, Write
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import Basis
+from kvstore.state.transactions import ReadVersion
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
-from raft.requests.pending import Pending
-from tests.support.cluster import PATIENCE_S, Cluster, RespConnection, eventually
+from raft.requests.pending import PendingRequest
+from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection, eventually
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import write
 
@@ -38,52 +38,53 @@ OTHER = b"return redis.call('GET', KEYS[2])"
 INCREMENT = "return redis.call('INCR', KEYS[1])"
 DONE: Outcome = [EncodedReply(b"$1\r\nv\r\n")]
 
-Result = Callable[[Attempt], None]
+Result = Callable[[SpeculativeRun], None]
 
 
 def call(code: bytes, name: bytes = b"EVALSHA") -> Argv:
     return [name, sha_of(code), b"1", b"k"]
 
 
-# ---- What becomes of a job: rules, without processes ------------------------------------------------
+# ---- Where a script request runs: rules, without processes
+# ------------------------------------------
 
 
-class Tried:
-    """Attempts of a node that knows both scripts. What its process says is ``results``, one after the other."""
+class SpeculativeRuns:
+    """Speculative runs at a node that knows both scripts. Its worker returns ``results`` in order."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 1000.0
         monkeypatch.setattr(speculative, "time", SimpleNamespace(monotonic=lambda: self.now_s))
         self.results: list[Result] = []
         self.runs_count = 0
-        self.forwarded: list[Job] = []
+        self.forwarded: list[ScriptRequest] = []
         self.answered: list[Outcome] = []
         self.error: NoLeaderError | None = None  # of the barrier
         machine = SimpleNamespace(store=KeyValueStore())
         self.cache = ScriptCache(cast("Any", machine))
         for code in (READ, OTHER):
-            self.cache.keep(code)
+            self.cache.add_local(code)
         self.told: set[bytes] = set()
-        self._attempts = Attempts(
+        self._attempts = SpeculativeRunner(
             *(cast("Any", self), self.cache, SlowLog()),
             run=self._run,
             forward=self.forwarded.extend,
-            has_told=self.told.__contains__,
+            has_sent_script=self.told.__contains__,
             observer=Mock(),
         )
         self.ask([call(READ)])  # the first one finds no process
         assert len(self.forwarded) == 1
         self.forwarded.clear()
 
-    def read_later(self, on_done: Callable[[Pending], None], *, may_follow: bool) -> None:
+    def read_later(self, on_done: Callable[[PendingRequest], None], *, may_follow: bool) -> None:
         assert may_follow
-        pending = Pending(1, 0.0, on_done)
+        pending = PendingRequest(1, 0.0, on_done)
         pending.error = self.error
         pending.finish()
 
-    def _run(self, attempt: Attempt) -> None:
-        attempt.turn = None
-        if attempt.jobs:
+    def _run(self, attempt: SpeculativeRun) -> None:
+        attempt.batch = None
+        if attempt.requests:
             self.runs_count += 1
             self.results.pop(0)(attempt)
         else:
@@ -92,9 +93,9 @@ class Tried:
 
     def ask(self, *runs: Sequence[Argv], watched: bool = False) -> None:
         """Clients send these."""
-        self._attempts.begin(
+        self._attempts.submit(
             [
-                Job(
+                ScriptRequest(
                     [(IN_DATABASE[0], argv) for argv in run],
                     default_user(),
                     2,
@@ -107,9 +108,11 @@ class Tried:
         )
 
 
-def turn_of(attempt: Attempt, writes: Sequence[Write] = (), messages: Sequence[Argv] = ()) -> Turn:
-    turn = attempt.turn = Turn(attempt.jobs, Basis(1, 0), 1)
-    for _ in attempt.jobs:
+def batch_of(
+    attempt: SpeculativeRun, writes: Sequence[Write] = (), messages: Sequence[Argv] = ()
+) -> ScriptBatch:
+    turn = attempt.batch = ScriptBatch(attempt.requests, ReadVersion(1, 0), 1)
+    for _ in attempt.requests:
         turn.steps_s.append([0.0])
         turn.replies.append(cast("Sequence[Reply]", DONE))
         turn.writes.append([*writes])
@@ -117,40 +120,40 @@ def turn_of(attempt: Attempt, writes: Sequence[Write] = (), messages: Sequence[A
     return turn
 
 
-def reads(attempt: Attempt) -> None:
-    turn_of(attempt)
+def reads(attempt: SpeculativeRun) -> None:
+    batch_of(attempt)
 
 
-def writes(attempt: Attempt) -> None:
-    turn_of(attempt, [(IN_DATABASE[0], [b"INCR", b"k"])])
+def writes(attempt: SpeculativeRun) -> None:
+    batch_of(attempt, [(IN_DATABASE[0], [b"INCR", b"k"])])
 
 
-def publishes(attempt: Attempt) -> None:
-    turn_of(attempt, messages=[[b"PUBLISH", b"c", b"m"]])
+def publishes(attempt: SpeculativeRun) -> None:
+    batch_of(attempt, messages=[[b"PUBLISH", b"c", b"m"]])
 
 
-def meets_an_expired_key(attempt: Attempt) -> None:
-    turn_of(attempt, [(IN_DATABASE[0], [b"GET", b"k"])])
+def meets_an_expired_key(attempt: SpeculativeRun) -> None:
+    batch_of(attempt, [(IN_DATABASE[0], [b"GET", b"k"])])
 
 
-def lacks_the_script(attempt: Attempt) -> None:
-    turn_of(attempt).replies[0] = [EncodedReply(b"-NOSCRIPT No matching script.\r\n")]
+def lacks_the_script(attempt: SpeculativeRun) -> None:
+    batch_of(attempt).replies[0] = [EncodedReply(b"-NOSCRIPT No matching script.\r\n")]
 
 
-def is_torn(attempt: Attempt) -> None:
-    turn_of(attempt).is_torn = True
+def is_torn(attempt: SpeculativeRun) -> None:
+    batch_of(attempt).has_conflict = True
 
 
-def takes_long(attempt: Attempt) -> None:
-    attempt.slow = attempt.jobs[0]
+def takes_long(attempt: SpeculativeRun) -> None:
+    attempt.timed_out = attempt.requests[0]
 
 
 @pytest.fixture
-def tried(monkeypatch: pytest.MonkeyPatch) -> Tried:
-    return Tried(monkeypatch)
+def tried(monkeypatch: pytest.MonkeyPatch) -> SpeculativeRuns:
+    return SpeculativeRuns(monkeypatch)
 
 
-def test_script_that_reads_then_is_answered_here(tried: Tried) -> None:
+def test_script_that_reads_then_is_answered_here(tried: SpeculativeRuns) -> None:
     tried.results = [reads]
 
     tried.ask([call(READ)])
@@ -160,7 +163,7 @@ def test_script_that_reads_then_is_answered_here(tried: Tried) -> None:
 
 @pytest.mark.parametrize("result", [writes, publishes, takes_long])
 def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
-    tried: Tried, result: Result
+    tried: SpeculativeRuns, result: Result
 ) -> None:
     tried.results = [result, reads]
 
@@ -168,7 +171,7 @@ def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
     tried.ask([call(READ)])
     assert (tried.runs_count, len(tried.forwarded)) == (1, 2)
 
-    tried.now_s += speculative.AWAY_S
+    tried.now_s += speculative.FORWARD_DIRECTLY_S
     if result is takes_long:
         tried.ask([call(READ)])  # its process was ended, and another one has to start
     tried.ask([call(READ)])
@@ -176,8 +179,8 @@ def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
 
 
 @pytest.mark.parametrize("result", [meets_an_expired_key, lacks_the_script])
-def test_script_that_needs_the_primary_by_chance_then_is_tried_here_the_next_time(
-    tried: Tried, result: Result
+def test_script_that_happens_to_need_the_primary_then_is_tried_here_the_next_time(
+    tried: SpeculativeRuns, result: Result
 ) -> None:
     tried.results = [result, reads]
 
@@ -187,7 +190,9 @@ def test_script_that_needs_the_primary_by_chance_then_is_tried_here_the_next_tim
     assert (tried.runs_count, len(tried.forwarded), tried.answered) == (2, 1, [DONE])
 
 
-def test_script_when_the_state_changes_under_it_then_has_some_more_tries(tried: Tried) -> None:
+def test_script_when_the_state_changes_under_it_then_has_some_more_tries(
+    tried: SpeculativeRuns,
+) -> None:
     tried.results = [is_torn, reads, *[is_torn] * TRIES_MAX, reads]
 
     tried.ask([call(READ)])
@@ -200,7 +205,9 @@ def test_script_when_the_state_changes_under_it_then_has_some_more_tries(tried: 
     assert tried.answered == [DONE, DONE]
 
 
-def test_script_that_reads_beside_one_that_writes_then_is_tried_alone(tried: Tried) -> None:
+def test_script_that_reads_beside_one_that_writes_then_is_tried_alone(
+    tried: SpeculativeRuns,
+) -> None:
     """In one pipeline nobody can tell which of them has written."""
     tried.results = [writes, reads]
 
@@ -212,17 +219,17 @@ def test_script_that_reads_beside_one_that_writes_then_is_tried_alone(tried: Tri
     assert tried.answered == [DONE]
 
 
-def test_jobs_when_one_of_them_writes_then_the_others_run_again_and_count_once(
-    tried: Tried,
+def test_requests_when_one_of_them_writes_then_the_others_run_again_and_count_once(
+    tried: SpeculativeRuns,
 ) -> None:
-    def second_writes(attempt: Attempt) -> None:
-        turn_of(attempt).writes[1].append((IN_DATABASE[0], [b"INCR", b"k"]))
+    def second_writes(attempt: SpeculativeRun) -> None:
+        batch_of(attempt).writes[1].append((IN_DATABASE[0], [b"INCR", b"k"]))
 
     tried.results = [second_writes, reads]
 
     tried.ask([call(READ)], [call(OTHER)])
 
-    assert [job.run[0][1] for job in tried.forwarded] == [call(OTHER)]
+    assert [job.commands[0][1] for job in tried.forwarded] == [call(OTHER)]
     assert tried.answered == [DONE]
 
 
@@ -236,21 +243,23 @@ def test_jobs_when_one_of_them_writes_then_the_others_run_again_and_count_once(
         [[b"SCRIPT", b"LOAD", READ]],
     ],
 )
-def test_job_that_needs_the_primary_whatever_its_scripts_do_then_is_not_tried(
-    tried: Tried, run: Sequence[Argv]
+def test_request_that_needs_the_primary_whatever_its_scripts_do_then_is_not_tried(
+    tried: SpeculativeRuns, run: Sequence[Argv]
 ) -> None:
     tried.ask(run)
 
     assert (tried.runs_count, len(tried.forwarded)) == (0, 1)
 
 
-def test_job_with_watched_keys_then_is_not_tried(tried: Tried) -> None:
+def test_request_with_watched_keys_then_is_not_tried(tried: SpeculativeRuns) -> None:
     tried.ask([call(READ)], watched=True)
 
     assert (tried.runs_count, len(tried.forwarded)) == (0, 1)
 
 
-def test_script_that_comes_along_when_the_primary_has_it_then_is_tried(tried: Tried) -> None:
+def test_script_that_comes_along_when_the_primary_has_it_then_is_tried(
+    tried: SpeculativeRuns,
+) -> None:
     tried.told.add(sha_of(READ))
     tried.results = [reads]
 
@@ -259,7 +268,9 @@ def test_script_that_comes_along_when_the_primary_has_it_then_is_tried(tried: Tr
     assert tried.answered == [DONE]
 
 
-def test_script_when_there_is_no_primary_then_its_client_learns_that(tried: Tried) -> None:
+def test_script_when_there_is_no_primary_then_its_client_learns_that(
+    tried: SpeculativeRuns,
+) -> None:
     """It has waited for one, so it does not wait as long once more."""
     tried.error = NoLeaderError()
 
@@ -268,10 +279,12 @@ def test_script_when_there_is_no_primary_then_its_client_learns_that(tried: Trie
     assert (tried.answered, tried.forwarded) == ([tried.error], [])
 
 
-def test_script_when_this_node_can_run_none_then_the_primary_does_them(tried: Tried) -> None:
+def test_script_when_this_node_can_run_none_then_the_primary_does_them(
+    tried: SpeculativeRuns,
+) -> None:
     """For example because the package lupa is missing here."""
 
-    def fails(attempt: Attempt) -> None:
+    def fails(attempt: SpeculativeRun) -> None:
         attempt.has_failed = True
 
     tried.results = [fails]
@@ -287,21 +300,23 @@ def test_script_when_this_node_can_run_none_then_the_primary_does_them(tried: Tr
 @pytest.fixture
 def forwarded(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> SimpleQueue[Job]:
-    """Jobs that the server has tried, and left to the primary."""
+) -> SimpleQueue[ScriptRequest]:
+    """Script requests that the server has tried, and left to the primary."""
     agree_on(node.store, PROGRAM.level)
-    jobs: SimpleQueue[Job] = SimpleQueue()
-    tried = server.service.attempts
+    jobs: SimpleQueue[ScriptRequest] = SimpleQueue()
+    tried = server.service.speculative_runner
     monkeypatch.setattr(tried, "_forward", lambda some: [*map(jobs.put, some)])
-    tried.begin([job_of(server, b"return 0", SimpleQueue())])
-    jobs.get(timeout=PATIENCE_S)
+    tried.submit([script_request_of(server, b"return 0", SimpleQueue())])
+    jobs.get(timeout=WAIT_TIMEOUT_S)
     eventually(lambda: tried._is_ready, "a process runs")
     return jobs
 
 
-def job_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]) -> Job:
-    argv = [b"EVALSHA", server.service.scripts.cache.keep(code), b"1", b"n"]
-    return Job([(IN_DATABASE[0], argv)], default_user(), 2, {}, lambda e, _: ends.put(e), "", b"")
+def script_request_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]) -> ScriptRequest:
+    argv = [b"EVALSHA", server.service.scripts.cache.add_local(code), b"1", b"n"]
+    return ScriptRequest(
+        [(IN_DATABASE[0], argv)], default_user(), 2, {}, lambda e, _: ends.put(e), "", b""
+    )
 
 
 @pytest.mark.slow
@@ -310,42 +325,44 @@ def job_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]) -> Job:
     [
         b"redis.call('GET', 'n') return redis.call('INCR', 'n')",
         b"return redis.call('PUBLISH', 'c', 'm')",
-        b"return redis.call('GET', 'expired')",  # before anybody hears that, the log has to delete it
+        b"return redis.call('GET', 'expired')",  # the log has to delete it before any client sees that
         b"while true do end",
     ],
 )
 def test_script_that_does_more_than_to_read_then_nothing_of_it_is_kept(
-    server: TCPServer, node: PromptNode, forwarded: SimpleQueue[Job], code: bytes
+    server: TCPServer, node: PromptNode, forwarded: SimpleQueue[ScriptRequest], code: bytes
 ) -> None:
     write(node.store, b"SET", b"expired", b"v", b"PX", b"1", stamp_ms=0)
     entries = len(node.entries)
-    job = job_of(server, code, SimpleQueue())
+    job = script_request_of(server, code, SimpleQueue())
 
-    server.service.attempts.begin([job])
+    server.service.speculative_runner.submit([job])
 
-    assert forwarded.get(timeout=PATIENCE_S) is job
+    assert forwarded.get(timeout=WAIT_TIMEOUT_S) is job
     assert len(node.entries) == entries
 
 
 @pytest.mark.slow
-def test_scripts_that_wait_at_a_secondary_share_a_turn(
-    server: TCPServer, forwarded: SimpleQueue[Job], monkeypatch: pytest.MonkeyPatch
+def test_scripts_that_wait_at_a_secondary_share_a_batch(
+    server: TCPServer, forwarded: SimpleQueue[ScriptRequest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each has come with a barrier of its own."""
-    turns: list[Turn] = []
-    answer = Attempts._answer
+    turns: list[ScriptBatch] = []
+    answer = SpeculativeRunner._send_replies
 
-    def note(self: Attempts, turn: Turn, last_index: int) -> None:
+    def note(self: SpeculativeRunner, turn: ScriptBatch, last_index: int) -> None:
         turns.append(turn)
         answer(self, turn, last_index)
 
-    monkeypatch.setattr(Attempts, "_answer", note)
+    monkeypatch.setattr(SpeculativeRunner, "_send_replies", note)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
     with server.service.scripts._changed:  # so that none of them begins yet
         for number in range(5):
-            server.service.attempts.begin([job_of(server, b"return %d" % number, ends)])
-    found = [ends.get(timeout=PATIENCE_S) for _ in range(5)]
+            server.service.speculative_runner.submit(
+                [script_request_of(server, b"return %d" % number, ends)]
+            )
+    found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(5)]
 
     assert found == [[EncodedReply(b":%d\r\n" % number)] for number in range(5)]
     assert len(turns) == 1
@@ -353,14 +370,16 @@ def test_scripts_that_wait_at_a_secondary_share_a_turn(
 
 
 @pytest.mark.slow
-def test_scripts_at_a_secondary_that_answer_much_together_then_have_several_turns(
-    server: TCPServer, forwarded: SimpleQueue[Job]
+def test_scripts_at_a_secondary_that_answer_much_together_then_run_in_several_batches(
+    server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
-    code = b"return string.rep('x', %d)" % (TURN_BYTES_MAX // 4)
+    code = b"return string.rep('x', %d)" % (BATCH_BYTES_MAX // 4)
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
-    server.service.attempts.begin([job_of(server, code, ends) for _ in range(20)])
-    found = [ends.get(timeout=PATIENCE_S) for _ in range(20)]
+    server.service.speculative_runner.submit(
+        [script_request_of(server, code, ends) for _ in range(20)]
+    )
+    found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(20)]
 
     assert all(isinstance(end, list) for end in found)
     assert forwarded.empty()
@@ -368,14 +387,16 @@ def test_scripts_at_a_secondary_that_answer_much_together_then_have_several_turn
 
 @pytest.mark.slow
 def test_script_that_asks_for_the_time_at_a_secondary_then_nobody_gets_the_same(
-    server: TCPServer, forwarded: SimpleQueue[Job]
+    server: TCPServer, forwarded: SimpleQueue[ScriptRequest]
 ) -> None:
-    """The moments are those of the node, which also answers TIME."""
+    """The timestamps come from the node, which also answers TIME."""
     code = b"local t = redis.call('TIME') assert(redis.call('TIME')[2] == t[2]) return t[1] * 1e6 + t[2]"
     ends: SimpleQueue[Outcome] = SimpleQueue()
 
-    server.service.attempts.begin([job_of(server, code, ends) for _ in range(20)])
-    found = [ends.get(timeout=PATIENCE_S) for _ in range(20)]
+    server.service.speculative_runner.submit(
+        [script_request_of(server, code, ends) for _ in range(20)]
+    )
+    found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(20)]
 
     moments = {end[0].data for end in found if isinstance(end, list)}
     assert len(moments) == 20

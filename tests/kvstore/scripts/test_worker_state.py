@@ -1,4 +1,4 @@
-"""The rows that the process for scripts keeps: after anything, they are those of the store."""
+"""The rows that the script worker caches always equal those of the store."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from unittest.mock import patch
 import pytest
 import redis
 
-from kvstore.commands.dispatch import FUNCTIONS
-from kvstore.data.engine.blocks import Directory
-from kvstore.data.engine.execution_context import Moment
+from kvstore.commands.dispatch import COMMAND_FUNCTIONS
+from kvstore.data.engine.blocks import BlockDirectory
+from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply
 from kvstore.scripts import row_sync
 from kvstore.scripts.row_sync import SentRows
-from kvstore.scripts.worker_state import CopiedState
+from kvstore.scripts.worker_state import WorkerState
 from kvstore.server.listener import TCPServer
-from kvstore.state.entry_payload import PLAIN, decode_payload
+from kvstore.state.entry_payload import NO_ENVELOPE, decode_payload
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
@@ -61,49 +61,49 @@ RARE = [
 KEYS = {"H": 0, "SA": 2, "SP": 2, "SM": 2, "R": 4, "L": 4, "Z": 6, "X": 8, "G": 10, "A": 10}
 
 
-def some_command(chance: random.Random) -> Argv:
-    command = chance.choice(RARE if chance.random() < 0.02 else COMMANDS)
+def some_command(rng: random.Random) -> Argv:
+    command = rng.choice(RARE if rng.random() < 0.02 else COMMANDS)
     first_key = KEYS.get(command[0], KEYS.get(command[:2]))
     words = []
     for word in command.split():
         kind = {"{k}": "key", "{f}": "field", "{v}": "value"}.get(word)
-        number = chance.randrange({"key": 12, "field": 300}.get(kind or "", 10**9))
-        if kind == "key" and first_key is not None and chance.random() < 0.95:
+        number = rng.randrange({"key": 12, "field": 300}.get(kind or "", 10**9))
+        if kind == "key" and first_key is not None and rng.random() < 0.95:
             number = first_key + number % 2
         words.append(f"{kind}{number}" + 30 * "-" * (kind != "key") if kind else word)
     return [word.encode() for word in words]
 
 
-class Turns:
+class StoreAndWorker:
     """A store, and the copy on which scripts would run."""
 
     def __init__(self) -> None:
         self.store = KeyValueStore()
         write(self.store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
-        self._moment = Moment()
-        self._moment.agree(PROGRAM.level, 0)
+        self._moment = ExecutionContext()
+        self._moment.set_cluster_settings(PROGRAM.level, 0)
         self._sent = SentRows(self.store)
-        self._copy = CopiedState(self._moment, self._ask, PROGRAM.level)
+        self._copy = WorkerState(self._moment, self._ask, PROGRAM.level)
         self.questions_count = 0
 
     def _ask(self, question: Sequence[Argv]) -> Sequence[Argv]:
         self.questions_count += 1
-        return self._sent.answer(question[0])
+        return self._sent.answer_query(question[0])
 
     def begin(self, *named: bytes) -> None:
-        """The copy hears what is new, and of these keys. Then it has what the store has."""
-        if not self._sent.is_good_for(self.store):
+        """Send the copy the new changes and these keys. Then it matches the store."""
+        if not self._sent.is_valid_for(self.store):
             self._sent.close()
             self._sent = SentRows(self.store)
-            self._copy = CopiedState(self._moment, self._ask, PROGRAM.level)
-        named_rows = self._sent.lacking([(0, key) for key in named])
-        self._copy.forget_changes(rows := [*self._sent.news(), *named_rows])
-        self._copy.take(rows)
+            self._copy = WorkerState(self._moment, self._ask, PROGRAM.level)
+        named_rows = self._sent.unsent_rows([(0, key) for key in named])
+        self._copy.discard_changes(rows := [*self._sent.changed_rows(), *named_rows])
+        self._copy.load_rows(rows)
         self.compare()
 
     def is_good(self) -> bool:
         """Whether scripts may go on with what they have left."""
-        return self._sent.is_good_for(self.store)
+        return self._sent.is_valid_for(self.store)
 
     def compare(self) -> None:
         """What the copy has is what the store has."""
@@ -112,32 +112,32 @@ class Turns:
             keys = self.store.databases[copied.number]
             for key in copied._known:
                 assert copied.row(key) == keys.row(key)
-            for key, (_, row) in copied._ahead.items():
+            for key, (_, row) in copied._prefetched.items():
                 assert (b"%d" % copied.number, key, *row) == self._sent._key_row(copied.number, key)
         copied_blocks, blocks = self._copy._blocks, self.store.keys.blocks
         for number, rows in copied_blocks._rows.items():
             for key, block in rows.blocks.items():
                 assert block == blocks.get(key)
-            if isinstance(rows, Directory):
+            if isinstance(rows, BlockDirectory):
                 for part in ("firsts", "keys", "counts", "count", "by_age"):
                     assert getattr(rows, part) == getattr(blocks._rows[number], part)
 
     def run(self, commands: Sequence[Argv]) -> list[bytes]:
         """The replies of the copy. Each key that is missing there may bring others."""
-        self._copy.read_ahead.note([b"key%d" % number for number in range(12)])
+        self._copy.prefetcher.observe_reply([b"key%d" % number for number in range(12)])
         self._moment.now_ms, self._moment.draws = NOW, (0, 0)
         self._moment.next_revision = self.store.revision + 1
         return [encode_reply(self._reply(argv)) for argv in commands]
 
     def call(self, *argv: bytes) -> Reply:
-        """The same for one command of a script."""
+        """The copy's reply to one command of a script."""
         reply = self._reply(argv)
-        self._copy.note_reply(0, argv[0].decode(), argv, reply)
+        self._copy.observe_reply(0, argv[0].decode(), argv, reply)
         return reply
 
     def _reply(self, argv: Argv) -> Reply:
         try:
-            return FUNCTIONS[argv[0].decode()](self._copy.databases[0], argv)
+            return COMMAND_FUNCTIONS[argv[0].decode()](self._copy.databases[0], argv)
         except KVError as error:
             return error
 
@@ -147,18 +147,18 @@ class Turns:
 def test_copy_while_others_write_and_entries_get_lost_stays_true(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has the rows of the store, and scripts hear from it what they would hear from the store."""
+    """The copy has the store's rows, and gives scripts the replies that the store would."""
     monkeypatch.setattr(row_sync, "ROWS_BYTES_MAX", 400_000)
-    chance, turns = random.Random(seed), Turns()
+    rng, turns = random.Random(seed), StoreAndWorker()
     for _ in range(150):
-        others, ours = ([some_command(chance) for _ in range(chance.randrange(20))] for _ in "ab")
-        write(turns.store, *encode_exec([(PLAIN, argv) for argv in others]))
+        others, ours = ([some_command(rng) for _ in range(rng.randrange(20))] for _ in "ab")
+        write(turns.store, *encode_exec([(NO_ENVELOPE, argv) for argv in others]))
         turns.begin(b"key1", b"key2")
 
         replies = turns.run(ours)
 
-        if chance.random() < 0.7:  # else their entry does not get into the log
-            wanted = write(turns.store, *encode_exec([(PLAIN, argv) for argv in ours]))
+        if rng.random() < 0.7:  # else their entry does not get into the log
+            wanted = write(turns.store, *encode_exec([(NO_ENVELOPE, argv) for argv in ours]))
             assert isinstance(wanted, list)
             for argv, reply, want in zip(ours, replies, wanted, strict=True):
                 assert reply == encode_reply(want), argv
@@ -167,25 +167,25 @@ def test_copy_while_others_write_and_entries_get_lost_stays_true(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_copy_that_keeps_what_scripts_have_changed_stays_true(seed: int) -> None:
-    """As it does when turns overlap: to the last version, deadline and block."""
-    chance, turns = random.Random(seed), Turns()
+    """As when script batches overlap: down to the last version, expiry and block."""
+    rng, turns = random.Random(seed), StoreAndWorker()
     turns.begin()
     for _ in range(150):
-        ours = [some_command(chance) for _ in range(chance.randrange(20))]
+        ours = [some_command(rng) for _ in range(rng.randrange(20))]
 
         replies = turns.run(ours)
-        wanted = write(turns.store, *encode_exec([(PLAIN, argv) for argv in ours]))
+        wanted = write(turns.store, *encode_exec([(NO_ENVELOPE, argv) for argv in ours]))
 
         assert isinstance(wanted, list)
         assert replies == [encode_reply(want) for want in wanted]
-        if turns.is_good() and chance.random() < 0.9:
+        if turns.is_good() and rng.random() < 0.9:
             turns.compare()
         else:
             turns.begin()
 
 
 def test_id_of_a_string_that_was_not_written_serves_another_value() -> None:
-    turns = Turns()
+    turns = StoreAndWorker()
     turns.begin()
     # The entry does not get into the log.
     turns.run([[b"LLEN", b"list"], [b"SETRANGE", b"string", b"70000", b"x"]])
@@ -205,8 +205,8 @@ def test_id_of_a_string_that_was_not_written_serves_another_value() -> None:
     ],
 )
 def test_scripts_that_go_through_much_ask_seldom(commands: Sequence[str]) -> None:
-    """Numbered keys, and the blocks of a collection. Each question costs a script some time."""
-    turns = Turns()
+    """Numbered keys, and the blocks of a collection. Each round trip costs a script time."""
+    turns = StoreAndWorker()
     write(turns.store, b"RPUSH", b"list", *(b"element %d" % number for number in range(5000)))
     turns.begin()
 
@@ -220,7 +220,7 @@ def test_scripts_that_go_through_much_ask_seldom(commands: Sequence[str]) -> Non
     ["LPOP {}", "RPOP {}", "RPOPLPUSH {} x", "LMOVE {} x LEFT RIGHT", "ZPOPMIN {}", "ZPOPMAX {}"],
 )
 def test_keys_of_what_scripts_take_one_by_one_come_together(pop: str) -> None:
-    turns, ids = Turns(), [b"%x-" % (at * 7919**3) for at in range(1, 1000)]
+    turns, ids = StoreAndWorker(), [b"%x-" % (at * 7919**3) for at in range(1, 1000)]
     if pop.startswith("Z"):
         write(turns.store, b"ZADD", b"queue", *(word for each in ids for word in (b"1", each)))
     else:
@@ -240,7 +240,7 @@ def test_keys_of_what_scripts_take_one_by_one_come_together(pop: str) -> None:
 
 def test_long_rows_do_not_come_ahead() -> None:
     """They would take long, and maybe nobody needs them."""
-    turns = Turns()
+    turns = StoreAndWorker()
     for number in range(200):
         write(turns.store, b"SET", b"job:%d" % number, 50_000 * b"x")
     turns.begin()
@@ -270,7 +270,9 @@ def test_script_that_deletes_the_keys_of_many_names_asks_seldom(
         client.sadd("set", *jobs)
         client.mset(dict.fromkeys(jobs, "x"))
 
-        with patch.object(SentRows, "answer", autospec=True, side_effect=SentRows.answer) as answer:
+        with patch.object(
+            SentRows, "answer_query", autospec=True, side_effect=SentRows.answer_query
+        ) as answer:
             client.eval(code, 2, "list", "set", *jobs)
 
         assert 0 < answer.call_count < 30
@@ -283,21 +285,21 @@ def test_node_with_scripts_has_the_state_of_a_plain_store(
 ) -> None:
     """To the last bit, while other clients write between them, and some get no entry."""
     agree_on(node.store, PROGRAM.level)
-    chance, store = random.Random(5), KeyValueStore()
+    rng, store = random.Random(5), KeyValueStore()
     write(store, b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode())
     with client_of(server) as client:
         for _ in range(600):
-            argv = some_command(chance)
+            argv = some_command(rng)
             entries = len(node.entries)
             with suppress(redis.RedisError):
-                if chance.random() < 0.3:
+                if rng.random() < 0.3:
                     client.execute_command(*argv)
                 else:
-                    node.refusals = int(chance.random() < 0.2)
+                    node.refusals = int(rng.random() < 0.2)
                     client.eval("return redis.call(unpack(ARGV))", 0, *argv)
             node.refusals = 0
             if len(node.entries) > entries:
                 stamp_ms, _ = decode_payload(node.entries[-1])  # XADD makes an id of it
-                write(store, *encode_exec([(PLAIN, argv)]), stamp_ms=stamp_ms)
+                write(store, *encode_exec([(NO_ENVELOPE, argv)]), stamp_ms=stamp_ms)
 
     assert store.state_hash == node.store.state_hash

@@ -1,4 +1,4 @@
-"""Requests of many clients that are done together: each client notices nothing of the others."""
+"""Batched requests of many clients: no client is affected by the others."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ from kvstore.server import batch
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import decode_payload
 from kvstore.version import PROGRAM
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 from tests.raft.support.waits import in_thread
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, connect
 from tests.support.states import read_one, write
 
 
 class HoldingNode(PromptNode):
-    """What is asked first is under way until ``let_go``, so that more gathers."""
+    """A node that keeps the first request in flight until ``let_go``, so that more accumulate."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -43,11 +43,11 @@ class HoldingNode(PromptNode):
         super().call_each_turn(turn)
 
     def propose_later(
-        self, commands: Sequence[bytes], on_done: Callable[[Pending], None], **options: Any
+        self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
     ) -> None:
         self._begin(partial(super().propose_later, commands, on_done, **options))
 
-    def read_later(self, on_done: Callable[[Pending], None], **options: bool) -> None:
+    def read_later(self, on_done: Callable[[PendingRequest], None], **options: bool) -> None:
         self._begin(partial(super().read_later, on_done, **options))
 
     def _begin(self, request: Callable[[], None]) -> None:
@@ -73,7 +73,7 @@ def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket
     with ExitStack() as stack:
         made = [stack.enter_context(connect(server)) for _ in range(20)]
         for sock in made:
-            sock.settimeout(PATIENCE_S)
+            sock.settimeout(WAIT_TIMEOUT_S)
             sock.sendall(encode_request([b"PING"]))
             assert sock.recv(100) == b"+PONG\r\n"
         first = stack.enter_context(connect(server))
@@ -142,17 +142,17 @@ def test_writes_when_there_are_many_then_no_more_are_proposed_than_a_message_hol
     clients: list[socket.socket],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(batch, "RUNS_MAX", 6)
+    monkeypatch.setattr(batch, "BATCH_REQUESTS_MAX", 6)
     for sock in clients:
         sock.sendall(encode_request([b"INCR", b"n"]))
     eventually(lambda: gathered(server) == len(clients), "all wait")
     before = len(node.entries)
 
-    def all_are_under_way() -> bool:
+    def all_are_in_flight() -> bool:
         node.let_go()
         return not gathered(server)
 
-    eventually(all_are_under_way, "all are proposed")
+    eventually(all_are_in_flight, "all are proposed")
 
     assert {receive(sock, 3)[:1] for sock in clients} == {b":"}
     counts = [len(decode_payload(entry)[1]) for entry in node.entries[before:]]
@@ -181,7 +181,7 @@ def test_value_when_it_looks_like_a_request_and_comes_late_then_it_is_no_request
 def test_large_values_of_many_clients_then_each_is_stored_as_it_was_sent(
     node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
-    """They arrive in pieces, while others are answered."""
+    """They arrive in chunks, while others are answered."""
     node.let_go()
     random = Random(2)
 
@@ -192,7 +192,7 @@ def test_large_values_of_many_clients_then_each_is_stored_as_it_was_sent(
             for number, (sock, value) in enumerate(zip(clients, values, strict=True))
         ]
         for each in sending:
-            each.result(PATIENCE_S)
+            each.result(WAIT_TIMEOUT_S)
 
         assert {receive(sock, 5) for sock in clients} == {b"+OK\r\n"}
         for number, value in enumerate(values):
@@ -200,7 +200,7 @@ def test_large_values_of_many_clients_then_each_is_stored_as_it_was_sent(
             assert receive(clients[0], len(bulk(value))) == bulk(value)
 
 
-def test_other_writes_when_sets_never_stop_then_they_have_their_turn(
+def test_other_writes_when_sets_never_stop_then_they_are_not_starved(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket]
 ) -> None:
     """All writes that have gathered go together, whatever they are."""
@@ -220,7 +220,7 @@ def test_other_writes_when_sets_never_stop_then_they_have_their_turn(
 def test_value_when_it_is_odd_then_it_is_set_as_it_is_and_others_are_not_harmed(
     server: TCPServer, node: HoldingNode, clients: Sequence[socket.socket], odd: bytes
 ) -> None:
-    """Its lines may look like requests, or it is too long for the short way."""
+    """Its lines may look like requests, or it is too long for the fast path."""
     values = [odd if number % 5 == 0 else b"%d" % number for number in range(len(clients))]
     for number, (sock, value) in enumerate(zip(clients, values, strict=True)):
         sock.sendall(encode_request([b"SET", b"key %d" % number, value]))
@@ -297,12 +297,12 @@ def test_requests_when_more_come_before_the_first_are_answered_then_the_replies_
 def test_write_when_its_client_left_before_the_next_primary_came_then_it_is_not_done(
     server: TCPServer, node: HoldingNode, clients: list[socket.socket]
 ) -> None:
-    """The client has lost its patience, and may have sent the same to another node."""
+    """The client has timed out, and may have sent the same write to another node."""
     for client, key in zip(clients, (b"gone", b"here"), strict=False):
         client.sendall(encode_request([b"SET", key, b"1"]))
     eventually(lambda: gathered(server) == 2, "both wait behind another write")
     clients[0].close()
-    eventually(lambda: any(c._at_end for c in [*server._connections]), "one has left")
+    eventually(lambda: any(c._at_eof for c in [*server._connections]), "one has left")
 
     node.driver.leader_changes += 1
     node.let_go()

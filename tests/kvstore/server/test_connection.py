@@ -19,26 +19,32 @@ import pytest
 
 from kvstore.access.users import default_user
 from kvstore.commands import text_protocol as lines
-from kvstore.feeds.output_buffers import Sendable, WaitingReplies
-from kvstore.protocol.replies import REPLIES_BYTES_MAX, Encoded, Reply, joined, reply_size_bytes
+from kvstore.feeds.output_buffers import ReplySender, Sendable
+from kvstore.protocol.replies import (
+    REPLIES_BYTES_MAX,
+    Encoded,
+    Reply,
+    join_encoded,
+    reply_size_bytes,
+)
 from kvstore.protocol.resp import encode_request
-from kvstore.server.connection import Connection, State
+from kvstore.server.connection import Connection, ConnectionState
 from kvstore.server.connection_limit import ACCEPT_PAUSE_S
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.state_machine import StoreMachine, results_of
+from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.version import PROGRAM
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.errors import NoLeaderError, NotLeaderError
 from raft.core.membership import Member
 from raft.core.messages import ClockReport
-from raft.requests.pending import Pending
-from raft.requests.tracker import Callers
+from raft.requests.pending import PendingRequest
+from raft.requests.tracker import RequestTracker
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, serving
 
 HOUR_MS = 3_600_000
@@ -53,7 +59,7 @@ def node() -> Iterator[PromptNode]:
 
 
 def connect(server: TCPServer) -> socket.socket:
-    return socket.create_connection(server.socket.getsockname(), timeout=PATIENCE_S)
+    return socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
 
 
 def test_client_when_the_node_stops_during_its_handshake_then_is_sent_away(
@@ -64,13 +70,13 @@ def test_client_when_the_node_stops_during_its_handshake_then_is_sent_away(
 
     def shake_hands(request: socket.socket, *_: object) -> socket.socket:
         begun.set()
-        may_end.wait(PATIENCE_S)
+        may_end.wait(WAIT_TIMEOUT_S)
         return request
 
     with serving(PromptNode(), tmp_path) as server:
-        monkeypatch.setattr(server, "_secured", shake_hands)
+        monkeypatch.setattr(server, "_negotiate_tls", shake_hands)
         with connect(server) as client:
-            assert begun.wait(PATIENCE_S)
+            assert begun.wait(WAIT_TIMEOUT_S)
             server.shutdown()
             server.close_clients()
             may_end.set()
@@ -83,7 +89,7 @@ def test_read_when_another_clients_write_hangs_in_the_disk_then_it_is_answered(
     """When the disk goes on, the write is answered too, and its connection still works."""
     with connect(server) as writer, connect(server) as reader:
         writer.sendall(b"SET a 1\n")
-        assert node.hangs.wait(PATIENCE_S)
+        assert node.hangs.wait(WAIT_TIMEOUT_S)
         reader.sendall(b"GET a\n")
 
         assert b"NOT_FOUND" in reader.recv(1000)
@@ -100,12 +106,12 @@ def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answere
     """It has just started, and does not know yet on which level the members have agreed."""
     asked = []
 
-    def read_barrier(*, may_follow: bool, needs_stamp: bool) -> Pending:
+    def read_barrier(*, may_follow: bool, needs_stamp: bool) -> PendingRequest:
         asked.append(may_follow)
         if not may_follow:
             agree_on(node.store, PROGRAM.level)
             raise NoLeaderError
-        return Pending(0, 0.0, lambda _: None)
+        return PendingRequest(0, 0.0, lambda _: None)
 
     monkeypatch.setattr(node, "read_barrier", read_barrier)
     monkeypatch.setattr(node, "wait_for_leader", lambda _: Member("m", "n", "h", 1, 2, True))
@@ -116,10 +122,10 @@ def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answere
     assert asked == [False, True]
 
 
-def test_read_when_a_node_has_to_get_the_state_first_then_a_plain_client_is_told_to_wait(
+def test_read_when_a_node_needs_a_snapshot_first_then_a_non_cluster_client_is_asked_to_wait(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It could make nothing of MOVED. In lines, the answer is the same as ever."""
+    """The client could not handle MOVED. The reply in the plain-text protocol is unchanged."""
     node.has_caught_up = False
     error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=error))
@@ -174,23 +180,25 @@ class ElectedNode(PromptNode):
         super().assemble(disk, machine, listener)
         self.cluster_clock = ClusterClock(*("a" * 16, 0, 0), steady=lambda: 0, wall=lambda: HOUR_MS)
 
-    def propose(self, commands: Sequence[bytes], **options: Any) -> Pending:
-        if not self.cluster_clock.is_sure:
+    def propose(self, commands: Sequence[bytes], **options: Any) -> PendingRequest:
+        if not self.cluster_clock.is_synchronized:
             raise NoLeaderError
         return super().propose(commands)
 
     def wait_for_leader(self, timeout_s: float) -> Member:
-        self.cluster_clock.hear(ClockReport("b" * 16, "a" * 16, 1, 5, 5, is_sure=True))
+        self.cluster_clock.on_report(ClockReport("b" * 16, "a" * 16, 1, 5, 5, is_synchronized=True))
         return Member("a" * 16, "node1", "127.0.0.1", 1, 1, voter=True)
 
 
-def test_write_when_held_until_this_node_leads_then_its_stamp_is_no_guess(tmp_path: Path) -> None:
+def test_write_when_held_until_this_node_leads_then_its_timestamp_is_no_guess(
+    tmp_path: Path,
+) -> None:
     """If the guess of a clock that is an hour ahead got into the log, all locks would expire."""
     with serving(node := ElectedNode(), tmp_path) as server:
         client = Client(server.service, socket.socket(), "a test")
         client.user = default_user()
 
-        reply = joined(Executor(client).answer([[b"SET", b"lock", b"me"]]))
+        reply = join_encoded(Executor(client).execute([[b"SET", b"lock", b"me"]]))
 
         assert reply == b"+OK\r\n"
         assert node.store.last_stamp_ms == 5
@@ -200,14 +208,14 @@ def ask(client: socket.socket, *requests: bytes) -> None:
     client.sendall(b"".join(b"*2\r\n$3\r\nGET\r\n$%d\r\n%b\r\n" % (len(k), k) for k in requests))
 
 
-def test_pipeline_of_reads_when_it_takes_long_then_others_have_their_turn(
+def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand KEYS would hold the store for as long as a thousand times one."""
     barriers: list[int] = []
     read_barrier = node.read_barrier
 
-    def count(**options: bool) -> Pending:
+    def count(**options: bool) -> PendingRequest:
         barriers.append(1)
         return read_barrier(**options)
 
@@ -221,7 +229,7 @@ def test_pipeline_of_reads_when_it_takes_long_then_others_have_their_turn(
             assert len(barriers) == expected
 
 
-def test_pipeline_of_reads_when_very_many_keys_are_due_then_one_stamp_lets_them_go(
+def test_pipeline_of_reads_when_very_many_keys_are_due_then_one_timestamp_expires_them(
     server: TCPServer, node: PromptNode
 ) -> None:
     """Once the log says what time it is, it has let go of all of them."""
@@ -249,7 +257,7 @@ def test_large_json_for_a_line_then_no_thread_that_others_need_takes_it_apart(
         threads[len(value)] = threading.current_thread().name
         return len(value)
 
-    monkeypatch.setattr(lines, "line_value", noted)
+    monkeypatch.setattr(lines, "value_to_json", noted)
     store = server.service.store
     store.apply(1, encode_payload(1, [b"SET", b"small", bytes(10)]))
     store.apply(2, encode_payload(1, [b"SET", b"large", bytes(1_000_000)]))
@@ -261,7 +269,7 @@ def test_large_json_for_a_line_then_no_thread_that_others_need_takes_it_apart(
     assert threads == {10: "raft-loop", 1_000_000: "client-1"}
 
 
-def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_in_pieces(
+def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_in_chunks(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A few KiB can ask for gigabytes, which must not be in memory at once."""
@@ -272,12 +280,12 @@ def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_i
     with socket.socket() as sock:
         connection = Connection(sock, "a test", server.service, server.reader.register)
         connection.client.user = default_user()
-        by_its_thread = [*map(reply_size_bytes, Executor(connection.client).answer(run))]
+        by_its_thread = [*map(reply_size_bytes, Executor(connection.client).execute(run))]
 
-        connection.state = State.BATCHED
+        connection.state = ConnectionState.BATCHED
         pending = node.propose([encode_payload(1, argv) for argv in run])
-        connection.reply(run, results_of(pending, len(run)))
-        assert connection.state is State.RETURNED
+        connection.send_results(run, write_results(pending, len(run)))
+        assert connection.state is ConnectionState.RETURNED
         connection._send_unsent()  # as its own thread does
 
     for sizes in (by_its_thread, recorder.sizes):
@@ -285,14 +293,14 @@ def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_i
         assert max(sizes) < 3 * REPLIES_BYTES_MAX
 
 
-class Recorder(WaitingReplies):
-    """Sends nothing, and notes the sizes of what it should send."""
+class Recorder(ReplySender):
+    """Sends nothing, and records the sizes of what it should send."""
 
     def __init__(self) -> None:
         super().__init__()
         self.sizes: list[int] = []
 
-    def send(self, sock: Sendable, replies: Encoded, cut_off: Callable[[], None]) -> None:
+    def send(self, sock: Sendable, replies: Encoded, disconnect: Callable[[], None]) -> None:
         self.sizes.append(reply_size_bytes(replies))
 
 
@@ -303,14 +311,14 @@ def test_pipeline_behind_a_write_that_hangs_then_the_replies_keep_their_order(
     """Requests that arrive while a write hangs are read by another thread. They wait for their turn."""
     with connect(server) as client, connect(server) as other:
         client.sendall(b"SET a 1\n")
-        assert node.hangs.wait(PATIENCE_S)
+        assert node.hangs.wait(WAIT_TIMEOUT_S)
         other.sendall(b"GET a\n")
         assert b"NOT_FOUND" in other.recv(1000)  # by now another thread reads
         client.sendall(b"GET b\n")
         client.settimeout(0.2)
         with pytest.raises(TimeoutError):
             client.recv(1000)
-        client.settimeout(PATIENCE_S)
+        client.settimeout(WAIT_TIMEOUT_S)
 
         node.may_go_on.set()
 
@@ -322,8 +330,8 @@ def test_pipeline_behind_a_write_that_hangs_then_the_replies_keep_their_order(
 def test_disk_when_almost_full_then_deletions_alone_are_accepted(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Deletions make room. All others get a definite refusal."""
-    monkeypatch.setattr(Callers, "room_trouble", "the disk is almost full")
+    """Deletions free disk space. All other writes get a definite refusal."""
+    monkeypatch.setattr(RequestTracker, "disk_space_alarm", "the disk is almost full")
     node.may_go_on.set()
     with connect(server) as client:
         lines = client.makefile("rb")
@@ -378,7 +386,7 @@ def test_long_reply_when_no_thread_can_be_started_then_it_is_sent_whole(
 def test_client_when_its_host_is_gone_then_the_log_has_no_error(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It may happen to any client. A traceback would tell of a bug."""
+    """This can happen to any client. A traceback would suggest a bug."""
 
     def fail(*_: object) -> bytes:
         raise OSError(errno.EHOSTUNREACH, "No route to host")
@@ -392,7 +400,7 @@ def test_client_when_its_host_is_gone_then_the_log_has_no_error(
 
 
 @pytest.mark.slow
-def test_client_when_there_is_no_thread_for_it_then_it_is_told_so(
+def test_client_when_there_is_no_thread_for_it_then_it_gets_an_error(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The server goes on to accept others."""

@@ -13,7 +13,7 @@ from kvstore.commands.request_parser import UNAUTHENTICATED_BYTES_MAX, RequestPa
 from kvstore.errors import TooLargeError
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
-from tests.support.cluster import PATIENCE_S
+from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, serving
 from tests.support.states import read_one
 
@@ -41,7 +41,7 @@ def guarded(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
 
 def exchange(server: TCPServer, data: bytes) -> bytes:
     """All replies to ``data``, which is sent at once."""
-    with socket.create_connection(server.socket.getsockname(), timeout=PATIENCE_S) as sock:
+    with socket.create_connection(server.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         sock.sendall(data)
         sock.shutdown(socket.SHUT_WR)
         with sock.makefile("rb") as replies:
@@ -95,7 +95,7 @@ def test_large_request_without_a_successful_login_is_refused(
 
 
 def test_reset_brings_the_limit_back(guarded: TCPServer) -> None:
-    with socket.create_connection(guarded.socket.getsockname(), timeout=PATIENCE_S) as sock:
+    with socket.create_connection(guarded.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         replies = sock.makefile("rb")
         sock.sendall(AUTH + encode_request([b"RESET"]))
         assert [replies.readline(), replies.readline()] == [b"+OK\r\n", b"+RESET\r\n"]

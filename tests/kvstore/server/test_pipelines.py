@@ -1,4 +1,4 @@
-"""Requests that arrive together: whichever way they take, the replies are those of one at a time.
+"""Pipelines: on every request path, the replies are those of one request at a time.
 
 The node is a stand-in that applies each entry at once.
 """
@@ -21,22 +21,22 @@ from hypothesis import strategies as st
 from kvstore.access.users import default_user
 from kvstore.commands import dispatch, registry
 from kvstore.data.engine.value_types import Value
-from kvstore.feeds.pubsub import Kind
-from kvstore.protocol.replies import joined
+from kvstore.feeds.pubsub import SubscriptionKind
+from kvstore.protocol.replies import join_encoded
 from kvstore.protocol.resp import encode_request
 from kvstore.server.batch import Batch
-from kvstore.server.connection import Connection, State
+from kvstore.server.connection import Connection, ConnectionState
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
-from kvstore.server.retry import HOLD_S
+from kvstore.server.retry import PRIMARY_WAIT_S
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_payload
 from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
-from raft.requests.pending import Pending
-from tests.support.cluster import PATIENCE_S, eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, connect
+from raft.requests.pending import PendingRequest
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
 from tests.support.states import read_one, write
 
 NO_INTEGER = "-ERR value is not an integer or out of range"
@@ -136,7 +136,7 @@ def test_reads_between_writes_share_their_entry(
     upgrade makes nobody wait.
     """
     agree_on(node.store, level)
-    assert server.service.takes_plain_writes() == (level >= registry.COMMANDS_LEVEL)
+    assert server.service.allows_fast_path_writes() == (level >= registry.COMMANDS_LEVEL)
     pairs = [(f"SET a {n}", "GET a", "GETS a", "INCR a", "TTL a") for n in range(10, 60)]
     sent = requests(*itertools.chain(*pairs), *["GET a"] * 1000, "SET a 1", "GET a")
     before = len(node.entries)
@@ -159,7 +159,7 @@ def test_reads_between_writes_share_their_entry(
 def test_transaction_whose_end_has_not_come_yet_then_it_goes_with_what_follows(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """A long pipeline comes in pieces. To queue what stands at a cut would take an entry for each piece."""
+    """A long pipeline arrives in chunks. Queuing what is at a boundary would take an entry per chunk."""
     agree_on(node.store, PROGRAM.level)
     first, second, third = (requests("MULTI", f"INCR {key}", "EXEC") for key in "abc")
     reply = b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n"
@@ -205,10 +205,10 @@ def test_many_requests_that_go_one_by_one_then_the_others_are_not_copied_for_eac
     """A pipeline of 100,000 PINGs took 11 s."""
     with socket.socket() as unused:
         client = Client(server.service, unused, "a client")
-        client.language, client.user, client.muted = "resp", default_user(), muted
+        client.language, client.user, client.replies_to_skip = "resp", default_user(), muted
         items = _Counted([[b"PING"]] * 1000)
 
-        assert joined(Executor(client).answer(items)) == reply * 1000
+        assert join_encoded(Executor(client).execute(items)) == reply * 1000
 
     assert items.copied <= 1000
 
@@ -237,15 +237,15 @@ def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
     is_unknown = isinstance(error, OutcomeUnknownError)
     assert codes == [b"-UNKNOWN" if is_unknown else b"-LOADING"] * 100
     assert propose.call_count == 1
-    assert clock_s[0] == (0 if is_unknown else HOLD_S)
+    assert clock_s[0] == (0 if is_unknown else PRIMARY_WAIT_S)
 
 
 def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_primary_again(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What a client has sent in order is done in order. The next pipeline begins anew."""
+    """A client's requests are executed in order. The next pipeline starts afresh."""
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr("kvstore.server.pipeline.RUN_REQUESTS_MAX", 1)
+    monkeypatch.setattr("kvstore.server.pipeline.REQUEST_COMMANDS_MAX", 1)
     monkeypatch.setattr(node, "propose", Mock(side_effect=[NoLeaderError], wraps=node.propose))
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PING", "SET a 2", "PING")))
@@ -263,35 +263,35 @@ def test_read_of_what_has_expired_when_an_earlier_request_was_refused_then_has_i
 ) -> None:
     """Such a read begins on the loop, and is left to a thread that may wait."""
     agree_on(node.store, PROGRAM.level)
-    client = Talk(server)
+    client = RawClient(server)
     node.read_errors = [NoLeaderError()]
     with monkeypatch.context() as patch:
         patch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError))
-        client.say("GET a")
+        client.send_lines("GET a")
         assert client.file.readline().startswith(b"-LOADING")
 
-    client.say("SET a 1 PX 1")
-    client.hears("+OK")
+    client.send_lines("SET a 1 PX 1")
+    client.expect("+OK")
     time.sleep(0.01)
-    client.say("GET a")
-    client.hears("$-1")
+    client.send_lines("GET a")
+    client.expect("$-1")
 
 
-def test_pipeline_when_the_node_stops_hearing_its_client_then_all_of_it_is_done(
+def test_pipeline_when_the_node_stops_reading_from_its_client_then_all_of_it_is_done(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Another node leads by then, and this one hands the writes over. The client has not left."""
+    """Another node leads by then, and this one forwards the writes. The client has not left."""
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr("kvstore.server.pipeline.RUN_REQUESTS_MAX", 1)
+    monkeypatch.setattr("kvstore.server.pipeline.REQUEST_COMMANDS_MAX", 1)
     propose = node.propose
 
-    def stop_hearing(*args: Any, **options: Any) -> Pending:
+    def stop_reading(*args: Any, **options: Any) -> PendingRequest:
         monkeypatch.setattr(node, "propose", propose)
         server.close_clients()
         node.driver.leader_changes = 7
         return propose(*args, **options)
 
-    monkeypatch.setattr(node, "propose", stop_hearing)
+    monkeypatch.setattr(node, "propose", stop_reading)
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("INCR a", "PING") * 20))
 
@@ -306,9 +306,9 @@ def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
-    monkeypatch.setattr("kvstore.server.retry.HOLD_S", -1.0)
+    monkeypatch.setattr("kvstore.server.retry.PRIMARY_WAIT_S", -1.0)
     lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
-    with socket.create_connection(server.socket.getsockname(), PATIENCE_S) as client:
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
         sent = requests(*lines) if language == "resp" else [f"{line}\n".encode() for line in lines]
         client.sendall(b"".join(sent))
         with client.makefile("rb") as replies:
@@ -325,11 +325,11 @@ def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
 def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_than_reads(
     server: TCPServer, node: PromptNode
 ) -> None:
-    """Caches are told of each key in this way. Who hears of a change can read it."""
+    """Caches are notified of each key this way. A notified client can read the change."""
     agree_on(node.store, PROGRAM.level)
     found: list[Value | None] = []
     listener = Mock(protocol=2, push=lambda _: found.append(node.store.keys.get(b"a")))
-    server.service.feeds.pubsub.subscribe(listener, Kind.CHANNEL, [b"changes"])
+    server.service.feeds.pubsub.subscribe(listener, SubscriptionKind.CHANNEL, [b"changes"])
     before = len(node.entries)
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PUBLISH changes a", "PING", "GET a") * 9))
@@ -384,7 +384,7 @@ def test_read_before_a_write_that_is_applied_but_unknown_then_it_does_not_see_th
     write(node.store, b"SET", b"a", b"old")
     apply = node._apply
 
-    def apply_too_late(payloads: Sequence[bytes], pending: Pending) -> None:
+    def apply_too_late(payloads: Sequence[bytes], pending: PendingRequest) -> None:
         apply(payloads, pending)
         pending.results, pending.error = [], OutcomeUnknownError("no majority in time")
 
@@ -430,9 +430,9 @@ def clients(server: TCPServer) -> Iterator[list[tuple[Connection, socket.socket]
     made = []
     for _ in range(2):
         ours, theirs = socket.socketpair()
-        theirs.settimeout(PATIENCE_S)
+        theirs.settimeout(WAIT_TIMEOUT_S)
         connection = Connection(ours, "a test", server.service, server.reader.register)
-        connection.state, connection.client.language = State.BATCHED, "resp"
+        connection.state, connection.client.language = ConnectionState.BATCHED, "resp"
         connection.client.user = default_user()
         made.append((connection, theirs))
     yield made
@@ -441,16 +441,16 @@ def clients(server: TCPServer) -> Iterator[list[tuple[Connection, socket.socket]
         theirs.close()
 
 
-RUNS = [["INCR n", "SET a x", "INCR a"], ["INCR n", "GETDEL a"]]
+CLIENT_COMMANDS = [["INCR n", "SET a x", "INCR a"], ["INCR n", "GETDEL a"]]
 
 
 def start(
     service: Service, clients: Sequence[tuple[Connection, socket.socket]]
 ) -> list[tuple[Connection, socket.socket]]:
-    """Let each client write its run, all in one batch."""
+    """Let each client write its commands, all in one batch."""
     batch = Batch(service)
-    for (connection, _), lines in zip(clients, RUNS, strict=True):
-        assert batch.join(connection, [line.encode().split() for line in lines])
+    for (connection, _), lines in zip(clients, CLIENT_COMMANDS, strict=True):
+        assert batch.try_add(connection, [line.encode().split() for line in lines])
     batch.start()
     return [*clients]
 
@@ -480,7 +480,7 @@ def test_writes_when_the_leadership_is_lost_then_no_client_believes_that_they_ar
     agree_on(node.store, PROGRAM.level)
     node.loses_leadership = True
 
-    for (_, client), lines in zip(start(server.service, clients), RUNS, strict=True):
+    for (_, client), lines in zip(start(server.service, clients), CLIENT_COMMANDS, strict=True):
         replies = client.recv(1000).splitlines()
         assert [reply.split()[0] for reply in replies] == [b"-UNKNOWN"] * len(lines)
 
@@ -491,24 +491,24 @@ def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
     clients: list[tuple[Connection, socket.socket]],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The rights of those that it is read with, which came later, are not its own."""
+    """The read must not get the permissions of the later reads in its batch."""
     agree_on(node.store, PROGRAM.level)
     service, batch = server.service, Batch(server.service)
     (early, _), (late, _) = clients
     waiting = Mock(is_serving=True)
     with monkeypatch.context() as patch:
         patch.setattr(service, "blocked_clients", waiting)
-        assert batch.join(early, [[b"GET", b"a"]])
-    talk = Talk(server)
-    talk.say("ACL SETUSER someone on")
-    talk.hears("+OK")
+        assert batch.try_add(early, [[b"GET", b"a"]])
+    talk = RawClient(server)
+    talk.send_lines("ACL SETUSER someone on")
+    talk.expect("+OK")
 
-    assert batch.join(late, [[b"GET", b"a"]])
-    _, begin = waiting.when_served.call_args.args
+    assert batch.try_add(late, [[b"GET", b"a"]])
+    _, begin = waiting.call_after_pops.call_args.args
     begin()
     batch.start()
 
-    assert early.state is State.RETURNED
+    assert early.state is ConnectionState.RETURNED
 
 
 def test_read_when_users_change_while_it_is_checked_then_admitted_again(
@@ -519,20 +519,20 @@ def test_read_when_users_change_while_it_is_checked_then_admitted_again(
 ) -> None:
     """Another thread may apply that."""
     agree_on(node.store, PROGRAM.level)
-    batch, talk = Batch(server.service), Talk(server)
+    batch, talk = Batch(server.service), RawClient(server)
 
     def check(run: Sequence[list[bytes]]) -> str:
         if run[0][0] != b"GET":
             return ""
-        talk.say("ACL SETUSER someone on")
-        talk.hears("+OK")
+        talk.send_lines("ACL SETUSER someone on")
+        talk.expect("+OK")
         return "read"
 
-    monkeypatch.setattr("kvstore.server.batch.plain_way", check)
-    assert batch.join(clients[0][0], [[b"GET", b"a"]])
+    monkeypatch.setattr("kvstore.server.batch.simple_request_kind", check)
+    assert batch.try_add(clients[0][0], [[b"GET", b"a"]])
     batch.start()
 
-    assert clients[0][0].state is State.RETURNED
+    assert clients[0][0].state is ConnectionState.RETURNED
 
 
 def test_writes_when_refused_for_a_moment_then_done_once(
@@ -548,13 +548,13 @@ def test_writes_when_refused_for_a_moment_then_done_once(
     assert node.refusals == 0
 
 
-def test_plain_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done(
+def test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_are_done(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"a", b"1", stamp_ms=0)
     service = server.service
-    service.change_settings(replace(service.settings, memory_bytes_max=1))
+    service.apply_settings(replace(service.settings, memory_bytes_max=1))
     with connect(server) as client, client.makefile("rb") as replies:
         for line, reply in (("SET b 1", b"-OOM"), ("INCR a", b"-OOM"), ("GET a", b"$1")):
             client.sendall(requests(line)[0])
@@ -563,38 +563,38 @@ def test_plain_writes_when_memory_is_used_up_then_only_those_that_free_some_are_
         client.sendall(b"".join(requests("SET b 1", "DEL a", "SET b 1")))
         assert replies.readline().startswith(b"-OOM")
         assert replies.readline() == b":1\r\n"
-        assert replies.readline() == b"+OK\r\n"  # there is room again
+        assert replies.readline() == b"+OK\r\n"  # there is free memory again
 
 
 def test_command_that_may_write_goes_to_the_log_only_with_the_option_for_it(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    client = Talk(server)
-    client.say("RPUSH a 2 1", "SORT a", "SORT a STORE b", "SORT b", "BITFIELD c GET u8 0")
+    client = RawClient(server)
+    client.send_lines("RPUSH a 2 1", "SORT a", "SORT a STORE b", "SORT b", "BITFIELD c GET u8 0")
 
-    client.hears(":2 *2 $1 1 $1 2 :2 *2 $1 1 $1 2 *1 :0")
+    client.expect(":2 *2 $1 1 $1 2 :2 *2 $1 1 $1 2 *1 :0")
     logged = [argv for data in node.entries for _, argv in decode_payload(data)[1]]
     assert [argv[0] for argv in logged] == [b"RPUSH", b"SORT"]
 
 
-def test_group_is_read_by_the_shorter_way_unless_the_client_may_wait() -> None:
+def test_group_is_read_by_the_fast_path_unless_the_client_may_block() -> None:
     request = b"XREADGROUP GROUP group consumer %b 1 STREAMS stream >"
 
-    assert dispatch.plain_way([(request % b"COUNT").split()]) == "write"
-    assert dispatch.plain_way([(request % b"BLOCK").split()]) == ""
+    assert dispatch.simple_request_kind([(request % b"COUNT").split()]) == "write"
+    assert dispatch.simple_request_kind([(request % b"BLOCK").split()]) == ""
 
 
 @pytest.mark.slow
 @given(
     st.sampled_from([*[""] * 3, "SESSION DO 7 2 1", "SESSION DO 7 1 2", "SESSION DO 7 x 1"]),
-    st.sampled_from(sorted(registry.REQUESTS)),
+    st.sampled_from(sorted(registry.SPECS_BY_NAME)),
     st.lists(st.binary(max_size=9), max_size=4),
 )
-def test_request_when_it_is_plain_then_it_has_nothing_left_to_check(
+def test_request_on_the_fast_path_has_nothing_left_to_check(
     session: str, name: bytes, words: list[bytes]
 ) -> None:
     argv = [*session.encode().split(), name, *words]
-    if way := dispatch.plain_way([argv]):
-        assert way in dispatch.check(argv).flags
-        assert not registry.names_unix_time(argv)
+    if way := dispatch.simple_request_kind([argv]):
+        assert way in dispatch.validate(argv).flags
+        assert not registry.has_absolute_expiry(argv)

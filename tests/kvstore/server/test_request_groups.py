@@ -1,6 +1,7 @@
-"""Scripts, transactions and other requests that come together are done together, and nobody can tell.
+"""Scripts, transactions and other pipelined requests are grouped, with no visible difference.
 
-The node is a stand-in that applies each entry at once. ``tests/differential`` compares random pipelines with the same
+The node is a stand-in that applies each entry at once. ``tests/differential`` compares random
+pipelines with the same
 requests one by one.
 """
 
@@ -18,8 +19,8 @@ from redis.retry import Retry
 
 from kvstore.errors import BadRequestError
 from kvstore.scripts import worker_process as script_process
-from kvstore.scripts.runner import TURN_BYTES_MAX
-from kvstore.scripts.script_request import Job
+from kvstore.scripts.runner import BATCH_BYTES_MAX
+from kvstore.scripts.script_request import ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually
@@ -43,8 +44,8 @@ def client(server: TCPServer, node: PromptNode) -> Iterator[redis.Redis]:
 def together(client: redis.Redis, *requests: Sequence[object]) -> list[Any]:
     """The replies, or errors."""
     with client.pipeline(transaction=False) as pipeline:
-        for words in requests:
-            pipeline.execute_command(*words)  # type: ignore[no-untyped-call]
+        for args in requests:
+            pipeline.execute_command(*args)  # type: ignore[no-untyped-call]
         return pipeline.execute(raise_on_error=False)
 
 
@@ -58,9 +59,9 @@ def test_messages_of_scripts_and_of_requests_between_them_keep_their_order(
             client,
             ("SET", "a", "1"),
             *[
-                words
+                args
                 for number in range(0, 10, 2)
-                for words in (
+                for args in (
                     ("PUBLISH", "news", number),
                     ("EVAL", publish, 0, number + 1),
                 )
@@ -92,11 +93,11 @@ def test_requests_beside_scripts_when_none_can_run_then_they_are_done(
     ]
 
 
-# After its answer a turn ends, so that others have their turn.
-LARGE = "EVAL", f"return string.rep('x', {TURN_BYTES_MAX + 1})", 0
+# A script batch ends after this reply, so that others are served.
+LARGE = "EVAL", f"return string.rep('x', {BATCH_BYTES_MAX + 1})", 0
 
 
-def test_requests_behind_a_step_that_ends_their_job_are_done_and_counted_once(
+def test_requests_behind_a_step_that_ends_their_script_request_are_done_and_counted_once(
     client: redis.Redis, node: PromptNode
 ) -> None:
     block = LARGE, ("MULTI",), ("INCR", "n"), ("EXEC",), ("INCR", "n"), ("GET", "n")
@@ -114,26 +115,26 @@ def test_requests_behind_a_step_that_ends_their_job_are_done_and_counted_once(
     assert len(node.entries) - entries == 3
     names = [each.partition(" ")[0] for each in shown[:-1]]
     own = [name for name in names if name not in ("HELLO", "CLIENT")]  # of the connection
-    assert own == [words[0] for words in block] * 3
+    assert own == [args[0] for args in block] * 3
     calls = {name: row["calls"] for name, row in client.info("commandstats").items()}
     assert [calls[f"cmdstat_{name}"] for name in ("eval", "multi", "exec", "get")] == [3] * 4
     assert calls["cmdstat_incr"] == 6
 
 
-def test_scripts_that_take_long_then_each_job_goes_on_where_the_last_one_ended(
+def test_scripts_that_take_long_then_each_request_continues_where_the_last_one_ended(
     client: redis.Redis, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To begin another one within the last one would overflow Python's stack."""
-    run_jobs = server.service.run_jobs
+    run_jobs = server.service.run_scripts
     depths: list[int] = []
 
-    def run_first_steps(jobs: Sequence[Job]) -> None:
+    def run_first_steps(jobs: Sequence[ScriptRequest]) -> None:
         depths.append(len([*walk_stack(None)]))
         for job in jobs:
-            job.run, job.steps = job.run[: job.steps[0]], job.steps[:1]
+            job.commands, job.steps = job.commands[: job.steps[0]], job.steps[:1]
         run_jobs(jobs)
 
-    monkeypatch.setattr(server.service, "run_jobs", run_first_steps)
+    monkeypatch.setattr(server.service, "run_scripts", run_first_steps)
 
     assert together(client, *[SCRIPT] * 20) == [*range(1, 21)]
     _, *others = depths  # the first one begins on another thread
@@ -167,7 +168,7 @@ def test_script_that_never_ends_then_it_alone_fails(
 
 def runs(server: TCPServer, name: str) -> bool:
     """Whether this takes long, and not the start of the process."""
-    (argv, *_), took_s = server.service.scripts.present or ([[b""]], 0.0)
+    (argv, *_), took_s = server.service.scripts.running_step or ([[b""]], 0.0)
     return took_s > 0 and argv[0] == name.encode()
 
 

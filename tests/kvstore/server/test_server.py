@@ -24,12 +24,12 @@ import redis
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.manager.ports import free_ports
-from kvstore.node.health import FIRST_WORD_S, HealthChecks
-from kvstore.server.connection import close_gently
+from kvstore.node.health import FIRST_CONTACT_S, HealthChecks
+from kvstore.server.connection import lingering_close
 from raft.core.membership import Identity, Member, Membership
 from tests.support.cluster import (
-    PATIENCE_S,
     SHORT_TIMERS,
+    WAIT_TIMEOUT_S,
     Cluster,
     LineConnection,
     RespConnection,
@@ -76,7 +76,7 @@ def receive_all(sock: socket.socket) -> bytes:
     return received
 
 
-# ---- Two languages -----------------------------------------------------------------------------
+# ---- Both protocols ----------------------------------------------------------------------------
 
 
 def _as_resp(argv: Sequence[str]) -> bytes:
@@ -118,7 +118,7 @@ def test_redis_py_when_it_asks_about_the_server_then_it_understands_the_answers(
         assert any(row["name"] == "tests" for row in client.client_list())
         assert client.command_count() == len(client.command())
         assert client.role()[0] == "master"
-        assert len(client.time()) == 2
+        assert len(client.unique_clock()) == 2
 
 
 # What some commands answer without a value, or while the same is being done. The request is right all the same.
@@ -127,7 +127,7 @@ AS_THINGS_ARE: Final = re.compile(
 )
 
 
-def test_help_when_followed_in_either_language_then_no_request_is_refused_as_wrong(
+def test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wrong(
     single: Cluster,
 ) -> None:
     """Each command and each option that HELP teaches on a connection works on that connection."""
@@ -183,7 +183,7 @@ def test_redis_benchmark_when_run_then_it_measures(single: Cluster) -> None:
     # Without -t it begins with an inline PING.
     for more in (["-t", "ping,set,get,incr,mset"], ["-t", "set", "-P", "16"]):
         run = subprocess.run(
-            [*command, *more], capture_output=True, text=True, timeout=PATIENCE_S, check=True
+            [*command, *more], capture_output=True, text=True, timeout=WAIT_TIMEOUT_S, check=True
         )
         assert "requests per second" in run.stdout
         assert "ERR" not in run.stdout + run.stderr
@@ -193,7 +193,7 @@ def test_redis_benchmark_when_run_then_it_measures(single: Cluster) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_when_it_asks_to_stop_then_the_server_ends_well_and_keeps_its_data(
+def test_signal_when_it_asks_to_stop_then_the_server_exits_cleanly_and_keeps_its_data(
     start: Start, number: signal.Signals
 ) -> None:
     """The exit status is 0, and the next start has all acknowledged writes."""
@@ -211,7 +211,7 @@ def test_signal_when_it_asks_to_stop_then_the_server_ends_well_and_keeps_its_dat
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-def test_signal_when_the_server_waits_for_a_cluster_then_it_ends_well_too(
+def test_signal_when_the_server_waits_for_a_cluster_then_it_exits_cleanly_too(
     start: Start, number: signal.Signals
 ) -> None:
     """Until then it says what it waits for."""
@@ -246,7 +246,7 @@ def test_address_when_the_primarys_changed_then_the_cluster_knows_the_new_one(st
     assert ask((host, port), "GET k")["value"] == 1
 
 
-def test_ports_when_they_are_mapped_then_everybody_is_told_those_outside(start: Start) -> None:
+def test_ports_when_they_are_mapped_then_the_external_ones_are_advertised(start: Start) -> None:
     """Clients and other nodes get the addresses where they can reach the node."""
     port, peer_port = free_ports(2)
     node = start(
@@ -361,7 +361,7 @@ def test_log_when_damaged_then_the_server_names_the_file_and_exits_with_78(start
 
 
 def test_files_when_the_system_allows_few_then_fewer_clients_are_taken(start: Start) -> None:
-    """The node needs files for its log. If clients took the last one, it would end."""
+    """The node needs files for its log. If clients took the last one, it would exit."""
     node = start(through=("sh", "-c", 'ulimit -n 268 && exec "$@"', "sh"))
 
     node.serves()
@@ -372,17 +372,17 @@ def test_files_when_the_system_allows_few_then_fewer_clients_are_taken(start: St
 # ---- Limits ------------------------------------------------------------------------------------
 
 
-def test_max_clients_when_reached_then_the_next_is_told_and_others_go_on() -> None:
-    """The error is that of Redis. A place that becomes free is given to the next client."""
+def test_max_clients_when_reached_then_the_next_is_refused_and_others_continue() -> None:
+    """The error is that of Redis. A freed connection slot goes to the next client."""
     with Cluster(*SHORT_TIMERS, "--max-clients", "5", nodes=1) as cluster:
         address = cluster.address("node1")
         with contextlib.ExitStack() as stack:
-            # The connection that waited for the start may still hold a place for a moment.
+            # The connection that waited for the start may briefly still hold a slot.
             clients = [
                 stack.enter_context(cluster.eventually(lambda: _welcome(address), "there is room"))
                 for _ in range(5)
             ]
-            with socket.create_connection(address, timeout=PATIENCE_S) as sixth:
+            with socket.create_connection(address, timeout=WAIT_TIMEOUT_S) as sixth:
                 assert receive_all(sixth) == b"-ERR max number of clients reached\r\n"
             assert all(client.ask("PING") == "PONG" for client in clients)
 
@@ -390,7 +390,7 @@ def test_max_clients_when_reached_then_the_next_is_told_and_others_go_on() -> No
 
 
 def _welcome(address: tuple[str, int]) -> RespConnection | None:
-    """A connection that was let in; None if there is no place."""
+    """An accepted connection; None if there is no free connection slot."""
     client = RespConnection(address)
     with contextlib.suppress(OSError, KVError):
         if client.ask("PING") == "PONG":
@@ -400,7 +400,7 @@ def _welcome(address: tuple[str, int]) -> RespConnection | None:
 
 
 @pytest.mark.parametrize("size_bytes", [REQUEST_BYTES_MAX + 1, 40 * REQUEST_BYTES_MAX])
-def test_request_when_too_large_then_the_client_library_is_told_so(
+def test_request_when_too_large_then_the_client_library_reports_that(
     single: Cluster, size_bytes: int
 ) -> None:
     """The node closes while the client still sends. The client must look for the reason, and not
@@ -456,7 +456,7 @@ def test_close_when_the_client_has_reset_the_connection_then_no_error() -> None:
         with pytest.raises(ConnectionResetError):
             served.recv(1)
 
-        close_gently(served)
+        lingering_close(served)
 
 
 def test_connection_when_dropped_at_any_byte_then_nothing_of_it_stays(single: Cluster) -> None:
@@ -467,7 +467,7 @@ def test_connection_when_dropped_at_any_byte_then_nothing_of_it_stays(single: Cl
     half = _as_resp(["SET", "half", "1"])
 
     for cut in range(len(half)):
-        with socket.create_connection(address, timeout=PATIENCE_S) as sock:
+        with socket.create_connection(address, timeout=WAIT_TIMEOUT_S) as sock:
             sock.sendall(whole + half[:cut])
 
     def counted() -> bool:
@@ -485,7 +485,7 @@ def test_wait_when_its_client_has_gone_then_nothing_waits_for_it(single: Cluster
 
     for timeout_ms in ("0", "65535", "9" * 18):
         for _ in range(5):
-            with socket.create_connection(address, timeout=PATIENCE_S) as sock:
+            with socket.create_connection(address, timeout=WAIT_TIMEOUT_S) as sock:
                 sock.sendall(_as_resp(["WAIT", "3", timeout_ms]) + _as_resp(["PING"]))
         assert exchange(address, _as_resp(["WAIT", "3", timeout_ms])) == b":0\r\n"
 
@@ -529,7 +529,7 @@ def test_replies_when_nobody_reads_them_then_they_are_not_made(single: Cluster) 
 
 
 def test_connections_when_many_come_and_go_then_nothing_is_left_of_them(single: Cluster) -> None:
-    """No thread, no descriptor, and no row in CLIENT LIST stays."""
+    """No thread, no descriptor, and no line in CLIENT LIST stays."""
     baseline = Baseline(single)
     address = single.address("node1")
 
@@ -548,7 +548,7 @@ def test_connections_when_many_come_and_go_then_nothing_is_left_of_them(single: 
 def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_names_the_primary() -> (
     None
 ):
-    """Only a primary's word counts, and it may have joined after this node last heard of members."""
+    """Only a primary's answer counts, and it may have joined after this node's last membership."""
     members = [{"member_id": "00000000000000bb"}, {"member_id": "00000000000000cc"}]
     primary = {"node_id": "c", "host": "127.0.0.1", "port": 3}
     common = {"cluster_id": "x", "primary": primary, "members": members}
@@ -558,9 +558,9 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
     node = Mock(membership=known, identity=Identity("x", "00000000000000aa", "a"))
     watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
 
-    assert watch._is_said_to_be_removed()
+    assert watch._primary_reports_removal()
     members.append({"member_id": "00000000000000aa"})
-    assert not watch._is_said_to_be_removed()
+    assert not watch._primary_reports_removal()
 
 
 @pytest.mark.parametrize(
@@ -581,21 +581,21 @@ def test_moved_node_says_why_its_address_is_not_known_yet(
     watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
     watch._settings = Mock(join=())
 
-    assert watch._tell_address(Mock()).endswith(said)
+    assert watch._report_address(Mock()).endswith(said)
 
 
 def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_after_a_while(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Every node is in this state for a moment. A cluster that was just founded is not degraded."""
+    """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""
     node = Mock(membership=Membership(), has_leader=False, identity=Identity("x", "aa", "a"))
     service = Mock(node=node)
     watch = HealthChecks(service, Mock(), Mock(), Mock(), Mock(), Mock())
-    monkeypatch.setattr(watch, "_tell_address", lambda _: "")  # the others know it
+    monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
 
-    watch._watch_address(None)
-    service.troubles.note.assert_called_with("address", "")
+    watch._check_address(None)
+    service.alarms.record.assert_called_with("address", "")
 
-    watch._heard_s -= FIRST_WORD_S
-    watch._watch_address(None)
-    assert "has not received anything" in service.troubles.note.call_args.args[1]
+    watch._heard_s -= FIRST_CONTACT_S
+    watch._check_address(None)
+    assert "has not received anything" in service.alarms.record.call_args.args[1]

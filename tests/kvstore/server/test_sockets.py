@@ -1,4 +1,4 @@
-"""What a node learns of the replies on a client's connection."""
+"""What a node can learn from a client's socket about which replies were read."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore import sockets
-from kvstore.sockets import leaves_unread
+from kvstore.sockets import closes_with_unread_data
 from raft.transport.sockets import listen
 
 
@@ -22,7 +22,7 @@ from raft.transport.sockets import listen
     ],
     ids=["asks for more", "has read it", "has not"],
 )
-def test_program_that_is_sent_away_has_read_all_if_it_asks_for_more(
+def test_client_that_is_disconnected_has_read_all_if_it_asks_for_more(
     monkeypatch: pytest.MonkeyPatch,
     ends: Callable[[socket.socket], None],
     *,
@@ -41,4 +41,4 @@ def test_program_that_is_sent_away_has_read_all_if_it_asks_for_more(
         sock.shutdown(socket.SHUT_RD)
         monkeypatch.setattr(sockets, "time", Mock(sleep=lambda _: ends(other)))
 
-        assert leaves_unread(sock, 1.0) == is_unread
+        assert closes_with_unread_data(sock, 1.0) == is_unread

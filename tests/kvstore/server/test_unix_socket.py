@@ -21,15 +21,15 @@ from kvstore.feeds.blocking import pop_acks
 from kvstore.manager.local_nodes import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
-from kvstore.server.unix_socket import SocketTakenError, UnixSocket, listen_at
+from kvstore.server.unix_socket import SocketTakenError, UnixSocketListener, listen_at
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import SOCKET_PATH_BYTES_MAX
-from kvstore.sockets import leaves_unread
+from kvstore.sockets import closes_with_unread_data
 from kvstore.version import PROGRAM
-from raft.transport.sockets import AddressError, has_closed
+from raft.transport.sockets import AddressError, is_closed_by_peer
 from raft.util.libc import IS_LINUX
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.single_node import SingleNode
 
@@ -48,7 +48,7 @@ def server(node: PromptNode, tmp_path: Path, path: Path) -> Iterator[TCPServer]:
 
 def connect(path: Path) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
-    sock.settimeout(PATIENCE_S)
+    sock.settimeout(WAIT_TIMEOUT_S)
     sock.connect(str(path))
     return sock
 
@@ -109,9 +109,9 @@ def test_listen_when_the_directory_is_missing_then_the_error_says_so(path: Path)
 
 
 def test_close_then_the_file_is_gone_unless_another_process_has_replaced_it(path: Path) -> None:
-    first = UnixSocket(path, Mock())
+    first = UnixSocketListener(path, Mock())
     path.unlink()
-    second = UnixSocket(path, Mock())
+    second = UnixSocketListener(path, Mock())
 
     first.server_close()
     connect(path).close()
@@ -133,7 +133,7 @@ def test_nodes_of_one_manager_then_the_first_has_the_path_and_each_other_one_of_
 ) -> None:
     nodes = LocalNodes(3, 7001, tmp_path / "data", ["--unix-socket=/run/kv.sock"])
 
-    flags = [nodes.command_of(node)[-1] for node in nodes.nodes]
+    flags = [nodes.server_arguments(node)[-1] for node in nodes.nodes]
 
     assert flags == [f"--unix-socket=/run/{name}.sock" for name in ("kv", "kv-node2", "kv-node3")]
 
@@ -193,12 +193,12 @@ def test_client_without_tls_then_it_is_served_where_the_port_speaks_it(
     assert redis_at(path).ping()
 
 
-def test_places_then_clients_of_the_file_and_of_the_port_share_them(
+def test_connection_slots_are_shared_by_clients_of_the_file_and_of_the_port(
     server: TCPServer, path: Path
 ) -> None:
     clients = [redis_at(path), client_of(server)]
     assert all(client.ping() for client in clients)
-    server.service.change_settings(replace(server.service.settings, max_clients=2))
+    server.service.apply_settings(replace(server.service.settings, max_clients=2))
 
     with connect(path) as third:
         assert third.recv(100) == b"-ERR max number of clients reached\r\n"
@@ -206,7 +206,7 @@ def test_places_then_clients_of_the_file_and_of_the_port_share_them(
 
 @pytest.mark.skipif(not IS_LINUX, reason="only Linux tells what was not read")
 @pytest.mark.parametrize("reads", [False, True])
-def test_element_then_it_goes_back_if_the_client_leaves_without_having_read_it(
+def test_element_then_it_is_requeued_if_the_client_leaves_without_having_read_it(
     server: TCPServer,
     node: PromptNode,
     path: Path,
@@ -214,7 +214,7 @@ def test_element_then_it_goes_back_if_the_client_leaves_without_having_read_it(
     *,
     reads: bool,
 ) -> None:
-    monkeypatch.setattr(pop_acks, "UNREAD_S", 0.0)
+    monkeypatch.setattr(pop_acks, "ASSUME_READ_S", 0.0)
     with connect(path) as sock:
         sock.sendall(encode_request([b"BLPOP", b"q", b"0"]))
         eventually(lambda: server.service.blocked_clients._queues[0].by_key, "it waits")
@@ -231,11 +231,11 @@ def test_has_closed_then_only_what_the_other_side_does_counts() -> None:
     here, there = socket.socketpair()
     with here:
         with there:
-            assert not has_closed(here)
+            assert not is_closed_by_peer(here)
             here.shutdown(socket.SHUT_RD)
-            assert not has_closed(here)
-        assert has_closed(here)
-    assert has_closed(here)
+            assert not is_closed_by_peer(here)
+        assert is_closed_by_peer(here)
+    assert is_closed_by_peer(here)
 
 
 @pytest.mark.parametrize("reads", [False, True])
@@ -250,7 +250,7 @@ def test_leaves_unread_then_a_client_that_ends_has_missed_what_it_did_not_read(
             assert there.recv(100) == b"element"
         there.close()
 
-        assert leaves_unread(here, within_s=0) is not reads
+        assert closes_with_unread_data(here, within_s=0) is not reads
 
 
 # ---- A node --------------------------------------------------------------------------------------

@@ -7,11 +7,11 @@ from itertools import pairwise
 import pytest
 
 from kvstore.server.listener import TCPServer
-from kvstore.service.client_ids import FIRST_WITHOUT_PLACE, ClientIds
-from kvstore.state.internal_entries import places_due
-from kvstore.state.node_numbers import PLACES, decode_places, with_newcomers
-from kvstore.state.store import CLIENT_PLACES
-from kvstore.version import CLIENT_PLACES_LEVEL
+from kvstore.service.client_ids import FALLBACK_START_RANGE, ClientIdGenerator
+from kvstore.state.internal_entries import due_node_numbers_entry
+from kvstore.state.node_numbers import NODE_NUMBERS_MAX, assign_node_numbers, decode_node_numbers
+from kvstore.state.store import NODE_NUMBERS
+from kvstore.version import NODE_NUMBERS_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.membership import Member, Membership
 from tests.support.prompt_node import PromptNode, agree_on, client_of
@@ -30,13 +30,13 @@ class Machine:
 
     def start(
         self, place: int | None, last_stamp_ms: int = 0, *, is_sure: bool = True
-    ) -> ClientIds:
+    ) -> ClientIdGenerator:
         clock = ClusterClock(
             *("m", last_stamp_ms, 0), steady=lambda: self.steady_ms, wall=lambda: self.wall_ms
         )
         if is_sure:
-            clock.lead(())
-        return ClientIds(clock, lambda: place)
+            clock.become_authoritative(())
+        return ClientIdGenerator(clock, lambda: place)
 
 
 def is_growing(found: list[int]) -> bool:
@@ -46,16 +46,16 @@ def is_growing(found: list[int]) -> bool:
 # ---- Ids -----------------------------------------------------------------------------------------
 
 
-def test_ids_when_thousands_connect_in_one_moment_then_grow() -> None:
+def test_ids_when_thousands_connect_at_once_then_grow() -> None:
     ids = Machine().start(7)
 
     found = [ids.next() for _ in range(5000)]
 
     assert is_growing(found)
-    assert {each % PLACES for each in found} == {7}
+    assert {each % NODE_NUMBERS_MAX for each in found} == {7}
 
 
-def test_id_then_its_node_knows_it_by_the_place() -> None:
+def test_id_then_its_node_recognizes_it_by_the_node_number() -> None:
     mine, others, nobody = Machine().start(7), Machine().start(8), Machine().start(None)
 
     assert mine.is_own(mine.next())
@@ -75,7 +75,7 @@ def test_ids_when_the_clock_is_set_back_then_grow() -> None:
 
 
 def test_ids_when_the_node_was_restarted_and_its_clock_set_back_then_go_on() -> None:
-    """The log's last stamp tells that it is later."""
+    """The log's last timestamp shows that it is later."""
     machine = Machine()
     before = machine.start(3).next()
     machine.wall_ms -= 3_600_000
@@ -84,9 +84,9 @@ def test_ids_when_the_node_was_restarted_and_its_clock_set_back_then_go_on() -> 
     assert before < machine.start(3, last_stamp_ms=NOW_MS + 1).next()
 
 
-def test_ids_of_nodes_with_places_when_given_at_the_same_moment_then_differ() -> None:
+def test_ids_of_numbered_nodes_when_given_at_the_same_time_then_differ() -> None:
     machine = Machine()
-    nodes = [machine.start(place) for place in range(PLACES)]
+    nodes = [machine.start(place) for place in range(NODE_NUMBERS_MAX)]
 
     found = [node.next() for node in nodes for _ in range(10)]
 
@@ -94,10 +94,10 @@ def test_ids_of_nodes_with_places_when_given_at_the_same_moment_then_differ() ->
 
 
 def test_ids_until_2109_fit_into_the_numbers_of_javascript() -> None:
-    assert Machine(YEAR_2109_MS).start(PLACES - 1).next() <= JAVASCRIPT_MAX
+    assert Machine(YEAR_2109_MS).start(NODE_NUMBERS_MAX - 1).next() <= JAVASCRIPT_MAX
 
 
-def test_ids_without_a_place_then_are_apart_and_smaller_than_later_ones() -> None:
+def test_ids_without_a_node_number_then_are_apart_and_smaller_than_later_ones() -> None:
     """Newcomers count from numbers of their own, and so does a node that does not know the time."""
     machine = Machine()
     nodes = [machine.start(None), machine.start(None), machine.start(5, is_sure=False)]
@@ -105,71 +105,71 @@ def test_ids_without_a_place_then_are_apart_and_smaller_than_later_ones() -> Non
     found = [node.next() for node in nodes for _ in range(100)]
 
     assert len({*found}) == len(found)
-    assert min(found) >= FIRST_WITHOUT_PLACE.start
+    assert min(found) >= FALLBACK_START_RANGE.start
     assert max(found) < machine.start(0).next()
 
 
-# ---- Places --------------------------------------------------------------------------------------
+# ---- Node numbers --------------------------------------------------------------------------------
 
 
-def test_place_when_others_leave_and_come_then_stays() -> None:
-    first = with_newcomers({}, {"a", "b", "c"})
+def test_node_number_when_others_leave_and_come_then_stays() -> None:
+    first = assign_node_numbers({}, {"a", "b", "c"})
 
-    second = with_newcomers(first, {"b", "c", "d"})
+    second = assign_node_numbers(first, {"b", "c", "d"})
 
     assert first == {"a": 0, "b": 1, "c": 2}
     assert second == {**first, "d": 3}
 
 
-def test_place_when_all_are_taken_then_is_that_of_the_member_that_left_first() -> None:
-    names = [f"{number:03}" for number in range(PLACES)]
-    places = with_newcomers({}, {*names})
+def test_node_number_when_all_are_taken_then_is_that_of_the_member_that_left_first() -> None:
+    names = [f"{number:03}" for number in range(NODE_NUMBERS_MAX)]
+    places = assign_node_numbers({}, {*names})
 
-    places = with_newcomers(places, {*names, "new"} - {names[9], names[7]})
-    places = with_newcomers(places, {*names[10:], "new", "newer", "newest"})
+    places = assign_node_numbers(places, {*names, "new"} - {names[9], names[7]})
+    places = assign_node_numbers(places, {*names[10:], "new", "newer", "newest"})
 
     assert (places["new"], places["newer"], places["newest"]) == (7, 9, 0)
-    assert sorted(places.values()) == [*range(PLACES)]
+    assert sorted(places.values()) == [*range(NODE_NUMBERS_MAX)]
 
 
-def test_places_when_there_are_more_members_then_some_have_none() -> None:
-    members = {f"{number:03}" for number in range(PLACES + 2)}
+def test_node_numbers_when_there_are_more_members_then_some_have_none() -> None:
+    members = {f"{number:03}" for number in range(NODE_NUMBERS_MAX + 2)}
 
-    places = with_newcomers({}, members)
+    places = assign_node_numbers({}, members)
 
-    assert len(places) == PLACES
-    assert with_newcomers(places, members) == places
+    assert len(places) == NODE_NUMBERS_MAX
+    assert assign_node_numbers(places, members) == places
 
 
 # ---- In a node -----------------------------------------------------------------------------------
 
 
 @pytest.mark.usefixtures("server")
-def test_places_when_all_members_know_them_then_are_given_once(
+def test_node_numbers_when_all_members_know_them_then_are_assigned_once(
     node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     membership = Membership((Member("m", "node1", "h", 1, 2, voter=True),))
     monkeypatch.setattr(PromptNode, "membership", membership)
-    agree_on(node.store, CLIENT_PLACES_LEVEL - 1)
-    assert not places_due(node, node.store)
+    agree_on(node.store, NODE_NUMBERS_LEVEL - 1)
+    assert not due_node_numbers_entry(node, node.store)
 
-    agree_on(node.store, CLIENT_PLACES_LEVEL)
-    node.propose(places_due(node, node.store))
+    agree_on(node.store, NODE_NUMBERS_LEVEL)
+    node.propose(due_node_numbers_entry(node, node.store))
 
-    assert decode_places(node.store.system_text(CLIENT_PLACES)) == {"m": 0}
-    assert not places_due(node, node.store)
+    assert decode_node_numbers(node.store.system_value(NODE_NUMBERS)) == {"m": 0}
+    assert not due_node_numbers_entry(node, node.store)
 
 
-def test_client_when_its_node_has_a_place_then_gets_a_later_id(
+def test_client_when_its_node_has_a_number_then_gets_a_later_id(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, CLIENT_PLACES_LEVEL)
+    agree_on(node.store, NODE_NUMBERS_LEVEL)
     with client_of(server) as early:
         early_id = early.client_id()
-        write(node.store, b"SYSTEM", CLIENT_PLACES, b"0", b'{"m": 4}')
+        write(node.store, b"SYSTEM", NODE_NUMBERS, b"0", b'{"m": 4}')
         with client_of(server) as late:
             late_id = late.client_id()
-            assert late_id % PLACES == 4
+            assert late_id % NODE_NUMBERS_MAX == 4
             assert early_id < late_id
             assert late.client_info()["id"] == late_id
             assert [int(row["id"]) for row in late.client_list()] == [early_id, late_id]

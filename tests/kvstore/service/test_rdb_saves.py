@@ -12,14 +12,14 @@ from unittest.mock import Mock
 import pytest
 import redis
 
-from kvstore.client.rdb_file import records
+from kvstore.client.rdb_file import read_records
 from kvstore.server.listener import TCPServer
-from kvstore.service.rdb_saves import parse_points
+from kvstore.service.rdb_saves import parse_save_points
 from kvstore.state import rdb_snapshot
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import write
 
@@ -46,7 +46,7 @@ class Writer:
         self.fails = False
 
     def start(self, snapshot: SnapshotReader, path: Path, _: object) -> subprocess.Popen[bytes]:
-        assert self.may_end.wait(PATIENCE_S)
+        assert self.may_end.wait(WAIT_TIMEOUT_S)
         path.write_bytes(b"%d keys" % snapshot.header.keys)
         return subprocess.Popen(["false" if self.fails else "true"])
 
@@ -54,7 +54,7 @@ class Writer:
 @pytest.fixture
 def writer(monkeypatch: pytest.MonkeyPatch) -> Writer:
     writer = Writer()
-    monkeypatch.setattr(rdb_snapshot, "start", writer.start)
+    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", writer.start)
     return writer
 
 
@@ -127,7 +127,7 @@ def test_bgsave_when_there_is_no_majority_then_info_says_that_it_failed(
 ) -> None:
     """A script that looks at nothing else would copy the file from before."""
     client.save()
-    monkeypatch.setattr("kvstore.server.retry.HOLD_S", 0.0)
+    monkeypatch.setattr("kvstore.server.retry.PRIMARY_WAIT_S", 0.0)
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError()))
 
     for save in (client.bgsave, client.save):
@@ -140,18 +140,18 @@ def test_bgsave_when_there_is_no_majority_then_info_says_that_it_failed(
 def test_save_points_when_enough_has_changed_then_the_file_is_written(
     server: TCPServer, client: redis.Redis, writer: Writer
 ) -> None:
-    saves = server.service.saves
+    saves = server.service.rdb_saver
     client.save()
     client.config_set("save", "3600 1 60 2")
     client.set("a", 1)
-    saves.last_s -= 61
-    saves.look()
+    saves.last_save_s -= 61
+    saves.cron()
     assert saves.running_s == -1
 
     client.set("b", 1)
     writer.may_end.clear()
-    saves.look()
-    saves.look()
+    saves.cron()
+    saves.cron()
     writer.may_end.set()
 
     eventually(lambda: client.info("persistence")["rdb_saves"] == 2, "it was written")
@@ -161,7 +161,7 @@ def test_save_points_when_enough_has_changed_then_the_file_is_written(
 @pytest.mark.parametrize("text", ["900", "900 1 60", "0 1", "x 1", "-1 1"])
 def test_save_points_when_they_are_wrong_then_refused(text: str) -> None:
     with pytest.raises(ValueError, match="Invalid save parameters"):
-        parse_points(text)
+        parse_save_points(text)
 
 
 @pytest.mark.slow
@@ -170,4 +170,4 @@ def test_save_writes_a_file_that_redis_could_read(client: redis.Redis) -> None:
     client.save()
 
     with dump_of(client).open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        assert [(each.key, each.content) for each in records(data, 0, 0)] == [(b"a", b"x")]
+        assert [(each.key, each.content) for each in read_records(data, 0, 0)] == [(b"a", b"x")]

@@ -74,7 +74,7 @@ def test_join_when_its_own_address_is_named_then_leaves_it_out():
     assert node.join == (("127.0.0.1", 6379), ("::1", 1))
 
 
-def test_ports_when_they_are_mapped_then_others_are_told_what_they_reach():
+def test_ports_when_they_are_mapped_then_the_reachable_ones_are_advertised():
     """A node's own entry in --join is the address that others use."""
     node = settings(
         *("--port", "6379", "--advertise-port", "7001", "--advertise-peer-port", "7002"),
@@ -101,7 +101,7 @@ def test_bootstrap_expect_when_given_then_one_command_line_does_for_all_nodes():
 
 @pytest.fixture
 def ways(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
-    """This machine's address on the way to each of these hosts; no way leads to the others."""
+    """This machine's address on the route to each of these hosts; the others have no route."""
     ways = {"127.0.0.1": "127.0.0.1", "10.0.0.1": "10.0.0.9", "fd00::1": "fd00::9"}
 
     class Probe(socket.socket):
@@ -162,7 +162,7 @@ def test_learner_when_all_is_on_one_machine_or_it_has_a_host_then_needs_no_addre
 
 
 @pytest.mark.parametrize("first", ["10.0.0.2:1", "127.0.0.1:6380"])
-def test_learner_when_there_is_no_way_to_the_cluster_yet_then_may_start_again(
+def test_learner_when_there_is_no_route_to_the_cluster_yet_then_may_start_again(
     ways: dict[str, str], first: str
 ):
     """So it is while a machine boots. Its own voter is there already, and says nothing about the others."""
@@ -267,7 +267,7 @@ def test_file_when_the_environment_names_it_then_is_read(toml):
 
 
 def test_origins_when_settings_are_given_then_say_where(toml: Callable[[str], str]) -> None:
-    """A node that can't follow one of them names the place."""
+    """A node that can't follow a setting names its source."""
     file = toml('max-memory = "1gb"\nport = 7000')
     found = settings(file, "--port=7001", KV_MAX_MEMORY_POLICY="allkeys-lru").origins
 
@@ -351,7 +351,7 @@ def test_command_line_when_it_is_wrong_then_names_flag_value_and_remedy(argv, sa
     assert said in refusal(*argv)
 
 
-def test_environment_when_kubernetes_tells_of_a_service_then_it_is_no_setting():
+def test_environment_when_kubernetes_describes_a_service_then_it_is_no_setting():
     """For a service called kv Kubernetes sets KV_PORT, and for one called kv-peer KV_PEER_PORT."""
     environ = {
         "KV_PORT": "tcp://10.0.0.1:80",
@@ -461,7 +461,7 @@ def test_merged_flags_when_one_is_unknown_then_it_is_refused():
 
 
 def test_files_when_the_certificate_is_broken_then_the_error_names_it(tmp_path: Path) -> None:
-    """The manager tells it as any wrong flag, before it starts a node."""
+    """The manager reports it like any wrong flag, before it starts a node."""
     files = make_certificates(tmp_path)
     flags = [f"--tls-cert={files.certificate}", f"--tls-key={files.key}"]
     settings = parse_settings([*flags, f"--tls-ca={files.authority}"], {})
@@ -485,11 +485,11 @@ def test_files_when_the_certificate_is_broken_then_the_error_names_it(tmp_path: 
 def test_backup_log_when_backups_are_made_to_a_disk_then_it_is_kept(
     flags: list[str], seconds: float | None
 ) -> None:
-    """None: as long as the backups, if there is room."""
+    """None: as long as the backups, if there is free disk space."""
     assert parse_settings(flags, {}).backup_log_s == seconds
 
 
-def test_in_memory_when_the_system_has_no_such_place_then_says_so(
+def test_in_memory_when_the_system_has_no_memory_file_system_then_says_so(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """macOS has none."""

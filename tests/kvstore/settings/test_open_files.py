@@ -61,7 +61,7 @@ def test_clients_allowed_when_the_limit_has_no_end_then_all(limits: list[int]) -
     limits[:] = [resource.RLIM_INFINITY, resource.RLIM_INFINITY]
 
     assert open_files.clients_allowed(10_000) == 10_000
-    assert not open_files.is_one_of_the_last(10_000)
+    assert not open_files.is_reserved_fd(10_000)
 
 
 def test_config_set_maxclients_when_there_are_not_enough_files_then_refused(

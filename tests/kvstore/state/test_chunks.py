@@ -1,4 +1,4 @@
-"""Parts of long commands in the store's files: its saved state, a rescue, a restore to a moment."""
+"""Chunks of long commands in saved states, backups from a survivor, and point-in-time restores."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ import pytest
 
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.log_replay import apply_entry, apply_log
-from kvstore.state.point_in_time import Replay, find_pasts
+from kvstore.state.point_in_time import Replay, find_histories
 from kvstore.state.snapshots import load_copy
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core import chunks
-from raft.core.entries import Entry, EntryKind, Part, encode_entries
+from raft.core.entries import Entry, EntryChunk, EntryKind, encode_entries
 from tests.support.left_members import entries, second, write_member
 from tests.support.states import NOW, TERM, flush, load, open_db, snapshot
 
@@ -25,11 +25,11 @@ VALUE = bytes(range(200))
 
 
 def log() -> list[Entry]:
-    """Five short entries, three parts, and their end, which the leader appended in second 9."""
+    """Five short entries, three chunks, and their end, which the leader appended in second 9."""
     command = encode_payload(NOW, [b"SET", b"k", VALUE, b"PX", b"60000"])
-    its_parts, (end,) = chunks.cut(7, [command], long_bytes=0, part_bytes=100)
-    long = [*its_parts, chunks.with_time(Part(end), NOW + 9000)]
-    return [*entries(1, 5), *(Entry(i, 1, EntryKind.PART, data) for i, data in enumerate(long, 6))]
+    its_parts, (end,) = chunks.split_commands(7, [command], long_bytes=0, chunk_bytes=100)
+    long = [*its_parts, chunks.with_timestamp(EntryChunk(end), NOW + 9000)]
+    return [*entries(1, 5), *(Entry(i, 1, EntryKind.CHUNK, data) for i, data in enumerate(long, 6))]
 
 
 def apply(store: KeyValueStore, some: Sequence[Entry]) -> KeyValueStore:
@@ -40,7 +40,7 @@ def apply(store: KeyValueStore, some: Sequence[Entry]) -> KeyValueStore:
 
 @pytest.fixture
 def halfway(tmp_path: Path) -> Path:
-    """A directory whose state has two parts, each from another save; and a backup of it."""
+    """A directory whose state has two chunks, each from another save; and a backup of it."""
     store = KeyValueStore()
     with open_db(tmp_path) as db:
         for some in (log()[:6], log()[6:7]):
@@ -49,22 +49,22 @@ def halfway(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_state_that_is_saved_halfway_has_the_parts_until_their_end(halfway: Path) -> None:
-    """The key lives from the moment of the end, however long the parts have taken."""
+def test_state_that_is_saved_halfway_has_the_chunks_until_their_end(halfway: Path) -> None:
+    """The key's lifetime starts at the final entry, however long the chunks took."""
     with open_db(halfway) as db:
         store = apply(db.load()[1], log()[7:])
         flush(store, db)
 
     assert store.keys.get(b"k") == VALUE
     assert store.state_hash == apply(KeyValueStore(), log()).state_hash
-    assert store.keys.deadline(b"k") == NOW + 9000 + 60_000
+    assert store.keys.expiry_of(b"k") == NOW + 9000 + 60_000
     assert load(halfway).parts.saved() == []
 
 
 @pytest.mark.parametrize(
     "damage", ["UPDATE part SET data = zeroblob(117)", "DELETE FROM part WHERE rowid = 1"]
 )
-def test_state_whose_parts_are_damaged_is_refused(halfway: Path, damage: str) -> None:
+def test_state_whose_chunks_are_damaged_is_refused(halfway: Path, damage: str) -> None:
     with closing(sqlite3.connect(halfway / "state.db")) as connection, connection:
         connection.execute(damage)
 
@@ -72,14 +72,16 @@ def test_state_whose_parts_are_damaged_is_refused(halfway: Path, damage: str) ->
         load(halfway)
 
 
-def test_rescue_joins_parts_in_the_backup_with_those_in_the_log(halfway: Path) -> None:
+def test_backup_from_survivor_joins_chunks_in_the_backup_with_those_in_the_log(
+    halfway: Path,
+) -> None:
     for entry in log()[7:]:
         apply_log(halfway / "backup", [encode_entries([entry._replace(term=TERM)])])
 
     assert load_copy(halfway / "backup")[1].keys.get(b"k") == VALUE
 
 
-def test_cluster_that_is_restored_has_no_parts(halfway: Path) -> None:
+def test_cluster_that_is_restored_has_no_chunks(halfway: Path) -> None:
     """Their ends would never come."""
     (halfway / "new").mkdir()
     with open_db(halfway / "new") as db:
@@ -91,17 +93,17 @@ def test_cluster_that_is_restored_has_no_parts(halfway: Path) -> None:
 @pytest.mark.parametrize(
     ("unix_ms", "value", "next_ms"), [(second(9) - 1, b"5", second(9)), (second(9), VALUE, None)]
 )
-def test_restore_has_a_long_command_from_the_moment_of_its_end(
+def test_restore_has_a_long_command_from_the_time_of_its_end(
     tmp_path: Path, unix_ms: int, value: bytes, next_ms: int | None
 ) -> None:
     for name in "ab":
         write_member(tmp_path, name, log())
-    (past,) = find_pasts([tmp_path], second(100), pytest.fail)
-    base = past.base_of(unix_ms)
+    (past,) = find_histories([tmp_path], second(100), pytest.fail)
+    base = past.base_for(unix_ms)
     assert base is not None
     replay, (header, store) = Replay(past, base, unix_ms, lambda _: None), base.load()
 
     replay(header, store)
 
     assert store.keys.get(b"k") == value
-    assert (replay.next and replay.next.unix_ms) == next_ms
+    assert (replay.first_excluded_write and replay.first_excluded_write.unix_ms) == next_ms

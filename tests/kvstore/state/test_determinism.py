@@ -14,18 +14,18 @@ from contextlib import nullcontext, suppress
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.commands.dispatch import check
+from kvstore.commands.dispatch import validate
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError
-from kvstore.protocol.replies import Argv, Later, Reply
+from kvstore.protocol.replies import Argv, LazyReply, Reply
 from kvstore.protocol.resp import encode_reply
-from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write, encode_batch
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_batch
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import Basis, encode_exec
+from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import PROGRAM
-from tests.differential.histories import Writer
-from tests.support.effects import HeardEffects
+from tests.differential.histories import HistoryGenerator
+from tests.support.effects import RecordedEffects
 from tests.support.states import NOW, read_one, small_blocks
 from tests.support.stored_rows import StoredRows
 
@@ -42,7 +42,7 @@ class Restarting:
     def __init__(self) -> None:
         self.store = new_store()
         self._rows = StoredRows()
-        self.effects = HeardEffects(self.store)
+        self.effects = RecordedEffects(self.store)
 
     def restart(self) -> None:
         flush = self.store.begin_flush()
@@ -54,27 +54,27 @@ class Restarting:
     def read(self, argv: Argv, now_ms: int) -> Reply:
         with suppress(ExpiredKeysError):
             reply = read_one(self.store, argv, now_ms)
-            if isinstance(reply, Later):
+            if isinstance(reply, LazyReply):
                 encode_reply(reply)
             return reply
         return None
 
 
 def _run(
-    chance: random.Random, writer: Writer, dumps: Sequence[bytes]
+    rng: random.Random, writer: HistoryGenerator, dumps: Sequence[bytes]
 ) -> Iterator[tuple[Write, bool]]:
     """Good requests, and whether each is a write. RESTORE brings back one of ``dumps``."""
-    has_ids_of_time = chance.random() < 0.5
+    has_ids_of_time = rng.random() < 0.5
     while True:
-        argv = writer.changed(writer.words())
+        argv = writer.mutate(writer.random_args())
         if argv[0] == b"XADD" and has_ids_of_time:
             argv = [b"*" if re.fullmatch(rb"\d+-\d", word) else word for word in argv]
         if argv[0] == b"RESTORE" and len(argv) > 3:
-            argv[3] = chance.choice(dumps)
+            argv[3] = rng.choice(dumps)
         with suppress(KVError):
-            row = check(argv)
-            if not row.name.startswith("FLUSH") or chance.random() < 0.1:
-                yield (IN_DATABASE[chance.choice((0, 0, 0, 1))], argv), "write" in row.flags
+            row = validate(argv)
+            if not row.name.startswith("FLUSH") or rng.random() < 0.1:
+                yield (IN_DATABASE[rng.choice((0, 0, 0, 1))], argv), "write" in row.flags
 
 
 def _apply(store: KeyValueStore, now_ms: int, writes: Sequence[Write]) -> list[tuple[bytes, int]]:
@@ -89,13 +89,13 @@ def test_node_that_restarts_again_and_again_has_the_state_of_one_that_never_does
     """And gives the same replies, and the same commands to replicas of Redis. What it reads meanwhile
     changes nothing.
     """
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     dumps = [b"none yet"]
-    requests = _run(chance, Writer(seed, for_redis=False), dumps)
+    requests = _run(rng, HistoryGenerator(seed, for_redis=False), dumps)
     steady, restarting, now_ms = new_store(), Restarting(), NOW
-    effects = HeardEffects(steady)
+    effects = RecordedEffects(steady)
     for _ in range(1500):
-        now_ms += chance.choice((0, 0, 0, 1, 20, 2000))
+        now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
         (envelope, argv), is_write = next(requests)
         if not is_write:
             reply = restarting.read(argv, now_ms)
@@ -103,19 +103,24 @@ def test_node_that_restarts_again_and_again_has_the_state_of_one_that_never_does
                 dumps.append(reply)
             continue
         writes: list[Write] = [(envelope, argv)]
-        while chance.random() < 0.3:
+        while rng.random() < 0.3:
             write, is_write = next(requests)
             if is_write:
                 writes.append(write)
-        if chance.random() < 0.2:  # as scripts write
-            transaction = [(PLAIN, encode_exec(writes))]
-            writes = [(PLAIN, encode_exec(transaction, basis=Basis(steady.revision, now_ms)))]
-        due = steady.due(now_ms, 10)
-        assert restarting.store.due(now_ms, 10) == due
-        if due and chance.random() < 0.5:
-            writes.append((PLAIN, purge_request(due)))
-        if chance.random() < 0.01:
-            clock = [(PLAIN, [b"CLOCK", b"%d" % chance.randrange(-3000, 3000)])]
+        if rng.random() < 0.2:  # as scripts write
+            transaction = [(NO_ENVELOPE, encode_exec(writes))]
+            writes = [
+                (
+                    NO_ENVELOPE,
+                    encode_exec(transaction, read_version=ReadVersion(steady.revision, now_ms)),
+                )
+            ]
+        due = steady.expired_keys(now_ms, 10)
+        assert restarting.store.expired_keys(now_ms, 10) == due
+        if due and rng.random() < 0.5:
+            writes.append((NO_ENVELOPE, purge_request(due)))
+        if rng.random() < 0.01:
+            clock = [(NO_ENVELOPE, [b"CLOCK", b"%d" % rng.randrange(-3000, 3000)])]
             _apply(steady, now_ms, clock)
             _apply(restarting.store, now_ms, clock)
 
@@ -126,10 +131,10 @@ def test_node_that_restarts_again_and_again_has_the_state_of_one_that_never_does
         assert _apply(restarting.store, now_ms, writes) == replies, writes
         assert restarting.store.state_hash == steady.state_hash, writes
         assert restarting.effects.take() == effects.take(), writes
-        if chance.random() < 0.2:
+        if rng.random() < 0.2:
             restarting.restart()
             assert restarting.store.state_hash == steady.state_hash, writes
             assert restarting.store.memory_bytes == steady.memory_bytes, writes
     assert steady.state_hash == steady.recompute_state_hash()
-    _apply(steady, now_ms, [(PLAIN, [b"FLUSHALL"])])
+    _apply(steady, now_ms, [(NO_ENVELOPE, [b"FLUSHALL"])])
     assert {*steady.keys.blocks} <= {b""}, "blocks that nothing leads to"

@@ -13,47 +13,47 @@ from kvstore.protocol.arguments import INT64_MAX
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     IN_DATABASE,
-    PLAIN,
+    NO_ENVELOPE,
     Envelope,
     Write,
     decode_payload,
     encode_batch,
     encode_batches,
     encode_payload,
-    in_words,
+    inline_envelope,
 )
 from kvstore.version import ENVELOPES_LEVEL, USERS_LEVEL
 
 NOW_MS = 1_800_000_000_000
-STAMPS = st.integers(0, 2**64 - 1)
+TIMESTAMPS = st.integers(0, 2**64 - 1)
 SERIALS = st.integers(1, INT64_MAX)
 ENVELOPES = st.sampled_from(IN_DATABASE) | st.builds(
     Envelope, st.integers(0, 15), st.tuples(SERIALS, SERIALS, SERIALS)
 )
-# The first word is the command's name, which tells it from an envelope in words.
+# The first argument is the command's name, which distinguishes it from an envelope in argv form.
 ARGVS = st.lists(st.binary(max_size=40), max_size=11).map(lambda rest: [b"SET", *rest])
 WRITES = st.lists(st.tuples(ENVELOPES, ARGVS), min_size=1, max_size=12)
 
 
 @pytest.mark.slow
-@given(STAMPS, WRITES, st.sampled_from([USERS_LEVEL, ENVELOPES_LEVEL]))
+@given(TIMESTAMPS, WRITES, st.sampled_from([USERS_LEVEL, ENVELOPES_LEVEL]))
 def test_writes_when_decoded_then_as_encoded(now_ms: int, writes: list[Write], level: int) -> None:
     """However many were proposed together, all come out of the log, in their order."""
     assert decode_payload(encode_batch(now_ms, writes, level)) == (now_ms, writes)
 
 
 @pytest.mark.slow
-@given(STAMPS, st.tuples(ENVELOPES, ARGVS))
-def test_write_in_words_when_decoded_then_as_encoded(now_ms: int, write: Write) -> None:
+@given(TIMESTAMPS, st.tuples(ENVELOPES, ARGVS))
+def test_write_in_argv_form_when_decoded_then_as_encoded(now_ms: int, write: Write) -> None:
     """So servers write their own entries, and all of them at level 1."""
-    assert decode_payload(encode_payload(now_ms, in_words(write))) == (now_ms, [write])
+    assert decode_payload(encode_payload(now_ms, inline_envelope(write))) == (now_ms, [write])
 
 
 @pytest.mark.slow
 @given(st.lists(st.integers(0, BATCH_BYTES_MAX + 2), min_size=1, max_size=12))
 def test_commands_when_they_are_long_then_in_entries_of_limited_size(sizes: list[int]) -> None:
     """A large entry would be applied by another thread. A single command can't be divided."""
-    writes = [(PLAIN, [b"%d" % number, bytes(size)]) for number, size in enumerate(sizes)]
+    writes = [(NO_ENVELOPE, [b"%d" % number, bytes(size)]) for number, size in enumerate(sizes)]
 
     entries = []
     for payload, batch in encode_batches(NOW_MS, writes, ENVELOPES_LEVEL):
@@ -91,7 +91,7 @@ def test_payload_when_cut_or_extended_then_refused(
     | st.binary(max_size=60).map(lambda tail: b"\x04" + bytes(11) + b"\x01" + tail)
 )
 def test_payload_when_garbage_then_refused(data: bytes) -> None:
-    """Whatever the bytes are, there is a stamp and commands in them, or they are refused."""
+    """Any bytes either decode to a timestamp and commands, or are refused."""
     try:
         _, writes = decode_payload(data)
     except ValueError:
@@ -115,9 +115,9 @@ def test_payload_when_counts_are_absurd_then_refused_without_allocating(data: by
         decode_payload(data)
 
 
-def test_payload_when_of_a_later_program_then_refused() -> None:
+def test_payload_when_of_a_later_version_then_refused() -> None:
     """Another format, or a column that is not known here."""
-    payload = encode_batch(0, [(PLAIN, [b"PING"])], ENVELOPES_LEVEL)
+    payload = encode_batch(0, [(NO_ENVELOPE, [b"PING"])], ENVELOPES_LEVEL)
 
     with pytest.raises(ValueError, match="unknown payload format 5"):
         decode_payload(b"\x05" + payload[1:])

@@ -1,4 +1,4 @@
-"""Keys that go to make room: which ones, and that the data stays at its limit."""
+"""Eviction: which keys are chosen, and that the data stays at its limit."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from random import Random
 import pytest
 import redis
 
-from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.server.listener import TCPServer
 from kvstore.settings.config import MemoryPolicy
-from kvstore.state.entry_payload import in_words
+from kvstore.state.entry_payload import inline_envelope
 from kvstore.state.eviction import Evictor
 from kvstore.state.state_machine import commands_in
 from kvstore.state.store import KeyValueStore
@@ -31,15 +31,15 @@ def filled(*options: str) -> KeyValueStore:
 
 
 def evictor_of(store: KeyValueStore, policy: MemoryPolicy) -> Evictor:
-    store.moment.uses = KeyUses(counts=policy.endswith("lfu"))
-    return Evictor(policy, Random(1), store.moment.uses)
+    store.moment.key_access = KeyAccessTracker(is_lfu=policy.endswith("lfu"))
+    return Evictor(policy, Random(1), store.moment.key_access)
 
 
 def evicted(store: KeyValueStore, evictor: Evictor, count: int) -> set[int]:
-    """The keys that go if room for this many is needed."""
+    """The keys that are evicted to free memory for this many."""
     wanted_bytes = count * store.keys.memory_usage(b"999")
     for chosen in list(evictor.choose(store.databases, wanted_bytes)):
-        assert write(store, *in_words(chosen)) == 1
+        assert write(store, *inline_envelope(chosen)) == 1
     left = {int(key) for key in store.keys}
     return set(range(KEYS)) - left
 
@@ -48,7 +48,7 @@ def test_lru_when_old_keys_are_read_then_others_go() -> None:
     """The last use counts, be it a read or a write."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
-    store.moment.uses.note(0, (b"%d" % number for number in range(100)))
+    store.moment.key_access.record(0, (b"%d" % number for number in range(100)))
 
     gone = evicted(store, evictor, 300)
 
@@ -58,13 +58,13 @@ def test_lru_when_old_keys_are_read_then_others_go() -> None:
 
 
 def test_keys_that_are_read_when_most_earlier_ones_are_gone_then_others_go() -> None:
-    """The evictor knows the old keys, and has yet to hear of the new ones."""
+    """The evictor knows the old keys, but not yet the new ones."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
     evicted(store, evictor, 1)
     write_lines(store, "FLUSHALL", *(f"SET {number} v" for number in range(100)))
     write_lines(store, *(f"SET new{number} v" for number in range(KEYS)))
-    store.moment.uses.note(0, (b"%d" % number for number in range(100)))
+    store.moment.key_access.record(0, (b"%d" % number for number in range(100)))
 
     wanted_bytes = 300 * store.keys.memory_usage(b"new99")
     gone = [argv[1] for _, argv in evictor.choose(store.databases, wanted_bytes)]
@@ -74,7 +74,9 @@ def test_keys_that_are_read_when_most_earlier_ones_are_gone_then_others_go() -> 
 
 
 @pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
-def test_keys_when_far_more_room_is_wanted_then_each_goes_once(policy: MemoryPolicy) -> None:
+def test_keys_when_far_more_memory_is_wanted_then_each_is_evicted_once(
+    policy: MemoryPolicy,
+) -> None:
     store = filled("PX", "100000")
 
     gone = [argv[1] for _, argv in evictor_of(store, policy).choose(store.databases, 10**9)]
@@ -86,8 +88,8 @@ def test_lfu_when_some_keys_are_read_often_then_others_go() -> None:
     """Several reads keep a key longer than one that came later."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lfu")
-    store.moment.uses.note(0, [b"%d" % number for number in range(200)] * 3)
-    store.moment.uses.note(0, (b"%d" % number for number in range(200, KEYS)))
+    store.moment.key_access.record(0, [b"%d" % number for number in range(200)] * 3)
+    store.moment.key_access.record(0, (b"%d" % number for number in range(200, KEYS)))
 
     assert len([number for number in evicted(store, evictor, 300) if number < 200]) <= 3
 
@@ -134,7 +136,7 @@ def test_keys_that_have_expired_go_before_those_that_live(policy: MemoryPolicy) 
 
 
 def test_evict_when_the_key_has_changed_since_then_it_stays() -> None:
-    """The client that wrote it after the choice was told that it is there."""
+    """The client that wrote the key after it was chosen got an acknowledgement."""
     store = filled()
     ((_, argv),) = evictor_of(store, "allkeys-lru").choose(store.databases, 1)
     write(store, b"SET", argv[1], b"new")
@@ -150,7 +152,7 @@ def test_evict_when_the_key_has_changed_since_then_it_stays() -> None:
 def test_cache_when_clients_write_on_then_the_data_stays_at_its_limit(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """No write is refused, on the short way or another, and what is read again and again stays."""
+    """No write is refused, on the fast path or any other, and frequently read keys stay."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
@@ -168,7 +170,7 @@ def test_cache_when_clients_write_on_then_the_data_stays_at_its_limit(
         assert client.info("stats")["evicted_keys"] > 3000
 
 
-def test_cache_when_other_nodes_bring_much_then_the_primary_makes_as_much_room(
+def test_cache_when_other_nodes_forward_much_then_the_primary_evicts_as_much(
     node: PromptNode, server: TCPServer
 ) -> None:
     """They evict nothing by themselves, and must not fill its memory."""
@@ -178,7 +180,7 @@ def test_cache_when_other_nodes_bring_much_then_the_primary_makes_as_much_room(
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
 
-    node.driver.callers.taken_bytes = 2_000_000
+    node.driver.tracker.forwarded_bytes = 2_000_000
 
     assert 39 <= len(server.service.memory.due_evictions()) <= 41
     assert 10 <= len(server.service.memory.due_evictions()) <= 12, "what is done without them"
@@ -187,7 +189,7 @@ def test_cache_when_other_nodes_bring_much_then_the_primary_makes_as_much_room(
 def test_cache_when_nothing_may_go_then_writes_are_refused(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """As soon as a key expires some day, it may make room."""
+    """A key can be evicted as soon as it has an expiry."""
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", 1000, "maxmemory-policy", "volatile-lru")
@@ -201,7 +203,7 @@ def test_cache_when_nothing_may_go_then_writes_are_refused(
         assert client.keys() == ["b"]
 
 
-def test_keys_that_have_expired_make_room_for_writes(node: PromptNode, server: TCPServer) -> None:
+def test_keys_that_have_expired_free_memory_for_writes(node: PromptNode, server: TCPServer) -> None:
     """Without an eviction policy too. All of them are deleted in one go, by entries that are short."""
     agree_on(node.store, PROGRAM.level)
     names = [b"%d" % number for number in range(1700)]
@@ -211,7 +213,7 @@ def test_keys_that_have_expired_make_room_for_writes(node: PromptNode, server: T
         client.config_set("maxmemory", node.store.memory_bytes - 10_000)
         assert client.set("a", "1")
         counts = []
-        for payloads in server.service.proposals.due_payloads(lambda: None):
+        for payloads in server.service.proposer.cron_payloads(lambda: None):
             commands = [argv for data in payloads for argv in commands_in(data)]
             counts += [len(argv) // 2 for argv in commands if argv[0] == b"PURGE"]
             node.propose(payloads)
@@ -223,7 +225,7 @@ def test_keys_that_have_expired_make_room_for_writes(node: PromptNode, server: T
 def test_cache_when_some_key_has_just_expired_keeps_its_limit(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """Where clients use deadlines, there always is one. It makes no more room than it takes."""
+    """Where clients use expiries, there always is such a key. It frees only its own size."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"old", b"v", b"PX", b"1", stamp_ms=0)
     write(node.store, b"HSET", b"long", b"f", b"v" * 10_000, b"g", b"v")
@@ -245,7 +247,7 @@ def test_cache_when_its_limit_falls_then_is_soon_below_it(
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
 
-        for payloads in server.service.proposals.due_payloads(lambda: None):
+        for payloads in server.service.proposer.cron_payloads(lambda: None):
             node.propose(payloads)
 
     assert node.store.memory_bytes < 1_000_000
@@ -254,7 +256,7 @@ def test_cache_when_its_limit_falls_then_is_soon_below_it(
 def test_cache_when_all_keys_move_elsewhere_then_evicts_none(
     node: PromptNode, server: TCPServer
 ) -> None:
-    """The log refuses that, so a primary that went on until there is room would fill the disk."""
+    """The log refuses that, so a primary that retried until memory is free would fill the disk."""
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"k", b"v" * 100_000)
     with client_of(server) as client:
@@ -262,7 +264,7 @@ def test_cache_when_all_keys_move_elsewhere_then_evicts_none(
         client.execute_command("HANDOVER", "STOP", 10_000)
 
     proposed = []
-    for payloads in islice(server.service.proposals.due_payloads(lambda: None), 3):
+    for payloads in islice(server.service.proposer.cron_payloads(lambda: None), 3):
         proposed += [argv[0] for data in payloads for argv in commands_in(data)]
         node.propose(payloads)
 
@@ -278,7 +280,7 @@ def test_expired_keys_while_writes_are_paused_then_they_stay(
     server.service.pause_clients(60_000, only_writes=True)
 
     def proposed() -> set[bytes]:
-        lots = islice(server.service.proposals.due_payloads(lambda: None), 2)
+        lots = islice(server.service.proposer.cron_payloads(lambda: None), 2)
         return {argv[0] for payloads in lots for data in payloads for argv in commands_in(data)}
 
     assert b"PURGE" not in proposed()

@@ -1,7 +1,7 @@
 """The store and all that members agree on beside the data: levels, revisions, Unix time, sessions.
 
-Here a state is at the level of this program, as in a new cluster; the other tests of the store take
-one at level 1, where a version is a log index.
+Here a state is at the level of this version, as in a new cluster; the other tests of the store take
+one at level 1, where a key's version is a log index.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from kvstore.errors import BusyError, KVError, SerialReusedError
 from kvstore.protocol.replies import OK, RepeatedReply, Reply
 from kvstore.server.listener import TCPServer
 from kvstore.state import sessions, state_schema
-from kvstore.state.entry_payload import encode_words
-from kvstore.state.store import LEVEL_1, Agreement, KeyValueStore
-from kvstore.version import PROGRAM, UNIX_DEADLINES_LEVEL, USERS_LEVEL
+from kvstore.state.entry_payload import encode_argvs
+from kvstore.state.store import LEVEL_1, ClusterLevel, KeyValueStore
+from kvstore.version import PROGRAM, UNIX_EXPIRY_LEVEL, USERS_LEVEL
 from raft.core.errors import NewerProgramNeededError, NoLeaderError, NotLeaderError
 from raft.core.membership import Member
-from tests.support.prompt_node import PromptNode, Talk, agree_on
+from tests.support.prompt_node import PromptNode, RawClient, agree_on
 from tests.support.states import NOW, flush, load, open_db, read_one, snapshot, state, write
 
 FLOOR = 1_700_000_000_000_000
@@ -156,7 +156,7 @@ def test_session_that_has_no_id_is_opened_at_level_1_only(store: KeyValueStore) 
 
 def apply_together(store: KeyValueStore, *commands: str) -> list[Reply]:
     """Apply one entry that holds these commands."""
-    data = encode_words(NOW, [line.encode().split() for line in commands])
+    data = encode_argvs(NOW, [line.encode().split() for line in commands])
     return [reply for reply, _ in store.apply(store.applied_index + 1, data)]
 
 
@@ -210,12 +210,12 @@ def test_entry_when_readers_come_between_its_commands_then_its_own_time_counts_f
     write(store, b"SET", b"n", b"5", b"PX", b"10", stamp_ms=NOW)
     commands = [b"INCR n".split(), b"INCR n".split(), b"PEXPIRE n 10".split()]
     replies = []
-    for reply, _ in store.begin(store.applied_index + 1, encode_words(NOW + 10, commands)):
+    for reply, _ in store.apply_steps(store.applied_index + 1, encode_argvs(NOW + 10, commands)):
         replies.append(reply)
         assert read_one(store, [b"GET", b"n"], NOW + 15) == b"%d" % min(2, len(replies))
 
     assert replies == [1, 2, 1]  # the 5 had expired
-    assert store.keys.deadline_ms(b"n") == NOW + 20
+    assert store.keys.expiry_ms(b"n") == NOW + 20
 
 
 def test_renew_ends_all_sessions(store: KeyValueStore) -> None:
@@ -233,8 +233,8 @@ def test_renew_ends_all_sessions(store: KeyValueStore) -> None:
 # ---- Unix time ---------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("level", [UNIX_DEADLINES_LEVEL - 1, UNIX_DEADLINES_LEVEL])
-def test_moment_in_unix_time_is_translated_by_what_was_agreed(level: int) -> None:
+@pytest.mark.parametrize("level", [UNIX_EXPIRY_LEVEL - 1, UNIX_EXPIRY_LEVEL])
+def test_unix_timestamp_is_translated_by_the_agreed_offset(level: int) -> None:
     """Keys expire by cluster time, of which Unix time may be an hour ahead by now."""
     store = KeyValueStore()
     write(store, b"LEVEL", b"%d" % level, b"test")
@@ -248,13 +248,12 @@ def test_moment_in_unix_time_is_translated_by_what_was_agreed(level: int) -> Non
     assert read_one(store, [b"PTTL", b"l"], NOW) == 700
 
 
-def test_moment_in_unix_time_when_the_clocks_are_set_right_then_stays(
+def test_unix_timestamp_when_the_clocks_are_corrected_then_stays(
     store: KeyValueStore, tmp_path: Path
 ) -> None:
     """After an outage, machines without a battery for their clock go on with the time of its begin.
 
-    What was given as a moment ends at that moment. What was given as a time to live does not end
-    early.
+    An absolute expiry takes effect at that time. A time to live does not end early.
     """
     hour_ms, moment = 3_600_000, NOW + 5_400_000
     for key in (b"soon", b"later"):
@@ -273,13 +272,13 @@ def test_moment_in_unix_time_when_the_clocks_are_set_right_then_stays(
         assert read_one(each, [b"PTTL", b"renamed"], NOW) == moment - NOW - hour_ms
         assert read_one(each, [b"PTTL", b"lock"], NOW) == 1000
         assert read_one(each, [b"EXISTS", b"soon"], NOW) == 0
-        assert [key for key, _ in each.due(NOW, 10)] == [b"soon"]
+        assert [key for key, _ in each.expired_keys(NOW, 10)] == [b"soon"]
 
 
 @pytest.mark.parametrize("seed", range(20))
 def test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given(seed: int) -> None:
     """Against a dict. What has expired never comes back, though Unix time may go back."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     store, now_ms, offset_ms = KeyValueStore(), NOW, 0
     write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test", stamp_ms=NOW)
     model: dict[bytes, tuple[str, int]] = {}
@@ -289,10 +288,10 @@ def test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given(seed: in
         return end_ms - now_ms - (offset_ms if unit == "PXAT" else 0)
 
     for _ in range(300):
-        now_ms += chance.randrange(3)
+        now_ms += rng.randrange(3)
         model = {key: model[key] for key in model if left_ms(key) > 0}
-        key, span_ms = b"%d" % chance.randrange(8), chance.randrange(1, 30)
-        match chance.choice(("PX", "PXAT", "keep", "jump")):
+        key, span_ms = b"%d" % rng.randrange(8), rng.randrange(1, 30)
+        match rng.choice(("PX", "PXAT", "keep", "jump")):
             case "PX":
                 model[key] = "PX", now_ms + span_ms
                 write(store, b"SET", key, b"1", b"PX", b"%d" % span_ms, stamp_ms=now_ms)
@@ -303,13 +302,13 @@ def test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given(seed: in
             case "keep":
                 write(store, b"SET", key, b"2", b"XX", b"KEEPTTL", stamp_ms=now_ms)
             case "jump":
-                jump_ms = chance.randint(-20, 20)
+                jump_ms = rng.randint(-20, 20)
                 write(store, b"CLOCK", b"%d" % (offset_ms + jump_ms), stamp_ms=now_ms)
                 offset_ms += jump_ms
         for key in (b"%d" % number for number in range(8)):
             expected = left_ms(key) if key in model and left_ms(key) > 0 else -2
             assert read_one(store, [b"PTTL", key], now_ms) == expected
-        due = {key for key, _ in store.due(now_ms, 100)}
+        due = {key for key, _ in store.expired_keys(now_ms, 100)}
         assert due >= {key for key in model if left_ms(key) <= 0}
         assert store.state_hash == store.recompute_state_hash()
 
@@ -333,7 +332,7 @@ def test_level_when_it_rises_from_1_then_versions_go_on_from_the_index() -> None
 
 
 def test_level_when_it_rises_then_the_hash_covers_the_older_keys_too(tmp_path: Path) -> None:
-    """A node that loads the state afterwards hashes all keys anew. Members compare their hashes."""
+    """A node that loads the state afterwards rehashes all keys. Members compare their hashes."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"before")
     write(store, b"LEVEL", b"4", b"0.4.0")
@@ -350,7 +349,7 @@ def test_level_when_it_rises_then_the_hash_covers_the_older_keys_too(tmp_path: P
 
 def test_hash_of_what_was_agreed_on_is_the_same_in_all_versions() -> None:
     """Members of the next version compare it with theirs, whatever Agreement looks like there."""
-    assert Agreement(2, "0.2.0", -5).hash == 0x9E8EBE22
+    assert ClusterLevel(2, "0.2.0", -5).hash == 0x9E8EBE22
     assert LEVEL_1.hash == 0
 
 
@@ -373,7 +372,7 @@ def test_level_never_falls(store: KeyValueStore) -> None:
         (b"SESSION", b"DO", b"%d" % SESSION, b"1", b"1", b"SET", b"k", b"v", b"IFNEWER"),
     ],
 )
-def test_entry_that_only_a_newer_program_knows_is_not_applied(
+def test_entry_that_only_a_newer_version_knows_is_not_applied(
     store: KeyValueStore, argv: tuple[bytes, ...]
 ) -> None:
     """An error for an answer would be another state than the primary's."""
@@ -390,7 +389,7 @@ def test_entry_that_only_a_newer_program_knows_is_not_applied(
 
 
 def test_state_at_level_1_has_the_file_format_that_0_1_0_reads(tmp_path: Path) -> None:
-    """A follower that is not upgraded yet may be sent it, or a node go back to its old program."""
+    """It may be sent to a follower that is not upgraded yet, or the node may be downgraded."""
     store = KeyValueStore()
     write(store, b"SET", b"k", b"1")
     with open_db(tmp_path) as db:
@@ -406,7 +405,7 @@ def test_state_at_level_1_has_the_file_format_that_0_1_0_reads(tmp_path: Path) -
     assert LEVEL_1.hash == 0
 
 
-def test_state_of_a_newer_program_is_refused_with_its_version(
+def test_state_of_a_newer_release_is_refused_with_its_version(
     store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """To read it as far as possible would lose the rest."""
@@ -418,7 +417,7 @@ def test_state_of_a_newer_program_is_refused_with_its_version(
         load(tmp_path)
 
 
-# ---- What clients hear of it ---------------------------------------------------------------------
+# ---- What clients see ----------------------------------------------------------------------------
 
 NEW_WRITES = [
     ("GETEX k", "$-1"),
@@ -442,11 +441,11 @@ def test_write_when_the_node_has_just_started_then_waits_for_what_was_agreed_on(
         return 1
 
     monkeypatch.setattr(node, "wait_until_applied", apply_log)
-    talk = Talk(server)
+    talk = RawClient(server)
 
     for line, reply in NEW_WRITES:
-        talk.say(line)
-        talk.hears(reply)
+        talk.send_lines(line)
+        talk.expect(reply)
 
     assert len(waits) == 1
 
@@ -467,35 +466,35 @@ def test_session_when_opened_before_there_is_a_primary_then_has_an_id(
 
     monkeypatch.setattr(node, "stamp_ms", stamp_ms)
     monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
-    talk = Talk(server)
-    talk.say("SESSION OPEN", "PING")  # not alone, so that its own thread takes them
+    talk = RawClient(server)
+    talk.send_lines("SESSION OPEN", "PING")  # not alone, so that its own thread takes them
     assert talk.file.readline().startswith(b":")
 
 
-def test_write_when_the_node_does_not_lead_then_the_client_hears_who_does(
+def test_write_when_the_node_does_not_lead_then_the_client_is_redirected(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A secondary that has just started must not tell of an upgrade that there is none."""
+    """A secondary that has just started must not report an upgrade when there is none."""
 
     def refuse() -> int:
         raise NotLeaderError(Member("m" * 16, "node2", "10.0.0.2", 6379, 16379, voter=True))
 
     monkeypatch.setattr(node, "wait_until_applied", refuse)
-    server.service.change_settings(replace(server.service.settings, secondaries="refuse"))
-    talk = Talk(server)
+    server.service.apply_settings(replace(server.service.settings, secondaries="refuse"))
+    talk = RawClient(server)
 
     for lines in (["GETEX k"], ["MULTI", "GETEX k"]):
-        talk.say(*lines)
+        talk.send_lines(*lines)
         for _ in lines[:-1]:
-            talk.hears("+OK")
+            talk.expect("+OK")
         assert talk.file.readline() == b"-MOVED 7629 10.0.0.2:6379\r\n"
 
 
 def test_write_when_not_all_members_know_it_then_is_refused(server: TCPServer) -> None:
     """During an upgrade. In a transaction, and in another database, too."""
-    talk = Talk(server)
+    talk = RawClient(server)
     for lines in (["GETEX k"], ["SELECT 1", "SET k v"], ["SELECT 0", "MULTI", "SET k v", "EXEC"]):
-        talk.say(*lines)
+        talk.send_lines(*lines)
         for line in lines[:-1]:
-            talk.hears("+QUEUED" if line.startswith("SET") else "+OK")
+            talk.expect("+QUEUED" if line.startswith("SET") else "+OK")
         assert b"not all members know this command" in talk.file.readline()

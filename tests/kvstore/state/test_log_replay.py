@@ -52,7 +52,7 @@ def entry(index: int, line: str, term: int = TERM) -> Entry:
 def loaded(backup: Path, tmp_path: Path) -> KeyValueStore:
     (tmp_path / "restored").mkdir()
     with open_db(tmp_path / "restored") as db:
-        header, store = db.take_over(backup)
+        header, store = db.install_backup(backup)
     assert header.applied_index == store.applied_index
     return store
 
@@ -89,7 +89,7 @@ def test_apply_log_when_nothing_is_left_to_apply_then_the_state_is_the_same(
     "second", [entry(6, "SET b 2"), entry(5, "SET b 2", TERM - 1), entry(4, "SET b 2")]
 )
 def test_apply_log_when_the_log_has_changed_meanwhile_then_refuses(backup, tmp_path, second):
-    """A node that found a new primary may replace what it had, between two pieces."""
+    """A node that found a new primary may replace its entries between two chunks."""
     before = backup.read_bytes()
 
     with pytest.raises(ValueError, match=r"the log has changed at entry \d"):

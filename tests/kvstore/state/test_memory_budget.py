@@ -14,7 +14,7 @@ from kvstore.state.memory_budget import (
     data_bytes_max,
     memory_of_host,
     memory_warnings,
-    needed_bytes,
+    peak_bytes,
     physical_bytes,
 )
 from tests.support.cluster import Cluster
@@ -33,7 +33,7 @@ def test_data_bytes_max_when_a_limit_is_given_is_what_the_process_leaves(
 
 
 def test_needed_bytes_when_a_state_arrives_counts_the_data_twice() -> None:
-    assert needed_bytes(96 * MIB) == (96 + 34 + 6) * MIB
+    assert peak_bytes(96 * MIB) == (96 + 34 + 6) * MIB
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""What the log says about a move of all keys to another store."""
+"""The log entries that migrate all keys to another store."""
 
 from __future__ import annotations
 
@@ -17,12 +17,12 @@ from kvstore.feeds import migration_changes
 from kvstore.protocol.replies import Reply
 from kvstore.server.listener import TCPServer
 from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards
-from kvstore.state.entry_payload import PLAIN, encode_payload
-from kvstore.state.migration import HANDOVER, Handover, StoppedError
+from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload
+from kvstore.state.migration import MIGRATION_KEY, MigrationState, WritesPausedError
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES, KeyValueStore
-from kvstore.state.transactions import Basis, encode_exec
-from kvstore.version import HANDOVER_LEVEL, PROGRAM
+from kvstore.state.transactions import ReadVersion, encode_exec
+from kvstore.version import MIGRATION_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
@@ -31,7 +31,7 @@ SHARDS = [
     Shard(0, 8191, [ShardNode("10.0.0.1", 7001, "a"), ShardNode("10.0.0.3", 7003, "c")]),
     Shard(8192, 16383, [ShardNode("10.0.0.2", 7002, "b")]),
 ]
-MOVED = Handover(shards=SHARDS).encode()
+MOVED = MigrationState(shards=SHARDS).encode()
 
 
 class Log:
@@ -42,19 +42,17 @@ class Log:
         self.do(b"LEVEL", b"%d" % PROGRAM.level, b"x")
         self.do(b"SET", b"k", b"1")
 
-    def do(self, *words: bytes, now_ms: int = 1) -> Reply:
-        ((reply, _),) = self.store.apply(
-            self.store.applied_index + 1, encode_payload(now_ms, words)
-        )
+    def do(self, *args: bytes, now_ms: int = 1) -> Reply:
+        ((reply, _),) = self.store.apply(self.store.applied_index + 1, encode_payload(now_ms, args))
         return reply
 
-    def hand_over(self, text: bytes, now_ms: int = 1) -> Reply:
-        version = self.store.system_version(HANDOVER)
-        return self.do(b"SYSTEM", HANDOVER, b"%d" % version, text, now_ms=now_ms)
+    def migrate(self, text: bytes, now_ms: int = 1) -> Reply:
+        version = self.store.system_version(MIGRATION_KEY)
+        return self.do(b"SYSTEM", MIGRATION_KEY, b"%d" % version, text, now_ms=now_ms)
 
     def get(self, key: bytes = b"k") -> Reply:
         results: list[tuple[Reply, int]] = []
-        self.store.read_run([[b"GET", key]], 0, results)
+        self.store.read_commands([[b"GET", key]], 0, results)
         return results[0][0]
 
 
@@ -64,42 +62,44 @@ def log() -> Log:
 
 
 def test_writes_stop_when_the_log_says_so_then_go_on_when_their_time_has_come(log: Log) -> None:
-    assert log.hand_over(Handover(100).encode()) == 1
+    assert log.migrate(MigrationState(100).encode()) == 1
 
-    assert isinstance(log.do(b"INCR", b"k", now_ms=99), StoppedError)
+    assert isinstance(log.do(b"INCR", b"k", now_ms=99), WritesPausedError)
     assert log.get() == b"1"
     assert log.do(b"INCR", b"k", now_ms=100) == 2
 
 
 def test_writes_stop_then_no_later_one_is_answered_before_it_is_done() -> None:
     """Raft asks for this with ``--replication async``. The version is as long as any."""
-    stop = encode_payload(2**60, [b"SYSTEM", HANDOVER, b"%d" % 2**64, Handover(2**60).encode()])
+    stop = encode_payload(
+        2**60, [b"SYSTEM", MIGRATION_KEY, b"%d" % 2**64, MigrationState(2**60).encode()]
+    )
     assert StoreMachine.may_refuse_others(mock.Mock(), stop)
     assert not StoreMachine.may_refuse_others(mock.Mock(), encode_payload(1, [b"SET", b"a", b"b"]))
 
 
 def test_keys_move_when_the_stop_has_ended_then_they_stay(log: Log) -> None:
     """Else what was written since would be lost."""
-    log.hand_over(Handover(100).encode())
-    version = b"%d" % log.store.system_version(HANDOVER)
+    log.migrate(MigrationState(100).encode())
+    version = b"%d" % log.store.system_version(MIGRATION_KEY)
 
-    assert log.do(b"SYSTEM", HANDOVER, version, MOVED, now_ms=100) == 0
+    assert log.do(b"SYSTEM", MIGRATION_KEY, version, MOVED, now_ms=100) == 0
     assert log.do(b"INCR", b"k", now_ms=100) == 2
 
 
 def test_keys_have_moved_then_nobody_reads_or_writes_them_here(log: Log) -> None:
-    log.hand_over(MOVED)
+    log.migrate(MOVED)
 
     assert isinstance(log.do(b"INCR", b"k", now_ms=10**9), MovedAwayError)
     assert isinstance(log.get(), MovedAwayError)
-    assert log.hand_over(b"") == 1
+    assert log.migrate(b"") == 1
     assert log.do(b"INCR", b"k") == 2
 
 
 def test_writes_have_stopped_then_expired_keys_go_all_the_same(log: Log) -> None:
     log.do(b"SET", b"soon", b"x", b"PX", b"10")
-    log.hand_over(Handover(100).encode())
-    ((key, deadline),) = log.store.due(50, 10)
+    log.migrate(MigrationState(100).encode())
+    ((key, deadline),) = log.store.expired_keys(50, 10)
 
     log.do(b"PURGE", key, b"%d" % deadline, now_ms=50)
 
@@ -107,27 +107,27 @@ def test_writes_have_stopped_then_expired_keys_go_all_the_same(log: Log) -> None
 
 
 def test_writes_have_stopped_then_scripts_run_again(log: Log) -> None:
-    """No reply tells them that. An error would look as if they had written."""
-    log.hand_over(Handover(100).encode())
-    write = [(PLAIN, [b"INCR", b"k"])]
-    basis = Basis(log.store.revision, 1)
+    """No reply reports that to them. An error would look as if they had written."""
+    log.migrate(MigrationState(100).encode())
+    write = [(NO_ENVELOPE, [b"INCR", b"k"])]
+    basis = ReadVersion(log.store.revision, 1)
 
-    assert log.do(*encode_exec(write, basis=basis)) is None
-    assert isinstance(log.do(*encode_exec(write)), StoppedError)
+    assert log.do(*encode_exec(write, read_version=basis)) is None
+    assert isinstance(log.do(*encode_exec(write)), WritesPausedError)
     assert log.get() == b"1"
 
 
 def test_writes_have_stopped_then_functions_stay_as_they_are(log: Log) -> None:
     """They move too."""
-    log.hand_over(Handover(100).encode())
+    log.migrate(MigrationState(100).encode())
 
-    assert isinstance(log.do(b"SYSTEM", LIBRARIES, b"0", b"x"), StoppedError)
+    assert isinstance(log.do(b"SYSTEM", LIBRARIES, b"0", b"x"), WritesPausedError)
     assert log.do(b"SYSTEM", LIBRARIES, b"0", b"x", now_ms=100) == 1
 
 
 def test_data_begins_a_new_life_after_the_keys_have_moved_then_they_are_served(log: Log) -> None:
     """As in a cluster that was restored from a backup."""
-    log.hand_over(MOVED)
+    log.migrate(MOVED)
 
     log.do(b"RENEW", b"1")
 
@@ -135,7 +135,7 @@ def test_data_begins_a_new_life_after_the_keys_have_moved_then_they_are_served(l
 
 
 def test_state_is_loaded_after_the_keys_have_moved_then_they_have_still(log: Log) -> None:
-    log.hand_over(MOVED)
+    log.migrate(MOVED)
     flush = log.store.begin_flush()
     rows = {
         part.database: [*part.rows]
@@ -145,7 +145,7 @@ def test_state_is_loaded_after_the_keys_have_moved_then_they_have_still(log: Log
 
     loaded = KeyValueStore.load(1, 1, rows, agreement=flush.agreement)  # type: ignore[arg-type]
 
-    assert isinstance(loaded.moved_away, MovedAwayError)
+    assert isinstance(loaded.migrated_error, MovedAwayError)
 
 
 def test_shards_lack_a_slot_then_they_are_refused() -> None:
@@ -166,13 +166,13 @@ def client(node: PromptNode, server: TCPServer) -> Iterator[Any]:
         yield client
 
 
-def hand_over(client: Any) -> None:
+def migrate(client: Any) -> None:
     stop = client.execute_command("HANDOVER", "STOP", 10_000)
     client.execute_command("HANDOVER", "FINISH", stop, json.dumps(SHARDS))
 
 
 def test_keys_have_moved_then_clients_learn_where_each_one_is(client: Any) -> None:
-    hand_over(client)
+    migrate(client)
 
     for request in (["GET", "k1"], ["SET", "k1", 2], ["EVAL", "return 1", 1, "k1"]):
         with pytest.raises(redis.exceptions.MovedError, match=r"^12706 10\.0\.0\.2:7002$"):
@@ -189,18 +189,18 @@ def test_keys_have_moved_then_no_other_node_is_needed_to_say_so(
     node: PromptNode, client: Any, name: str
 ) -> None:
     """The old nodes are shut down one by one, and the last one has no majority."""
-    hand_over(client)
+    migrate(client)
 
     with mock.patch.object(node, "read_later") as read, pytest.raises(redis.exceptions.MovedError):
         read.side_effect = NoLeaderError("the others are gone")
         client.execute_command(name, "k1")
 
-    assert not read.called
+    assert not read.eval_scripts
 
 
 def test_keys_have_moved_then_exec_fails_whole(client: Any) -> None:
-    """Clients look for the new place only if it is no reply within another."""
-    hand_over(client)
+    """Clients follow a redirect only if it is not nested in another reply."""
+    migrate(client)
 
     for count in (1, 2):
         with pytest.raises(redis.exceptions.MovedError), client.pipeline() as pipeline:
@@ -233,7 +233,7 @@ def test_keys_have_moved_then_all_maps_of_the_slots_agree(client: Any) -> None:
 
 
 def test_keys_return_then_they_are_as_they_were(client: Any) -> None:
-    hand_over(client)
+    migrate(client)
 
     assert client.execute_command("HANDOVER", "READ", "k", "none")[1:] == [
         "k1",
@@ -247,7 +247,7 @@ def test_keys_return_then_they_are_as_they_were(client: Any) -> None:
 
 def test_stop_ends_then_it_takes_no_moved_keys_back(client: Any) -> None:
     """The target may have been written by then."""
-    hand_over(client)
+    migrate(client)
 
     client.execute_command("HANDOVER", "END")
 
@@ -255,7 +255,7 @@ def test_stop_ends_then_it_takes_no_moved_keys_back(client: Any) -> None:
         client.get("k")
 
 
-def test_move_ends_when_writes_go_on_then_it_is_refused(client: Any) -> None:
+def test_migration_ends_when_writes_go_on_then_it_is_refused(client: Any) -> None:
     stop = client.execute_command("HANDOVER", "STOP", 10_000)
     client.execute_command("HANDOVER", "END")
     with pytest.raises(redis.ResponseError, match="more writes in the meantime"):
@@ -264,7 +264,7 @@ def test_move_ends_when_writes_go_on_then_it_is_refused(client: Any) -> None:
     assert client.incr("k") == 2
 
 
-def test_move_ends_in_the_stop_of_another_one_then_it_is_refused(client: Any) -> None:
+def test_migration_ends_in_the_stop_of_another_one_then_it_is_refused(client: Any) -> None:
     """Writes went on between the two."""
     stop = client.execute_command("HANDOVER", "STOP", 9_000)
     client.execute_command("HANDOVER", "END")
@@ -286,21 +286,21 @@ def test_stop_has_ended_and_nobody_has_written_then_the_next_one_begins(
 
 
 def test_keys_have_moved_then_writes_do_not_stop_again(client: Any) -> None:
-    hand_over(client)
+    migrate(client)
 
     with pytest.raises(redis.ResponseError, match="moved already"):
         client.execute_command("HANDOVER", "STOP", 10_000)
 
 
-def test_members_do_not_know_moves_yet_then_the_first_question_says_so(
+def test_members_do_not_know_migrations_yet_then_the_first_request_says_so(
     node: PromptNode, server: TCPServer
 ) -> None:
-    agree_on(node.store, HANDOVER_LEVEL - 1)
+    agree_on(node.store, MIGRATION_LEVEL - 1)
     with client_of(server) as client, pytest.raises(redis.ResponseError, match="every node runs"):
         client.execute_command("HANDOVER", "SHOW")
 
 
-def test_keys_change_then_the_names_are_told_once(client: Any) -> None:
+def test_keys_change_then_the_names_are_reported_once(client: Any) -> None:
     def changed(since: int) -> tuple[int, int, list[str]]:
         known, revision, keys = client.execute_command("HANDOVER", "CHANGED", since)
         return known, revision, sorted(keys)
@@ -318,10 +318,10 @@ def test_keys_change_then_the_names_are_told_once(client: Any) -> None:
     assert changed(0)[0] == begin, "what was before is not known"
 
 
-def test_more_keys_change_than_a_node_notes_then_it_still_knows_the_newest(
+def test_more_keys_change_than_a_node_records_then_it_still_knows_the_newest(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Else a long move would begin again and again: whoever asks has the older ones."""
+    """Otherwise a long migration would restart again and again: the caller has the older ones."""
     monkeypatch.setattr(migration_changes, "NAMES_MAX", 2)
     _, begin, _ = client.execute_command("HANDOVER", "CHANGED", 0)
     client.set("a", 1)

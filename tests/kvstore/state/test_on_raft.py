@@ -17,7 +17,7 @@ from kvstore.errors import BadRequestError
 from kvstore.errors import BusyError as NotNowError
 from kvstore.handlers.admin_commands import change_members
 from kvstore.protocol.replies import Reply
-from kvstore.state.entry_payload import encode_words
+from kvstore.state.entry_payload import encode_argvs
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
 from raft.core.errors import (
@@ -26,11 +26,11 @@ from raft.core.errors import (
     OutcomeUnknownError,
 )
 from raft.core.membership import Member, new_id
-from raft.core.messages import FIRST_PROGRAM
+from raft.core.messages import FIRST_VERSION
 from raft.core.state_machine import APPLY_S_MAX
 from raft.driver.peers import Peers
 from tests.raft.support.trio import ENDLESS, QUICK, making
-from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 from tests.support.states import read_one
 from tests.support.store_trio import StoreTrio, command
 
@@ -68,16 +68,16 @@ def test_write_when_the_store_does_not_know_its_command_then_it_names_it_and_app
     assert leader.holds("k") is None
 
 
-def test_restart_with_a_program_that_knows_less_than_the_state_then_it_says_so_and_does_not_lead(
+def test_restart_with_a_version_below_the_level_of_the_state_then_it_says_so_and_does_not_lead(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log may no longer have the entry that raised the level, but the state tells it too."""
+    """The log may no longer have the entry that raised the level, but the state records it too."""
     trio = make_trio(count=1)
     trio.leader().node.propose([command("LEVEL", str(PROGRAM.level), PROGRAM.version)])
     trio.stop()
 
     with monkeypatch.context() as patch:
-        patch.setattr(kvstore.state.store, "PROGRAM", FIRST_PROGRAM)
+        patch.setattr(kvstore.state.store, "PROGRAM", FIRST_VERSION)
         trio.start()
         (server,) = trio.servers
         trouble, may_lead = server.status.trouble, server.driver.core.may_campaign
@@ -97,7 +97,7 @@ def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_r
     leader = trio.leader()
     leader.set("n", "0")
     machine, term, count = leader.machine, leader.status.term, 40
-    begin = machine.store.begin
+    begin = machine.store.apply_steps
 
     def slow(index: int, data: bytes) -> Iterator[Result]:
         for result in begin(index, data):
@@ -108,8 +108,8 @@ def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_r
         with machine.lock:
             return read_one(machine.store, [b"STRLEN", b"n"], 1)
 
-    monkeypatch.setattr(machine.store, "begin", slow)
-    entry = encode_words(1, [[b"APPEND", b"n", b"x"]] * count)
+    monkeypatch.setattr(machine.store, "apply_steps", slow)
+    entry = encode_argvs(1, [[b"APPEND", b"n", b"x"]] * count)
     in_thread(lambda: leader.node.propose([entry]))  # may be given up, and is done all the same
 
     eventually(lambda: length() in range(2, count), "a reader comes between two commands")
@@ -118,7 +118,7 @@ def test_entry_when_it_takes_longer_than_an_election_then_its_leader_stays_and_r
     assert leader.node.is_leader
 
 
-def test_audit_when_a_secondarys_store_differs_then_its_hash_shows_it(
+def test_hash_check_when_a_secondarys_store_differs_then_its_hash_shows_it(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Promise G6. ``tests/raft/test_node.py`` has what the nodes do then."""
@@ -146,7 +146,7 @@ def test_audit_when_a_secondarys_store_differs_then_its_hash_shows_it(
 @pytest.fixture
 def believed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Newcomers are let in without being dialled back: they are not there, or not yet."""
-    monkeypatch.setattr(Peers, "who_listens", lambda peers, there: None)
+    monkeypatch.setattr(Peers, "probe_address", lambda peers, there: None)
 
 
 def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
@@ -166,8 +166,8 @@ def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(
     """
     leader = shared_trio.leader()
     taken = shared_trio.servers[0].member
-    namesake = shared_trio.place(taken.node_id)
-    neighbour = shared_trio.place("other")._replace(host=taken.host, port=taken.port)
+    namesake = shared_trio.new_member(taken.node_id)
+    neighbour = shared_trio.new_member("other")._replace(host=taken.host, port=taken.port)
     original = shared_trio.others(leader)[0].member
     copy = original._replace(port=namesake.port, peer_port=namesake.peer_port)
 
@@ -178,7 +178,7 @@ def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(
     with pytest.raises(BadRequestError, match="already running"):
         change_members(leader.node, joining(copy, new_id()))
     with pytest.raises(NotLeaderError):
-        change_members(shared_trio.others(leader)[0].node, joining(shared_trio.place("late")))
+        change_members(shared_trio.others(leader)[0].node, joining(shared_trio.new_member("late")))
     assert len(leader.status.members) == 3
 
 
@@ -200,7 +200,7 @@ def test_add_member_when_nobody_could_dial_it_then_it_is_refused(
 ) -> None:
     """Every node dials the addresses in the log, for ever. So they are checked before (promise G8)."""
     leader = shared_trio.leader()
-    argv = joining(shared_trio.place("n9"))
+    argv = joining(shared_trio.new_member("n9"))
     argv[place] = word
 
     with pytest.raises(BadRequestError):
@@ -209,12 +209,12 @@ def test_add_member_when_nobody_could_dial_it_then_it_is_refused(
     assert len(leader.status.members) == 3
 
 
-def test_add_member_when_it_is_not_found_where_it_says_then_it_is_told_so(
+def test_add_member_when_it_is_not_found_where_it_says_then_the_error_says_so(
     shared_trio: StoreTrio,
 ) -> None:
-    """It could never hear of a primary. Not for good: a firewall may be opened meanwhile."""
+    """No primary could reach it. The refusal is temporary: a firewall may be opened meanwhile."""
     leader = shared_trio.leader()
-    newcomer = shared_trio.place("n9")
+    newcomer = shared_trio.new_member("n9")
     secondary = shared_trio.others(leader)[0].member
 
     with pytest.raises(NotNowError, match=r"n9 can't be reached .* \(Connection refused\)"):
@@ -225,16 +225,16 @@ def test_add_member_when_it_is_not_found_where_it_says_then_it_is_told_so(
     assert len(leader.status.members) == 3
 
 
-def test_add_member_when_it_is_of_program_0_1_0_then_it_is_let_in_if_all_work_at_its_level(
+def test_add_member_when_it_is_of_version_0_1_0_then_it_is_let_in_if_all_work_at_its_level(
     make_trio: Callable[..., StoreTrio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """While that one joins, the system accepts connections for it, and nobody answers.
 
-    At a higher level it would end at the first entry, and as a voter take the majority with it.
+    At a higher level it would exit at the first entry, and as a voter take the majority with it.
     """
-    monkeypatch.setattr(raft.transport.admin_requests, "ASK_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(raft.transport.admin_requests, "HANDSHAKE_TIMEOUT_S", 0.1)
     trio = make_trio(count=1)
-    newcomer = trio.place("n9")
+    newcomer = trio.new_member("n9")
     leader = trio.leader()
     with socket.create_server(("127.0.0.1", newcomer.peer_port)):
         with monkeypatch.context() as patch:
@@ -254,7 +254,7 @@ def test_add_member_when_its_change_is_not_committed_then_it_is_not_said_to_be_i
     """It may yet be taken back, and the newcomer would wait for a cluster that knows nothing."""
     trio = make_trio()
     leader = trio.leader()
-    newcomer = joining(trio.place("n9"))
+    newcomer = joining(trio.new_member("n9"))
     for other in trio.others(leader):
         trio.isolate(other)
     first = in_thread(lambda: change_members(leader.node, newcomer))
@@ -263,7 +263,7 @@ def test_add_member_when_its_change_is_not_committed_then_it_is_not_said_to_be_i
     with pytest.raises(BusyError, match="under way"):
         change_members(leader.node, newcomer)
 
-    assert isinstance(first.exception(timeout=PATIENCE_S), OutcomeUnknownError)
+    assert isinstance(first.exception(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)
 
 
 def test_member_when_it_comes_back_at_another_address_then_all_follow_it_there(

@@ -15,7 +15,7 @@ from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from raft.apply.cluster_clock import STEP_MS, ClusterClock
 from raft.core.membership import Membership
-from raft.core.messages import Program
+from raft.core.messages import PeerVersion
 from tests.support.states import NOW, read_one, write
 
 NAMES = "abc"
@@ -41,13 +41,13 @@ class Member:
             wall=lambda: self.world.true_ms - self.behind_ms,
         )
 
-    def programs(self) -> Sequence[Program]:
+    def versions(self) -> Sequence[PeerVersion]:
         return [PROGRAM]
 
     def due_clock_offset_ms(self, agreed_ms: int) -> int | None:
         return self.cluster_clock.due_offset_ms(NAMES, agreed_ms)
 
-    def unproved(self) -> Sequence[str]:
+    def unauthenticated_members(self) -> Sequence[str]:
         return [*NAMES]
 
 
@@ -63,20 +63,20 @@ class World:
     def lead(self, leader: Member) -> None:
         self.leader = leader
         self.run(0)
-        leader.cluster_clock.lead(NAMES)
+        leader.cluster_clock.become_authoritative(NAMES)
         self.run(0)
 
     def run(self, ms: int) -> None:
-        """Time passes while all run. They tell each other the time, and the leader does what is due."""
+        """Advance time while all run. They exchange their clocks, and the leader does what is due."""
         self.true_ms += ms
         for member in self.members:
             for other in self.members:
                 if other is not member:
-                    other.cluster_clock.hear(member.cluster_clock.report(other.name, 1))
+                    other.cluster_clock.on_report(member.cluster_clock.report(other.name, 1))
         for payload in due_payloads(self.leader, self.store):
             self.store.apply(self.store.applied_index + 1, payload)
         for member in self.members:
-            member.cluster_clock.reach(self.store.last_stamp_ms)
+            member.cluster_clock.advance_to(self.store.last_stamp_ms)
             member.cluster_clock.agreed_offset_ms = self.store.agreement.clock_offset_ms
 
     def lose_power(self, ms: int) -> None:
@@ -94,30 +94,30 @@ class World:
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_moments_and_locks_when_power_fails_again_and_again_then_both_keep_their_time(
+def test_expiries_and_locks_when_power_fails_repeatedly_then_both_keep_their_time(
     seed: int,
 ) -> None:
-    """A moment is that of the true time, once the clocks are right. No lock ends early."""
-    chance = random.Random(seed)
+    """An absolute expiry follows the true time once the clocks are right. No lock ends early."""
+    rng = random.Random(seed)
     world = World()
     moments: dict[str, int] = {}
     locks: dict[str, int] = {}  # how long each has to last yet while the members run
     gone: set[str] = set()
     for number in range(60):
-        match chance.choice(("moment", "lock", "run", "power", "set right", "set right")):
+        match rng.choice(("moment", "lock", "run", "power", "set right", "set right")):
             case "moment":
-                moments[f"m{number}"] = moment_ms = world.true_ms + chance.randrange(1000, 100_000)
+                moments[f"m{number}"] = moment_ms = world.true_ms + rng.randrange(1000, 100_000)
                 world.write(f"SET m{number} v PXAT {moment_ms}")
             case "lock":
-                locks[f"l{number}"] = ttl_ms = chance.randrange(1000, 50_000)
+                locks[f"l{number}"] = ttl_ms = rng.randrange(1000, 50_000)
                 world.write(f"SET l{number} me NX PX {ttl_ms}")
             case "power":
-                world.lose_power(chance.randrange(1000, 50_000))
-                world.lead(chance.choice(world.members))
+                world.lose_power(rng.randrange(1000, 50_000))
+                world.lead(rng.choice(world.members))
                 locks.clear()  # an outage may count or not
             case "set right":
-                chance.choice(world.members).behind_ms = 0
-        passed_ms = chance.randrange(2000)
+                rng.choice(world.members).behind_ms = 0
+        passed_ms = rng.randrange(2000)
         world.run(passed_ms)
         world.run(0)
 

@@ -1,4 +1,4 @@
-"""The state of a past moment, from backups and logs in directories."""
+"""Point-in-time restore, from backups and logs in directories."""
 
 from __future__ import annotations
 
@@ -9,14 +9,14 @@ from typing import Final
 
 import pytest
 
-from kvstore.state.log_replay import write_changed
+from kvstore.state.log_replay import transform_backup
 from kvstore.state.point_in_time import (
-    Base,
+    BaseBackup,
+    ClusterHistory,
     GapError,
-    Past,
     Replay,
-    find_pasts,
-    hand_made,
+    find_histories,
+    find_manual_backups,
     last_backups,
 )
 from kvstore.state.snapshots import load_copy
@@ -35,30 +35,34 @@ def write_backup(directory: Path, index: int) -> None:
     write_member(directory / "source", "a", entries(1, index))
     write_member(directory / "source", "b", entries(1, index))
     (directory / "backups").mkdir(exist_ok=True)
-    write_changed(None, directory / "backups" / f"kv-{index}-c.backup", change)
+    transform_backup(None, directory / "backups" / f"kv-{index}-c.backup", change)
 
 
-def only(places: Path) -> Past:
-    [past] = find_pasts([places], LATER_MS, pytest.fail)
+def only(directories: Path) -> ClusterHistory:
+    [past] = find_histories([directories], LATER_MS, pytest.fail)
     return past
 
 
-def found(places: Path, unix_ms: int) -> tuple[Past, Base, int, Callable[[int], object]]:
-    past = only(places)
-    base = past.base_of(unix_ms)
+def found(
+    directories: Path, unix_ms: int
+) -> tuple[ClusterHistory, BaseBackup, int, Callable[[int], object]]:
+    past = only(directories)
+    base = past.base_for(unix_ms)
     assert base is not None
     return past, base, unix_ms, lambda _: None
 
 
-def value_at(places: Path, unix_ms: int) -> object:
-    """What the key held at that moment."""
-    replay = Replay(*found(places, unix_ms))
+def value_at(directories: Path, unix_ms: int) -> object:
+    """What the key held at that time."""
+    replay = Replay(*found(directories, unix_ms))
     header, store = replay._base.load()
     replay(header, store)
     return store.keys.get(b"k")
 
 
-def test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_moment(tmp_path: Path) -> None:
+def test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time(
+    tmp_path: Path,
+) -> None:
     """The one of that very millisecond is the last."""
     for name in "ab":
         write_member(tmp_path, name, entries(1, 30))
@@ -67,29 +71,29 @@ def test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_moment(tmp_path
     assert value_at(tmp_path, second(20)) == b"20"
     assert value_at(tmp_path, second(20) + 999) == b"20"
     assert value_at(tmp_path, LATER_MS) == b"30"
-    assert only(tmp_path).base_of(LATER_MS + 1) is None
-    assert only(tmp_path).base_of(NOW - 1) is None
+    assert only(tmp_path).base_for(LATER_MS + 1) is None
+    assert only(tmp_path).base_for(NOW - 1) is None
 
 
 def test_state_when_the_log_begins_later_then_a_backup_is_needed(tmp_path: Path) -> None:
-    """The newest one before the moment is taken. Others of that name are no matter."""
+    """The newest backup before the target time is used. Other files of that name do not matter."""
     for index in (12, 20):
         write_backup(tmp_path, index)
     (tmp_path / "backups" / "kv-1.backup").write_bytes(b"of another program")
-    places = tmp_path / "nodes"
+    directories = tmp_path / "nodes"
     for name in "bc":
-        write_member(places, name, entries(1, 10), entries(13, 40))
+        write_member(directories, name, entries(1, 10), entries(13, 40))
     backups = tmp_path / "backups"
-    [past] = find_pasts([places, backups], LATER_MS, pytest.fail)
+    [past] = find_histories([directories, backups], LATER_MS, pytest.fail)
 
     assert [base.applied_index for base in past.bases] == [0, 12, 20]
     (begin, gap), (again, end) = past.spans()
     assert (again, end) == (second(12), LATER_MS)
     assert begin < gap
-    assert past.base_of(second(25)) == Base(20, second(20), backups / "kv-20-c.backup")
-    assert past.base_of(second(19)) == Base(12, second(12), backups / "kv-12-c.backup")
+    assert past.base_for(second(25)) == BaseBackup(20, second(20), backups / "kv-20-c.backup")
+    assert past.base_for(second(19)) == BaseBackup(12, second(12), backups / "kv-12-c.backup")
     replay = Replay(past, past.bases[-1], second(25), lambda _: None)
-    write_changed(past.bases[-1].path, tmp_path / "made", replay)
+    transform_backup(past.bases[-1].path, tmp_path / "made", replay)
     header, store = load_copy(tmp_path / "made")
     assert (header.applied_index, store.keys.get(b"k")) == (25, b"25")
 
@@ -97,7 +101,7 @@ def test_state_when_the_log_begins_later_then_a_backup_is_needed(tmp_path: Path)
 def test_state_when_a_backup_has_any_name_then_a_restore_begins_with_it(tmp_path: Path) -> None:
     """Other files in its folder are passed over, and so is a pipe, which nobody writes."""
     write_backup(tmp_path, 20)
-    backups, places = tmp_path / "backups", tmp_path / "nodes"
+    backups, directories = tmp_path / "backups", tmp_path / "nodes"
     path = (backups / "kv-20-c.backup").rename(backups / "monday, before the sale.kv")
     for name, data in (
         ("notes.txt", b"buy milk"),
@@ -107,12 +111,12 @@ def test_state_when_a_backup_has_any_name_then_a_restore_begins_with_it(tmp_path
         (backups / name).write_bytes(data)
     os.mkfifo(backups / "pipe")
     for name in "bc":
-        write_member(places, name, entries(1, 10), entries(13, 40))
+        write_member(directories, name, entries(1, 10), entries(13, 40))
 
-    [past] = find_pasts([places, backups], LATER_MS, pytest.fail)
+    [past] = find_histories([directories, backups], LATER_MS, pytest.fail)
 
-    assert past.base_of(second(25)) == Base(20, second(20), path)
-    assert hand_made([places, backups]).damaged == [backups / "cut.kv"]
+    assert past.base_for(second(25)) == BaseBackup(20, second(20), path)
+    assert find_manual_backups([directories, backups]).damaged == [backups / "cut.kv"]
     assert last_backups([backups], second(25)) == [path]
     assert last_backups([backups], second(15)) == []
 
@@ -123,18 +127,20 @@ def test_state_when_a_backup_has_what_was_never_committed_then_no_restore_begins
 ) -> None:
     """It was saved from a single node that the others have gone on without."""
     write_backup(tmp_path, 20)
-    backups, places = tmp_path / "backups", tmp_path / "nodes"
+    backups, directories = tmp_path / "backups", tmp_path / "nodes"
     (backups / "kv-20-c.backup").rename(backups / "rescued.kv")
     later = [entry._replace(term=2) for entry in entries(20, last)]
     for name in "bc":
-        write_member(places, name, entries(1, 19) + later)
+        write_member(directories, name, entries(1, 19) + later)
 
-    [past] = find_pasts([places, backups], LATER_MS, pytest.fail)
+    [past] = find_histories([directories, backups], LATER_MS, pytest.fail)
 
     assert [base.path for base in past.bases] == [None]
 
 
-def test_replay_when_entries_are_missing_before_the_moment_then_refuses(tmp_path: Path) -> None:
+def test_replay_when_entries_are_missing_before_the_target_time_then_refuses(
+    tmp_path: Path,
+) -> None:
     """Nothing is skipped."""
     for name in "ab":
         write_member(tmp_path, name, entries(1, 10), entries(13, 40))
@@ -173,7 +179,7 @@ def test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts(
     (tmp_path / "elsewhere" / "backups" / "kv-25-c.backup").rename(tmp_path / "kv-25-c.backup")
     (tmp_path / "a" / "state.db").write_bytes((tmp_path / "kv-25-c.backup").read_bytes())
 
-    [past] = find_pasts([tmp_path / "a"], LATER_MS, pytest.fail)
+    [past] = find_histories([tmp_path / "a"], LATER_MS, pytest.fail)
     assert past.committed_index == 25
     replay = Replay(past, past.bases[0], second(20), lambda _: None)
     header, store = past.bases[0].load()
@@ -191,7 +197,7 @@ def test_pasts_when_a_cluster_took_the_place_of_another_then_each_has_its_time(
     for path in tmp_path.glob("before-restore/*/log-*"):
         os.utime(path, (second(30) / 1000,) * 2)
 
-    old, new = find_pasts([tmp_path, tmp_path / "before-restore"], LATER_MS, pytest.fail)
+    old, new = find_histories([tmp_path, tmp_path / "before-restore"], LATER_MS, pytest.fail)
 
     assert (old.cluster_id, new.cluster_id) == ("old", "new")
     assert (old.end_ms, new.end_ms) == (second(30), LATER_MS)
@@ -204,13 +210,13 @@ def test_pasts_when_a_log_is_damaged_then_says_so_and_uses_the_others(tmp_path: 
     newest.write_bytes(b"something else" * 100)
     complaints: list[str] = []
 
-    [past] = find_pasts([tmp_path], LATER_MS, complaints.append)
+    [past] = find_histories([tmp_path], LATER_MS, complaints.append)
 
     assert past.members == ["b"]
     assert complaints == [f"{tmp_path / 'a'} is left out: not a segment of the log"]
 
 
-def test_replay_when_many_keys_were_deleted_then_tells_what_a_person_looks_for(
+def test_replay_when_many_keys_were_deleted_then_reports_what_an_operator_looks_for(
     tmp_path: Path,
 ) -> None:
     lines = [f"MSET {' '.join(f'k{n} v' for n in range(50))}", "FLUSHALL", "PURGE", "SET a 1"]
@@ -223,7 +229,7 @@ def test_replay_when_many_keys_were_deleted_then_tells_what_a_person_looks_for(
     after = Replay(*found(tmp_path, second(5)))
     after(*after._base.load())
 
-    assert before.largest is None
-    assert before.next == (second(5), "FLUSHALL", 0, 0)
-    assert after.largest == (second(5), "FLUSHALL", 50, 50)
-    assert after.next == (second(7), "SET", 0, 0)
+    assert before.last_large_deletion is None
+    assert before.first_excluded_write == (second(5), "FLUSHALL", 0, 0)
+    assert after.last_large_deletion == (second(5), "FLUSHALL", 50, 50)
+    assert after.first_excluded_write == (second(7), "SET", 0, 0)

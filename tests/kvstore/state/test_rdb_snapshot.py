@@ -1,4 +1,4 @@
-"""A saved state as a file of Redis."""
+"""Writing a saved state as an RDB file."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from pathlib import Path
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.client.rdb_file import LibraryCode, Record, records
+from kvstore.client.rdb_file import LibraryCode, Record, read_records
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,
     ListValue,
     SetValue,
-    in_order,
+    canonical_form,
 )
 from kvstore.state import rdb_snapshot
 from kvstore.state.function_libraries import Library, encode_libraries
 from kvstore.state.rdb_snapshot import Dialect
 from kvstore.state.state_file import StateDb
-from kvstore.state.store import DATABASES_AGREED, LIBRARIES, KeyValueStore
+from kvstore.state.store import DATABASE_COUNT, LIBRARIES, KeyValueStore
 from tests.support.cluster import eventually
 from tests.support.program import ROOT
 from tests.support.states import NOW, flush, open_db, small_blocks, snapshot, write, write_lines
@@ -45,21 +45,21 @@ def store() -> KeyValueStore:
 def _written(
     store: KeyValueStore, db: StateDb, tmp_path: Path, dialect: Dialect = Dialect.REDIS_7_0
 ) -> list[Record]:
-    """What stands in the file."""
+    """The contents of the file."""
     flush(store, db)
     state, path = tmp_path / "state", tmp_path / "dump.rdb"
     state.write_bytes(snapshot(db))
     with path.open("wb") as file:
-        rdb_snapshot.write_file(state, file, dialect)
+        rdb_snapshot.write_rdb(state, file, dialect)
     return _records(path)
 
 
 def _records(path: Path) -> list[Record]:
     with path.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        return [*records(data, 0, 0)]
+        return [*read_records(data, 0, 0)]
 
 
-def test_keys_come_with_their_databases_and_deadlines(
+def test_keys_come_with_their_databases_and_expiries(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
     write_lines(store, "CLOCK 5000", "SET a 1", "SET b x PX 100", f"SET c y PXAT {NOW + 9000}")
@@ -84,7 +84,7 @@ def test_keys_come_with_their_databases_and_deadlines(
 def test_databases_beyond_the_first_16_have_their_own_numbers(
     store: KeyValueStore, db: StateDb, tmp_path: Path
 ) -> None:
-    write(store, b"SYSTEM", DATABASES_AGREED, b"0", b"20")
+    write(store, b"SYSTEM", DATABASE_COUNT, b"0", b"20")
     for number in (b"0", b"16", b"17", b"19"):
         write(store, b"IN", number, b"SET", b"k", number)
     flush(store, db)
@@ -109,7 +109,7 @@ def test_values_in_blocks_come_whole(store: KeyValueStore, db: StateDb, tmp_path
     assert found.keys() == {b"string", b"list", b"set", b"hash"}
     assert found[b"string"] == b"0123456789" * 10
     assert found[b"list"] == ListValue(numbers)
-    assert in_order(SetValue(numbers)) == in_order(found[b"set"])  # type: ignore[arg-type]
+    assert canonical_form(SetValue(numbers)) == canonical_form(found[b"set"])  # type: ignore[arg-type]
     fields = found[b"hash"]
     assert isinstance(fields, ExpiringHashValue)
     assert {name: value for name, value, _ in fields} == dict(
@@ -139,7 +139,7 @@ def test_process_writes_the_file_and_leaves_nothing_else(
     path = tmp_path / "dump.rdb"
 
     with closing(db.open_snapshot()) as saved:
-        process = rdb_snapshot.start(saved, path)
+        process = rdb_snapshot.start_rdb_writer(saved, path)
 
     assert process.wait() == 0
     assert [each.key for each in _records(path)] == [b"a"]
@@ -147,20 +147,20 @@ def test_process_writes_the_file_and_leaves_nothing_else(
 
 
 @pytest.mark.slow
-def test_file_that_can_not_be_written_ends_the_process_with_words(
+def test_file_that_can_not_be_written_exits_the_process_with_a_message(
     store: KeyValueStore, db: StateDb, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     flush(store, db)
 
     with closing(db.open_snapshot()) as saved:
-        process = rdb_snapshot.start(saved, tmp_path / "missing" / "dump.rdb")
+        process = rdb_snapshot.start_rdb_writer(saved, tmp_path / "missing" / "dump.rdb")
 
     assert process.wait() == 1
     assert "No such file or directory" in capfd.readouterr().err
 
 
 @pytest.mark.slow
-def test_process_ends_when_its_node_was_killed(tmp_path: Path) -> None:
+def test_process_exits_when_its_node_was_killed(tmp_path: Path) -> None:
     """Here it would wait for ever for somebody who reads the file."""
     os.mkfifo(tmp_path / "dump.rdb.partial")
     (tmp_path / "state").touch()
@@ -220,4 +220,4 @@ def test_field_expiry_stays_with_its_hash_when_a_load_is_resumed(
         mmap(file.fileno(), 0, access=ACCESS_READ) as data,
     ):
         for count, record in enumerate(found, 1):
-            assert [*records(data, record.end, 0)] == found[count:]
+            assert [*read_records(data, record.end, 0)] == found[count:]

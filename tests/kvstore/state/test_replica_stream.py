@@ -13,8 +13,8 @@ from kvstore.state.replica_stream import PING, ReplicaStream, StreamMark
 @pytest.fixture(autouse=True)
 def _keeps_little(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(replica_stream, "BLOCK_BYTES", 10)
-    monkeypatch.setattr(replica_stream, "KEPT_BYTES_MAX", 50)
-    monkeypatch.setattr(replica_stream, "AWAITED_BYTES_MAX", 100)
+    monkeypatch.setattr(replica_stream, "BACKLOG_BYTES_MAX", 50)
+    monkeypatch.setattr(replica_stream, "PENDING_BYTES_MAX", 100)
     monkeypatch.setattr(replica_stream, "SAVED_BYTES_MAX", 30)
 
 
@@ -29,7 +29,7 @@ def test_stream_reads_any_part_when_it_is_still_kept() -> None:
         data += part
 
         assert stream.offset == len(data)
-        first = next(at for at in range(len(data) + 1) if stream.has(at))
+        first = next(at for at in range(len(data) + 1) if stream.can_resume_at(at))
         assert first <= max(0, len(data) - 50)
         assert stream.read(first - 1, 5) is None
         assert stream.read(len(data) + 1, 5) is None
@@ -40,49 +40,49 @@ def test_stream_reads_any_part_when_it_is_still_kept() -> None:
 
 def test_stream_keeps_more_when_a_replica_waits_for_it_but_not_without_end() -> None:
     stream = ReplicaStream(b"id")
-    stream.await_from("slow", 0)
+    stream.set_replica_offset("slow", 0)
     for _ in range(9):
         stream.append(b"x" * 10)
-    assert stream.has(0)
+    assert stream.can_resume_at(0)
 
     stream.append(b"x" * 100)
 
-    assert not stream.has(0)
+    assert not stream.can_resume_at(0)
 
 
 def test_stream_keeps_less_when_the_node_may_take_little_memory() -> None:
     stream = ReplicaStream(b"id")
-    stream.keep_within(160)  # a 16th, and a quarter for a replica that waits
+    stream.limit_memory(160)  # a 16th, and a quarter for a replica that waits
     for _ in range(4):
         stream.append(b"x" * 10)
-    assert stream.has(30)
-    assert not stream.has(20)
+    assert stream.can_resume_at(30)
+    assert not stream.can_resume_at(20)
 
-    stream.await_from("slow", 30)
+    stream.set_replica_offset("slow", 30)
     for _ in range(3):
         stream.append(b"x" * 10)
-    assert stream.has(30)
+    assert stream.can_resume_at(30)
     stream.append(b"x" * 10)
-    assert not stream.has(30)
+    assert not stream.can_resume_at(30)
 
 
 def test_stream_lets_go_when_the_replica_has_gone() -> None:
     stream = ReplicaStream(b"id")
-    stream.await_from("slow", 0)
+    stream.set_replica_offset("slow", 0)
     stream.append(b"x" * 10)
-    stream.await_from("slow", None)
+    stream.set_replica_offset("slow", None)
 
     for _ in range(8):
         stream.append(b"x" * 10)
 
-    assert not stream.has(0)
+    assert not stream.can_resume_at(0)
 
 
 def test_loaded_stream_goes_on_as_the_saved_one_with_its_last_bytes() -> None:
     stream = ReplicaStream(b"id")
     for number in range(10):
         stream.append(b"%010d" % number)
-    stream.beat(StreamMark())
+    stream.append_heartbeat(StreamMark())
 
     loaded = ReplicaStream.load(stream.save())
     for each in (stream, loaded):
@@ -90,12 +90,12 @@ def test_loaded_stream_goes_on_as_the_saved_one_with_its_last_bytes() -> None:
 
     assert loaded.save() == stream.save()
     assert loaded.read(loaded.offset - 34, 100) == stream.read(stream.offset - 34, 100)
-    assert not loaded.has(0)
+    assert not loaded.can_resume_at(0)
 
 
 def test_heartbeat_is_a_part_of_the_stream() -> None:
     stream = ReplicaStream(b"id")
-    stream.beat(StreamMark())
+    stream.append_heartbeat(StreamMark())
 
     assert stream.read(0, 100) == PING
 
@@ -108,9 +108,9 @@ def test_heartbeat_shows_a_fault_when_the_proposer_had_other_bytes(other: bytes)
     node.append(other)
     found = []
     for _ in range(2):
-        mark = proposer.last_beat
+        mark = proposer.last_heartbeat
         for each in (proposer, node):
-            each.beat(mark)
-        found.append((proposer.has_fault, node.has_fault))
+            each.append_heartbeat(mark)
+        found.append((proposer.is_invalid, node.is_invalid))
 
     assert found == [(False, False), (False, True)]

@@ -18,7 +18,7 @@ from kvstore.errors import AnswerForgottenError, KVError
 from kvstore.protocol.replies import OK, RepeatedReply, Reply
 from kvstore.protocol.resp import encode_reply
 from kvstore.state import sessions
-from kvstore.state.entry_payload import PLAIN, enclosed, encode_payload
+from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload, split_envelope
 from kvstore.state.sessions import (
     ANSWERS_BYTES_MAX,
     SERIALS_MAX,
@@ -35,7 +35,7 @@ NOW = 1_700_000_000_000
 
 
 class Node:
-    """A store, a clock that stands still until it is set, and one session."""
+    """A store, a clock that is frozen until it is set, and one session."""
 
     def __init__(self) -> None:
         self.store = KeyValueStore()
@@ -46,7 +46,7 @@ class Node:
         """The reply to the next entry; an error as ``CODE text``."""
         reply = apply_one(self.store, encode_payload(self.now_ms, argv))
         assert self.store.state_hash == self.store.recompute_state_hash()
-        return told(reply)
+        return comparable(reply)
 
     def open(self) -> int:
         session = self.write(b"SESSION", b"OPEN")
@@ -56,19 +56,19 @@ class Node:
     def do(self, serial: int, line: str, first: int = 1, session: int | None = None) -> Reply:
         """The reply to ``line`` under ``serial``; of one that came again, in a list."""
         numbers = (session or self.session, serial, first)
-        return self.write(b"SESSION", b"DO", *(b"%d" % n for n in numbers), *words(line))
+        return self.write(b"SESSION", b"DO", *(b"%d" % n for n in numbers), *to_argv(line))
 
     def get(self, key: bytes) -> Reply:
         return read_one(self.store, [b"GET", key], self.now_ms)
 
 
-def words(line: str) -> list[bytes]:
+def to_argv(line: str) -> list[bytes]:
     return [word.encode() for word in line.split()]
 
 
-def told(reply: Reply) -> Reply:
+def comparable(reply: Reply) -> Reply:
     if isinstance(reply, RepeatedReply):
-        return ["again", told(reply.reply)]
+        return ["again", comparable(reply.reply)]
     return f"{reply.code} {reply}" if isinstance(reply, KVError) else reply
 
 
@@ -101,7 +101,7 @@ def test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else(
     node: Node, before: str, line: str, reply: Reply
 ) -> None:
     """A command of any kind is done once; an error of its own is an answer like any other."""
-    node.write(*words(before))
+    node.write(*to_argv(before))
     assert node.do(1, line) == reply
     done = (node.store.state_hash, node.store.memory_bytes, node.get(b"k"))
 
@@ -111,7 +111,7 @@ def test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else(
 
 
 def test_cas_when_it_comes_again_after_it_succeeded_then_has_succeeded(node: Node) -> None:
-    """Done anew it would find its own write, and say MISMATCH."""
+    """Executed again, it would find its own write and reply MISMATCH."""
     version = node.do(1, "CAS k 0 x")
 
     assert node.do(1, "CAS k 0 x") == ["again", version]
@@ -122,7 +122,9 @@ def test_cas_when_it_comes_again_after_it_succeeded_then_has_succeeded(node: Nod
     assert node.get(b"k") is None
 
 
-def test_mismatch_when_it_comes_again_then_still_tells_the_version_it_had_found(node: Node) -> None:
+def test_mismatch_when_it_comes_again_then_still_reports_the_version_it_had_found(
+    node: Node,
+) -> None:
     """The answer is kept whole, not just its text."""
     node.write(b"SET", b"k", b"1")
     argv = [b"SESSION", b"DO", b"%d" % node.session, b"1", b"1", b"CAS", b"k", b"99", b"x"]
@@ -214,9 +216,9 @@ def test_answer_with_elements_comes_again_in_the_same_form(line: str) -> None:
     store = new_store()
     write_lines(store, "SESSION OPEN 7", "ZADD z 1 a 2 b", "XADD x 1-1 f v", "RPUSH l a b")
     write_lines(store, "XGROUP CREATE x g 0", f"RPUSH long a {'b' * ANSWERS_BYTES_MAX}")
-    argv = words(line) if line != "EXEC" else encode_exec([(PLAIN, words("ZPOPMAX z 2"))])
+    argv = to_argv(line) if line != "EXEC" else encode_exec([(NO_ENVELOPE, to_argv("ZPOPMAX z 2"))])
 
-    first, again = (write(store, *words("SESSION DO 7 1 1"), *argv) for _ in range(2))
+    first, again = (write(store, *to_argv("SESSION DO 7 1 1"), *argv) for _ in range(2))
 
     if "long" in line:
         assert isinstance(again, AnswerForgottenError)
@@ -250,7 +252,7 @@ def test_session_when_closed_or_never_opened_then_is_an_explicit_error(node: Nod
 
 
 def test_session_when_its_time_is_over_by_the_log_then_is_gone(node: Node) -> None:
-    """An hour after its last write that was new, by stamps; to ask again is no use of it."""
+    """An hour after its last new write, by log timestamps; a retry does not count as use."""
     node.now_ms += 1000
     node.do(1, "INCR n")
     node.now_ms += SESSION_TTL_MS - 1
@@ -261,7 +263,7 @@ def test_session_when_its_time_is_over_by_the_log_then_is_gone(node: Node) -> No
 
 
 def test_session_when_used_in_time_then_lives_on(node: Node) -> None:
-    """Each new write gives it another hour; others go in their own time, by any entry's stamp."""
+    """Each new write gives it another hour; others expire by the timestamp of any entry."""
     idle = node.open()
     node.now_ms += SESSION_TTL_MS - 1
     node.do(1, "INCR n")
@@ -274,8 +276,8 @@ def test_session_when_used_in_time_then_lives_on(node: Node) -> None:
     assert str(node.do(1, "INCR n", session=idle)).startswith("NO_SESSION")
 
 
-def test_session_when_a_stamp_goes_back_then_does_not_come_back(node: Node) -> None:
-    """The latest stamp counts, whichever primary's clock gave it."""
+def test_session_when_a_timestamp_goes_back_then_does_not_come_back(node: Node) -> None:
+    """The latest timestamp counts, whichever primary's clock gave it."""
     node.now_ms += SESSION_TTL_MS
     node.write(b"SET", b"k", b"1")
     node.now_ms = NOW
@@ -327,7 +329,7 @@ def test_sessions_when_a_transaction_uses_several_then_a_restart_keeps_their_ord
     write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
     if uses[0].startswith("DO"):
         write_lines(store, "SESSION OPEN 5", "SESSION OPEN 9")
-    write(store, *encode_exec(enclosed(words(f"SESSION {use}")) for use in uses))
+    write(store, *encode_exec(split_envelope(to_argv(f"SESSION {use}")) for use in uses))
     with open_db(tmp_path) as db:
         flush(store, db)
     restarted = load(tmp_path)
@@ -353,9 +355,9 @@ def test_sessions_when_a_transaction_uses_several_then_a_restart_keeps_their_ord
     ],
 )
 def test_fault_when_it_is_in_the_log_then_it_is_not_applied(node: Node, line: str) -> None:
-    """Such requests are refused before: the primary that let one in knows more than this program."""
+    """Such requests are refused earlier: a primary that logged one runs a newer version."""
     with pytest.raises(NewerProgramNeededError):
-        node.write(*words(line))
+        node.write(*to_argv(line))
 
     assert node.store.applied_index == 1
 

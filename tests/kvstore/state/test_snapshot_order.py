@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.data.engine.dirty_rows import Slice
+from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.state_schema import StateHeader
@@ -25,8 +25,8 @@ from raft.core.messages import (
     SnapshotChunk,
     SnapshotOutcome,
 )
-from raft.driver.bootstrap import begin_log_after, found_cluster
-from raft.driver.snapshots import StateKeeper
+from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
+from raft.driver.snapshots import Snapshotter
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.log_files import VOTE, entry, open_log
 from tests.raft.support.raft_servers import member
@@ -36,7 +36,7 @@ from tests.support.states import TERM, flush, open_db, snapshot, state, write, w
 def test_restore_when_one_of_a_later_term_was_interrupted_then_an_older_backup_can_be_taken(
     tmp_path: Path,
 ) -> None:
-    """No term may come again, and the founder's entry is of the one that was reached."""
+    """No term may be reused, and the bootstrap entry has the term that was reached."""
     store, backup = KeyValueStore(), tmp_path / "backup"
     write_lines(store, "SET k v")
     with open_db(tmp_path) as db:
@@ -47,8 +47,8 @@ def test_restore_when_one_of_a_later_term_was_interrupted_then_an_older_backup_c
         log.reset(50, TERM + 2)
 
         header = restore_backup(backup, db)
-        begin_log_after(log, header.applied_index, header.applied_term)
-        found_cluster(log, member("a"))
+        reset_log_after(log, header.applied_index, header.applied_term)
+        bootstrap_cluster(log, member("a"))
 
         assert (log.last_index, log.term_at(log.last_index)) == (2, TERM + 2)
 
@@ -73,11 +73,11 @@ def test_restore_when_the_backup_names_members_then_the_new_cluster_has_none_of_
 
 
 class FakeHost:
-    """The node, as its state keeper sees it: a state machine, and what was asked of it."""
+    """The node as its snapshotter sees it: a state machine, and the calls that it got."""
 
     def __init__(self, disk: ReplicationLog, machine: StoreMachine) -> None:
         self.machine = machine
-        self.is_suspect = False
+        self.is_state_corrupt = False
         self.did: list[str] = []
         self.answers: list[tuple[int, int, SnapshotOutcome]] = []  # transfer, received bytes, how
         self._disk = disk
@@ -96,7 +96,7 @@ class FakeHost:
     def live_match_indexes(self) -> list[int]:
         return []
 
-    def drop_log(self, index: int) -> None:
+    def compact_log(self, index: int) -> None:
         self.did.append("log dropped")
         self._disk.drop_before(index)
 
@@ -106,7 +106,7 @@ class FakeHost:
     def post(self, message: Message) -> None:
         """Nobody listens."""
 
-    def answer_chunk(
+    def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
         self.answers.append((chunk.snapshot_id, received_bytes, outcome))
@@ -126,10 +126,10 @@ def log(tmp_path: Path) -> Iterator[ReplicationLog]:
         yield log
 
 
-def keeper_of(log: ReplicationLog, db: StateDb) -> tuple[StateKeeper, FakeHost]:
+def snapshotter_of(log: ReplicationLog, db: StateDb) -> tuple[Snapshotter, FakeHost]:
     machine = StoreMachine(db)
     host = FakeHost(log, machine)
-    return StateKeeper("a" * 16, log, machine, host, log_bytes_max=1000), host
+    return Snapshotter("a" * 16, log, machine, host, log_bytes_max=1000), host
 
 
 def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
@@ -137,19 +137,19 @@ def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
 ) -> None:
     """Entries are dropped from the log only when the saved state has them."""
 
-    def fail(header: StateHeader, slices: Iterator[Slice], parts: object) -> None:
+    def fail(header: StateHeader, slices: Iterator[RowBatch], parts: object) -> None:
         host.did.append("tried")
         raise OSError("no space")
 
     with open_db(tmp_path) as db:
-        keeper, host = keeper_of(log, db)
+        keeper, host = snapshotter_of(log, db)
         for number in range(30):
             write(host.machine.store, b"SET", b"key", b"%d" % number)
         with monkeypatch.context() as patch:
             patch.setattr(db, "save", fail)
             keeper.save()
         assert host.did == ["tried"]
-        assert (log.first_index, keeper.trouble) == (1, "the state can't be saved: no space")
+        assert (log.first_index, keeper.alarm) == (1, "the state can't be saved: no space")
         keeper.save()
 
         assert host.did[1:] == ["log dropped"]
@@ -158,7 +158,7 @@ def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
 
 
 def chunks(db: StateDb, store: KeyValueStore, *cuts: int, transfer: int = 1) -> list[SnapshotChunk]:
-    """The chunks that a leader with this state would send, cut at these places."""
+    """The chunks that a leader with this state would send, cut at these offsets."""
     begun = store.begin_flush()
     header = StateHeader.of(begun, 1, Membership().encode(), 0)
     db.save(header, begun.slices(nullcontext()))
@@ -185,7 +185,7 @@ def test_chunk_of_another_transfer_while_one_is_installed_gets_no_answer_yet(
     with open_db(tmp_path) as db:
         [whole] = chunks(db, sent, transfer=7)
         other, _ = chunks(db, sent, 100, transfer=8)
-        keeper, host = keeper_of(log, db)
+        keeper, host = snapshotter_of(log, db)
 
         for chunk in (whole, whole, other):
             keeper.on_chunk(chunk)
@@ -196,17 +196,17 @@ def test_chunk_of_another_transfer_while_one_is_installed_gets_no_answer_yet(
     assert host.answers[1:] == [(7, len(whole.data), INSTALLED), (8, 100, MORE)]
 
 
-def test_chunk_of_another_transfer_begins_anew_and_the_old_one_is_refused(
+def test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused(
     tmp_path: Path, log: ReplicationLog
 ) -> None:
-    """Two leaders' states are two databases: their pieces do not fit together."""
+    """Two leaders' states are two databases: their chunks do not fit together."""
     store = KeyValueStore()
     with open_db(tmp_path) as db:
         write(store, b"SET", b"key", b"value 1")
         first, first_rest = chunks(db, store, 100, transfer=1)
         write(store, b"SET", b"key", b"value 2")
         second, second_rest = chunks(db, store, 100, transfer=2)
-        keeper, host = keeper_of(log, db)
+        keeper, host = snapshotter_of(log, db)
 
         for chunk in (first, second, first_rest, second_rest):
             keeper.on_chunk(chunk)
@@ -225,7 +225,7 @@ def test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written(
     write(sent, b"SET", b"key", b"value")
     with open_db(tmp_path) as db:
         first, second, last = chunks(db, sent, 100, 200)
-        keeper, host = keeper_of(log, db)
+        keeper, host = snapshotter_of(log, db)
 
         for chunk in (second, first, first, last, second, first, second, last):
             keeper.on_chunk(chunk)

@@ -1,4 +1,4 @@
-"""The store's file under the keeper of the state: backups, and snapshots that the disk refuses."""
+"""The store's file under the snapshotter: backups, and snapshots that the disk refuses."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from typing import NoReturn
 
 import pytest
 
-from kvstore.handlers.admin_commands import backup
+from kvstore.handlers.admin_commands import stream_backup
 from kvstore.state import snapshots as state_snapshots
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
 from raft.core.messages import SnapshotChunk, SnapshotOutcome
-from raft.requests.pending import Pending
-from tests.raft.support.kept import Kept, no_room
+from raft.requests.pending import PendingRequest
+from tests.raft.support.kept import SnapshotterHarness, no_space
 from tests.support.prompt_node import PromptNode
 
 CHUNK = SnapshotChunk("leader", "me", 1, 5, 0, bytes(100), False)
@@ -35,11 +35,11 @@ class FullFile(io.RawIOBase):
         return True
 
     def write(self, data: object) -> int:
-        no_room()
+        no_space()
 
 
-class KeptStore(Kept):
-    """A keeper of a store and its file."""
+class KeptStore(SnapshotterHarness):
+    """A snapshotter with a store and its file."""
 
     def __init__(self, directory: Path) -> None:
         self.state = StateDb(directory)
@@ -48,14 +48,16 @@ class KeptStore(Kept):
 
 
 class KeptNode(PromptNode):
-    """A node that saves its state with this keeper."""
+    """A node that saves its state with this snapshotter."""
 
-    def __init__(self, kept: Kept) -> None:
+    def __init__(self, kept: SnapshotterHarness) -> None:
         super().__init__()
         self._kept = kept
 
-    def read_barrier(self, *, may_follow: bool = False, needs_stamp: bool = False) -> Pending:
-        return Pending(1, 0.0, lambda _: None)
+    def read_barrier(
+        self, *, forward_to_leader: bool = False, needs_timestamp: bool = False
+    ) -> PendingRequest:
+        return PendingRequest(1, 0.0, lambda _: None)
 
     def save_state(self) -> None:
         self._kept.keeper.save()
@@ -79,25 +81,27 @@ def test_reader_when_closed_then_reads_no_more(kept: KeptStore, tmp_path: Path) 
     reader.close()
 
 
-def test_backup_when_there_is_no_room_or_as_many_as_may_be_are_under_way_then_it_is_refused(
+def test_backup_when_the_disk_is_full_or_too_many_are_in_flight_then_it_is_refused(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each holds a copy of the state on the disk, however slowly its client reads.
 
-    The reason is told: a connection that just ends would leave the manager to guess.
+    The reason is sent: a connection that just closes would leave the manager to guess.
     """
     slots = threading.Semaphore(1)
     with monkeypatch.context() as patch:
-        patch.setattr(kept.state, "open_snapshot", no_room)
-        (no_space,) = map(json.loads, backup(KeptNode(kept), kept.store_machine, slots))
-    first = backup(KeptNode(kept), kept.store_machine, slots)  # what is refused takes no slot
+        patch.setattr(kept.state, "open_snapshot", no_space)
+        (no_space,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
+    first = stream_backup(
+        KeptNode(kept), kept.store_machine, slots
+    )  # what is refused takes no slot
     assert json.loads(next(first))["status"] == "OK"
-    (busy,) = map(json.loads, backup(KeptNode(kept), kept.store_machine, slots))
+    (busy,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
 
     assert (no_space["code"], busy["code"]) == ("NO_SPACE", "BUSY")
     assert "no room" in no_space["message"]
     first.close()  # its client has gone
-    again = backup(KeptNode(kept), kept.store_machine, slots)
+    again = stream_backup(KeptNode(kept), kept.store_machine, slots)
     assert json.loads(next(again))["status"] == "OK"
     again.close()
 
@@ -106,7 +110,7 @@ def test_backup_when_the_disk_can_not_be_read_then_the_log_says_why_it_broke_off
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Its client sees only that the end is missing."""
-    stream = backup(KeptNode(kept), kept.store_machine, threading.Semaphore(1))
+    stream = stream_backup(KeptNode(kept), kept.store_machine, threading.Semaphore(1))
     assert json.loads(next(stream))["status"] == "OK"
 
     monkeypatch.setattr(state_snapshots.SnapshotReader, "read", broken)
@@ -116,7 +120,7 @@ def test_backup_when_the_disk_can_not_be_read_then_the_log_says_why_it_broke_off
 
 
 @pytest.mark.parametrize("can_make_a_file", [False, True])
-def test_receiving_when_the_disk_has_no_room_then_the_leader_is_told(
+def test_receiving_when_the_disk_is_full_then_the_leader_is_notified(
     kept: KeptStore, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, can_make_a_file: bool
 ) -> None:
     """A refusal, so that it comes again later, instead of the end of this process.
@@ -130,7 +134,7 @@ def test_receiving_when_the_disk_has_no_room_then_the_leader_is_told(
             full._file = io.BufferedWriter(FullFile())
             patch.setattr(kept.state, "receive_snapshot", lambda: full)
         else:
-            patch.setattr(kept.state, "receive_snapshot", no_room)
+            patch.setattr(kept.state, "receive_snapshot", no_space)
         kept.keeper.on_chunk(CHUNK)
         assert not (tmp_path / "incoming.db").exists()
 

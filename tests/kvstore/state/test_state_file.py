@@ -24,9 +24,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.data.engine import keyspace
-from kvstore.data.engine.dirty_rows import Slice, Table
+from kvstore.data.engine.dirty_rows import RowBatch, Table
 from kvstore.state import snapshots, state_file, state_schema
-from kvstore.state.snapshots import verify_stream
+from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
@@ -85,7 +85,7 @@ def small_groups() -> Iterator[None]:
     """Let a few rows make many steps of a save, a few changes be folded, and a few bytes be long."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(state_schema, "_SORT_ROWS", 1)
-        patch.setattr(state_file, "_UNFOLDED_BYTES_MAX", 40_000)
+        patch.setattr(state_file, "_COMPACT_BYTES_MIN", 40_000)
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
         yield
 
@@ -134,11 +134,11 @@ def test_save_when_there_are_more_rows_than_a_statement_takes_then_all_are_kept(
 ) -> None:
     """Groups by count and by size, for rows and for deletions, have no seams."""
     monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
-    store, chance = KeyValueStore(), random.Random(1)
+    store, rng = KeyValueStore(), random.Random(1)
     for number in range(25_000):
-        write(store, b"SET", b"%d" % number, b"x" * chance.choice((0, 9, 90)))
+        write(store, b"SET", b"%d" % number, b"x" * rng.choice((0, 9, 90)))
     for number in range(30):
-        write(store, b"SET", b"%d" % number, b"x" * chance.choice((9, 300_000, 2_000_000)))
+        write(store, b"SET", b"%d" % number, b"x" * rng.choice((9, 300_000, 2_000_000)))
     with open_db(tmp_path) as db:
         flush(store, db)
         assert state(db.load()[1]) == state(store)
@@ -182,7 +182,7 @@ _HISTORIES = st.lists(
 
 
 def _possible(argv: list[bytes], level: int) -> list[bytes]:
-    """The command, or one that a primary would propose at this level of agreement."""
+    """The command, or one that a primary would propose at this cluster level."""
     if level >= USERS_LEVEL:
         return argv
     if argv[0] == b"IN":
@@ -212,7 +212,7 @@ def test_save_when_given_any_history_keeps_the_state_at_the_begin_of_the_flush(
     def do(argv: list[bytes], stamp_ms: int) -> None:
         write(store, *_possible(argv, store.agreement.level), stamp_ms=stamp_ms)
 
-    def slices(is_to_fail: bool) -> Iterator[Slice]:
+    def slices(is_to_fail: bool) -> Iterator[RowBatch]:
         for part in store.begin_flush().slices(UNLOCKED, rows_max=1):
             yield part
             if is_to_fail and chance.random() < 0.3:
@@ -334,7 +334,7 @@ def test_save_when_changes_have_become_many_then_they_are_folded(
         assert [path.name for path in copy.iterdir()] == ["state.db"]
 
 
-def test_save_when_there_is_no_room_for_a_copy_then_it_leaves_no_changes_to_be_folded(
+def test_save_when_there_is_no_space_for_a_copy_then_it_leaves_no_changes_to_be_folded(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a small disk would fill up with values that nobody reads any more."""
@@ -430,13 +430,15 @@ def test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory
         calls.clear()
         writer = db.receive_snapshot()
         writer.write(snapshot(db))
-        assert calls == [("fsync", "incoming.db")]  # each piece, for all at once would take long
+        assert calls == [
+            ("fsync", "incoming.db")
+        ]  # each chunk, as syncing all at once would take long
         calls.clear()
         writer.finish()
         writer.install()
         assert calls == [("fsync", "incoming.db"), ("incoming.db", "state.db"), ("fsync", "node")]
         calls.clear()
-        db._install_folded()
+        db._install_compacted()
         assert calls == [("fsync", "new.db"), ("new.db", "state.db"), ("fsync", "node")]
     calls.clear()
     with closing(StateDb(directory)):
@@ -520,28 +522,28 @@ def test_save_when_the_disk_takes_no_more_then_it_says_so_and_later_goes_on(
 def test_snapshot_when_the_disk_is_full_then_nothing_of_it_stays(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither a file nor an open one, whether the copy or its seal found no room."""
+    """Neither a file nor an open descriptor, whether the copy or its seal ran out of space."""
 
-    def no_room(*_: object) -> int:
+    def no_space(*_: object) -> int:
         raise OSError(errno.ENOSPC, "no room")
 
     with open_db(tmp_path) as db:
         flush(store, db)
         before = len(os.listdir("/proc/self/fd")), sorted(os.listdir(tmp_path))
-        monkeypatch.setattr(os, "pwrite", no_room)
+        monkeypatch.setattr(os, "pwrite", no_space)
         with pytest.raises(OSError, match="no room"):
             db.open_snapshot()
         assert (len(os.listdir("/proc/self/fd")), sorted(os.listdir(tmp_path))) == before
 
 
-def test_save_when_it_fails_then_it_gives_back_the_room_that_it_took(
+def test_save_when_it_fails_then_it_frees_the_disk_space_that_it_took(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """On a full disk the log needs it: without a log, a node can't even vote."""
     store = KeyValueStore()
     write(store, b"SET", b"long", b"x" * 1_000_000)
 
-    def no_room(name: str) -> None:
+    def no_space(name: str) -> None:
         if name == "save-header-written":
             assert (tmp_path / "state.db-wal").stat().st_size > 500_000
             raise OSError(errno.ENOSPC, "no room")
@@ -549,7 +551,7 @@ def test_save_when_it_fails_then_it_gives_back_the_room_that_it_took(
     with open_db(tmp_path) as db:
         db.cache_bytes = 1024  # so that it writes before the end
         with monkeypatch.context() as patch, pytest.raises(OSError, match="no room"):
-            patch.setattr(snapshots, "failpoint", no_room)
+            patch.setattr(snapshots, "failpoint", no_space)
             flush(store, db)
 
         assert (tmp_path / "state.db-wal").stat().st_size == 0
@@ -560,9 +562,9 @@ def test_save_when_the_rows_end_in_an_error_then_the_old_state_stays(
 ) -> None:
     """Half a flush is none."""
 
-    def broken_off() -> Iterator[Slice]:
+    def broken_off() -> Iterator[RowBatch]:
         for key in (b"half", b"more", b"most"):
-            yield Slice(Table.KEY, [(key, 9, 0, b"")], [b"a"])
+            yield RowBatch(Table.KEY, [(key, 9, 0, b"")], [b"a"])
         raise _BrokenOffError
 
     with open_db(tmp_path) as db:
@@ -661,7 +663,7 @@ def test_snapshot_is_a_database_that_any_sqlite_reads(tmp_path: Path, store: Key
     assert rows == [*of_database_0, *((key, b"9") for key in (b"a", b"z") if len(rows) > 3)]
 
 
-def test_verify_stream_tells_what_a_backup_holds(tmp_path: Path, store: KeyValueStore) -> None:
+def test_verify_stream_reports_what_a_backup_holds(tmp_path: Path, store: KeyValueStore) -> None:
     """Checked without a node, and without changing the file."""
     with open_db(tmp_path) as db:
         flush(store, db)
@@ -670,11 +672,11 @@ def test_verify_stream_tells_what_a_backup_holds(tmp_path: Path, store: KeyValue
     path.write_bytes(data)
     path.chmod(0o400)
 
-    assert verify_stream(path) == header_of(store)
+    assert verify_backup(path) == header_of(store)
     assert path.read_bytes() == data
 
 
-def test_receive_when_it_begins_anew_then_what_came_before_is_forgotten(
+def test_receive_when_it_starts_over_then_what_came_before_is_forgotten(
     tmp_path: Path, store: KeyValueStore
 ) -> None:
     """A transfer that broke off is no part of the next one."""
@@ -701,7 +703,7 @@ def test_state_when_that_of_another_node_takes_its_place_then_its_memory_is_free
         reader, old = machine.store, ref(machine.store.keys)
         gc.disable()
         try:
-            machine.replace(KeyValueStore())
+            machine.replace_store(KeyValueStore())
             assert [*reader.databases], "somebody may still read them"
             del reader
             assert old() is None
@@ -711,15 +713,15 @@ def test_state_when_that_of_another_node_takes_its_place_then_its_memory_is_free
 
 @pytest.mark.slow
 def test_snapshots_while_another_thread_saves_are_whole(tmp_path: Path) -> None:
-    """Copies and saves take turns: each copy is of one index, and checks."""
+    """Copies and saves alternate: each copy is of one index, and passes verification."""
     store, stop = KeyValueStore(), threading.Event()
     with open_db(tmp_path) as db:
 
         def save() -> None:
-            chance = random.Random(1)
+            rng = random.Random(1)
             while not stop.is_set():
                 for _ in range(50):
-                    write(store, b"SET", b"%d" % chance.randrange(3000), os.urandom(50))
+                    write(store, b"SET", b"%d" % rng.randrange(3000), os.urandom(50))
                 flush(store, db)
 
         thread = threading.Thread(target=save, name="saving")
@@ -728,7 +730,7 @@ def test_snapshots_while_another_thread_saves_are_whole(tmp_path: Path) -> None:
             for number in range(20):
                 with closing(db.open_snapshot()) as reader:
                     (tmp_path / "copy").write_bytes(read_all(reader))
-                    assert verify_stream(tmp_path / "copy") == reader.header, number
+                    assert verify_backup(tmp_path / "copy") == reader.header, number
         finally:
             stop.set()
             thread.join()

@@ -1,4 +1,4 @@
-"""Damaged states and snapshots: refused with words that help, and never taken for another state."""
+"""Damaged states and snapshots: refused with a helpful error, and never taken for another state."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.state import snapshots, state_schema
-from kvstore.state.snapshots import verify_stream
+from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_schema import StateDbError, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
 from tests.support.states import (
@@ -261,19 +261,19 @@ def test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused(backup: 
         check_refused(backup, data[:length])
     check_refused(backup, data + b"\0")
     backup.write_bytes(data)
-    verify_stream(backup)
+    verify_backup(backup)
 
 
 def check_refused(path: Path, data: bytes | bytearray) -> None:
     path.write_bytes(data)
     with pytest.raises(StateDbError, match=r"Make it again|Start the version"):
-        verify_stream(path)
+        verify_backup(path)
 
 
 def test_receive_when_the_stream_is_damaged_then_the_state_stays(
     tmp_path: Path, backup: Path
 ) -> None:
-    """Nothing is installed that is not whole, and the next try begins anew."""
+    """Nothing incomplete is installed, and the next attempt starts over."""
     data, intact = backup.read_bytes(), state(load(tmp_path / "node"))
     with open_db(tmp_path / "node") as db:
         for damaged in (data[:-1], data[1:], data[:5000] + data[4999:], b""):
@@ -291,7 +291,7 @@ def test_receive_when_the_stream_is_damaged_then_the_state_stays(
 
 def tampered(path: Path, change: str) -> None:
     """The backup after a statement of SQL, sealed as if it came from a node."""
-    path.write_bytes(path.read_bytes()[: -snapshots._SEAL.size])
+    path.write_bytes(path.read_bytes()[: -snapshots._TRAILER.size])
     with closing(sqlite3.connect(path)) as connection:
         connection.executescript(change)
     fd = os.open(path, os.O_RDWR)
@@ -342,7 +342,7 @@ def test_stream_when_what_is_sealed_is_not_a_state_then_refused(
     tampered(backup, change)
 
     with pytest.raises(StateDbError, match=reason):
-        verify_stream(backup)
+        verify_backup(backup)
 
 
 @pytest.mark.parametrize("store", [4], indirect=True)
@@ -352,14 +352,14 @@ def test_stream_when_a_row_is_in_no_database_then_refused(backup: Path, database
     tampered(backup, f"UPDATE key SET database = {database} WHERE rowid = 30")
 
     with pytest.raises(StateDbError, match="a row is damaged"):
-        verify_stream(backup)
+        verify_backup(backup)
 
 
 def test_stream_when_sealed_by_another_version_then_refused(backup: Path) -> None:
-    """A clear word instead of a wrong guess."""
+    """A clear error instead of a wrong guess."""
     data = bytearray(backup.read_bytes())
-    data[-snapshots._SEAL.size + 7] = 7
+    data[-snapshots._TRAILER.size + 7] = 7
     backup.write_bytes(data)
 
     with pytest.raises(UnknownStateVersionError, match="format version 7"):
-        verify_stream(backup)
+        verify_backup(backup)

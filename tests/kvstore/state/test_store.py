@@ -12,10 +12,10 @@ import sys
 
 import pytest
 
-from kvstore.commands.dispatch import ENTRIES, check
+from kvstore.commands.dispatch import ENTRY_HANDLERS, validate
 from kvstore.commands.registry import COMMANDS, INTERNAL
 from kvstore.data.engine.block_strings import VALUE_BYTES_MAX
-from kvstore.data.engine.execution_context import Deadline, ExpiredKeysError
+from kvstore.data.engine.execution_context import ExpiredKeysError, ExpiryTime
 from kvstore.data.engine.keyspace import EXPIRED_KEYS_BYTES_MAX
 from kvstore.errors import KVError, MismatchError, TooLargeError
 from kvstore.protocol.replies import OK, Reply, SimpleString
@@ -31,7 +31,7 @@ NOW = 1_700_000_000_000
 
 
 class Node:
-    """A store, the index of its next entry, and a clock that stands still until it is set."""
+    """A store, the index of its next entry, and a clock that is frozen until it is set."""
 
     def __init__(self) -> None:
         self.store = KeyValueStore()
@@ -44,27 +44,27 @@ class Node:
         """
         try:
             if argv[0] not in INTERNAL:
-                check(argv)
+                validate(argv)
         except TooLargeError:
             pass  # a log from before this limit may hold it
         except KVError as error:
-            return told(error)
-        return told(apply_one(self.store, encode_payload(self.now_ms, argv)))
+            return comparable(error)
+        return comparable(apply_one(self.store, encode_payload(self.now_ms, argv)))
 
     def purge(self, *pairs: tuple[bytes, int]) -> Reply:
         return self.write(*purge_request(pairs))
 
     def read(self, *argv: bytes) -> Reply:
-        return told(read_one(self.store, argv, self.now_ms))
+        return comparable(read_one(self.store, argv, self.now_ms))
 
     def do(self, line: str) -> Reply:
-        """The same for a line of words without blanks; ``""`` is the empty value."""
+        """Execute a line of blank-separated arguments; ``""`` is the empty value."""
         argv = [b"" if word == '""' else word.encode() for word in line.split()]
-        is_write = argv[0].upper() in ENTRIES
+        is_write = argv[0].upper() in ENTRY_HANDLERS
         return self.write(*argv) if is_write else self.read(*argv)
 
 
-def told(reply: Reply) -> Reply:
+def comparable(reply: Reply) -> Reply:
     return f"!{reply}" if isinstance(reply, KVError) else reply
 
 
@@ -343,7 +343,7 @@ def test_command_when_said_is_answered_as_redis_does(node: Node, steps: list[str
         assert node.store.state_hash == node.store.recompute_state_hash(), line
 
 
-def test_cas_when_refused_tells_the_present_version(node: Node) -> None:
+def test_cas_when_refused_reports_the_current_version(node: Node) -> None:
     """A MismatchError carries the version to try again with."""
     node.write(b"SET", b"a", b"1")
 
@@ -465,7 +465,7 @@ def test_apply_when_the_check_refuses_the_command_raises_and_changes_nothing(
         argv = [name.encode(), *[b"x"] * argc]
         index, state_hash = node.store.applied_index, node.store.state_hash
         try:
-            check(argv)
+            validate(argv)
         except KVError:
             with pytest.raises(NewerProgramNeededError):
                 node.store.apply(index + 1, encode_payload(NOW, argv))
@@ -495,21 +495,21 @@ def test_hash_at_when_asked_knows_the_last_indexes_and_no_others(node: Node) -> 
 
 
 def store_of(*rows: tuple[bytes, bytes, int, int], level: int = 1) -> KeyValueStore:
-    """A store with these keys, values, versions and deadlines (0: none), written in this order.
+    """A store with these keys, values, versions and expiries (0: none), written in this order.
 
     Versions are log indexes, so another order of writing needs another way into the store.
     """
     store = KeyValueStore()
     if level > 1:
-        store.keys.hash_cheaply()
+        store.keys.enable_crc_hash()
     for row in rows:
         key, value, store.moment.next_revision, deadline_ms = row
-        store.keys.put(key, value, Deadline(deadline_ms) if deadline_ms else None)
+        store.keys.put(key, value, ExpiryTime(deadline_ms) if deadline_ms else None)
     return store
 
 
 def test_state_hash_when_keys_were_written_in_another_order_is_the_same() -> None:
-    """Equal states have equal hashes, whatever way led there."""
+    """Equal states have equal hashes, whatever history led there."""
     rows = [(b"k%d" % i, b"v%d" % i, i + 1, NOW + i if i % 3 else 0) for i in range(50)]
     shuffled = rows[:]
     random.Random(7).shuffle(shuffled)
@@ -524,7 +524,7 @@ def test_state_hash_when_keys_were_written_in_another_order_is_the_same() -> Non
 
 @pytest.mark.parametrize("level", [1, PROGRAM.level])
 def test_state_hash_when_any_part_differs_is_another(level: int) -> None:
-    """Key, value, version and deadline all count, and none can pass for a part of its neighbour."""
+    """Key, value, version and expiry all count, and none can pass for a part of its neighbour."""
     states: list[list[tuple[bytes, bytes, int, int]]] = [
         [],
         [(b"ab", b"c", 1, 0)],
@@ -543,7 +543,7 @@ def test_state_hash_when_any_part_differs_is_another(level: int) -> None:
 # ---- Expiry -------------------------------------------------------------------------------------
 
 
-def test_stamp_when_it_goes_backwards_counts_as_the_last_one(node: Node) -> None:
+def test_timestamp_when_it_goes_backwards_counts_as_the_last_one(node: Node) -> None:
     """A primary with a slower clock resurrects nothing and gives no shorter lives (promise G5)."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 100
@@ -585,12 +585,12 @@ def test_stamp_when_it_goes_backwards_counts_as_the_last_one(node: Node) -> None
     ],
 )
 def test_write_when_its_key_is_due_finds_no_key(node: Node, line: str, reply: object) -> None:
-    """A key whose deadline is at or before the entry's stamp is absent for it, and goes."""
+    """A key whose expiry is at or before the entry's timestamp is absent for it, and is deleted."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
     node.now_ms = NOW + 100
 
     assert node.do(line) == reply
-    left = node.read(b"PTTL", b"a")  # raises if the old deadline were still there
+    left = node.read(b"PTTL", b"a")  # raises if the old expiry were still there
     assert left == (-1 if node.read(b"EXISTS", b"a") else -2)
     assert node.store.state_hash == node.store.recompute_state_hash()
 
@@ -605,8 +605,8 @@ def test_write_when_another_key_is_due_leaves_that_one(node: Node) -> None:
     assert len(node.store) == 2
 
 
-def test_purge_when_the_deadline_is_exactly_the_named_one_deletes(node: Node) -> None:
-    """The stored deadline must equal the named one and have passed."""
+def test_purge_when_the_expiry_is_exactly_the_named_one_deletes(node: Node) -> None:
+    """The stored expiry must equal the named one and have passed."""
     node.write(b"SET", b"a", b"1", b"PX", b"100")
 
     replies = [node.purge((b"a", NOW + 100))]  # not due yet
@@ -652,7 +652,7 @@ def test_purge_when_late_or_twice_does_nothing(node: Node, line: str) -> None:
         ("OBJECT ENCODING a", None),
     ],
 )
-def test_read_when_a_key_is_due_asks_for_a_stamp(node: Node, line: str, seen: object) -> None:
+def test_read_when_a_key_is_due_needs_a_timestamp(node: Node, line: str, seen: object) -> None:
     """No answer rests on a reader's own clock, except those that may be stale. The log alone deletes."""
     node.do("SET b 1 EX 1000")
     node.do("SET a 1 PX 100")
@@ -689,7 +689,7 @@ def test_due_when_keys_are_large_then_one_purge_deletes_few_of_them(node: Node) 
         node.write(b"SET", key, b"v", b"PX", b"1")
     node.now_ms = NOW + 1
     rounds = []
-    while pairs := node.store.due(node.now_ms, 500):
+    while pairs := node.store.expired_keys(node.now_ms, 500):
         rounds.append([len(key) for key, _ in pairs])
         node.purge(*pairs)
 
@@ -703,24 +703,24 @@ def test_due_when_asked_names_the_earliest_until_they_are_purged(node: Node) -> 
     """The primary learns what to purge, earliest first; a proposal that failed loses nothing."""
     for number in (3, 1, 4, 2):
         node.write(b"SET", b"k%d" % number, b"v", b"PX", b"%d" % number)
-    node.write(b"PEXPIREAT", b"k1", b"%d" % (NOW + 1))  # the same deadline again
+    node.write(b"PEXPIREAT", b"k1", b"%d" % (NOW + 1))  # the same expiry again
     node.write(b"PERSIST", b"k2")
     expected = [(b"k1", NOW + 1), (b"k3", NOW + 3)]
 
-    assert node.store.due(NOW, 10) == []
-    assert node.store.due(NOW + 3, 10) == expected
-    assert node.store.due(NOW + 3, 10) == expected
-    assert node.store.due(NOW + 3, 1) == expected[:1]
+    assert node.store.expired_keys(NOW, 10) == []
+    assert node.store.expired_keys(NOW + 3, 10) == expected
+    assert node.store.expired_keys(NOW + 3, 10) == expected
+    assert node.store.expired_keys(NOW + 3, 1) == expected[:1]
     node.now_ms = NOW + 3
     node.purge(*expected)
-    assert node.store.due(NOW, 10) == []
-    assert node.store.due(NOW + 4, 10) == [(b"k4", NOW + 4)]
+    assert node.store.expired_keys(NOW, 10) == []
+    assert node.store.expired_keys(NOW + 4, 10) == [(b"k4", NOW + 4)]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["SET a 1 EX 9", "PERSIST a", "SET a 1", "DEL a", "FLUSHALL"])
-def test_deadlines_when_replaced_for_ever_do_not_pile_up(node: Node, line: str) -> None:
-    """The heap behind ``due`` is bounded by the deadlines there are, not by those there were."""
+def test_expiries_when_replaced_for_ever_do_not_pile_up(node: Node, line: str) -> None:
+    """The heap behind ``due`` is bounded by the current expiries, not by past ones."""
     for number in range(3000):
         node.write(b"SET", b"a", b"1", b"EX", b"%d" % (number + 1))
         node.do(line)
@@ -729,7 +729,7 @@ def test_deadlines_when_replaced_for_ever_do_not_pile_up(node: Node, line: str) 
 
 
 @pytest.mark.slow
-def test_due_when_deadlines_were_tidied_up_still_names_the_rest(node: Node) -> None:
+def test_due_when_expiries_were_tidied_up_still_names_the_rest(node: Node) -> None:
     """The heap is rebuilt now and then: what is in it must be purged all the same (G5)."""
     for number in range(3000):
         node.write(b"SET", b"k%d" % number, b"1", b"PX", b"%d" % (number + 1))
@@ -737,7 +737,7 @@ def test_due_when_deadlines_were_tidied_up_still_names_the_rest(node: Node) -> N
         node.do(f"PERSIST k{number}")
     assert sum(map(len, node.store.keys._heaps)) < 2000, "it was rebuilt"
 
-    assert [key for key, _ in node.store.due(NOW + 10_000, 10)] == [b"k2999"]
+    assert [key for key, _ in node.store.expired_keys(NOW + 10_000, 10)] == [b"k2999"]
 
 
 # ---- Memory -------------------------------------------------------------------------------------

@@ -1,4 +1,4 @@
-"""A flush hands out exactly the state at its begin, and a store can be made of that."""
+"""A flush yields exactly the state at its start, and a store can be loaded from that."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from kvstore.data.engine.dirty_rows import KeyRow, Slice, Table
+from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, Table
 from kvstore.state import sessions
 from kvstore.state.store import FLUSH_ROWS_MAX, HISTORY_ENTRIES, KeyValueStore
 from tests.support.states import NOW, state, write, write_lines
@@ -37,7 +37,7 @@ def store() -> KeyValueStore:
     return KeyValueStore()
 
 
-def flushed(store: KeyValueStore) -> list[Slice]:
+def flushed(store: KeyValueStore) -> list[RowBatch]:
     """All that a flush of its own hands out now."""
     slices = [*store.begin_flush().slices(UNLOCKED)]
     store.end_flush(saved=True)
@@ -64,11 +64,11 @@ def test_flush_hands_out_what_changed_since_the_last_one(store: KeyValueStore) -
     """A row that changed twice comes once, as it is now; one that went is named."""
     write_lines(store, "SET a 1", "SET b 2", "SET c 3")
     assert flushed(store) == [
-        Slice(Table.KEY, [(b"a", 1, 0, b"1"), (b"b", 2, 0, b"2"), (b"c", 3, 0, b"3")], [])
+        RowBatch(Table.KEY, [(b"a", 1, 0, b"1"), (b"b", 2, 0, b"2"), (b"c", 3, 0, b"3")], [])
     ]
     write_lines(store, "SET a 4", "PEXPIRE a 5000", "DEL b", "SET d 6", "DEL d")
 
-    assert flushed(store) == [Slice(Table.KEY, [(b"a", 5, NOW + 5000, b"4")], [b"b", b"d"])]
+    assert flushed(store) == [RowBatch(Table.KEY, [(b"a", 5, NOW + 5000, b"4")], [b"b", b"d"])]
     assert flushed(store) == []
 
 
@@ -86,7 +86,7 @@ def test_flush_holds_the_lock_for_one_slice_at_a_time(store: KeyValueStore) -> N
     assert count == 3
 
 
-def test_flush_when_one_is_under_way_is_refused(store: KeyValueStore) -> None:
+def test_flush_when_one_is_in_flight_is_refused(store: KeyValueStore) -> None:
     """Two at once would each miss what the other one hands out."""
     store.begin_flush()
 
@@ -102,8 +102,8 @@ def test_flush_when_rows_change_meanwhile_hands_out_the_old_ones(store: KeyValue
     write_lines(store, "SET a 5", "SET b 6", "SET b 7", "DEL b", "SET b 8", "SET c 9", "SET d 10")
 
     assert [*slices] == [
-        Slice(Table.KEY, [(b"b", 2, 0, b"2")], []),
-        Slice(Table.KEY, [], [b"c"]),
+        RowBatch(Table.KEY, [(b"b", 2, 0, b"2")], []),
+        RowBatch(Table.KEY, [], [b"c"]),
     ]
     store.end_flush(saved=True)
     (part,) = flushed(store)
@@ -128,7 +128,7 @@ def test_flush_when_it_was_not_saved_is_part_of_the_next(
     store.end_flush(saved=False)
 
     clear, part = flushed(store)
-    assert clear == Slice(Table.KEY, (), (), clear=True)
+    assert clear == RowBatch(Table.KEY, (), (), clear=True)
     assert sorted(part.rows) == [(b"a", 3, 0, b"3"), (b"b", 5, 0, b"5"), (b"c", 6, 0, b"6")]
 
 
@@ -138,12 +138,12 @@ def test_flush_hands_out_sessions_by_the_same_rules(store: KeyValueStore) -> Non
     rows = sorted(state(store)[4].values())
     slices = store.begin_flush().slices(UNLOCKED, rows_max=1)
     write_lines(store, "SESSION DO 2 1 1 DEL a", "SESSION CLOSE 1", "SET a 1", "FLUSHALL")
-    assert [*slices] == [Slice(Table.SESSION, [row], []) for row in rows]
+    assert [*slices] == [RowBatch(Table.SESSION, [row], []) for row in rows]
     store.end_flush(saved=False)
 
     clear, part = flushed(store)
-    assert clear == Slice(Table.KEY, (), (), clear=True)
-    assert part == Slice(Table.SESSION, list(state(store)[4].values()), [1])
+    assert clear == RowBatch(Table.KEY, (), (), clear=True)
+    assert part == RowBatch(Table.SESSION, list(state(store)[4].values()), [1])
     assert [row[0] for row in part.rows] == [2]
     assert part.rows != rows[1:]
     assert flushed(store) == []
@@ -158,9 +158,9 @@ def test_flush_when_all_is_handed_out_then_keeps_no_old_values(store: KeyValueSt
     assert len([*flush.slices(UNLOCKED)]) == 1
     write_lines(store, "SET b 4")
 
-    assert flush.keys[0]._kept == {}
+    assert flush.keys[0]._preserved == {}
     store.end_flush(saved=False)
-    assert flushed(store) == [Slice(Table.KEY, [(b"a", 3, 0, b"3"), (b"b", 4, 0, b"4")], [])]
+    assert flushed(store) == [RowBatch(Table.KEY, [(b"a", 3, 0, b"3"), (b"b", 4, 0, b"4")], [])]
 
 
 def test_flush_when_over_keeps_nothing(store: KeyValueStore) -> None:
@@ -169,22 +169,22 @@ def test_flush_when_over_keeps_nothing(store: KeyValueStore) -> None:
         write_lines(store, "SET a 1", "SET b 2")
         flush = store.begin_flush()
         write_lines(store, "SET a 3")
-        assert flush.keys[0]._kept
+        assert flush.keys[0]._preserved
         store.end_flush(saved=saved)
         write_lines(store, "SET b 4")
-        assert flush.keys[0]._kept.keys() == {b"a"}
+        assert flush.keys[0]._preserved.keys() == {b"a"}
 
 
-def test_store_and_flush_hold_nothing_that_the_garbage_collector_must_look_at(
+def test_store_and_flush_hold_nothing_that_the_garbage_collector_tracks(
     store: KeyValueStore,
 ) -> None:
-    """Else it looks at every key, under the store lock: a tenth of a second for a million."""
+    """Otherwise it visits every key, under the store lock: a tenth of a second for a million."""
     write_lines(store, "SET a 1", "SET b 2 PX 5000", "SET c 3", "DEL c")
     flush = store.begin_flush()
     loaded = KeyValueStore.load(4, NOW, {0: [(b"a", 1, 0, b"1"), (b"b", 2, NOW + 5000, b"2")]})
 
     for each in (store, loaded):
-        for table in (each.keys._values, each.keys._versions, each.keys._deadlines):
+        for table in (each.keys._values, each.keys._versions, each.keys._expiries):
             assert table
             assert not any(map(gc.is_tracked, gc.get_referents(table)))
     assert not any(map(gc.is_tracked, gc.get_referents(flush.keys[0].keys)))

@@ -14,10 +14,10 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.state.entry_payload import (
     IN_DATABASE,
-    enclosed,
     encode_batch,
     encode_payload,
-    in_words,
+    inline_envelope,
+    split_envelope,
 )
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
@@ -28,28 +28,28 @@ NOW = 1_700_000_000_000
 KEYS = (b"a", b"b", b"c")
 
 
-def told(reply: Reply) -> Reply:
+def comparable(reply: Reply) -> Reply:
     """An error becomes ``!`` and its text, so that replies can be compared."""
     if isinstance(reply, list):
-        return [*map(told, reply)]
+        return [*map(comparable, reply)]
     return f"!{reply}" if isinstance(reply, KVError) else reply
 
 
 # ---- Commands, clocks, histories ----------------------------------------------------------------
 
-Words = st.SearchStrategy[list[bytes]]
+Args = st.SearchStrategy[list[bytes]]
 
 
 def _number(low: int, high: int) -> st.SearchStrategy[bytes]:
     return st.integers(low, high).map(lambda number: b"%d" % number)
 
 
-def _maybe(*options: bytes) -> Words:
-    """One of the words, or none."""
+def _maybe(*options: bytes) -> Args:
+    """One of the options, or none."""
     return st.sampled_from([[], *([option] for option in options)])
 
 
-def _command(name: bytes, *parts: st.SearchStrategy[bytes] | Words) -> Words:
+def _command(name: bytes, *parts: st.SearchStrategy[bytes] | Args) -> Args:
     def flatten(made: tuple[bytes | list[bytes], ...]) -> list[bytes]:
         argv = [name]
         for part in made:
@@ -61,8 +61,8 @@ def _command(name: bytes, *parts: st.SearchStrategy[bytes] | Words) -> Words:
 
 _KEY = st.sampled_from(KEYS)
 _VALUE = st.sampled_from([b"", b"1", b"-5", b"01", b"x", b"9223372036854775807", b"long" * 15])
-# Small, so that deadlines, purges and the clock often meet on the same millisecond.
-_MOMENT = _number(NOW - 2, NOW + 12)
+# Small, so that expiries, purges and the clock often meet on the same millisecond.
+_TIMESTAMP = _number(NOW - 2, NOW + 12)
 _SPAN = _number(1, 8)
 
 COMMANDS = st.one_of(
@@ -73,7 +73,7 @@ COMMANDS = st.one_of(
         _VALUE,
         st.one_of(_maybe(b"NX", b"XX"), _command(b"IFEQ", _VALUE)),
         _maybe(b"GET"),
-        st.one_of(_maybe(b"KEEPTTL"), _command(b"PX", _SPAN), _command(b"PXAT", _MOMENT)),
+        st.one_of(_maybe(b"KEEPTTL"), _command(b"PX", _SPAN), _command(b"PXAT", _TIMESTAMP)),
     ),
     _command(b"GETSET", _KEY, _VALUE),
     _command(b"GETDEL", _KEY),
@@ -84,9 +84,9 @@ COMMANDS = st.one_of(
     _command(b"DEL", _KEY, _KEY),
     _command(b"DELEX", _KEY, st.just(b"IFEQ"), _VALUE),
     _command(b"PEXPIRE", _KEY, _number(-1, 8), _maybe(b"NX", b"XX", b"GT", b"LT")),
-    _command(b"PEXPIREAT", _KEY, _MOMENT),
+    _command(b"PEXPIREAT", _KEY, _TIMESTAMP),
     _command(b"PERSIST", _KEY),
-    _command(b"PURGE", _KEY, _MOMENT),
+    _command(b"PURGE", _KEY, _TIMESTAMP),
     _command(b"FLUSHALL"),
 )
 # Databases 0 and 3 are all that there are.
@@ -104,10 +104,12 @@ OTHERS = st.one_of(
 )
 # All commands in any database, alone or in a transaction.
 EVERYWHERE = st.one_of(COMMANDS, OTHERS).flatmap(
-    lambda argv: st.sampled_from([argv, in_words((IN_DATABASE[3], argv))])
+    lambda argv: st.sampled_from([argv, inline_envelope((IN_DATABASE[3], argv))])
 )
-TRANSACTIONS = st.lists(EVERYWHERE, max_size=4).map(lambda run: encode_exec(map(enclosed, run)))
-# Each command with the stamp that some primary gave it: clocks that disagree, and step back.
+TRANSACTIONS = st.lists(EVERYWHERE, max_size=4).map(
+    lambda run: encode_exec(map(split_envelope, run))
+)
+# Each command with the timestamp that some primary gave it: clocks that disagree, and step back.
 HISTORIES = st.lists(st.tuples(COMMANDS, st.integers(NOW, NOW + 12)), max_size=40)
 
 
@@ -123,12 +125,12 @@ def test_two_stores_when_given_the_same_log_are_equal_at_every_index(
     """Same log, same replies and hashes; what is read in between, on one, takes no part."""
     log = [encode_payload(stamp_ms, argv) for argv, stamp_ms in history]
     quiet, busy = KeyValueStore(), KeyValueStore()
-    replies = [told(apply_one(quiet, data)) for data in log]
+    replies = [comparable(apply_one(quiet, data)) for data in log]
 
     for index, data in enumerate(log, 1):
-        assert told(apply_one(busy, data)) == replies[index - 1]
+        assert comparable(apply_one(busy, data)) == replies[index - 1]
         assert busy.state_hash == quiet.hash_at(index)
-        busy.due(NOW * 2, chance.randrange(4))
+        busy.expired_keys(NOW * 2, chance.randrange(4))
         for argv in ([b"GET", b"a"], [b"MGET", b"a", b"b"], [b"KEYS", b"*"]):
             with suppress(ExpiredKeysError):
                 read_one(busy, argv, NOW + chance.randrange(-20, 20))
@@ -161,10 +163,11 @@ def test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone
         write(store, b"LEVEL", b"%d" % level, b"test", stamp_ms=NOW)
     for commands, stamp_ms in entries:
         results = []
-        for reply, revision in together.begin(
-            together.applied_index + 1, encode_batch(stamp_ms, [*map(enclosed, commands)], level)
+        for reply, revision in together.apply_steps(
+            together.applied_index + 1,
+            encode_batch(stamp_ms, [*map(split_envelope, commands)], level),
         ):
-            results.append((told(reply), revision))
+            results.append((comparable(reply), revision))
             with suppress(ExpiredKeysError):
                 read_one(together, [b"MGET", *KEYS], NOW + chance.randrange(-20, 20))
 
@@ -172,7 +175,7 @@ def test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone
             ((reply, revision),) = alone.apply(
                 alone.applied_index + 1, encode_payload(stamp_ms, argv)
             )
-            assert (argv, result) == (argv, (told(reply), revision))
+            assert (argv, result) == (argv, (comparable(reply), revision))
         assert state(together)[1:] == state(alone)[1:]
         assert together.hash_at(together.applied_index) == alone.state_hash
         assert (together.revision, together.memory_bytes) == (alone.revision, alone.memory_bytes)

@@ -14,29 +14,29 @@ from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply, SimpleString
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.server.listener import TCPServer
-from kvstore.state.entry_payload import IN_DATABASE, PLAIN, Write, enclosed
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, split_envelope
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
-from kvstore.state.transactions import Basis, LoggedExec, decode_exec, encode_exec
+from kvstore.state.transactions import LoggedExec, ReadVersion, decode_exec, encode_exec
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, connect
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
 from tests.support.states import NOW, read_one, write
 
-WORDS = st.binary(max_size=20)
-KEYS = st.tuples(st.integers(0, 15), WORDS)
+ARGS = st.binary(max_size=20)
+KEYS = st.tuples(st.integers(0, 15), ARGS)
 
 
 @pytest.mark.slow
 @given(
-    st.lists(st.lists(WORDS, min_size=1, max_size=5), max_size=5),
+    st.lists(st.lists(ARGS, min_size=1, max_size=5), max_size=5),
     st.dictionaries(KEYS, st.integers(0, 2**60), max_size=4),
-    st.none() | st.builds(Basis, st.integers(0, 2**60), st.integers(0, 2**60)),
+    st.none() | st.builds(ReadVersion, st.integers(0, 2**60), st.integers(0, 2**60)),
 )
 def test_transaction_when_decoded_then_as_encoded(
-    run: list[list[bytes]], watched: dict[tuple[int, bytes], int], basis: Basis | None
+    run: list[list[bytes]], watched: dict[tuple[int, bytes], int], basis: ReadVersion | None
 ) -> None:
-    """Any words, any number of them."""
+    """Any arguments, and any number of them."""
     conditions = [(database, key, version) for (database, key), version in watched.items()]
 
     writes = [(IN_DATABASE[number % 16], argv) for number, argv in enumerate(run)]
@@ -54,13 +54,13 @@ def store() -> KeyValueStore:
     return store
 
 
-def words(*lines: str) -> list[Write]:
-    return [enclosed(line.encode().split()) for line in lines]
+def to_writes(*lines: str) -> list[Write]:
+    return [split_envelope(line.encode().split()) for line in lines]
 
 
 def test_commands_of_a_transaction_see_each_other_and_fail_alone(store: KeyValueStore) -> None:
     """As in Redis: an error while it runs does not take back what went before."""
-    run = words("SET a x", "INCR a", "IN 3 SET a 1", "IN 3 INCR a", "GET a", "EXISTS b")
+    run = to_writes("SET a x", "INCR a", "IN 3 SET a 1", "IN 3 INCR a", "GET a", "EXISTS b")
 
     replies = write(store, *encode_exec(run))
 
@@ -71,7 +71,7 @@ def test_commands_of_a_transaction_see_each_other_and_fail_alone(store: KeyValue
 
 def test_transaction_is_one_write(store: KeyValueStore) -> None:
     """All its keys get the same version: a client that watches one has seen all or nothing."""
-    write(store, *encode_exec(words("SET a 1", "SET b 2")))
+    write(store, *encode_exec(to_writes("SET a 1", "SET b 2")))
 
     assert store.keys.version(b"a") == store.keys.version(b"b") == store.revision
 
@@ -97,7 +97,7 @@ def test_exec_when_a_watched_key_has_changed_then_it_does_nothing(
     watched = {(0, b"a"): store.keys.version(b"a"), (0, b"missing"): 0}
     write(store, *between.encode().split())
 
-    reply = write(store, *encode_exec(words("SET done 1"), watched))
+    reply = write(store, *encode_exec(to_writes("SET done 1"), watched))
 
     assert reply == (["OK"] if is_done else None)
     assert read_one(store, [b"EXISTS", b"done"], NOW) == is_done
@@ -107,7 +107,7 @@ def test_exec_when_a_watched_key_has_expired_then_it_does_nothing(store: KeyValu
     """The time of the transaction's own entry decides."""
     write(store, b"SET", b"a", b"1", b"PX", b"100")
     watched = {(0, b"a"): store.keys.version(b"a")}
-    transaction = encode_exec(words("INCR n"), watched)
+    transaction = encode_exec(to_writes("INCR n"), watched)
 
     assert write(store, *transaction, stamp_ms=NOW + 99) == [1]
     assert write(store, *transaction, stamp_ms=NOW + 100) is None
@@ -115,7 +115,7 @@ def test_exec_when_a_watched_key_has_expired_then_it_does_nothing(store: KeyValu
 
 def test_exec_when_composed_on_another_state_then_it_does_nothing(store: KeyValueStore) -> None:
     """What was computed from one state must not be written to another."""
-    transaction = encode_exec(words("SET a 1"), basis=Basis(store.revision, NOW))
+    transaction = encode_exec(to_writes("SET a 1"), read_version=ReadVersion(store.revision, NOW))
 
     assert write(store, *transaction) == ["OK"]
     assert write(store, *transaction) is None
@@ -124,7 +124,9 @@ def test_exec_when_composed_on_another_state_then_it_does_nothing(store: KeyValu
 def test_exec_when_composed_at_another_time_then_it_does_nothing(store: KeyValueStore) -> None:
     """A key may have expired meanwhile, which is no write before somebody meets it."""
     write(store, b"SET", b"a", b"7", b"PX", b"100")
-    transaction = encode_exec(words("INCR a"), basis=Basis(store.revision, NOW + 99))
+    transaction = encode_exec(
+        to_writes("INCR a"), read_version=ReadVersion(store.revision, NOW + 99)
+    )
     write(store, b"DEL", b"missing", stamp_ms=NOW + 100)
 
     assert write(store, *transaction, stamp_ms=NOW + 99) is None
@@ -132,7 +134,9 @@ def test_exec_when_composed_at_another_time_then_it_does_nothing(store: KeyValue
 
 def test_transactions_within_one_are_writes_of_their_own(store: KeyValueStore) -> None:
     """Clients see their versions one after the other, so each has to differ."""
-    write(store, *encode_exec([(PLAIN, encode_exec(words(f"SET {key} 1"))) for key in "ab"]))
+    write(
+        store, *encode_exec([(NO_ENVELOPE, encode_exec(to_writes(f"SET {key} 1"))) for key in "ab"])
+    )
 
     assert store.keys.version(b"b") == store.keys.version(b"a") + 1 == store.revision
 
@@ -141,8 +145,8 @@ def test_transactions_within_one_are_writes_of_their_own(store: KeyValueStore) -
 def test_transaction_of_reads_when_it_is_long_then_each_is_answered(
     store: KeyValueStore, line: str
 ) -> None:
-    """Its words are those of many requests, so they say nothing of any one of them."""
-    (read,) = words(line)
+    """Its arguments belong to many requests, so they say nothing about any one of them."""
+    (read,) = to_writes(line)
 
     replies = read_one(store, encode_exec([read] * 2000), 0)
 
@@ -154,16 +158,16 @@ def test_transaction_of_reads_when_it_is_long_then_each_is_answered(
 Ask = Callable[[str], Reply]
 
 
-def told(reply: Reply) -> Reply:
-    """The reply with the texts of errors in their places."""
+def comparable(reply: Reply) -> Reply:
+    """The reply with each error replaced by its text."""
     if isinstance(reply, list):
-        return [*map(told, reply)]
+        return [*map(comparable, reply)]
     return SimpleString(reply) if isinstance(reply, KVError) else reply
 
 
 @pytest.fixture
 def ask(server: TCPServer, node: PromptNode) -> Callable[[], Ask]:
-    """Makes clients: each sends a line of words and returns the reply."""
+    """Makes clients: each sends a line of arguments and returns the reply."""
     agree_on(node.store, PROGRAM.level)
 
     def make() -> Ask:
@@ -174,7 +178,7 @@ def ask(server: TCPServer, node: PromptNode) -> Callable[[], Ask]:
             while True:
                 parser.feed(sock.recv(65536))
                 if replies := parser.take():
-                    return told(replies[0])
+                    return comparable(replies[0])
 
         return ask
 
@@ -195,15 +199,15 @@ def test_session_in_a_whole_transaction_when_refused_for_a_moment_then_still_don
 ) -> None:
     """Its own thread does it again as the client has sent it, not without the session."""
     agree_on(node.store, PROGRAM.level)
-    client = Talk(server)
-    client.say("MULTI", "SESSION OPEN", "EXEC")
-    client.hears("+OK +QUEUED *1")
+    client = RawClient(server)
+    client.send_lines("MULTI", "SESSION OPEN", "EXEC")
+    client.expect("+OK +QUEUED *1")
     session_id = client.file.readline()[1:-2].decode()
     node.refusals = 1
 
     for _ in range(2):
-        client.say("MULTI", f"SESSION DO {session_id} 1 1 INCR n", "EXEC")
-        client.hears("+OK +QUEUED *1 :1")
+        client.send_lines("MULTI", f"SESSION DO {session_id} 1 1 INCR n", "EXEC")
+        client.expect("+OK +QUEUED *1 :1")
     assert node.refusals == 0
 
 
@@ -212,11 +216,11 @@ def test_multi_within_another_when_all_comes_together_then_refused(
 ) -> None:
     """The first one goes on, and ends with EXEC."""
     agree_on(node.store, PROGRAM.level)
-    client = Talk(server)
-    client.say("MULTI", "MULTI", "SET a 1", "EXEC", "SET a 2")
-    client.hears("+OK")
+    client = RawClient(server)
+    client.send_lines("MULTI", "MULTI", "SET a 1", "EXEC", "SET a 2")
+    client.expect("+OK")
     assert b"can not be nested" in client.file.readline()
-    client.hears("+QUEUED *1 +OK +OK")
+    client.expect("+QUEUED *1 +OK +OK")
 
 
 @pytest.mark.parametrize(
@@ -234,7 +238,7 @@ def test_exec_when_memory_was_used_up_since_then_nothing_is_added(
     for line in ("SET a 1", "MULTI", command):
         client(line)
 
-    server.service.change_settings(replace(server.service.settings, memory_bytes_max=1))
+    server.service.apply_settings(replace(server.service.settings, memory_bytes_max=1))
 
     assert reply in str(client("EXEC"))
 
@@ -254,10 +258,10 @@ def test_watch_when_another_client_writes_then_exec_is_null(ask: Callable[[], As
     assert one("EXEC") == ["OK"]
 
 
-def test_watch_when_the_key_comes_just_after_the_look_then_exec_is_null(
+def test_watch_when_the_key_comes_just_after_the_lookup_then_exec_is_null(
     ask: Callable[[], Ask], node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """WATCH finds no key, and another client sets it before anybody is told of changes."""
+    """WATCH finds no key, and another client sets it before changes are observed."""
     one, other = ask(), ask()
     watch = node.machine.watch
 
@@ -283,20 +287,20 @@ def test_watch_when_the_key_had_expired_then_its_deletion_is_no_change(
     write(node.store, b"SET", b"a", b"1", b"PX", b"1", stamp_ms=1)
     one("WATCH a")
     assert b"a" in node.store.keys
-    write(node.store, *purge_request(node.store.due(NOW, 1)))
+    write(node.store, *purge_request(node.store.expired_keys(NOW, 1)))
     assert b"a" not in node.store.keys
     one("MULTI")
 
     assert one("EXEC") == []
 
 
-def test_watch_when_another_state_takes_the_place_then_exec_is_null(
+def test_watch_when_a_snapshot_replaces_the_state_then_exec_is_null(
     ask: Callable[[], Ask], node: PromptNode
 ) -> None:
     """Nobody knows what has happened on the way to that state."""
     one = ask()
     one("WATCH a")
-    node.machine.replace(KeyValueStore())
+    node.machine.replace_store(KeyValueStore())
     one("MULTI")
 
     assert one("EXEC") is None
@@ -318,7 +322,7 @@ def test_watches_when_they_end_then_nothing_is_left_of_them(
 
 
 @pytest.mark.parametrize("request_", ["SET a {}", "PING {}", "SET a 1 EX {}"])
-def test_transaction_when_it_is_too_large_then_the_client_hears_it_at_once(
+def test_transaction_when_it_is_too_large_then_the_client_gets_an_error_at_once(
     ask: Callable[[], Ask], monkeypatch: pytest.MonkeyPatch, request_: str
 ) -> None:
     """It would fit into no entry of the log. Until EXEC comes it takes memory."""

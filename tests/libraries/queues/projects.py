@@ -97,7 +97,7 @@ class Process:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if error:
-            error.add_note("\n".join(self.said()[-30:]))
+            error.add_note("\n".join(self.output_lines()[-30:]))
         self.kill()
 
     def send(self, numbers: Iterable[int]) -> None:
@@ -118,7 +118,7 @@ class Process:
             return set()
         return {self.popen, *self.popen.children(recursive=True)}
 
-    def said(self) -> list[str]:
+    def output_lines(self) -> list[str]:
         """The lines of its output."""
         return self._log.read_text(errors="replace").splitlines()
 

@@ -104,8 +104,10 @@ class Run:
         return set().union(*(program.family() for program in self._programs))
 
     def errors(self) -> list[str]:
-        """The lines in which its programs have told of an error."""
-        return [line for program in self._programs for line in program.said() if "Error" in line]
+        """The lines in which its programs have reported an error."""
+        return [
+            line for program in self._programs for line in program.output_lines() if "Error" in line
+        ]
 
 
 @dataclass(frozen=True)
@@ -165,7 +167,7 @@ def outcomes(
 def test_no_task_is_lost_or_done_twice_when_primaries_die(
     name: str, outcomes: dict[str, Outcome]
 ) -> None:
-    """No worker ends, and none tells of an error."""
+    """No worker exits, and none reports an error."""
     if missing := LIBRARIES[name].missing():
         pytest.skip(missing)
 

@@ -1,4 +1,4 @@
-"""Entries that are applied in several goes: nobody else gets the state machine halfway through one."""
+"""Entries applied in several steps: nobody else gets the state machine halfway through one."""
 
 from __future__ import annotations
 
@@ -16,19 +16,19 @@ from raft.core.entries import Entry
 from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
 from raft.driver.cron import INTERVAL_S
-from raft.requests.pending import Pending
-from raft.requests.pending_writes import Writes
+from raft.requests.pending import PendingRequest
+from raft.requests.pending_writes import PendingWrites
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.raft_servers import flush, lead, server
-from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 
-class Goes(StateMachine):
-    """A state machine whose entries take some goes each. Its results are their indexes."""
+class SteppedMachine(StateMachine):
+    """A state machine whose entries take several steps each. Its results are their indexes."""
 
-    def __init__(self, first: int, goes: Sequence[int]) -> None:
+    def __init__(self, first: int, steps: Sequence[int]) -> None:
         self.position = Snapshot(first - 1, 1, Membership(), 0)
-        self._left = dict(enumerate(goes, first))
+        self._left = dict(enumerate(steps, first))
         self.is_halfway = False
         self.on_apply: Callable[[], object] = lambda: None
 
@@ -53,41 +53,41 @@ class Goes(StateMachine):
         raise NotImplementedError
 
 
-def finish_all(done: Sequence[Pending]) -> None:
+def finish_all(done: Sequence[PendingRequest]) -> None:
     for pending in done:
         pending.finish()
 
 
-class Applying:
-    """An applier whose log has an entry for each of ``goes``, committed and proposed here."""
+class ApplierHarness:
+    """An applier whose log has an entry for each of ``steps``, committed and proposed here."""
 
-    def __init__(self, *goes: int) -> None:
+    def __init__(self, *steps: int) -> None:
         core = lead(server("a", "a"))
-        self.first = core.propose([b"x"] * len(goes))
+        self.first = core.propose([b"x"] * len(steps))
         flush(core)
         self.last = core.log.commit_index
-        assert self.last == self.first + len(goes) - 1
-        self.machine = Goes(self.first, goes)
+        assert self.last == self.first + len(steps) - 1
+        self.machine = SteppedMachine(self.first, steps)
         self.lock = threading.Lock()
-        writes, self.ended = Writes(), threading.Event()
-        commands = [b"x"] * len(goes)
-        self.pending = Pending(core.term, 1e9, lambda _: self.ended.set(), commands)
-        writes.place(self.pending, self.first, core.term)
+        writes, self.ended = PendingWrites(), threading.Event()
+        commands = [b"x"] * len(steps)
+        self.pending = PendingRequest(core.term, 1e9, lambda _: self.ended.set(), commands)
+        writes.record_appended(self.pending, self.first, core.term)
         clock = ClusterClock("a", 0, 0)
         no_disk = cast(ReplicationLog, None)
         self.applier = Applier(
             *(self.lock, core, no_disk, self.machine, clock),
             on_applied=lambda entries, results: finish_all(
-                writes.applied(entries, results, b"mark")
+                writes.on_applied(entries, results, b"mark")
             ),
             on_restored=lambda _: None,
             on_halt=lambda _: None,
         )
-        self.looked = threading.Event()  # the thread raft-applier has looked for work
-        self.thread = threading.Thread(target=self.applier.run, args=(self._look,))
+        self.polled = threading.Event()  # the thread raft-applier has polled for work
+        self.thread = threading.Thread(target=self.applier.run, args=(self._poll,))
 
-    def _look(self) -> float:
-        self.looked.set()
+    def _poll(self) -> float:
+        self.polled.set()
         return INTERVAL_S
 
     def stop(self) -> None:
@@ -101,16 +101,16 @@ class Applying:
             yield
         finally:
             self.stop()
-            self.thread.join(PATIENCE_S)
+            self.thread.join(WAIT_TIMEOUT_S)
             assert not self.thread.is_alive()
 
 
-def test_entry_when_it_takes_many_goes_then_its_proposer_gets_all_results_together() -> None:
-    applying = Applying(1, 5, 1, 3)
+def test_entry_when_it_takes_many_steps_then_its_proposer_gets_all_results_together() -> None:
+    applying = ApplierHarness(1, 5, 1, 3)
 
     with applying.running():
         applying.applier.apply_committed()
-        assert applying.ended.wait(PATIENCE_S)
+        assert applying.ended.wait(WAIT_TIMEOUT_S)
 
     assert applying.pending.results == [*range(applying.first, applying.last + 1)]
     assert applying.applier.applied_index == applying.last
@@ -121,12 +121,12 @@ def test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is
     goes: tuple[int, ...],
 ) -> None:
     """After a restart, the commands of that half would be done again."""
-    applying = Applying(*goes)
+    applying = ApplierHarness(*goes)
     applier, machine = applying.applier, applying.machine
     saved: list[Future[bool]] = []
 
     def save() -> bool:
-        with applier.alone():
+        with applier.exclusive():
             return machine.is_halfway
 
     def ask() -> None:
@@ -137,32 +137,32 @@ def test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is
     machine.on_apply = ask
     with applying.running():
         applier.apply_committed()
-        assert applying.ended.wait(PATIENCE_S)
+        assert applying.ended.wait(WAIT_TIMEOUT_S)
 
-        assert saved[0].result(PATIENCE_S) is False
+        assert saved[0].result(WAIT_TIMEOUT_S) is False
 
 
 def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished() -> None:
     """Otherwise the state could not be saved any more."""
-    applying = Applying(3)
+    applying = ApplierHarness(3)
     begun, go_on = threading.Event(), threading.Event()
 
     def hold() -> None:
         begun.set()
-        assert go_on.wait(PATIENCE_S)
+        assert go_on.wait(WAIT_TIMEOUT_S)
 
     applying.machine.on_apply = hold
     other = in_thread(applying.applier.apply_committed)
-    assert begun.wait(PATIENCE_S)
+    assert begun.wait(WAIT_TIMEOUT_S)
     applying.stop()
 
     applying.thread.start()
-    eventually(lambda: applying.looked.is_set() or not applying.thread.is_alive(), "it has looked")
+    eventually(lambda: applying.polled.is_set() or not applying.thread.is_alive(), "it has looked")
     go_on.set()
 
-    other.result(PATIENCE_S)
-    applying.thread.join(PATIENCE_S)
+    other.result(WAIT_TIMEOUT_S)
+    applying.thread.join(WAIT_TIMEOUT_S)
     assert not applying.thread.is_alive()
     assert not applying.machine.is_halfway
-    with applying.applier.alone():
+    with applying.applier.exclusive():
         assert applying.applier.applied_index == applying.last

@@ -28,14 +28,14 @@ class Server:
             wall=lambda: self.wall_ms + self.passed_ms,
         )
 
-    def tell(self, other: Server) -> None:
-        other.clock.hear(self.clock.report(other.name, 1))
+    def send_report(self, other: Server) -> None:
+        other.clock.on_report(self.clock.report(other.name, 1))
 
 
 def test_time_when_the_wall_clock_is_ahead_for_a_moment_then_goes_on_as_before() -> None:
     """Neither the jump nor the way back changes it: two seconds last two seconds."""
     server = Server()
-    server.clock.lead(["a"])
+    server.clock.become_authoritative(["a"])
     begun_ms = server.clock.now_ms()
 
     server.wall_ms += HOUR_MS
@@ -53,12 +53,12 @@ def test_time_when_another_leads_goes_on_from_what_the_last_one_said() -> None:
     Locks must not last a minute longer for that.
     """
     old, new = Server("a"), Server("b", wall_ms=UNIX_MS - 60_000)
-    old.clock.lead(["a", "b"])
-    old.tell(new)
+    old.clock.become_authoritative(["a", "b"])
+    old.send_report(new)
 
     for server in (old, new):
         server.passed_ms += 5000
-    new.clock.lead(["a", "b"])
+    new.clock.become_authoritative(["a", "b"])
 
     assert new.clock.now_ms() == old.clock.now_ms()
 
@@ -66,11 +66,11 @@ def test_time_when_another_leads_goes_on_from_what_the_last_one_said() -> None:
 def test_guess_of_a_server_that_has_just_started_gives_way_to_one_that_is_sure() -> None:
     """Its wall clock may be ahead. If it led, everybody's locks would end early."""
     sure, new = Server("a"), Server("b", last_stamp_ms=UNIX_MS - 7, wall_ms=UNIX_MS + HOUR_MS)
-    sure.clock.lead(["a", "b"])
+    sure.clock.become_authoritative(["a", "b"])
     assert new.clock.now_ms() == UNIX_MS + HOUR_MS
 
-    sure.tell(new)
-    new.tell(sure)
+    sure.send_report(new)
+    new.send_report(sure)
 
     assert new.clock.now_ms() == sure.clock.now_ms() == UNIX_MS
 
@@ -84,9 +84,9 @@ def test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say() ->
         for name, wall_ms in walls.items()
     }
     for name in "bc":
-        servers[name].tell(servers["a"])
+        servers[name].send_report(servers["a"])
 
-    servers["a"].clock.lead("abc")
+    servers["a"].clock.become_authoritative("abc")
 
     assert servers["a"].clock.now_ms() == UNIX_MS + 5
 
@@ -97,8 +97,8 @@ def test_guess_when_the_wall_clock_is_set_right_before_anybody_leads_then_follow
 
     for server in servers:
         server.wall_ms = UNIX_MS
-    servers[1].tell(servers[0])
-    servers[0].clock.lead("ab")
+    servers[1].send_report(servers[0])
+    servers[0].clock.become_authoritative("ab")
 
     assert servers[0].clock.now_ms() == UNIX_MS
 
@@ -107,10 +107,10 @@ def test_time_after_a_restart_is_never_before_what_the_state_has_seen() -> None:
     """A wall clock that was set back must not bring an expired key back."""
     server = Server(last_stamp_ms=UNIX_MS, wall_ms=UNIX_MS - HOUR_MS)
 
-    server.clock.lead(["a"])
+    server.clock.become_authoritative(["a"])
     assert server.clock.now_ms() == UNIX_MS
 
-    server.clock.reach(UNIX_MS + 100)
+    server.clock.advance_to(UNIX_MS + 100)
     assert server.clock.now_ms() == UNIX_MS + 100
 
 
@@ -122,14 +122,14 @@ def test_restart_with_an_agreed_offset_counts_from_cluster_time() -> None:
 
 
 def test_time_after_a_restart_counts_by_the_offset_that_the_log_holds() -> None:
-    """The saved state may have an older one. Here all clocks were years behind at the founding."""
+    """The saved state may have an older one. Here all clocks were years behind at the bootstrap."""
     founded_ms = 1000
     leader = Server(last_stamp_ms=founded_ms)
 
-    leader.clock.reach(founded_ms + 500)
+    leader.clock.advance_to(founded_ms + 500)
     leader.clock.agreed_offset_ms = UNIX_MS - founded_ms - 500
     leader.passed_ms += 20
-    leader.clock.lead("abc")
+    leader.clock.become_authoritative("abc")
 
     assert leader.clock.now_ms() == founded_ms + 520
 
@@ -141,9 +141,9 @@ def test_offset_when_a_server_whose_clock_is_wrong_leads_after_all_were_down_the
     """
     leader = Server("a", wall_ms=UNIX_MS + HOUR_MS)
     for name in "bc":
-        Server(name).tell(leader)
+        Server(name).send_report(leader)
 
-    leader.clock.lead("abc")
+    leader.clock.become_authoritative("abc")
 
     assert dict(leader.clock.offsets_ms("abc")) == {"a": HOUR_MS, "b": 0, "c": 0}
     assert leader.clock.due_offset_ms("abc", 0) is None
@@ -162,20 +162,20 @@ def test_offset_when_a_server_whose_clock_is_wrong_leads_after_all_were_down_the
 def test_offset_to_agree_on_is_the_median_of_a_majority_of_the_wall_clocks(
     ahead_ms: dict[str, int | None], due_ms: int | None
 ) -> None:
-    """It decides what a deadline in Unix time means, and so when keys expire."""
+    """The offset decides what an expiry in Unix time means, and so when keys expire."""
     leader = Server("a")
-    leader.clock.lead(ahead_ms)
+    leader.clock.become_authoritative(ahead_ms)
     for name, ms in ahead_ms.items():
         if name == "a":
             leader.wall_ms += ms or 0
         elif ms is not None:
-            Server(name, wall_ms=UNIX_MS + ms).tell(leader)
+            Server(name, wall_ms=UNIX_MS + ms).send_report(leader)
 
     assert leader.clock.due_offset_ms(ahead_ms, 0) == due_ms
 
 
 def test_has_jumped_says_so_once() -> None:
-    """The others learn it at once, because the next deadline in Unix time may depend on it."""
+    """The others learn it at once, because the next expiry in Unix time may depend on it."""
     server = Server()
     assert server.clock.has_jumped()  # it was never told
     assert not server.clock.has_jumped()
@@ -190,12 +190,12 @@ def test_has_jumped_says_so_once() -> None:
 def test_offset_when_a_report_was_long_on_its_way_then_stays() -> None:
     """A slow network must not look like a clock that goes back."""
     leader, other = Server("a"), Server("b")
-    leader.clock.lead("ab")
-    leader.tell(other)
+    leader.clock.become_authoritative("ab")
+    leader.send_report(other)
     late = other.clock.report("a", 1)
 
     leader.passed_ms += 5000
-    leader.clock.hear(late)
+    leader.clock.on_report(late)
 
     assert leader.clock.offsets_ms("b")["b"] == 0
 
@@ -207,7 +207,7 @@ def test_time_when_messages_take_no_time_then_is_not_driven_ahead(
     passed_ns = ahead_ns = 0
     monkeypatch.setattr(time, "clock_gettime_ns", lambda _: passed_ns + ahead_ns)
     one, other = (ClusterClock(name, 0, 0, wall=lambda: UNIX_MS) for name in "ab")
-    one.lead(["a", "b"])
+    one.become_authoritative(["a", "b"])
     begun_ms = one.now_ms()
 
     for second in range(1000):
@@ -215,7 +215,7 @@ def test_time_when_messages_take_no_time_then_is_not_driven_ahead(
         for sender, to, to_ahead_ns in ((one, other, 500_000), (other, one, 0)):
             report = sender.report("", 1)
             ahead_ns = to_ahead_ns  # the milliseconds of the other machine begin at another moment
-            to.hear(report)
-            to.reach(report.cluster_ms)
+            to.on_report(report)
+            to.advance_to(report.cluster_ms)
 
     assert one.now_ms() - begun_ms == passed_ns // 1_000_000

@@ -1,4 +1,4 @@
-"""Long commands that are cut into parts, and joined again."""
+"""Long commands that are split into chunks, and joined again."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.core import chunks
-from raft.core.chunks import Outcome, Parts
-from raft.core.entries import Entry, EntryKind, Part, kind_of
+from raft.core.chunks import ChunkAssembler, ChunkOutcome
+from raft.core.entries import Entry, EntryChunk, EntryKind, kind_of
 from raft.core.errors import NewerProgramNeededError
 
 LONG = b"0123456789"
 
 
 def cut(*commands: bytes, write_id: int = 1) -> tuple[list[bytes], list[bytes]]:
-    """Above 5 bytes a command goes in parts of 4."""
-    its_parts, rest = chunks.cut(write_id, commands, long_bytes=5, part_bytes=4)
+    """Above 5 bytes a command goes in chunks of 4."""
+    its_parts, rest = chunks.split_commands(write_id, commands, long_bytes=5, chunk_bytes=4)
     return [*its_parts], rest
 
 
@@ -30,7 +30,7 @@ class Server:
     """Its state is the commands that it has applied; each has itself as its result."""
 
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
-        self.parts = Parts(saved)
+        self.parts = ChunkAssembler(saved)
         self.commands: list[bytes] = []
 
     def machine(self, entries: Sequence[Entry]) -> list[object]:
@@ -53,40 +53,40 @@ def test_write_is_applied_as_its_commands_in_their_order() -> None:
     results = server.apply([*its_parts[:2], b"other", *its_parts[2:], *rest])
 
     assert server.commands == [b"other", *commands]
-    assert results == [*[Outcome.KEPT] * 2, b"other", *[Outcome.KEPT] * 4, *commands]
+    assert results == [*[ChunkOutcome.KEPT] * 2, b"other", *[ChunkOutcome.KEPT] * 4, *commands]
     assert server.parts.saved() == []
 
 
-def test_part_counts_only_where_the_last_one_ended() -> None:
-    """So whoever does not know what became of a part can propose it again."""
+def test_chunk_counts_only_where_the_last_one_ended() -> None:
+    """So a node that does not know the outcome of a chunk can propose it again."""
     (first, second, third), (end,) = cut(LONG)
     server = Server()
 
     results = server.apply([second, first, first, third, second, first, third, end])
 
-    kept = [result is Outcome.KEPT for result in results[:-1]]
+    kept = [result is ChunkOutcome.KEPT for result in results[:-1]]
     assert kept == [False, True, True, False, True, True, True]
     assert server.commands == [LONG]
 
 
 @pytest.mark.parametrize("what", ["lacks a part", "was dropped", "was done"])
-def test_end_without_all_its_parts_does_nothing(what: str) -> None:
+def test_end_without_all_its_chunks_does_nothing(what: str) -> None:
     its_parts, (end,) = cut(LONG)
     before = {
         "lacks a part": its_parts[:-1],
-        "was dropped": [*its_parts, chunks.drop(1)],
+        "was dropped": [*its_parts, chunks.drop_marker(1)],
         "was done": [*its_parts, end],
     }[what]
     server = Server()
 
-    assert server.apply([*before, end])[-1] is Outcome.MISSING
+    assert server.apply([*before, end])[-1] is ChunkOutcome.MISSING
     assert len(server.commands) == (what == "was done")
 
 
 def test_end_with_a_time_makes_its_command_say_that_time() -> None:
     """Other entries stay as they are. Without a time, so does the command."""
     its_parts, (end,) = cut(LONG)
-    log = [chunks.with_time(Part(each), 77) for each in (*its_parts, end)]
+    log = [chunks.with_timestamp(EntryChunk(each), 77) for each in (*its_parts, end)]
     server = Server()
 
     server.apply(log)
@@ -95,26 +95,28 @@ def test_end_with_a_time_makes_its_command_say_that_time() -> None:
     assert server.commands == [LONG + b"@77"]
 
 
-def test_write_beyond_the_limit_is_refused_until_there_is_room(
+def test_write_beyond_the_limit_is_refused_until_there_is_space(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Its whole size counts from its first part on, so what has begun can be finished."""
-    monkeypatch.setattr(chunks, "BEGUN_BYTES_MAX", 19)
+    """Its whole size counts from its first chunk on, so what has begun can be finished."""
+    monkeypatch.setattr(chunks, "INCOMPLETE_BYTES_MAX", 19)
     (mine, *_), _ = cut(LONG)
     (other, *_), _ = cut(LONG, write_id=2)
 
-    results = Server().apply([mine, other, chunks.drop(1), other])
+    results = Server().apply([mine, other, chunks.drop_marker(1), other])
 
-    assert results == [Outcome.KEPT, Outcome.REFUSED, None, Outcome.KEPT]
+    assert results == [ChunkOutcome.KEPT, ChunkOutcome.REFUSED, None, ChunkOutcome.KEPT]
 
 
 @given(data=st.data())
 def test_result_depends_neither_on_batches_nor_on_a_restart(data: st.DataObject) -> None:
-    """Parts of two writes come in any order, also twice, with drops between them."""
+    """Chunks of two writes come in any order, also twice, with drops between them."""
     one, other = cut(LONG, b"x", b"abcdefg"), cut(b"ABCDEFGHI", write_id=2)
     whole = [*one[0], *other[0], *one[1], *other[1]]
     log = [*whole]
-    for extra in data.draw(st.lists(st.sampled_from([*whole, chunks.drop(1), chunks.drop(2)]))):
+    for extra in data.draw(
+        st.lists(st.sampled_from([*whole, chunks.drop_marker(1), chunks.drop_marker(2)]))
+    ):
         log.insert(data.draw(st.integers(0, len(log))), extra)
     restart = data.draw(st.integers(0, len(log)))
     single, before = Server(), Server()
@@ -129,11 +131,11 @@ def test_result_depends_neither_on_batches_nor_on_a_restart(data: st.DataObject)
     assert {*single.commands} <= {LONG, b"x", b"abcdefg", b"ABCDEFGHI"}
 
 
-def test_command_that_takes_several_goes_is_joined_once() -> None:
+def test_command_that_takes_several_steps_is_joined_once() -> None:
     its_parts, (end,) = cut(LONG)
     server, seen = Server(), list[Entry]()
     server.apply(its_parts)
-    entry = Entry(4, 1, EntryKind.PART, end)
+    entry = Entry(4, 1, EntryKind.CHUNK, end)
 
     def apply_slowly(entries: Sequence[Entry]) -> list[object]:
         seen.extend(entries)
@@ -144,8 +146,8 @@ def test_command_that_takes_several_goes_is_joined_once() -> None:
     assert seen[0] is seen[1]
 
 
-def test_command_that_the_program_does_not_know_keeps_its_parts_for_the_next() -> None:
-    """The state is saved before that entry, and the log may no longer have the parts."""
+def test_command_that_this_version_does_not_know_keeps_its_chunks_for_the_next() -> None:
+    """The state is saved before that entry, and the log may no longer have the chunks."""
     its_parts, (end,) = cut(LONG)
     older = Server()
     older.apply(its_parts)
@@ -154,22 +156,29 @@ def test_command_that_the_program_does_not_know_keeps_its_parts_for_the_next() -
         raise NewerProgramNeededError
 
     with pytest.raises(NewerProgramNeededError):
-        older.parts.apply([Entry(4, 1, EntryKind.PART, end)], refuse, stamped)
+        older.parts.apply([Entry(4, 1, EntryKind.CHUNK, end)], refuse, stamped)
 
     assert Server(older.parts.saved()).apply([end]) == [LONG]
 
 
-def test_bytes_that_are_no_part_are_refused() -> None:
+def test_bytes_that_are_no_chunk_are_refused() -> None:
     """At the peer port, and in a saved state: to apply them would end the node."""
     (first, second, _), (end,) = cut(LONG)
-    for good in (first, end, chunks.drop(1)):
-        chunks.check(good)
-    for bad in (b"", first[:17], first + LONG, end[:-1], chunks.drop(1) + b"x", b"\3" + end[1:]):
+    for good in (first, end, chunks.drop_marker(1)):
+        chunks.validate_chunk(good)
+    for bad in (
+        b"",
+        first[:17],
+        first + LONG,
+        end[:-1],
+        chunks.drop_marker(1) + b"x",
+        b"\3" + end[1:],
+    ):
         with pytest.raises(ValueError, match="a part"):
-            chunks.check(bad)
+            chunks.validate_chunk(bad)
     for saved in ([second], [first, end]):
         with pytest.raises(ValueError, match="does not follow"):
-            Parts(saved)
+            ChunkAssembler(saved)
 
 
 def test_entries_have_the_bytes_of_protocol_7() -> None:
@@ -177,7 +186,7 @@ def test_entries_have_the_bytes_of_protocol_7() -> None:
     (_, _, last), (end,) = cut(LONG, write_id=0xAB)
 
     assert last.hex(" ", -4) == "00000000 00000000 ab000000 08000000 0a3839"
-    timed = chunks.with_time(Part(end), 5)
+    timed = chunks.with_timestamp(EntryChunk(end), 5)
     assert timed.hex(" ", -4) == "01000000 00000000 ab000000 00000000 0a000000 00000000 05"
-    assert chunks.drop(0xAB).hex(" ", -4) == "02000000 00000000 ab000000 00000000 00"
-    assert (EntryKind.PART, EntryKind.PROTOCOL, chunks.BEGUN_BYTES_MAX) == (4, 5, 256 << 20)
+    assert chunks.drop_marker(0xAB).hex(" ", -4) == "02000000 00000000 ab000000 00000000 00"
+    assert (EntryKind.CHUNK, EntryKind.PROTOCOL, chunks.INCOMPLETE_BYTES_MAX) == (4, 5, 256 << 20)

@@ -8,7 +8,7 @@ import pytest
 
 from raft.core.consensus import RaftCore
 from raft.core.errors import BusyError, NoLeaderError
-from raft.core.messages import AppendReply, Message, Room, TimeoutNow, VoteReply, VoteRequest
+from raft.core.messages import AppendReply, DiskSpace, Message, TimeoutNow, VoteReply, VoteRequest
 from raft.core.ready import Role
 from tests.raft.support.raft_servers import (
     CONFIG,
@@ -32,7 +32,7 @@ def sent(core: RaftCore) -> list[Message]:
     return list(ready.messages)
 
 
-def test_target_that_has_everything_is_told_at_once() -> None:
+def test_target_that_has_everything_is_notified_at_once() -> None:
     core = lead()
 
     core.transfer_to("b")
@@ -48,13 +48,13 @@ def test_target_when_one_voter_would_not_stand_is_the_other() -> None:
 
         core.transfer_to(None, unfit={unfit})
 
-        assert core.leadership.heir == fit
+        assert core.leadership.transferee == fit
         with pytest.raises(BusyError):
             lead().transfer_to(unfit, unfit={unfit})
 
 
-def test_target_is_told_only_when_it_has_everything_and_all_is_committed() -> None:
-    """Otherwise the outcome of a write under way would be unknown."""
+def test_target_is_notified_only_when_it_has_everything_and_all_is_committed() -> None:
+    """Otherwise the outcome of a write in flight would be unknown."""
     core = lead()
     core.propose([b"x"])
     flush(core)
@@ -70,8 +70,8 @@ def test_target_is_told_only_when_it_has_everything_and_all_is_committed() -> No
     assert sent(core) == [TimeoutNow("a", "b", core.term)]
 
 
-def test_target_is_told_when_the_leaders_own_disk_completes_the_majority() -> None:
-    """No later message may come that would make the leader look again."""
+def test_target_is_notified_when_the_leaders_own_disk_completes_the_majority() -> None:
+    """No later message may come that would make the leader check again."""
     core = lead()
     core.propose([b"x"])
     ready = core.ready()
@@ -109,7 +109,7 @@ def test_leader_goes_on_if_the_target_does_not_take_over() -> None:
         flush(core)
         acknowledge(core, "b", "c")
 
-    assert core.leadership.heir is None
+    assert core.leadership.transferee is None
     core.propose([b"x"])
 
 
@@ -123,7 +123,7 @@ def test_target_that_is_not_named_is_the_one_whose_log_is_furthest() -> None:
 
     core.transfer_to(None)
 
-    assert core.leadership.heir == "c"
+    assert core.leadership.transferee == "c"
 
 
 def test_who_is_no_voter_or_silent_is_not_a_target() -> None:
@@ -157,7 +157,7 @@ def test_stale_order_to_campaign_is_ignored() -> None:
     assert sent(core) == []
 
 
-def test_voters_owe_the_leader_no_loyalty_when_it_asked_for_the_election_itself() -> None:
+def test_leader_stickiness_does_not_apply_when_the_leader_asked_for_the_election() -> None:
     """Without the ``transfer`` mark they would not even answer (thesis 4.2.3)."""
     core = lead()
     term, last = core.term + 1, core.log.last_index
@@ -173,38 +173,42 @@ def test_voters_owe_the_leader_no_loyalty_when_it_asked_for_the_election_itself(
 def test_leader_that_gives_way_may_lead_again() -> None:
     core = lead()
 
-    core.give_way()
+    core.step_down_temporarily()
 
     assert core.role is Role.FOLLOWER
     assert core.may_campaign
 
 
-# ---- To a disk with room -----------------------------------------------------------------------
+# ---- To a disk with free space -----------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
     ("own", "others", "heirs"),
     [
-        (Room.SHORT, (Room.PLENTY, Room.PLENTY), "c"),  # not b, whose log is behind
-        (Room.SHORT, (Room.PLENTY, Room.SHORT), ""),  # it would have to refuse the same writes
-        (Room.NONE, (Room.NONE, Room.SHORT, Room.PLENTY, Room.PLENTY), "de"),
-        (Room.SHORT, (None, None), ""),  # a new leader knows nothing about the others' disks
+        (DiskSpace.LOW, (DiskSpace.PLENTY, DiskSpace.PLENTY), "c"),  # not b, whose log is behind
+        (
+            DiskSpace.LOW,
+            (DiskSpace.PLENTY, DiskSpace.LOW),
+            "",
+        ),  # it would have to refuse the same writes
+        (DiskSpace.NONE, (DiskSpace.NONE, DiskSpace.LOW, DiskSpace.PLENTY, DiskSpace.PLENTY), "de"),
+        (DiskSpace.LOW, (None, None), ""),  # a new leader knows nothing about the others' disks
     ],
 )
-def test_heir_when_the_leaders_disk_is_short_of_room_is_one_with_which_a_majority_has_some(
-    own: Room, others: Sequence[Room | None], heirs: str
+def test_successor_when_the_leaders_disk_is_low_is_one_with_which_a_majority_has_space(
+    own: DiskSpace, others: Sequence[DiskSpace | None], heirs: str
 ) -> None:
-    """Otherwise the cluster would refuse writes although a majority has room."""
+    """Otherwise the cluster would refuse writes although a majority has free disk space."""
     core = elect(server(voters="abcde"[: 1 + len(others)]))
     core.propose([b"x"])
     flush(core)
-    core.room = own
+    core.disk_space = own
 
     for follower, room in zip("bcde", others, strict=False):
         appends(core, follower)
         if room is not None:
             last, round_ = core.log.last_index - (follower == "b"), core.leadership.round
-            core.step(AppendReply(follower, "a", core.term, True, last, round_, room=room))
+            core.step(AppendReply(follower, "a", core.term, True, last, round_, disk_space=room))
 
-    heir = core.leadership.heir_with_room(core.room)
+    heir = core.leadership.transferee_with_disk_space(core.disk_space)
     assert heir in tuple(heirs) if heirs else heir is None

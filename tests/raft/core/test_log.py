@@ -59,11 +59,11 @@ def test_written_counts_what_is_still_in_the_log() -> None:
     log.truncate_from(2)
     log.append([Entry(2, 2, EntryKind.COMMAND, b"other")])
 
-    log.written(last)
+    log.stable_to(last)
 
     assert log.stable_index == 0
     (other,) = log.take_unwritten()
-    log.written(other)
+    log.stable_to(other)
     assert log.stable_index == 2
 
 
@@ -163,7 +163,7 @@ def test_log_equals_a_plain_list_whatever_is_done_to_it(seed: int) -> None:
             stable = min(stable, len(model))
         elif rng.random() < 0.3 and log.has_unwritten:
             unwritten = log.take_unwritten()
-            log.written(unwritten[-1])
+            log.stable_to(unwritten[-1])
             stable = len(model)
         elif rng.random() < 0.3:
             log.trim(rng.randint(0, stable))

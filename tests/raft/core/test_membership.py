@@ -7,7 +7,7 @@ from tests.raft.support.raft_servers import membership
 
 
 def membership_log() -> MembershipLog:
-    """a founded, b joined with entry 5, c with entry 9."""
+    """a bootstrapped the cluster, b joined with entry 5, c with entry 9."""
     return MembershipLog("a", [(9, membership("abc")), (1, membership("a")), (5, membership("ab"))])
 
 

@@ -16,7 +16,7 @@ from raft.core.membership import VOTERS_MAX, Member, Membership, Snapshot
 from raft.core.messages import (
     AppendEntries,
     AppendReply,
-    Room,
+    DiskSpace,
     SnapshotOutcome,
     SnapshotReply,
     TimeoutNow,
@@ -82,7 +82,7 @@ def leader_with_learner() -> RaftCore:
 
 
 @pytest.mark.parametrize(("voters", "learners"), [("bc", "a"), ("bc", "")])
-def test_learner_and_stranger_never_campaign(voters: str, learners: str) -> None:
+def test_learner_and_non_member_never_campaign(voters: str, learners: str) -> None:
     """A server without a vote can't become the leader, whatever the others would answer."""
     core = server(voters=voters, learners=learners)
 
@@ -104,7 +104,7 @@ def test_learner_that_hears_no_leader_asks_the_voters_for_one() -> None:
     assert flush(fresh) == []
 
 
-def test_votes_of_learners_and_strangers_are_not_counted() -> None:
+def test_votes_of_learners_and_non_members_are_not_counted() -> None:
     """Only voters make a majority."""
     core = server(learners="d")
     assert {message.to for message in time_out(core)} == {"b", "c"}
@@ -162,7 +162,7 @@ def test_learner_that_holds_only_a_part_is_not_promoted() -> None:
 
 
 def test_learner_that_died_after_catching_up_is_not_promoted() -> None:
-    """It caught up while another change was under way, and has been silent since."""
+    """It caught up while another change was in progress, and has been silent since."""
     core = leader_with_learner()
     put_member(core, member("e", voter=False))  # not committed: nothing else may change
     flush(core)
@@ -193,16 +193,16 @@ def test_learner_that_is_to_stay_one_is_neither_promoted_nor_dropped() -> None:
     )
 
 
-IMPATIENT = replace(CONFIG, learner_ticks_max=50)
+SHORT_LEARNER_TIMEOUT = replace(CONFIG, learner_ticks_max=50)
 
 
 def leader_with_silent_learner(learner: Member) -> RaftCore:
-    """Its silence is one tick shorter than the leader's patience."""
-    core = lead(server(config=IMPATIENT))
+    """The learner's silence is one tick shorter than the leader's timeout."""
+    core = lead(server(config=SHORT_LEARNER_TIMEOUT))
     put_member(core, learner)
     flush(core)
     acknowledge(core, "b", "c")
-    tick_heard(core, IMPATIENT.learner_ticks_max - 1, "b", "c")
+    tick_heard(core, SHORT_LEARNER_TIMEOUT.learner_ticks_max - 1, "b", "c")
     return core
 
 
@@ -215,16 +215,16 @@ def test_learner_that_is_heard_of_is_kept_however_far_behind(sign: str) -> None:
     else:
         core.step(SnapshotReply("d", "a", core.term, 1, 9, SnapshotOutcome.MORE))
 
-    tick_heard(core, IMPATIENT.learner_ticks_max - 1, "b", "c")
+    tick_heard(core, SHORT_LEARNER_TIMEOUT.learner_ticks_max - 1, "b", "c")
 
     assert core.membership.get("d") is not None
-    assert core.take_notices() == []
+    assert core.take_log_events() == []
 
 
 def test_learner_that_is_heard_of_but_does_not_catch_up_is_dropped_in_the_end() -> None:
     """Otherwise it would keep its name, and cost the leader work, for ever (thesis 4.2.1)."""
     patience_ticks = 200
-    core = lead(server(config=replace(IMPATIENT, catch_up_ticks_max=patience_ticks)))
+    core = lead(server(config=replace(SHORT_LEARNER_TIMEOUT, catch_up_ticks_max=patience_ticks)))
     put_member(core, member("d", voter=False))
     flush(core)
     acknowledge(core, "b", "c")
@@ -235,11 +235,11 @@ def test_learner_that_is_heard_of_but_does_not_catch_up_is_dropped_in_the_end() 
         tick_heard(core, 1, "b", "c")
 
     assert core.membership == membership("abc")
-    [notice] = core.take_notices()
+    [notice] = core.take_log_events()
     assert "learner d is dropped: it can't catch up" in notice
 
 
-def test_learner_is_not_dropped_while_another_change_is_under_way() -> None:
+def test_learner_is_not_dropped_while_another_change_is_in_progress() -> None:
     """One change at a time (thesis 4.1)."""
     core = leader_with_silent_learner(member("d", voter=False))
     put_member(core, member("b")._replace(port=1))
@@ -251,7 +251,7 @@ def test_learner_is_not_dropped_while_another_change_is_under_way() -> None:
     core.tick()
 
     assert core.membership.get("d") is None
-    [notice] = core.take_notices()
+    [notice] = core.take_log_events()
     assert "If 127.0.0.1 with peer port 8000 is not its address" in notice
 
 
@@ -345,35 +345,35 @@ def test_objection_to_a_newcomer_names_whose_place_it_would_take() -> None:
     """A name and an address belong to one member."""
     members = membership("abc")
 
-    assert "the name a is taken" in members.objection_to(member("x")._replace(node_id="a"))
-    assert "the address 127.0.0.1:7000 is taken" in members.objection_to(member("x"))
-    assert members.objection_to(member("x")._replace(port=1)) == ""
+    assert "the name a is taken" in members.reason_not_to_add(member("x")._replace(node_id="a"))
+    assert "the address 127.0.0.1:7000 is taken" in members.reason_not_to_add(member("x"))
+    assert members.reason_not_to_add(member("x")._replace(port=1)) == ""
 
 
 def test_objection_to_a_move_does_not_name_the_member_itself() -> None:
     """It may keep its own name and its own port."""
     alone = Membership((member("a"), member("b")._replace(port=1)))
 
-    assert alone.objection_to(member("a")._replace(peer_port=9)) == ""
-    assert "is taken by b" in alone.objection_to(member("a")._replace(port=1))
+    assert alone.reason_not_to_add(member("a")._replace(peer_port=9)) == ""
+    assert "is taken by b" in alone.reason_not_to_add(member("a")._replace(port=1))
 
 
 def test_objection_to_an_eighth_voter() -> None:
     """Every commit waits for a majority. But one more learner is fine."""
     full = Membership(tuple(member(f"n{i}")._replace(port=i) for i in range(VOTERS_MAX)))
 
-    assert "at most 7 voters" in full.objection_to(member("x", voter=False))
-    assert full.objection_to(member("x", voter=False, stays_learner=True)) == ""
-    assert full.objection_to(member("n1")._replace(port=99)) == ""
+    assert "at most 7 voters" in full.reason_not_to_add(member("x", voter=False))
+    assert full.reason_not_to_add(member("x", voter=False, stays_learner=True)) == ""
+    assert full.reason_not_to_add(member("n1")._replace(port=99)) == ""
 
 
-def test_objection_to_the_removal_of_a_stranger_and_of_the_only_voter() -> None:
+def test_objection_to_the_removal_of_a_non_member_and_of_the_only_voter() -> None:
     """The first is a typing error, the second would end the cluster."""
     members = membership("a", "d")
 
-    assert "no member x" in members.objection_to_leaving("x")
-    assert "only voter" in members.objection_to_leaving("a")
-    assert members.objection_to_leaving("d") == ""
+    assert "no member x" in members.reason_not_to_remove("x")
+    assert "only voter" in members.reason_not_to_remove("a")
+    assert members.reason_not_to_remove("d") == ""
 
 
 def test_membership_travels_with_all_that_is_known_of_a_member() -> None:
@@ -439,39 +439,41 @@ def test_leader_that_removes_itself_still_needs_the_others_answers_to_lead() -> 
 @pytest.mark.parametrize(
     ("own", "others", "left"),
     [
-        (Room.PLENTY, (Room.PLENTY, Room.NONE), Room.PLENTY),
-        (Room.PLENTY, (Room.SHORT, Room.SHORT), Room.SHORT),
-        (Room.PLENTY, (Room.NONE, Room.SHORT), Room.SHORT),
-        (Room.PLENTY, (Room.NONE, Room.NONE), Room.NONE),
-        (Room.SHORT, (Room.PLENTY, Room.PLENTY), Room.SHORT),
-        (Room.NONE, (Room.PLENTY, Room.PLENTY), Room.NONE),
+        (DiskSpace.PLENTY, (DiskSpace.PLENTY, DiskSpace.NONE), DiskSpace.PLENTY),
+        (DiskSpace.PLENTY, (DiskSpace.LOW, DiskSpace.LOW), DiskSpace.LOW),
+        (DiskSpace.PLENTY, (DiskSpace.NONE, DiskSpace.LOW), DiskSpace.LOW),
+        (DiskSpace.PLENTY, (DiskSpace.NONE, DiskSpace.NONE), DiskSpace.NONE),
+        (DiskSpace.LOW, (DiskSpace.PLENTY, DiskSpace.PLENTY), DiskSpace.LOW),
+        (DiskSpace.NONE, (DiskSpace.PLENTY, DiskSpace.PLENTY), DiskSpace.NONE),
     ],
 )
-def test_leader_counts_on_the_room_that_a_majority_of_the_disks_has(
-    own: Room, others: tuple[Room, Room], left: Room
+def test_leader_relies_on_the_free_space_that_a_majority_of_the_disks_has(
+    own: DiskSpace, others: tuple[DiskSpace, DiskSpace], left: DiskSpace
 ) -> None:
     """And on its own disk.
 
     Followers say with each answer how much theirs can take, so no disk runs full by surprise.
     """
     core = lead()
-    core.room = own
+    core.disk_space = own
 
     for follower, room in zip("bc", others, strict=True):
-        core.step(AppendReply(follower, "a", core.term, True, 1, core.leadership.round, room=room))
+        core.step(
+            AppendReply(follower, "a", core.term, True, 1, core.leadership.round, disk_space=room)
+        )
 
-    assert core.leadership.room(core.room) is left
+    assert core.leadership.effective_disk_space(core.disk_space) is left
 
 
-def test_follower_tells_with_each_answer_what_room_its_disk_has() -> None:
+def test_follower_reports_its_free_disk_space_with_each_reply() -> None:
     """Even with a refusal."""
     core = server()
-    core.room = Room.SHORT
+    core.disk_space = DiskSpace.LOW
 
     agreed = answer(core, append(1, heartbeat=1))
     refused = answer(core, append(1, after=(9, 1)))
 
-    assert (agreed.room, refused.room) == (Room.SHORT, Room.SHORT)
+    assert (agreed.disk_space, refused.disk_space) == (DiskSpace.LOW, DiskSpace.LOW)
 
 
 def test_read_that_waits_for_a_member_that_is_removed_goes_on() -> None:
@@ -530,8 +532,8 @@ def bring_up_to_date(leader: RaftCore, follower: RaftCore) -> None:
                 leader.step(reply)
 
 
-def test_removed_server_is_told_for_a_while_only() -> None:
-    """It may be gone for good. Most often that is why it was removed."""
+def test_removed_server_is_notified_for_a_while_only() -> None:
+    """It may be gone permanently. Most often that is why it was removed."""
     core = leader_that_removed_c()
     tick_heard(core, CONFIG.election_ticks_max * 2 - 1, "b")
     assert "c" in core.leadership.progress
@@ -542,7 +544,7 @@ def test_removed_server_is_told_for_a_while_only() -> None:
     assert not core.leadership.append_for("c")
 
 
-def test_removed_server_is_told_until_it_is_committed() -> None:
+def test_removed_server_is_notified_until_it_is_committed() -> None:
     """Before that its removal is not certain."""
     core = lead()
     remove_member(core, "c")
@@ -554,7 +556,7 @@ def test_removed_server_is_told_until_it_is_committed() -> None:
     assert "c" in core.leadership.progress
 
 
-def test_removed_server_far_behind_is_told_for_as_long_as_it_comes_nearer() -> None:
+def test_removed_server_far_behind_is_notified_for_as_long_as_it_makes_progress() -> None:
     """It needs all entries up to the one that removes it."""
     core = lead(server(log=log_of(*[1] * 8)))
     core.leadership.progress["c"].match_index = 2
@@ -573,7 +575,7 @@ def test_removed_server_far_behind_is_told_for_as_long_as_it_comes_nearer() -> N
 
 
 @pytest.mark.parametrize("sign", ["it campaigns", "it connects"])
-def test_removed_server_that_comes_back_later_is_told_then(sign: str) -> None:
+def test_removed_server_that_comes_back_later_is_notified_then(sign: str) -> None:
     """The leader notices it by its requests for votes, or by its new connection (thesis 4.2.3)."""
     leader, removed = leader_that_removed_c(), follower_c()
     tick_heard(leader, CONFIG.election_ticks_max * 2, "b")
@@ -584,7 +586,7 @@ def test_removed_server_that_comes_back_later_is_told_then(sign: str) -> None:
             if request.to == "a":
                 assert replies(leader, request) == []
     else:
-        leader.leadership.link_up("c")
+        leader.leadership.on_connected("c")
     tick(leader, CONFIG.heartbeat_ticks)
     bring_up_to_date(leader, removed)
 
@@ -592,14 +594,14 @@ def test_removed_server_that_comes_back_later_is_told_then(sign: str) -> None:
     assert removed.is_removed
 
 
-def test_removed_server_that_is_behind_the_log_is_told_by_a_state() -> None:
+def test_removed_server_that_is_behind_the_log_is_notified_by_a_snapshot() -> None:
     """It needs the log after the state too, so it keeps getting that for a while."""
     core = leader_that_removed_c()
     core.compacted_to(3)
-    core.leadership.link_up("c")
+    core.leadership.on_connected("c")
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(1)
-    core.leadership.link_up("c")
+    core.leadership.on_connected("c")
     assert isinstance(core.leadership.append_for("c"), SnapshotDue)
     core.leadership.snapshot_started("c")
 
@@ -613,7 +615,7 @@ def test_removed_server_that_is_behind_the_log_is_told_by_a_state() -> None:
     assert "c" not in core.leadership.progress
 
 
-def test_state_without_this_server_tells_it_that_it_was_removed() -> None:
+def test_snapshot_without_this_server_shows_that_it_was_removed() -> None:
     """It was a member once, and the cluster went on without it."""
     core = follower_c()
     core.restore(Snapshot(9, 1, membership("ab"), 7))
@@ -671,7 +673,7 @@ def test_admission_that_was_rolled_back_is_none(by: str) -> None:
     assert not core.is_removed
 
 
-def test_removal_is_known_after_the_log_that_told_it_was_compacted() -> None:
+def test_removal_is_known_after_its_entry_was_compacted() -> None:
     core = server("c", log=[change(1, 1, membership("abc")), change(2, 1, membership("ab"))])
     replies(core, AppendEntries("a", "c", 1, 2, 1, (), 2, 1))
 
@@ -683,12 +685,12 @@ def test_removal_is_known_after_the_log_that_told_it_was_compacted() -> None:
 def test_member_that_connects_is_no_outsider() -> None:
     """It gets the log as long as it is a member. A new server may connect before it is added."""
     core, follower = lead(), server()
-    core.leadership.link_up("d")
+    core.leadership.on_connected("d")
     put_member(core, member("d", voter=False, stays_learner=True))
     flush(core)
     acknowledge(core, "b", "c")
-    core.leadership.link_up("b")
-    follower.leadership.link_up("d")
+    core.leadership.on_connected("b")
+    follower.leadership.on_connected("d")
 
     tick_heard(core, CONFIG.election_ticks_max * 3, "b", "c", "d")
 
@@ -703,7 +705,7 @@ def test_new_leader_gives_the_removed_one_what_it_asks_for() -> None:
     leader = lead(server("b", "abc", log=log, term=1))
     assert "c" not in leader.leadership.progress
 
-    leader.leadership.link_up("c")
+    leader.leadership.on_connected("c")
     tick(leader, CONFIG.heartbeat_ticks)
     bring_up_to_date(leader, removed)
 

@@ -115,7 +115,7 @@ def test_leader_sends_heartbeats_to_all_at_each_interval() -> None:
         assert (heartbeat.entries, heartbeat.round) == ((), core.leadership.round)
 
 
-def test_timeout_is_drawn_anew_for_every_election() -> None:
+def test_timeout_is_drawn_again_for_every_election() -> None:
     """Timeouts lie in the interval and differ, so a split vote is soon resolved."""
     core = server()
     campaigns = [0]
@@ -135,7 +135,7 @@ def test_stepping_down_within_a_term_keeps_the_vote() -> None:
     flush(core)
     assert (core.role, core.voted_for) == (Role.FOLLOWER, "a")
     leader = lead()
-    leader.step_down()
+    leader.step_down_permanently()
 
     assert leader.voted_for == "a"
     assert not votes_for(leader, request_vote(leader.term, 9, leader.term))
@@ -426,7 +426,7 @@ def test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_mor
     refusal = AppendReply("b", "a", core.term, False, 0, core.leadership.round, match_index, 0, 0)
     core.step(refusal)
     assert (
-        core.take_notices() == core.leadership.troubles == []
+        core.take_log_events() == core.leadership.alarms == []
     )  # sent before "b" acknowledged, perhaps
 
     for _ in range(core.config.heartbeat_ticks):
@@ -434,15 +434,15 @@ def test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_mor
     core.step(refusal._replace(round=core.leadership.round))
     core.step(refusal._replace(round=core.leadership.round))
 
-    [trouble] = core.leadership.troubles
+    [trouble] = core.leadership.alarms
     assert "b has lost entries that it had acknowledged" in trouble
-    assert core.take_notices() == [trouble]
+    assert core.take_log_events() == [trouble]
     assert core.leadership.progress["b"].match_index == match_index
     acknowledge(core, "c")
     assert core.role is Role.LEADER
 
 
-def test_reply_of_a_stranger_is_ignored() -> None:
+def test_reply_of_a_non_member_is_ignored() -> None:
     """A server that is no member has no say."""
     core = lead()
 

@@ -142,7 +142,7 @@ def test_committed_entry_that_replaces_one_on_disk_is_not_read_from_there() -> N
 
 @pytest.fixture
 def window(monkeypatch: pytest.MonkeyPatch) -> int:
-    """How many appends may be under way to one follower in these tests."""
+    """How many appends may be in flight to one follower in these tests."""
     monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
     return leadership.INFLIGHT_MESSAGES_MAX
 
@@ -188,9 +188,9 @@ def test_new_commit_index_may_wait_for_entries() -> None:
     flush(core)
 
     assert core.log.commit_index == newer
-    assert not core.leadership.append_for("b", tells_commit=False)
+    assert not core.leadership.append_for("b", send_commit=False)
     core.propose([b"z"])
-    append = core.leadership.append_for("b", tells_commit=False)
+    append = core.leadership.append_for("b", send_commit=False)
     assert isinstance(append, AppendEntries)
     assert append.commit_index == newer
 
@@ -243,8 +243,8 @@ def test_new_connection_sends_again_what_was_in_flight_on_the_old_one() -> None:
     core.propose([b"x"])
     lost = appends(core, "b")
 
-    core.leadership.link_up("b")
-    core.leadership.link_up("z")  # a stranger's connection concerns no one
+    core.leadership.on_connected("b")
+    core.leadership.on_connected("z")  # a non-member's connection concerns no one
 
     (again,) = appends(core, "b")
     assert again.entries == lost[0].entries
@@ -276,7 +276,7 @@ def test_entries_that_left_memory_are_read_from_disk_by_the_driver() -> None:
 
 
 def test_proposals_wait_when_too_much_is_uncommitted() -> None:
-    """Without a majority, the leader's memory would grow for ever. A commit makes room."""
+    """Without a majority, the leader's memory would grow for ever. A commit frees space."""
     core = lead(server(config=RaftConfig(3, 10, 20, uncommitted_bytes_max=100)))
     core.propose([bytes(200)])
     with pytest.raises(BusyError):
@@ -301,7 +301,7 @@ def test_proposals_of_an_earlier_leadership_are_nobody_s_burden() -> None:
 
 
 def test_follower_that_applies_nothing_does_not_keep_the_whole_log_in_memory() -> None:
-    """It may be slow, or its program too old for an entry. Its disk has them all."""
+    """It may be slow, or its version too old for an entry. Its disk has them all."""
     disk = SimDisk(membership("abc"))
     core = disk.start("a", CONFIG, random.Random(1), window_bytes_max=1000)
     for index in range(1, 101):
@@ -324,11 +324,11 @@ def test_part_of_a_message_is_a_sign_of_life_of_the_leader_alone() -> None:
 
     for _ in range(3 * core.config.election_ticks_max):
         core.tick()
-        assert core.hear_bytes("b")
+        assert core.on_partial_message("b")
     assert core.leader_id == "b"
     for _ in range(core.config.election_ticks_max):
         core.tick()
-        assert not core.hear_bytes("c")
+        assert not core.on_partial_message("c")
 
     assert core.role is Role.PRE_CANDIDATE
 
@@ -339,6 +339,8 @@ def test_part_of_a_message_is_a_sign_of_life_of_a_follower() -> None:
 
     for _ in range(3 * core.config.election_ticks_max):
         core.tick()
-        assert not core.hear_bytes("b"), "it is no leader, which has to hear that this server lives"
+        assert not core.on_partial_message("b"), (
+            "it is no leader, which has to hear that this server lives"
+        )
 
     assert core.role is Role.LEADER

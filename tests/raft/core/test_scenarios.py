@@ -1,12 +1,13 @@
 """Stories about Raft that read as prose, each with the trace that it must give.
 
 A scenario in ``scenarios/*.txt`` has comments (``#``) and sentences. Under each sentence, indented,
+A scenario in ``scenarios/*.txt`` has comments (``#``) and sentences. Under each sentence, indented,
 stands what happens then. The patterns of the sentences are in ``Stage`` below. Servers work at
 once, and so do their disks, unless a sentence stalls them. Messages wait until a sentence delivers
 or loses them.
 
-After an intended change, ``REGENERATE=1 pytest tests/raft/core/test_scenarios.py`` writes the traces
-anew. Read the difference before you commit it.
+After an intended change, ``REGENERATE=1 pytest tests/raft/core/test_scenarios.py`` rewrites the
+traces. Read the difference before you commit it.
 """
 
 from __future__ import annotations
@@ -77,7 +78,7 @@ class Stage:
         self.sent_states: list[SimState] = []
         self.silent = False  # events are printed, messages are not
         self.sentences: list[tuple[str, Callable[..., None]]] = [
-            (r"servers ([\w ]+)(, one entry a message)?(, long timeouts)?", self.found),
+            (r"servers ([\w ]+)(, one entry a message)?(, long timeouts)?", self.bootstrap),
             (r"(\w) in term (\d+) holds entries of terms ([\d ]+)", self.hold_entries),
             (r"(\w) is elected", self.elect),
             (r"(\w) times out", self.time_out),
@@ -100,7 +101,7 @@ class Stage:
             (r"(\w) drops its log before (\d+)", self.drop),
             (r"(\w)'s disk stalls", self.stall),
             (r"(\w)'s disk works", self.resume),
-            (r"(\w) hears that (\w) died", self.hear_of_death),
+            (r"(\w) hears that (\w) died", self.notify_of_death),
             (r"show", self.show),
         ]
 
@@ -138,10 +139,10 @@ class Stage:
                 else:
                     assert isinstance(append, AppendEntries), append
                     self.waiting.append(append)
-        self._tell_news(server, core)
+        self._trace_changes(server, core)
         core.check_invariants()
 
-    def _tell_news(self, server: Server, core: RaftCore) -> None:
+    def _trace_changes(self, server: Server, core: RaftCore) -> None:
         if server.told_role != (core.role, core.term):
             server.told_role = (core.role, core.term)
             self.trace.append(f"{server.name} is {core.role} of term {core.term}")
@@ -154,7 +155,7 @@ class Stage:
         if core.is_removed and not server.told_removed:
             server.told_removed = True
             self.trace.append(f"{server.name} knows that it was removed")
-        self.trace += [f"{server.name} says: {notice}" for notice in core.take_notices()]
+        self.trace += [f"{server.name} says: {notice}" for notice in core.take_log_events()]
         for index, tokens in self._readers(core).take():
             self.trace += [f"{server.name} may read {token} at {index}" for token in tokens]
 
@@ -189,7 +190,7 @@ class Stage:
         core.restore(state.snapshot)
         server.applied = list(state.entries)
         self.trace.append(f"{server.name} restores the state at {state.snapshot.index}")
-        core.answer_chunk(chunk, 0, SnapshotOutcome.INSTALLED)
+        core.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.INSTALLED)
 
     def _take(self, sender: str, to: str) -> list[Message]:
         taken = [m for m in self.waiting if (m.sender, m.to) == (sender, to)]
@@ -198,8 +199,8 @@ class Stage:
 
     # ---- Sentences: servers ----
 
-    def found(self, names: str, small: str | None, slow: str | None) -> None:
-        """Found a cluster of these voters; nothing is written yet."""
+    def bootstrap(self, names: str, small: str | None, slow: str | None) -> None:
+        """Bootstrap a cluster of these voters; nothing is written yet."""
         config = replace(CONFIG, append_bytes_max=1) if small else CONFIG
         if slow:  # so that servers that have just started have the time to ask all voters
             config = replace(config, election_ticks_min=100, election_ticks_max=200)
@@ -258,7 +259,7 @@ class Stage:
         server.start()
         for other in self.servers.values():
             if other.core is not None:
-                other.core.leadership.link_up(name)
+                other.core.leadership.on_connected(name)
                 self._work(other)
 
     def stall(self, name: str) -> None:
@@ -285,9 +286,9 @@ class Stage:
         self._core(name).compacted_to(int(first))
         self._work(self.servers[name])
 
-    def hear_of_death(self, name: str, dead: str) -> None:
+    def notify_of_death(self, name: str, dead: str) -> None:
         """The server learns that the other's process is gone."""
-        self._core(name).leader_died(dead)
+        self._core(name).on_leader_died(dead)
         self._work(self.servers[name])
 
     def join(self, name: str, leader: str) -> None:
@@ -381,7 +382,7 @@ def perform(text: str) -> str:
 
 @pytest.fixture(autouse=True)
 def window(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Several appends may be under way to one follower in these stories."""
+    """Several appends may be in flight to one follower in these scenarios."""
     monkeypatch.setattr(leadership, "INFLIGHT_MESSAGES_MAX", 4)
 
 

@@ -1,4 +1,4 @@
-"""Raft by section 7 of the paper: states that take the place of the log's beginning.
+"""Raft by section 7 of the paper: snapshots that replace the beginning of the log.
 
 A story: ``scenarios/snapshot.txt``.
 """
@@ -72,7 +72,7 @@ def compacted_leader(first: int = 4) -> RaftCore:
 def leader_that_lacks_what_c_needs() -> RaftCore:
     """The same leader, after c has refused an append because it has nothing at all."""
     core = compacted_leader()
-    core.leadership.link_up("c")
+    core.leadership.on_connected("c")
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(6)
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 0, 0))
@@ -96,7 +96,7 @@ def test_chunk_of_an_older_term_is_answered_with_the_newer_one() -> None:
     stale = chunk(4)
 
     assert replies(core, stale) == [AppendReply("a", "b", 5, False, 0, 0)]
-    core.answer_chunk(stale, 5, SnapshotOutcome.MORE)
+    core.reply_to_snapshot_chunk(stale, 5, SnapshotOutcome.MORE)
 
     assert flush(core) == []
 
@@ -149,7 +149,7 @@ def test_log_that_differs_at_the_state_is_emptied() -> None:
     assert core.truncated_count == 1
 
 
-def test_state_that_takes_the_place_of_what_it_had_led_is_told() -> None:
+def test_snapshot_that_replaces_entries_that_the_server_had_led_is_reported() -> None:
     """As a leader with asynchronous replication, it had answered OK for those entries.
 
     For any other server this is normal: it was behind.
@@ -160,8 +160,8 @@ def test_state_that_takes_the_place_of_what_it_had_led_is_told() -> None:
     for core in (old_leader, follower):
         core.restore(snapshot_at(10, 3))
 
-    assert old_leader.take_notices() == ["rolled back entries=4 at most"]
-    assert follower.take_notices() == []
+    assert old_leader.take_log_events() == ["rolled back entries=4 at most"]
+    assert follower.take_log_events() == []
 
 
 @pytest.mark.parametrize("index", [1, 3])
@@ -182,7 +182,7 @@ def test_ready_says_that_the_log_is_to_be_emptied_before_the_answer_leaves() -> 
     last = chunk()
     core.step(last)
     core.restore(snapshot_at(5))
-    core.answer_chunk(last, 0, SnapshotOutcome.INSTALLED)
+    core.reply_to_snapshot_chunk(last, 0, SnapshotOutcome.INSTALLED)
     new = Entry(6, 1, EntryKind.COMMAND, b"x")
     core.step(append(1, new, after=(5, 1)))
 
@@ -352,7 +352,7 @@ def test_follower_that_needs_what_is_gone_from_the_log_is_to_be_sent_the_state(
 
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, *hint))
 
-    assert isinstance(core.leadership.append_for("c", tells_commit=False), SnapshotDue)
+    assert isinstance(core.leadership.append_for("c", send_commit=False), SnapshotDue)
 
 
 def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_state() -> None:
@@ -364,7 +364,7 @@ def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_stat
     assert core.leadership.append_for("c") is not None  # in flight, and lost
 
     core.compacted_to(index + 2)
-    core.leadership.link_up("c")
+    core.leadership.on_connected("c")
 
     assert core.leadership.append_for("c") == SnapshotDue(index)
 
@@ -376,7 +376,7 @@ def test_answers_to_chunks_keep_the_leader_in_office() -> None:
 
     for _ in range(CONFIG.election_ticks_max):
         core.step(SnapshotReply("c", "a", 2, 7, 5, SnapshotOutcome.MORE))
-        core.step(SnapshotReply("z", "a", 2, 7, 5, SnapshotOutcome.MORE))  # a stranger
+        core.step(SnapshotReply("z", "a", 2, 7, 5, SnapshotOutcome.MORE))  # a non-member
         core.tick()
 
     assert core.role is Role.LEADER
@@ -393,7 +393,7 @@ def test_state_that_took_longer_than_the_log_lasts_is_followed_by_another() -> N
     assert core.leadership.append_for("c") == SnapshotDue(5)
 
 
-def test_after_a_failed_transfer_the_follower_is_asked_anew() -> None:
+def test_after_a_failed_transfer_the_follower_is_probed_again() -> None:
     """It may have another log by now, or none."""
     core = leader_that_lacks_what_c_needs()
     core.leadership.snapshot_started("c")
@@ -437,7 +437,7 @@ def test_new_connection_and_late_refusal_do_not_interrupt_the_transfer() -> None
         core.tick()
     (heartbeat,) = appends(core, "c")
 
-    core.leadership.link_up("c")
+    core.leadership.on_connected("c")
 
     assert appends(core, "c") == [heartbeat]
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 0, 0))

@@ -87,7 +87,7 @@ def test_pre_vote_is_denied_to_a_log_that_is_less_up_to_date(
 
 
 @pytest.mark.parametrize("term", [3, 4])
-def test_pre_candidate_of_an_older_term_is_told_the_newer_one(term: int) -> None:
+def test_pre_candidate_of_an_older_term_is_sent_the_newer_one(term: int) -> None:
     """Without an answer it would ask for ever."""
     core = server(term=4)
 
@@ -181,7 +181,7 @@ def test_server_that_may_not_campaign_forgets_a_leader_that_is_silent() -> None:
     Source: thesis 4.2.3 (stickiness ends with the minimum timeout).
     """
     for core in (follower_of_b(), follower_of_b("bc", learners="a")):
-        core.step_down()
+        core.step_down_permanently()
         core.step(AppendEntries("b", "a", 1, 1, 1, (), 0, 1))
         flush(core)
 
@@ -243,11 +243,11 @@ def test_leader_stays_while_a_majority_of_the_voters_answers(
     assert (core.role is Role.LEADER) is is_majority
 
 
-def test_server_that_was_told_to_step_down_leads_no_more_and_stands_no_more() -> None:
+def test_server_that_was_asked_to_step_down_neither_leads_nor_campaigns_again() -> None:
     """Its state machine can't be trusted to answer clients. Its log still helps the others."""
     core = lead()
 
-    core.step_down()
+    core.step_down_permanently()
     tick(core, CONFIG.election_ticks_max * 3)
 
     assert (core.role, core.leader_id) == (Role.FOLLOWER, None)
@@ -261,7 +261,7 @@ FAST = RaftConfig(
     election_ticks_min=100,
     election_ticks_max=200,
     dead_leader_ticks=10,
-    ask_all_ticks=5,
+    startup_prevote_ticks=5,
     vote_ticks=20,
 )
 
@@ -270,7 +270,7 @@ def follower_with_evidence(member_id: str = "a", leader_id: str = "b") -> RaftCo
     core = server(member_id, config=FAST)
     core.step(heartbeat(sender=leader_id, to=member_id))
     flush(core)
-    core.leader_died(leader_id)
+    core.on_leader_died(leader_id)
     return core
 
 
@@ -326,7 +326,7 @@ def test_pre_vote_is_granted_after_evidence_and_not_before() -> None:
     without = server(config=FAST)
     without.step(heartbeat())
     flush(without)
-    without.leader_died("c")  # someone else's death
+    without.on_leader_died("c")  # someone else's death
 
     assert replies(without, pre_vote(2)) == []
     assert without.leader_id == "b"
@@ -336,7 +336,7 @@ def test_leader_takes_no_evidence_about_itself() -> None:
     """It knows that it lives."""
     core = lead()
 
-    core.leader_died("a")
+    core.on_leader_died("a")
 
     assert (core.role, core.leader_id) == (Role.LEADER, "a")
 
@@ -369,7 +369,7 @@ def started(voters: str = "abc", **state: Any) -> RaftCore:
 def test_majority_that_has_just_started_does_not_depose_a_leader_that_lives() -> None:
     """ "b" has started too, and has forgotten "c", which leads and does not answer."""
     core = started(log=log_of(1))
-    for _ in range(FAST.election_ticks_min - 2 * FAST.ask_all_ticks):
+    for _ in range(FAST.election_ticks_min - 2 * FAST.startup_prevote_ticks):
         core.step(VoteReply("b", "a", 2, True, True))
         assert core.role is Role.PRE_CANDIDATE
         core.tick()
@@ -388,9 +388,9 @@ def test_refusal_of_one_voter_holds_a_server_up_only_until_it_asks_again() -> No
     assert core.role is Role.PRE_CANDIDATE
 
     [pause] = ticks_between_campaigns(core, 1)
-    assert pause <= 2 * FAST.ask_all_ticks
+    assert pause <= 2 * FAST.startup_prevote_ticks
     core.step(VoteReply("d", "a", 1, True, True))
-    assert core.role is Role.PRE_CANDIDATE  # the others have to answer anew
+    assert core.role is Role.PRE_CANDIDATE  # the others have to answer again
     core.step(VoteReply("b", "a", 1, True, True))
     core.step(VoteReply("c", "a", 1, True, True))
 
@@ -398,7 +398,7 @@ def test_refusal_of_one_voter_holds_a_server_up_only_until_it_asks_again() -> No
 
 
 def test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeout_counts() -> None:
-    """Links come up one by one. If a voter is down for good, it costs no more than the timeout."""
+    """Links come up one by one. A voter that is permanently down costs no more than the timeout."""
     core = server(config=FAST)
     pauses = []
     while core.role is not Role.CANDIDATE:
@@ -406,9 +406,9 @@ def test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeo
         core.step(VoteReply("b", "a", 1, True, True))  # "c" is down
 
     assert FAST.election_ticks_min <= sum(pauses) <= FAST.election_ticks_max
-    short = [pause for pause in pauses if pause <= 2 * FAST.ask_all_ticks]
-    assert min(short) >= FAST.ask_all_ticks
-    assert sum(short) >= FAST.election_ticks_min - 2 * FAST.ask_all_ticks
+    short = [pause for pause in pauses if pause <= 2 * FAST.startup_prevote_ticks]
+    assert min(short) >= FAST.startup_prevote_ticks
+    assert sum(short) >= FAST.election_ticks_min - 2 * FAST.startup_prevote_ticks
     assert len(pauses) - len(short) <= 1
     assert len(set(short)) > 1  # or two servers could collide each time
 
@@ -425,7 +425,7 @@ def test_server_that_has_voted_after_a_start_waits_for_the_outcome() -> None:
     for core in (voter, candidate):
         flush(core)
         [pause] = ticks_between_campaigns(core, 1)
-        assert FAST.vote_ticks < pause <= FAST.vote_ticks + 2 * FAST.ask_all_ticks
+        assert FAST.vote_ticks < pause <= FAST.vote_ticks + 2 * FAST.startup_prevote_ticks
 
 
 def test_server_that_has_heard_a_leader_since_its_start_waits_for_the_timeout() -> None:
@@ -442,7 +442,7 @@ def test_server_that_has_heard_a_leader_since_its_start_waits_for_the_timeout() 
 def test_server_that_led_and_stepped_down_waits_for_the_timeout() -> None:
     """It has cost the cluster one leadership; now others may try."""
     core = lead(started())
-    core.give_way()
+    core.step_down_temporarily()
 
     tick(core, FAST.election_ticks_min - 1)
 
@@ -570,7 +570,7 @@ def test_leadership_when_it_ends_then_nothing_of_it_is_left_for_the_next(end: st
     elif end == "check-quorum":
         tick(core, CONFIG.election_ticks_min)
     else:
-        core.step_down()
+        core.step_down_permanently()
         core.may_campaign = True
     assert (core.role, core.leadership.confirmed_round) == (Role.FOLLOWER, 0)
     flush(core)

@@ -11,7 +11,7 @@ import pytest
 
 from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock
-from raft.apply.hash_check import StateAudit
+from raft.apply.hash_check import HashCheck
 from raft.apply.witness import POSITION_BYTES_MAX, WitnessMachine
 from raft.core.consensus import RaftCore
 from raft.core.entries import Entry, EntryKind
@@ -20,16 +20,16 @@ from raft.core.membership import Identity, Membership
 from raft.core.messages import (
     AppendReply,
     ClockReport,
+    DiskSpace,
     HashReport,
     Message,
-    Room,
     TimeoutNow,
     VoteReply,
     VoteRequest,
 )
 from raft.core.ready import Role
 from raft.driver.bootstrap import open_log
-from raft.status import failures_tolerated, outage, stranded
+from raft.status import failures_tolerated, outage_reason, stranded_voters
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import RoleError
 from tests.raft.support.raft_servers import (
@@ -124,7 +124,7 @@ def test_witness_hands_over_although_a_change_leaves_it_out() -> None:
 
     acknowledge(core, "b")
 
-    assert not core.leads
+    assert not core.is_serving_leader
     assert handed_to(flush(core)) == ["b"]
 
 
@@ -134,7 +134,7 @@ def test_witness_stands_after_the_others_when_the_leader_dies() -> None:
     for name in "ac":
         core = server(name, "abc", witness="a")
         core.step(append(1, heartbeat=1))
-        core.leader_died("b")
+        core.on_leader_died("b")
         ticks[name] = core._timer.timeout_ticks
 
     assert ticks["c"] < ticks["a"]
@@ -142,9 +142,9 @@ def test_witness_stands_after_the_others_when_the_leader_dies() -> None:
 
 def test_nobody_hands_over_to_a_witness() -> None:
     core = elect(one_of_three("a"))
-    core.step(AppendReply("w", "a", core.term, True, 4, 0, room=Room.PLENTY))
-    core.step(AppendReply("b", "a", core.term, True, 0, 0, room=Room.PLENTY))
-    assert core.leadership.heir_with_room(Room.NONE) is None
+    core.step(AppendReply("w", "a", core.term, True, 4, 0, disk_space=DiskSpace.PLENTY))
+    core.step(AppendReply("b", "a", core.term, True, 0, 0, disk_space=DiskSpace.PLENTY))
+    assert core.leadership.transferee_with_disk_space(DiskSpace.NONE) is None
     tick(core, "w", times=CONFIG.election_ticks_min)  # nothing is heard of b
 
     for target in (None, "w"):
@@ -159,8 +159,8 @@ def test_nobody_names_a_witness_as_the_leader() -> None:
     for core in (follower, witness):
         assert core.leader_id == "w"
         assert core.leader is None
-        assert isinstance(core.not_leader(), NoLeaderError)
-        assert "takes over" in outage(core, {}, 0)
+        assert isinstance(core.not_leader_error(), NoLeaderError)
+        assert "takes over" in outage_reason(core, {}, 0)
         assert failures_tolerated(core, {}) == 0
 
 
@@ -181,13 +181,13 @@ def test_witness_never_sets_the_time(tmp_path: Path) -> None:
 
     apply_all(lead(one_of_three("w")), clock, tmp_path)
 
-    assert not clock.is_sure
+    assert not clock.is_synchronized
 
 
 def test_leader_does_not_guess_the_time_by_the_clock_of_the_witness(tmp_path: Path) -> None:
     """After a power cut it may be far behind: expired keys would come back."""
     clock = ClusterClock("a", 0, 0, steady=lambda: 0.0, wall=lambda: 9000)
-    clock.hear(ClockReport("w", "a", 1, 0, 1000, False))
+    clock.on_report(ClockReport("w", "a", 1, 0, 1000, False))
 
     apply_all(lead(one_of_three("a")), clock, tmp_path)
 
@@ -212,8 +212,8 @@ def test_witness_sends_no_state_and_says_which_node_to_start() -> None:
     core = with_stranded_follower()
 
     assert core.leadership.append_for("b") is None
-    assert stranded(core) == ["b"]
-    assert outage(core, {"a": REFUSED}, 0) == (
+    assert stranded_voters(core) == ["b"]
+    assert outage_reason(core, {"a": REFUSED}, 0) == (
         "b lacks writes that the witness no longer has in its log: start a"
     )
 
@@ -223,7 +223,7 @@ def test_stranded_follower_says_so_too() -> None:
 
     answer(core, append(2, after=(5, 1), heartbeat=1, sender="w"))
 
-    assert outage(core, {"b": REFUSED}, 0).endswith("in its log: start b")
+    assert outage_reason(core, {"b": REFUSED}, 0).endswith("in its log: start b")
 
 
 def test_stranded_follower_when_it_installs_a_state_after_all_then_gets_the_rest() -> None:
@@ -235,18 +235,18 @@ def test_stranded_follower_when_it_installs_a_state_after_all_then_gets_the_rest
 
     acknowledge(core, "b", index=heartbeat.prev_index)
 
-    assert stranded(core) == []
+    assert stranded_voters(core) == []
     assert [entry.index for entry in appends(core, "b")[0].entries] == [6, 7, 8, 9]
 
 
 def test_witness_drops_its_log_only_while_a_full_server_leads() -> None:
     core = one_of_three("w")
-    alone = core.may_drop_log
+    alone = core.may_compact_log
     core.step(append(1, after=(3, 1), sender="a"))
-    following = core.may_drop_log
+    following = core.may_compact_log
 
-    assert (alone, following, elect(core).may_drop_log) == (False, True, False)
-    assert one_of_three("a").may_drop_log
+    assert (alone, following, elect(core).may_compact_log) == (False, True, False)
+    assert one_of_three("a").may_compact_log
 
 
 def test_witness_takes_no_whole_state_into_its_memory(tmp_path: Path) -> None:
@@ -277,12 +277,12 @@ def test_directory_when_opened_in_the_other_role_then_is_refused_and_stays(
 
 
 def test_cluster_has_one_witness_at_most_and_a_voter_with_data() -> None:
-    assert "only one" in MEMBERS.objection_to(member("v", witness=True)._replace(port=1))
-    assert "has the data" in MEMBERS.without_member("b").objection_to_leaving("a")
-    assert MEMBERS.without_member("b").objection_to_leaving("w") == ""
+    assert "only one" in MEMBERS.reason_not_to_add(member("v", witness=True)._replace(port=1))
+    assert "has the data" in MEMBERS.without_member("b").reason_not_to_remove("a")
+    assert MEMBERS.without_member("b").reason_not_to_remove("w") == ""
 
 
-def test_membership_without_a_witness_has_the_bytes_that_older_programs_read() -> None:
+def test_membership_without_a_witness_has_the_bytes_that_older_versions_read() -> None:
     assert b"witness" not in MEMBERS.full.encode()
     assert Membership.decode(MEMBERS.encode()) == MEMBERS
 
@@ -303,7 +303,7 @@ def test_no_failure_is_tolerated_while_the_other_full_voter_needs_a_state() -> N
     core = lead(one_of_three("a"))
     assert core.failures_tolerated == 1
 
-    core.leadership.progress["b"].need_snapshot()
+    core.leadership.progress["b"].become_snapshot()
 
     assert core.failures_tolerated == 0
 
@@ -324,9 +324,9 @@ def test_no_failure_is_tolerated_while_the_other_full_voter_is_far_behind() -> N
 
 def test_two_full_states_that_differ_then_the_leader_stops() -> None:
     """The witness never answers, so nobody can wait for it to decide."""
-    audit = StateAudit("a")
-    audit.ask(1, "bw", 7, 111)
+    audit = HashCheck("a")
+    audit.start_check(1, "bw", 7, 111)
 
     audit.on_report(HashReport("b", "a", 1, 7, 222, False), MEMBERS, leads=True)
 
-    assert "no majority agrees" in audit.trouble
+    assert "no majority agrees" in audit.halt_reason

@@ -1,4 +1,4 @@
-"""What a leader proposes by itself: lot by lot, and never too much at a time."""
+"""What a leader's cron proposes: batch by batch, and never too much at a time."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from raft.core.messages import Room
+from raft.core.messages import DiskSpace
 from raft.core.ready import Role
-from raft.driver.cron import INTERVAL_S, LOT_INTERVAL_S, Upkeep
+from raft.driver.cron import BATCH_POLL_INTERVAL_S, INTERVAL_S, Cron
 
 
 class Leader(SimpleNamespace):
@@ -21,7 +21,7 @@ class Leader(SimpleNamespace):
         self.log: list[bytes] = []
         self.applied_index = 0
         self.changing = nullcontext()
-        self.callers = SimpleNamespace(room=Room.PLENTY)
+        self.callers = SimpleNamespace(room=DiskSpace.PLENTY)
         self.core = SimpleNamespace(role=Role.LEADER, term=1, propose=self.propose)
 
     def propose(self, commands: Sequence[bytes]) -> int:
@@ -31,7 +31,7 @@ class Leader(SimpleNamespace):
 
 @pytest.fixture
 def leader(monkeypatch: pytest.MonkeyPatch) -> Any:
-    monkeypatch.setattr(Upkeep, "_compare_states", lambda _: None)
+    monkeypatch.setattr(Cron, "_run_hash_check", lambda _: None)
     return Leader()
 
 
@@ -40,23 +40,23 @@ def due() -> Iterator[Sequence[bytes]]:
     yield [b"c"]
 
 
-def test_lot_is_proposed_when_the_one_before_it_has_been_applied(leader: Any) -> None:
-    upkeep = Upkeep(leader, due)
+def test_batch_is_proposed_when_the_one_before_it_has_been_applied(leader: Any) -> None:
+    upkeep = Cron(leader, due)
 
     waits_s = [upkeep(), upkeep()]
     assert leader.log == [b"a", b"b"]
     leader.applied_index = 2
     waits_s.append(upkeep())
     assert leader.log == [b"a", b"b", b"c"]
-    assert waits_s == [LOT_INTERVAL_S] * 3
+    assert waits_s == [BATCH_POLL_INTERVAL_S] * 3
 
     leader.applied_index = 3
     assert upkeep() == INTERVAL_S, "nothing is left"
 
 
-def test_lot_that_was_lost_with_its_term_then_the_next_leader_begins_anew(leader: Any) -> None:
+def test_batch_that_was_lost_with_its_term_then_the_next_leader_starts_over(leader: Any) -> None:
     """Its log may never be as long again."""
-    upkeep = Upkeep(leader, due)
+    upkeep = Cron(leader, due)
     upkeep()
     leader.core.role = Role.FOLLOWER
     leader.core.term = 2
@@ -68,9 +68,9 @@ def test_lot_that_was_lost_with_its_term_then_the_next_leader_begins_anew(leader
     assert leader.log == [b"a", b"b"]
 
 
-def test_leader_that_lost_its_majority_then_looks_less_often_again(leader: Any) -> None:
+def test_leader_that_lost_its_majority_then_polls_less_often_again(leader: Any) -> None:
     """It may stay in its term for days."""
-    upkeep = Upkeep(leader, due)
+    upkeep = Cron(leader, due)
     upkeep()
     leader.core.role = Role.FOLLOWER
 

@@ -15,16 +15,16 @@ from raft.core.entries import Entry, HardState
 from raft.core.errors import NoSpaceError, NotLeaderError, OutcomeUnknownError
 from raft.core.log import RaftLog
 from raft.core.membership import Snapshot
-from raft.core.messages import AppendEntries, Room
+from raft.core.messages import AppendEntries, DiskSpace
 from raft.core.ready import Ready, Role
 from raft.core.state_machine import APPLY_S_MAX
 from raft.driver import bootstrap
-from raft.storage.disk import DiskRefusesError
+from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import DISK_FLOOR_BYTES
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.keys import command
 from tests.raft.support.trio import Server, Trio
-from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 pytestmark = pytest.mark.proof
 
@@ -46,12 +46,12 @@ def test_disk_when_full_then_writes_are_refused_and_reads_go_on(
     assert not leader.status.trouble
 
 
-def test_disk_when_the_primarys_alone_is_full_then_one_with_room_leads_and_goes_on_to(
+def test_disk_when_only_the_leaders_is_full_then_one_with_free_space_takes_over(
     make_trio: Callable[..., Trio],
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """All writes were refused for as long as it was full. With room again it takes nothing back."""
+    """All writes were refused for as long as it was full. With space again it takes nothing back."""
     trio = make_trio()
     old = trio.leader()
 
@@ -63,7 +63,7 @@ def test_disk_when_the_primarys_alone_is_full_then_one_with_room_leads_and_goes_
         with monkeypatch.context() as another:
             another.setattr(new.disk, "bytes_free", lambda: DISK_FLOOR_BYTES + 1)
             eventually(
-                lambda: new.driver.callers.room_trouble,
+                lambda: new.driver.tracker.disk_space_alarm,
                 "two of three are full: nobody could do better",
             )
             assert new.node.is_leader
@@ -78,7 +78,7 @@ def test_disk_when_the_primarys_alone_is_full_then_one_with_room_leads_and_goes_
     assert "there is room again: writes are taken" in caplog.text
 
 
-def test_disks_when_a_majority_has_no_room_then_writes_are_refused_though_the_primary_has(
+def test_disks_when_a_majority_is_full_then_writes_are_refused_though_the_leader_has_space(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else both secondaries would run into the end of theirs, and nothing would be served."""
@@ -101,13 +101,13 @@ def test_disks_when_a_majority_has_no_room_then_writes_are_refused_though_the_pr
 def test_disk_when_a_secondarys_is_full_then_it_names_the_primary_to_who_writes(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its own room is nothing to a write that the primary does: a refusal would be no redirect."""
+    """Its own disk is irrelevant to a write that the leader does: a refusal would be no redirect."""
     trio = make_trio()
     leader = trio.leader()
     victim = trio.others(leader)[0]
 
     monkeypatch.setattr(victim.disk, "bytes_free", lambda: DISK_FLOOR_BYTES - 1)
-    eventually(lambda: victim.node.driver.callers.room is Room.NONE, "it notices")
+    eventually(lambda: victim.node.driver.tracker.disk_space is DiskSpace.NONE, "it notices")
 
     with pytest.raises(NotLeaderError) as told:
         victim.set("k", "v")
@@ -125,7 +125,7 @@ def test_disk_when_it_takes_nothing_then_the_node_waits_and_goes_on_by_itself(
 
     def refuse(hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         if hard_state is not None or entries:
-            raise DiskRefusesError(errno.EROFS, "read-only")
+            raise RecoverableDiskError(errno.EROFS, "read-only")
 
     with monkeypatch.context() as patch:
         patch.setattr(victim.disk, "append", refuse)
@@ -147,17 +147,17 @@ def test_disk_when_a_lone_node_s_hangs_then_reads_go_on(
     server.set("k", "v")
 
     def refuse(hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        raise DiskRefusesError(errno.ENOSPC, "no room")
+        raise RecoverableDiskError(errno.ENOSPC, "no room")
 
     with monkeypatch.context() as patch:
         patch.setattr(server.disk, "append", refuse)
         write = in_thread(lambda: server.set("k", "w"))
-        eventually(lambda: server.driver.disk_health.hangs, "it has waited for long")
+        eventually(lambda: server.driver.disk_health.is_hung, "it has waited for long")
         assert server.get("k") == b"v"
         assert "full" in server.status.trouble
         assert server.node.is_leader
 
-    assert write.result(timeout=PATIENCE_S)
+    assert write.result(timeout=WAIT_TIMEOUT_S)
     assert server.get("k") == b"w"
 
 
@@ -222,7 +222,7 @@ def test_disk_when_the_primarys_hangs_then_another_leads(
     index = new.set("k", "after")
 
     answers.set()
-    writer.join(PATIENCE_S)
+    writer.join(WAIT_TIMEOUT_S)
     trio.await_applied(index)
     eventually(lambda: not old.status.trouble, "it notices that the disk answers again")
     assert old.status.role is Role.FOLLOWER
@@ -263,7 +263,7 @@ def test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds(
     for number in range(20):
         leader.set(f"k{number}", "v")
     trio.await_applied(leader.status.last_index)
-    monkeypatch.setattr(late.driver.keeper, "save", lambda: None)  # it will have all to apply
+    monkeypatch.setattr(late.driver.snapshotter, "save", lambda: None)  # it will have all to apply
     late.stop()
     index = leader.set("k", "last")
     monkeypatch.setattr(
@@ -279,7 +279,7 @@ def test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds(
             has_read.wait()
         append(disk, hard_state, entries)
 
-    def noted(disk: ReplicationLog, first: int, last: int, bytes_max: int) -> list[Entry]:
+    def recording(disk: ReplicationLog, first: int, last: int, bytes_max: int) -> list[Entry]:
         if disk is late.disk:
             eventually(lambda: late.driver.core.log.commit_index == index, "it hears of the commit")
             beyond.extend(range(disk.last_index + 1, last + 1))
@@ -288,7 +288,7 @@ def test_follower_when_it_applies_from_disk_then_only_what_its_disk_holds(
         return read(disk, first, last, bytes_max)
 
     monkeypatch.setattr(ReplicationLog, "append", hang)
-    monkeypatch.setattr(ReplicationLog, "read", noted)
+    monkeypatch.setattr(ReplicationLog, "read", recording)
     late.start()
 
     trio.await_applied(index)

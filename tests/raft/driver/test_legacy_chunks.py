@@ -1,53 +1,53 @@
-"""What a follower keeps of the pieces that a leader of an older version sends."""
+"""What a follower keeps of the legacy chunks that a leader of an older version sends."""
 
 from __future__ import annotations
 
 from hashlib import blake2b
 
-from raft.core.messages import DIGEST_BYTES, PayloadPiece
-from raft.driver.legacy_chunks import HELD_AFTER_S, HELD_S_MAX, Pieces
+from raft.core.messages import DIGEST_BYTES, LegacyChunk
+from raft.driver.legacy_chunks import HELD_AFTER_S, HELD_S_MAX, LegacyChunkBuffer
 
 
-def pieces_of(data: bytes, size_bytes: int = 4) -> list[PayloadPiece]:
+def legacy_chunks_of(data: bytes, size_bytes: int = 4) -> list[LegacyChunk]:
     digest = blake2b(data, digest_size=DIGEST_BYTES).digest()
     return [
-        PayloadPiece("a", "b", 1, digest, len(data), at, data[at : at + size_bytes])
+        LegacyChunk("a", "b", 1, digest, len(data), at, data[at : at + size_bytes])
         for at in range(0, len(data), size_bytes)
     ]
 
 
-def test_pieces_when_some_are_lost_or_repeated_then_the_answer_says_where_to_go_on() -> None:
-    held = Pieces()
-    first, second, third = pieces_of(b"0123456789")
+def test_legacy_chunks_when_some_are_lost_or_repeated_then_the_reply_says_where_to_resume() -> None:
+    held = LegacyChunkBuffer()
+    first, second, third = legacy_chunks_of(b"0123456789")
 
-    answers = [held.take(piece, 0.0) for piece in (second, first, first, third, second)]
+    answers = [held.add(piece, 0.0) for piece in (second, first, first, third, second)]
 
     assert answers == [0, 4, 4, 4, 8]
     assert held.get(first.digest, 0.0) is None
-    assert held.take(third, 0.0) == 10
+    assert held.add(third, 0.0) == 10
     assert held.get(first.digest, 0.0) == b"0123456789"
-    assert held.take(first, 0.0) == 10, "a leader that begins anew need not send it again"
+    assert held.add(first, 0.0) == 10, "a leader that begins anew need not send it again"
 
 
-def test_pieces_of_other_bytes_than_the_name_says_are_not_kept() -> None:
+def test_legacy_chunks_of_other_bytes_than_the_name_says_are_not_kept() -> None:
     """A reference must never bring in other bytes than the leader's."""
-    held = Pieces()
-    (piece,) = pieces_of(b"0123")
+    held = LegacyChunkBuffer()
+    (piece,) = legacy_chunks_of(b"0123")
 
-    assert held.take(piece._replace(data=b"abcd"), 0.0) == 0
+    assert held.add(piece._replace(data=b"abcd"), 0.0) == 0
     assert held.get(piece.digest, 0.0) is None
 
 
-def test_pieces_are_forgotten_beyond_the_limit_and_in_time() -> None:
+def test_legacy_chunks_are_forgotten_beyond_the_limit_and_in_time() -> None:
     """Leaders that die in the middle must not fill a follower's memory."""
-    held = Pieces(bytes_max=9)
-    oldest, used, unused = (pieces_of(data)[0] for data in (b"aaaa", b"bbbb", b"cccc"))
+    held = LegacyChunkBuffer(bytes_max=9)
+    oldest, used, unused = (legacy_chunks_of(data)[0] for data in (b"aaaa", b"bbbb", b"cccc"))
     for piece in (oldest, used, unused):
-        held.take(piece, 0.0)
+        held.add(piece, 0.0)
 
     assert held.get(oldest.digest, 0.0) is None
     assert held.get(used.digest, 0.0) == b"bbbb"
-    held.forget_old(HELD_AFTER_S + 1)
+    held.evict_expired(HELD_AFTER_S + 1)
     assert held.get(used.digest, 0.0) is None
-    held.forget_old(HELD_S_MAX + 1)
+    held.evict_expired(HELD_S_MAX + 1)
     assert held.get(unused.digest, 0.0) is None

@@ -1,4 +1,4 @@
-"""The keeper of the state by itself: how it saves, sends and receives a state."""
+"""The snapshotter in isolation: how it saves, sends and receives a state."""
 
 from __future__ import annotations
 
@@ -10,72 +10,72 @@ from types import SimpleNamespace
 
 import pytest
 
-from raft.core.chunks import cut
+from raft.core.chunks import split_commands
 from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.membership import Member, Membership
 from raft.core.messages import SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader
 from raft.driver import snapshots
 from raft.storage.wal import ReplicationLog
-from tests.raft.support.kept import Kept, no_room
+from tests.raft.support.kept import SnapshotterHarness, no_space
 from tests.raft.support.keys import KeysMachine
 from tests.raft.support.waits import eventually
 
 
 @pytest.fixture
-def kept(tmp_path: Path) -> Iterator[Kept]:
+def kept(tmp_path: Path) -> Iterator[SnapshotterHarness]:
     machine = KeysMachine(tmp_path)
     machine.begin_save(machine.position)()  # so that there is a state to send
-    kept = Kept(tmp_path, machine)
+    kept = SnapshotterHarness(tmp_path, machine)
     yield kept
     kept.disk.close()
 
 
-def test_sending_when_the_disk_has_no_room_for_the_copy_then_it_is_tried_again(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The thread lives on, and with it the primary; the follower gets its state later."""
     monkeypatch.setattr(snapshots, "RETRY_S", 0.05)
     monkeypatch.setattr(snapshots, "POLL_S", 0.01)
-    kept.keeper.lead(1)
-    kept.keeper.want("follower", 0)
+    kept.keeper.set_leader_term(1)
+    kept.keeper.request_snapshot("follower", 0)
     thread = threading.Thread(target=kept.keeper.run)
     with monkeypatch.context() as patch:
-        patch.setattr(kept.machine, "open_snapshot", no_room)
+        patch.setattr(kept.machine, "open_snapshot", no_space)
         thread.start()
         eventually(lambda: caplog.text.count("a snapshot can't be sent") > 1, "it fails, twice")
 
     eventually(lambda: kept.host.posted, "it is sent")
 
-    kept.keeper.lead(0)
+    kept.keeper.set_leader_term(0)
     kept.keeper.stop()
     thread.join()
 
 
 def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who died, and was removed meanwhile, would keep a copy of the state and the log for ever."""
-    kept.keeper.lead(1)
+    kept.keeper.set_leader_term(1)
     kept.keeper._begin_sending("follower")
     assert kept.keeper.progress()
 
-    kept.keeper._resend_late()
+    kept.keeper._check_transfer_timeouts()
     assert kept.host.ended == []
-    monkeypatch.setattr(snapshots, "SILENCE_S", -1.0)
-    kept.keeper._resend_late()
+    monkeypatch.setattr(snapshots, "TRANSFER_TIMEOUT_S", -1.0)
+    kept.keeper._check_transfer_timeouts()
 
     assert kept.host.ended == [("follower", None)]
     assert not kept.keeper.progress()
 
 
-def test_sending_when_the_leadership_ends_then_it_is_over(kept: Kept) -> None:
+def test_sending_when_the_leadership_ends_then_it_is_over(kept: SnapshotterHarness) -> None:
     """Nobody answers a former leader: its copies of the state would stay open for ever."""
-    kept.keeper.lead(1)
+    kept.keeper.set_leader_term(1)
     kept.keeper._begin_sending("follower")
     reader = kept.keeper._outgoing["follower"].reader
 
-    kept.keeper.lead(0)
+    kept.keeper.set_leader_term(0)
 
     assert not kept.keeper.progress()
     thread = threading.Thread(target=kept.keeper.run)
@@ -96,43 +96,43 @@ def _is_closed(reader: SnapshotReader) -> bool:
 
 
 def test_follower_when_it_needs_a_state_again_at_once_then_it_is_named(
-    kept: Kept, caplog: pytest.LogCaptureFixture
+    kept: SnapshotterHarness, caplog: pytest.LogCaptureFixture
 ) -> None:
     """To install one takes longer than the log behind it lasts: it would go on for ever."""
     follower = Member("follower", "node2", "127.0.0.1", 1, 2, voter=True)
     members = Membership((follower,))
-    kept.keeper.lead(1)
-    kept.keeper.want("follower", 0)
+    kept.keeper.set_leader_term(1)
+    kept.keeper.request_snapshot("follower", 0)
     assert kept.keeper.left_behind(members) == ()
     kept.let_follower_install()
 
-    kept.keeper.want("follower", 1)  # it had gone on before it fell behind anew
+    kept.keeper.request_snapshot("follower", 1)  # it had made progress before it fell behind again
     assert kept.keeper.left_behind(members) == ()
-    kept.keeper.want("follower", 0)
+    kept.keeper.request_snapshot("follower", 0)
 
     assert kept.keeper.left_behind(members) == ("node2",)
     assert "can't keep up" in caplog.text
 
 
 def test_log_behind_a_state_just_installed_is_kept_for_a_while(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Between "installed" and the first append a save must not drop what comes next."""
-    kept.keeper.lead(1)
+    kept.keeper.set_leader_term(1)
     kept.let_follower_install()
     kept.disk.append(HardState(1, None), [Entry(i, 1, EntryKind.NOOP, b"") for i in range(1, 30)])
     monkeypatch.setattr(snapshots, "TAIL_ENTRIES_MAX", 5)
     kept.keeper._saved_index = 29
 
-    kept.keeper._drop_log()
+    kept.keeper._compact_log()
     assert kept.host.dropped == []
     monkeypatch.setattr(snapshots, "PINNED_AFTER_S", 0.0)
-    kept.keeper._drop_log()
+    kept.keeper._compact_log()
 
     assert kept.host.dropped == [25]  # the tail is bounded in entries, however small they are
 
 
-def _append(kept: Kept, count: int, size_bytes: int = 0) -> None:
+def _append(kept: SnapshotterHarness, count: int, size_bytes: int = 0) -> None:
     for index in range(1, count + 1):
         kept.disk.append(
             HardState(1, None), [Entry(index, 1, EntryKind.COMMAND, bytes(size_bytes))]
@@ -141,12 +141,12 @@ def _append(kept: Kept, count: int, size_bytes: int = 0) -> None:
 
 
 def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshots, "TAIL_ENTRIES_MAX", 5)
     _append(kept, 29)
     kept.host.matched = [29, 5]
-    kept.keeper._drop_log()
+    kept.keeper._compact_log()
 
     for kept.host.matched in ([29, 15], [29, 27]):
         assert kept.keeper._is_log_pinned
@@ -160,22 +160,26 @@ def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
     ("free_mib", "floor_mib", "is_kept"), [(1000, 64, True), (10, 64, False), (1000, 1, False)]
 )
 def test_short_log_keeps_large_commands_during_a_transfer_within_bounds(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch, free_mib: int, floor_mib: int, is_kept: bool
+    kept: SnapshotterHarness,
+    monkeypatch: pytest.MonkeyPatch,
+    free_mib: int,
+    floor_mib: int,
+    is_kept: bool,
 ) -> None:
     """The log's usual size is 1 MiB, and 6 MiB are written while the snapshot is sent."""
     monkeypatch.setattr(kept.disk, "bytes_free", lambda: free_mib << 20)
     monkeypatch.setattr(snapshots, "PINNED_BYTES_MIN", floor_mib << 20)
-    kept.keeper.lead(1)
+    kept.keeper.set_leader_term(1)
     kept.keeper._begin_sending("follower")
     _append(kept, 3, 2 << 20)
 
-    kept.keeper._drop_log()
+    kept.keeper._compact_log()
 
     assert kept.host.dropped == ([] if is_kept else [3])
 
 
 def test_saves_of_nodes_whose_logs_grow_alike_are_due_at_different_moments(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If all saved at once, no majority would be free to answer clients meanwhile."""
     log_bytes = 0
@@ -196,19 +200,21 @@ def test_saves_of_nodes_whose_logs_grow_alike_are_due_at_different_moments(
     assert kept.keeper._is_save_due()
 
 
-def test_transfers_when_many_followers_need_one_then_few_run_at_a_time(kept: Kept) -> None:
+def test_transfers_when_many_followers_need_one_then_few_run_at_a_time(
+    kept: SnapshotterHarness,
+) -> None:
     """Each is a copy of the state on this node's disk."""
-    kept.keeper.lead(1)
+    kept.keeper.set_leader_term(1)
     for name in "abcd":
-        kept.keeper.want(name, 0)
+        kept.keeper.request_snapshot(name, 0)
     with kept.keeper._lock:
-        assert len(kept.keeper._may_begin_locked()) == 2
+        assert len(kept.keeper._startable_transfers_locked()) == 2
     kept.keeper._begin_sending("a")
     with kept.keeper._lock:
-        assert len(kept.keeper._may_begin_locked()) == 1
+        assert len(kept.keeper._startable_transfers_locked()) == 1
 
 
-class Meddled:
+class InterposingLock:
     """A lock, of which another thread always makes use just before."""
 
     def __init__(self, lock: threading.Lock, before: Callable[[], None]) -> None:
@@ -225,13 +231,13 @@ class Meddled:
         self._lock.release()
 
 
-def test_last_chunk_when_the_installer_looks_at_any_moment_then_it_installs_once(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch
+def test_last_chunk_when_the_installer_polls_at_any_time_then_it_installs_once(
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It was whole for the installer before it was handed over, and was then handed over again."""
     data = kept.snapshot()
     kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 5, 0, data[:10], False))
-    meddled = Meddled(kept.keeper._lock, kept.keeper._install_received)
+    meddled = InterposingLock(kept.keeper._lock, kept.keeper._install_received)
     monkeypatch.setattr(kept.keeper, "_lock", meddled)
 
     kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 5, 10, data[10:], True))
@@ -240,7 +246,7 @@ def test_last_chunk_when_the_installer_looks_at_any_moment_then_it_installs_once
     assert kept.host.answers == [SnapshotOutcome.MORE, SnapshotOutcome.INSTALLED]
 
 
-def test_backup_while_a_state_is_installed_waits_for_it(kept: Kept) -> None:
+def test_backup_while_a_state_is_installed_waits_for_it(kept: SnapshotterHarness) -> None:
     """To save in between would write rows of one state under the index of another."""
     data = kept.snapshot()
     backed_up: list[bool] = []
@@ -265,13 +271,16 @@ def test_backup_while_a_state_is_installed_waits_for_it(kept: Kept) -> None:
 
 
 def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
-    kept: Kept, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    kept: SnapshotterHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise it gets the next state, for which it needs as long, and so on for ever."""
     times_s = [1000.0]
     monkeypatch.setattr(snapshots, "time", SimpleNamespace(monotonic=lambda: times_s[-1]))
     (tmp_path / "follower").mkdir()
-    leader, follower = kept, Kept(tmp_path / "follower", KeysMachine(tmp_path / "follower"))
+    leader, follower = (
+        kept,
+        SnapshotterHarness(tmp_path / "follower", KeysMachine(tmp_path / "follower")),
+    )
 
     def carry() -> None:
         _make_moves(leader)
@@ -285,14 +294,14 @@ def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
         leader.keeper.on_reply(SnapshotReply(*ids, received_bytes, outcome))
 
     def load() -> None:
-        for _ in range(round(3 * snapshots.SILENCE_S / 5)):
+        for _ in range(round(3 * snapshots.TRANSFER_TIMEOUT_S / 5)):
             times_s.append(times_s[-1] + 5)
-            leader.keeper._resend_late()
+            leader.keeper._check_transfer_timeouts()
             carry()
 
-    monkeypatch.setattr(follower.host, "answer_chunk", answer)
+    monkeypatch.setattr(follower.host, "reply_to_snapshot_chunk", answer)
     follower.host.while_installing = load
-    leader.keeper.lead(1)
+    leader.keeper.set_leader_term(1)
     leader.keeper._begin_sending("follower")
     carry()
 
@@ -302,23 +311,25 @@ def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
     follower.disk.close()
 
 
-def _make_moves(kept: Kept) -> None:
-    while not kept.keeper.moves.empty():
-        move = kept.keeper.moves.get()
+def _make_moves(kept: SnapshotterHarness) -> None:
+    while not kept.keeper.transfer_tasks.empty():
+        move = kept.keeper.transfer_tasks.get()
         assert move is not None
         move()
 
 
 def test_half_a_state_when_its_leader_is_gone_then_it_is_dropped(
-    kept: Kept, monkeypatch: pytest.MonkeyPatch
+    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The next leader may still have the log, and send none. It takes as much room as all of the data."""
+    """The next leader may still have the log, and send none. It takes as much space as all the data."""
     monkeypatch.setattr(snapshots, "POLL_S", 0.01)
     kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 7, 0, b"half", is_last=False))
-    kept.keeper._drop_silent()
+    kept.keeper._abort_stalled_incoming()
     assert kept.keeper.is_receiving, "its leader was heard just now"
-    monkeypatch.setattr(snapshots, "SILENCE_S", 0.0)
-    threads = [threading.Thread(target=run) for run in (kept.keeper.run, kept.keeper.run_moves)]
+    monkeypatch.setattr(snapshots, "TRANSFER_TIMEOUT_S", 0.0)
+    threads = [
+        threading.Thread(target=run) for run in (kept.keeper.run, kept.keeper.run_transfer_tasks)
+    ]
     for thread in threads:
         thread.start()
 
@@ -330,10 +341,10 @@ def test_half_a_state_when_its_leader_is_gone_then_it_is_dropped(
             thread.join()
 
 
-def test_save_is_not_due_for_parts_of_a_long_command(kept: Kept) -> None:
+def test_save_is_not_due_for_chunks_of_a_long_command(kept: SnapshotterHarness) -> None:
     """They would be written to the state only to be deleted there soon after."""
-    parts, _ = cut(1, [bytes(1 << 20)], 0, 1 << 18)
-    entries = [Entry(index, 1, EntryKind.PART, part) for index, part in enumerate(parts, 1)]
+    parts, _ = split_commands(1, [bytes(1 << 20)], 0, 1 << 18)
+    entries = [Entry(index, 1, EntryKind.CHUNK, part) for index, part in enumerate(parts, 1)]
     kept.disk.append(HardState(1, None), entries)
     assert kept.keeper._is_save_due()
 

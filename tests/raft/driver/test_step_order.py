@@ -24,9 +24,9 @@ from raft.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.driver.bootstrap import fit_log
+from raft.driver.bootstrap import reconcile_log
 from raft.driver.inbox import _NOT_FOR_THE_CORE
-from raft.transport.event_loop import Loop
+from raft.transport.event_loop import EventLoop
 from raft.transport.links import PeerLink
 from tests.raft.support.keys import command
 from tests.raft.support.log_files import entry, open_log
@@ -52,7 +52,7 @@ def _broken_promise(server: Server, message: Message) -> str:
     if isinstance(message, VoteRequest | VoteReply) and message.pre_vote:
         return ""
     if type(message) in _NOT_FOR_THE_CORE:
-        return ""  # nobody takes over the term of the time, or of a room
+        return ""  # nobody adopts the term of a clock report, or of a report of free disk space
     if message.term > saved.term:
         return f"term {message.term}, on disk {saved.term}"
     if isinstance(message, AppendReply) and message.success and message.match_index > held:
@@ -102,16 +102,16 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
     trio.await_applied(leader.set("k", "1"))
     refused: list[AppendEntries] = []
     monkeypatch.setattr(
-        RaftCore, "_refuse_append", lambda core, append, *hint: refused.append(append)
+        RaftCore, "_reject_append", lambda core, append, *hint: refused.append(append)
     )
     driver = leader.driver
 
     with driver.lock:
         index = driver.core.propose([command("SET", "k", "2")])
-        driver.replicator.queue_due_locked(tells_commit=True)
+        driver.replicator.queue_due_locked(send_commit=True)
         with_entry = driver.links.take_due()
         driver.core.leadership.start_round()
-        driver.replicator.queue_due_locked(tells_commit=True)
+        driver.replicator.queue_due_locked(send_commit=True)
         heartbeats = driver.links.take_due()
     for link in (*heartbeats, *with_entry):
         link.send()
@@ -137,29 +137,29 @@ def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_
     steps: list[str] = []
     put, apply = PeerLink.put, leader.machine.apply
 
-    def noted_put(link: PeerLink, message: Message) -> None:
+    def recording_put(link: PeerLink, message: Message) -> None:
         is_told = isinstance(message, AppendEntries) and message.commit_index >= index
         if is_told and message.to == follower.member.member_id:
             steps.append("told")
         put(link, message)
 
-    def noted_apply(entries: Sequence[Entry]) -> list[object]:
+    def recording_apply(entries: Sequence[Entry]) -> list[object]:
         steps.append("applied")
         return apply(entries)
 
     def after_the_leader(
         append: Callable[..., None], state: HardState | None, entries: Sequence[Entry]
     ) -> None:
-        if entries:  # so the commit comes with an answer, and not in the middle of a turn
+        if entries:  # so the commit comes with a reply, and not in the middle of a loop iteration
             eventually(lambda: log.stable_index >= index, "the leader has written it")
         append(state, entries)
 
-    monkeypatch.setattr(PeerLink, "put", noted_put)
-    monkeypatch.setattr(leader.machine, "apply", noted_apply)
+    monkeypatch.setattr(PeerLink, "put", recording_put)
+    monkeypatch.setattr(leader.machine, "apply", recording_apply)
     for server in (follower, other):
         monkeypatch.setattr(server.disk, "append", partial(after_the_leader, server.disk.append))
 
-    follower.node.propose([command("SET", "k", "2")], may_follow=True)
+    follower.node.propose([command("SET", "k", "2")], forward_to_leader=True)
 
     trio.await_applied(index)
     assert steps[0] == "told"
@@ -171,20 +171,20 @@ def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_ow
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise their reads would wait for the disk whenever somebody writes at the leader."""
-    monkeypatch.setattr("raft.driver.log_writer.QUICK_S", math.inf)
+    monkeypatch.setattr("raft.driver.log_writer.FAST_WRITE_S", math.inf)
     leader = trio.start().leader()
     follower = trio.others(leader)[0]
     threads: set[str] = set()
     append = follower.disk.append
 
-    def noted(state: HardState | None, entries: Sequence[Entry]) -> None:
+    def recording(state: HardState | None, entries: Sequence[Entry]) -> None:
         if entries:
             threads.add(threading.current_thread().name)
         append(state, entries)
 
-    monkeypatch.setattr(Loop, "has_clients", True)
+    monkeypatch.setattr(EventLoop, "has_clients", True)
     trio.await_applied(leader.set("k", "1"))
-    monkeypatch.setattr(follower.disk, "append", noted)
+    monkeypatch.setattr(follower.disk, "append", recording)
 
     for _ in range(20):
         trio.await_applied(leader.set("k", "2"))
@@ -192,7 +192,7 @@ def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_ow
     assert threads == {"raft-log-writer"}
 
     for _ in range(20):
-        follower.node.propose([command("SET", "k", "3")], may_follow=True)
+        follower.node.propose([command("SET", "k", "3")], forward_to_leader=True)
     assert "raft-loop" in threads
 
 
@@ -203,7 +203,7 @@ def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_ow
 def test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed(
     trio: Trio,
 ) -> None:
-    """A state that was under way for long must not take the node back."""
+    """A snapshot that was in flight for long must not take the node back."""
     server = trio.start().leader()
     server.set("k", "v")
     old = Snapshot(1, 1, server.node.membership, 1)
@@ -215,7 +215,7 @@ def test_install_when_the_node_has_got_further_by_itself_then_nothing_is_changed
     assert server.get("k") == b"v"
 
 
-def test_log_when_the_state_is_of_a_later_term_then_it_begins_anew_in_that_term(
+def test_log_when_the_state_is_of_a_later_term_then_it_is_reset_in_that_term(
     tmp_path: Path,
 ) -> None:
     """Entries that a majority of others holds may be applied, and saved, before the own log has them.
@@ -225,15 +225,15 @@ def test_log_when_the_state_is_of_a_later_term_then_it_begins_anew_in_that_term(
     with open_log(tmp_path) as log:
         log.append(HardState(2, "b" * 16), [entry(index, 2) for index in range(1, 4)])
 
-        assert fit_log(log, Snapshot(6, 3, Membership(), 0))
+        assert reconcile_log(log, Snapshot(6, 3, Membership(), 0))
 
     with open_log(tmp_path) as log:
         assert (log.first_index, log.last_index, log.term_at(6)) == (7, 6, 3)
         assert log.hard_state == HardState(3, None)
-        assert not fit_log(log, Snapshot(6, 3, Membership(), 0))
+        assert not reconcile_log(log, Snapshot(6, 3, Membership(), 0))
 
 
-def test_log_when_it_differs_from_the_state_then_it_begins_anew_behind_it(tmp_path: Path) -> None:
+def test_log_when_it_differs_from_the_state_then_it_is_reset_behind_it(tmp_path: Path) -> None:
     """A crash came between the state's arrival and the reset of a log that it contradicts.
 
     No entry after one that was never committed was committed either.
@@ -241,6 +241,6 @@ def test_log_when_it_differs_from_the_state_then_it_begins_anew_behind_it(tmp_pa
     with open_log(tmp_path) as log:
         log.append(HardState(2, None), [entry(index) for index in range(1, 6)])
 
-        assert fit_log(log, Snapshot(3, 2, Membership(), 0))
+        assert reconcile_log(log, Snapshot(3, 2, Membership(), 0))
 
         assert (log.first_index, log.last_index, log.term_at(3)) == (4, 3, 2)

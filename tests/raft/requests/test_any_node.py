@@ -22,11 +22,11 @@ from raft.core.errors import (
     OutcomeUnknownError,
     OutdatedError,
 )
-from raft.requests.pending import Pending
+from raft.requests.pending import PendingRequest
 from raft.storage.disk_health import DISK_FLOOR_BYTES
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, QUICK, Server, Trio
-from tests.raft.support.waits import PATIENCE_S, eventually, in_thread
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 LEASES = replace(QUICK, lease_reads=True)
 
@@ -38,7 +38,7 @@ def increment(server: Server) -> object:
     """
     while True:
         with suppress(AskAgainError, NoLeaderError):
-            (reply,) = server.node.propose([command("INCR", "n")], may_follow=True).results
+            (reply,) = server.node.propose([command("INCR", "n")], forward_to_leader=True).results
             return reply
 
 
@@ -56,10 +56,10 @@ def test_write_at_a_follower_when_it_is_large_then_has_more_time(
 ) -> None:
     trio = make_trio(ENDLESS)
     follower = trio.others(trio.leader())[0]
-    callers = follower.node.driver.callers
+    callers = follower.node.driver.tracker
     callers._config = replace(callers._config, election_timeout_max_s=0.0)
 
-    follower.node.propose([command("SET", "k", "v" * 8_000_000)], may_follow=True)
+    follower.node.propose([command("SET", "k", "v" * 8_000_000)], forward_to_leader=True)
 
     assert follower.holds("k") == b"v" * 8_000_000
 
@@ -79,12 +79,12 @@ def test_write_when_its_leader_is_cut_off_then_the_next_one_does_it_once(
     trio.leader(among=trio.others(old))
     trio.heal()
 
-    assert {future.result(PATIENCE_S) for future in waiting} == {2, 3}
+    assert {future.result(WAIT_TIMEOUT_S) for future in waiting} == {2, 3}
     assert trio.leader().get("n") == b"3"
 
 
 @pytest.mark.slow
-def test_read_when_the_leader_changes_then_it_begins_anew(make_trio: Callable[..., Trio]) -> None:
+def test_read_when_the_leader_changes_then_it_starts_over(make_trio: Callable[..., Trio]) -> None:
     trio = make_trio(QUICK)
     old = trio.leader()
     follower = trio.others(old)[0]
@@ -94,39 +94,41 @@ def test_read_when_the_leader_changes_then_it_begins_anew(make_trio: Callable[..
     def read() -> None:
         while True:
             with suppress(NoLeaderError):
-                follower.node.read_barrier(may_follow=True)
+                follower.node.read_barrier(forward_to_leader=True)
                 return
 
-    in_thread(read).result(PATIENCE_S)
+    in_thread(read).result(WAIT_TIMEOUT_S)
     assert follower.holds("n") == b"1"
 
 
 @pytest.mark.slow
-def test_reads_when_the_leader_hands_over_and_one_needs_a_stamp_then_each_ends_once(
+def test_reads_when_the_leader_hands_over_and_one_needs_a_timestamp_then_each_ends_once(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """That one can't have its stamp yet, and is tried again. The others are on their way meanwhile."""
+    """That one can't have its timestamp yet, and is retried. The others are in flight meanwhile."""
     trio = make_trio(ENDLESS)
     leader, target, _ = trio.servers
-    callers, core = leader.driver.callers, leader.driver.core
+    callers, core = leader.driver.tracker, leader.driver.core
     trio.isolate(target)  # so it does not take over, and the transfer goes on
-    ended: list[Pending] = []
+    ended: list[PendingRequest] = []
 
-    def read(*, needs_stamp: bool = False) -> Pending:
-        reader = Pending(
-            *(core.term, math.inf, ended.append), may_follow=True, needs_stamp=needs_stamp
+    def read(*, needs_timestamp: bool = False) -> PendingRequest:
+        reader = PendingRequest(
+            *(core.term, math.inf, ended.append),
+            forward_to_leader=True,
+            needs_timestamp=needs_timestamp,
         )
         callers.read_anywhere(reader)
         return reader
 
-    with leader.driver.changing:
+    with leader.driver.core_lock:
         core.transfer_to(target.member.member_id)
         in_round, waiting = read(), read()
         stamped = read(needs_stamp=True)
         callers.tick(1, 0.0)
     eventually(lambda: leader.fatal or {in_round, waiting} <= {*ended}, "both have ended")
-    with leader.driver.changing:
-        core.leadership.heir = None
+    with leader.driver.core_lock:
+        core.leadership.transferee = None
     eventually(lambda: leader.fatal or stamped in ended, "the third one too")
 
     assert leader.fatal == []
@@ -138,11 +140,11 @@ def test_read_that_was_asked_for_before_this_leader_was_elected_is_answered(
 ) -> None:
     """Its thread may have had to wait for the lock, and the election needed that too."""
     leader = make_trio(ENDLESS).leader()
-    callers, core = leader.driver.callers, leader.driver.core
-    ended: list[Pending] = []
+    callers, core = leader.driver.tracker, leader.driver.core
+    ended: list[PendingRequest] = []
 
-    with leader.driver.changing:
-        callers.read(Pending(core.term - 1, math.inf, ended.append))
+    with leader.driver.core_lock:
+        callers.read(PendingRequest(core.term - 1, math.inf, ended.append))
 
     eventually(lambda: leader.fatal or ended, "it has ended")
     assert leader.fatal == []
@@ -173,13 +175,13 @@ def test_write_at_a_follower_when_the_leaders_disks_are_full_then_it_is_refused(
     follower = trio.others(leader)[0]
     for server in trio.servers:
         monkeypatch.setattr(server.disk, "bytes_free", lambda: DISK_FLOOR_BYTES - 1)
-    eventually(lambda: follower.driver.callers.room_trouble, "the leader has told it")
+    eventually(lambda: follower.driver.tracker.disk_space_alarm, "the leader has told it")
 
     with pytest.raises(NoSpaceError):
         increment(follower)
 
 
-def test_write_when_the_leader_is_full_then_it_waits_until_there_is_room(
+def test_write_when_the_leader_is_full_then_it_waits_until_there_is_space(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Its caller is not asked again and again meanwhile."""
@@ -192,25 +194,25 @@ def test_write_when_the_leader_is_full_then_it_waits_until_there_is_room(
     under_way = in_thread(partial(increment, leader))
     eventually(lambda: leader.driver.core.leadership.is_full, "the first one waits for a majority")
 
-    def count(done: Pending) -> None:
+    def count(done: PendingRequest) -> None:
         calls[type(done.error).__name__] += 1
 
-    leader.node.propose_later([command("SET", "k", "v")], count, may_follow=True)
-    callers = leader.driver.callers
+    leader.node.propose_later([command("SET", "k", "v")], count, forward_to_leader=True)
+    callers = leader.driver.tracker
     for _ in range(2):
-        with leader.driver.changing:
-            callers.move_writes()
-            assert callers.writes.has_waiting
+        with leader.driver.core_lock:
+            callers.flush_writes()
+            assert callers.writes.has_queued
     trio.heal()
-    leader.driver.core.leadership.link_up(trio.others(leader)[0].member.member_id)
+    leader.driver.core.leadership.on_connected(trio.others(leader)[0].member.member_id)
 
     eventually(lambda: calls, "there is room")
     assert calls == {"AskAgainError": 1}
-    assert under_way.result(PATIENCE_S) == 1
+    assert under_way.result(WAIT_TIMEOUT_S) == 1
 
 
 @pytest.mark.slow
-def test_write_when_its_caller_knew_less_than_wanted_then_nobody_takes_it(
+def test_write_when_its_acl_index_is_too_old_then_no_node_takes_it(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Neither the leader nor a follower that has yet to learn why."""
@@ -219,18 +221,20 @@ def test_write_when_its_caller_knew_less_than_wanted_then_nobody_takes_it(
     follower = trio.others(leader)[0]
     index = leader.set("k", "v")
     trio.await_applied(index)
-    leader.node.outdate(index)
+    leader.node.reject_older_than(index)
 
     for server in (leader, follower):
-        server.node.propose([command("SET", "k", "w")], may_follow=True, basis=index)
+        server.node.propose([command("SET", "k", "w")], forward_to_leader=True, acl_index=index)
     late = in_thread(
-        lambda: follower.node.propose([command("SET", "k", "x")], may_follow=True, basis=index - 1)
+        lambda: follower.node.propose(
+            [command("SET", "k", "x")], forward_to_leader=True, acl_index=index - 1
+        )
     )
-    follower.node.outdate(index)
+    follower.node.reject_older_than(index)
     with pytest.raises(OutdatedError):
-        late.result(PATIENCE_S)
+        late.result(WAIT_TIMEOUT_S)
     with pytest.raises(OutdatedError):
-        leader.node.propose([command("SET", "k", "x")], may_follow=True, basis=index - 1)
+        leader.node.propose([command("SET", "k", "x")], forward_to_leader=True, acl_index=index - 1)
 
     assert leader.get("k") == b"w"
 
@@ -256,14 +260,14 @@ def test_callers_when_there_has_been_no_leader_for_long_then_the_next_ones_wait_
 ) -> None:
     """Those that come together with the outage wait for an election, and no one for two."""
     trio = make_trio(ENDLESS)
-    callers = trio.leader().driver.callers
+    callers = trio.leader().driver.tracker
     timeout_s = 2 * ENDLESS.election_timeout_max_s
 
-    def patience_s() -> float:
+    def wait_limit_s() -> float:
         return callers.deadline_s() - time.monotonic()
 
-    assert patience_s() == pytest.approx(timeout_s, abs=PATIENCE_S)
+    assert wait_limit_s() == pytest.approx(timeout_s, abs=WAIT_TIMEOUT_S)
     callers._leaderless_since_s = time.monotonic() - 0.4 * timeout_s
-    assert patience_s() == pytest.approx(0.6 * timeout_s, abs=PATIENCE_S)
+    assert wait_limit_s() == pytest.approx(0.6 * timeout_s, abs=WAIT_TIMEOUT_S)
     callers._leaderless_since_s = time.monotonic() - 9 * timeout_s
-    assert patience_s() == pytest.approx(0.1 * timeout_s, abs=PATIENCE_S)
+    assert wait_limit_s() == pytest.approx(0.1 * timeout_s, abs=WAIT_TIMEOUT_S)

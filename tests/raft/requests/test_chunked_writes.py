@@ -14,15 +14,15 @@ from raft.core.entries import AgreedProtocol, EntryKind
 from raft.core.errors import AskAgainError, BusyError, NotLeaderError, OutcomeUnknownError
 from raft.core.ready import RaftConfig
 from raft.core.version import PROTOCOL
-from raft.requests.chunked_writes import LongWrites
-from raft.requests.pending import Pending, ended
+from raft.requests.chunked_writes import ChunkedWrites
+from raft.requests.pending import PendingRequest, with_error
 from tests.raft.support.keys import command
 from tests.raft.support.trio import ENDLESS, Server, Trio
-from tests.raft.support.waits import PATIENCE_S, eventually
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
-VALUE = "".join(f"{number:07} " for number in range(160_000))  # five parts
+VALUE = "".join(f"{number:07} " for number in range(160_000))  # five chunks
 LONG = command("SET", "long", VALUE)
 
 
@@ -30,34 +30,34 @@ LONG = command("SET", "long", VALUE)
 def trio(make_trio: Callable[..., Trio]) -> Trio:
     """The first node leads, and all have agreed on this protocol."""
     trio = make_trio(ENDLESS)
-    trio.await_applied(trio.servers[0].node.propose([AgreedProtocol(b"%d" % PROTOCOL)]).last)
+    trio.await_applied(trio.servers[0].node.propose([AgreedProtocol(b"%d" % PROTOCOL)]).last_index)
     return trio
 
 
-class Write:
-    """A write that stands still after some of its parts, until it may ``go_on``."""
+class PausedWrite:
+    """A write that pauses after some of its chunks, until ``resume`` is called."""
 
-    def __init__(self, server: Server, commands: Sequence[bytes], parts_count: int = 2) -> None:
-        self._done: SimpleQueue[Pending] = SimpleQueue()
+    def __init__(self, server: Server, commands: Sequence[bytes], chunk_count: int = 2) -> None:
+        self._done: SimpleQueue[PendingRequest] = SimpleQueue()
         self._server = server
-        self._writes = writes = server.driver.callers._long_writes
-        wanted_bytes = min(parts_count * server.driver.core.config.part_bytes, len(LONG))
+        self._writes = writes = server.driver.tracker._chunked_writes
+        wanted_bytes = min(chunk_count * server.driver.core.config.chunk_bytes, len(LONG))
 
         def has_come_so_far() -> bool:
             return sum(server.machine.parts.progress().values()) >= wanted_bytes
 
-        def move() -> Sequence[Pending]:
-            return () if has_come_so_far() else LongWrites.move(writes)
+        def move() -> Sequence[PendingRequest]:
+            return () if has_come_so_far() else ChunkedWrites.advance(writes)
 
-        writes.move = move  # type: ignore[method-assign]
-        server.node.propose_later(commands, self._done.put, may_follow=True)
+        writes.advance = move  # type: ignore[method-assign]
+        server.node.propose_later(commands, self._done.put, forward_to_leader=True)
         eventually(has_come_so_far, "its first parts are applied")
 
-    def go_on(self) -> Pending:
+    def resume(self) -> PendingRequest:
         """Returns when it has ended."""
-        del self._writes.move
+        del self._writes.advance
         self._server.node.loop.wake()
-        return self._done.get(timeout=PATIENCE_S)
+        return self._done.get(timeout=WAIT_TIMEOUT_S)
 
 
 def kinds_and_sizes(server: Server) -> list[tuple[EntryKind, int]]:
@@ -70,16 +70,16 @@ def test_long_commands_reach_all_states_in_short_entries(
     trio: Trio, at: int, *, keeps_place: bool
 ) -> None:
     """Their caller gets a result for each command, as ever."""
-    done: SimpleQueue[Pending] = SimpleQueue()
+    done: SimpleQueue[PendingRequest] = SimpleQueue()
     commands = [command("INCR", "n"), LONG, command("INCR", "n"), command("SET", "b", VALUE[::-1])]
 
     trio.servers[at].node.propose_later(
-        commands, done.put, may_follow=True, keeps_place=keeps_place
+        commands, done.put, forward_to_leader=True, keeps_place=keeps_place
     )
 
-    write = done.get(timeout=PATIENCE_S)
+    write = done.get(timeout=WAIT_TIMEOUT_S)
     assert (write.error, write.results) == (None, [1, "OK", 2, "OK"])
-    trio.await_applied(write.last)
+    trio.await_applied(write.last_index)
     for server in trio.servers:
         assert (server.holds("long"), server.holds("b")) == (VALUE.encode(), VALUE[::-1].encode())
         assert max(size for _, size in kinds_and_sizes(server)) < 300_000
@@ -90,18 +90,18 @@ def test_long_command_gets_the_time_of_its_end(trio: Trio, monkeypatch: pytest.M
     """What it said when it set out may be a minute old, and a key would end that much too early."""
     leader = trio.servers[0]
     monkeypatch.setattr(leader.machine, "stamped", lambda _, now_ms: b"SET at %d" % now_ms)
-    write = Write(leader, [LONG])
+    write = PausedWrite(leader, [LONG])
     halfway_ms = leader.node.stamp_ms()
 
-    write.go_on()
+    write.resume()
 
     assert int(leader.holds("at") or 0) >= halfway_ms
 
 
-def test_long_command_is_one_entry_until_all_members_know_parts(
+def test_long_command_is_one_entry_until_all_members_know_chunks(
     make_trio: Callable[..., Trio],
 ) -> None:
-    """An older version would take a part for damage."""
+    """An older version would take a chunk for damage."""
     trio = make_trio(ENDLESS)
 
     trio.await_applied(trio.servers[0].set("long", VALUE))
@@ -113,45 +113,45 @@ def test_long_command_is_one_entry_until_all_members_know_parts(
 def test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader_changes(
     trio: Trio,
 ) -> None:
-    """The caller may have given up, and written something newer. If not, the old parts take no room."""
+    """The caller may have given up, and written something newer. If not, the old chunks take no space."""
     leader, follower, _ = trio.servers
-    write = Write(follower, [LONG])
-    assert follower.node.propose([command("INCR", "n")], may_follow=True).results == [1]
+    write = PausedWrite(follower, [LONG])
+    assert follower.node.propose([command("INCR", "n")], forward_to_leader=True).results == [1]
 
     leader.node.transfer_leadership()
 
-    assert isinstance(write.go_on().error, AskAgainError)
+    assert isinstance(write.resume().error, AskAgainError)
     assert follower.holds("long") is None
-    assert follower.node.propose([LONG], may_follow=True).results == ["OK"]
+    assert follower.node.propose([LONG], forward_to_leader=True).results == ["OK"]
     assert follower.machine.parts.saved() == []
 
 
-def test_long_writes_fail_together_when_a_part_is_not_confirmed_in_time() -> None:
+def test_long_writes_fail_together_when_a_chunk_is_not_confirmed_in_time() -> None:
     """Or each would wait for as long as all before it, and be done when nobody expects it any more."""
-    sent: list[Pending] = []
-    writes = LongWrites(ENDLESS.in_ticks(), Random(1), sent.append, lambda size_bytes: 0.0)
+    sent: list[PendingRequest] = []
+    writes = ChunkedWrites(ENDLESS.in_ticks(), Random(1), sent.append, lambda size_bytes: 0.0)
     for _ in range(3):
-        writes.add(Pending(1, 0.0, lambda _: None, [LONG]))
-    assert not writes.move()
+        writes.add(PendingRequest(1, 0.0, lambda _: None, [LONG]))
+    assert not writes.advance()
 
-    ended([*sent], OutcomeUnknownError("late"))[0].finish()
+    with_error([*sent], OutcomeUnknownError("late"))[0].finish()
 
-    assert [type(pending.error) for pending in writes.move()] == [BusyError] * 3
+    assert [type(pending.error) for pending in writes.advance()] == [BusyError] * 3
     assert len(sent) == 1
 
 
-def test_long_write_that_may_not_follow_is_refused_at_a_follower(trio: Trio) -> None:
+def test_long_write_without_forwarding_is_refused_at_a_follower(trio: Trio) -> None:
     with pytest.raises(NotLeaderError):
         trio.servers[1].node.propose([LONG])
 
 
 @pytest.mark.parametrize("state", ["its own", "the leader's"])
-def test_state_that_is_saved_halfway_has_the_parts(trio: Trio, state: str) -> None:
-    """A node that starts from it, or is sent it, does not apply the first parts again."""
+def test_state_that_is_saved_halfway_has_the_chunks(trio: Trio, state: str) -> None:
+    """A node that starts from it, or is sent it, does not apply the first chunks again."""
     leader, follower, other = trio.servers
     if state == "the leader's":
         other.stop()
-    write = Write(follower, [LONG])
+    write = PausedWrite(follower, [LONG])
     index = leader.set("k", "v")
     trio.await_applied(index)
     if state == "its own":
@@ -160,11 +160,11 @@ def test_state_that_is_saved_halfway_has_the_parts(trio: Trio, state: str) -> No
         leader.disk._segment_bytes_max = 1  # so the next entry begins a segment
         leader.set("k", "w")
         leader.node.save_state()
-        leader.driver.drop_log(index + 1)
+        leader.driver.compact_log(index + 1)
         assert leader.status.first_index > index
 
     other.start()
-    trio.await_applied(write.go_on().last)
+    trio.await_applied(write.resume().last_index)
 
     assert other.holds("long") == VALUE.encode()
 
@@ -177,42 +177,42 @@ def test_state_that_is_saved_halfway_has_the_parts(trio: Trio, state: str) -> No
         ([command("INCR", "n"), LONG], 5, OutcomeUnknownError),
     ],
 )
-def test_long_write_that_stands_still_is_dropped_and_its_caller_hears_the_truth(
+def test_long_write_that_stalls_is_dropped_and_its_caller_gets_the_right_error(
     trio: Trio, commands: list[bytes], parts_count: int, error: type[Exception]
 ) -> None:
     """Its node may be dead. If other commands of the write are done, it is not "refused"."""
     leader, follower, _ = trio.servers
-    write = Write(follower, commands, parts_count)
-    follower.driver.callers._long_writes.move = lambda: ()  # type: ignore[method-assign]
-    writes = leader.driver.callers._long_writes
+    write = PausedWrite(follower, commands, parts_count)
+    follower.driver.tracker._chunked_writes.advance = lambda: ()  # type: ignore[method-assign]
+    writes = leader.driver.tracker._chunked_writes
     config: RaftConfig = writes._config
 
     writes._config = replace(config, stalled_ticks_max=5)
 
     for server in trio.servers:
         eventually(lambda: not server.machine.parts.saved(), "it is dropped")  # noqa: B023
-    assert type(write.go_on().error) is error
+    assert type(write.resume().error) is error
     assert follower.holds("long") is None
 
 
-def test_long_write_beyond_the_limit_is_refused_and_the_next_has_its_turn(
+def test_long_write_beyond_the_limit_is_refused_and_the_next_one_proceeds(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunks, "BEGUN_BYTES_MAX", len(LONG))
-    node, done = trio.servers[1].node, SimpleQueue[Pending]()
+    monkeypatch.setattr(chunks, "INCOMPLETE_BYTES_MAX", len(LONG))
+    node, done = trio.servers[1].node, SimpleQueue[PendingRequest]()
 
     for data in (LONG + b"more", LONG):
-        node.propose_later([data], done.put, may_follow=True)
+        node.propose_later([data], done.put, forward_to_leader=True)
 
-    refused, taken = (done.get(timeout=PATIENCE_S) for _ in range(2))
+    refused, taken = (done.get(timeout=WAIT_TIMEOUT_S) for _ in range(2))
     assert isinstance(refused.error, BusyError)
     assert taken.results == ["OK"]
 
 
 def test_long_write_when_its_node_stops_then_it_is_certainly_not_done(trio: Trio) -> None:
     follower = trio.servers[1]
-    write = Write(follower, [LONG])
+    write = PausedWrite(follower, [LONG])
 
     follower.stop()
 
-    assert isinstance(write.go_on().error, NotLeaderError)
+    assert isinstance(write.resume().error, NotLeaderError)

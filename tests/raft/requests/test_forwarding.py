@@ -8,10 +8,16 @@ import pytest
 
 from raft.core.consensus import RaftCore
 from raft.core.errors import BusyError, NoLeaderError, NoSpaceError, OutcomeUnknownError, RaftError
-from raft.core.messages import Proposal, ProposalReply, Refusal
-from raft.requests.forwarding import ASK_AGAIN_TICKS, PARCELS_MAX, Forwarding, Intake, mark_of
-from raft.requests.pending import Pending
-from raft.requests.pending_writes import Writes
+from raft.core.messages import Proposal, ProposalReply, RejectReason
+from raft.requests.forwarding import (
+    INFLIGHT_BATCHES_MAX,
+    RESYNC_TICKS,
+    Forwarder,
+    ProposalReceiver,
+    encode_mark,
+)
+from raft.requests.pending import PendingRequest
+from raft.requests.pending_writes import PendingWrites
 from tests.raft.support.raft_servers import append, lead, server
 
 BOOT = 7
@@ -27,22 +33,26 @@ class Follower:
     def __init__(self) -> None:
         self.core = server()
         follow(self.core, 2)
-        self.writes = Writes()
-        self.forwarding = Forwarding(self.core, self.writes, BOOT)
+        self.writes = PendingWrites()
+        self.forwarding = Forwarder(self.core, self.writes, BOOT)
 
-    def want(self, *commands: bytes) -> Sequence[Proposal]:
+    def submit(self, *commands: bytes) -> Sequence[Proposal]:
         """Each is a caller's; returns what is sent then."""
         for command in commands:
-            self.writes.add(Pending(0, 100.0, lambda _: None, [command], may_follow=True))
+            self.writes.add(
+                PendingRequest(0, 100.0, lambda _: None, [command], forward_to_leader=True)
+            )
         return self.forwarding.next_messages()
 
     def ask(self) -> Proposal:
         """Let it ask the leader, for whatever reason."""
-        self.forwarding.ask()
+        self.forwarding.resync()
         (question,) = self.forwarding.next_messages()
         return question
 
-    def hear(self, to: Proposal, taken: int, refusal: Refusal = Refusal.NONE) -> Sequence[Pending]:
+    def receive_reply(
+        self, to: Proposal, taken: int, refusal: RejectReason = RejectReason.NONE
+    ) -> Sequence[PendingRequest]:
         """The leader answers this proposal."""
         reply = ProposalReply("b", "a", to.term, to.boot, to.stream, taken, refusal)
         return self.forwarding.on_reply(reply)
@@ -56,140 +66,144 @@ def sent(proposals: Sequence[Proposal]) -> list[tuple[int, bytes]]:
 # ---- The follower ----------------------------------------------------------------------------------
 
 
-def test_follower_hands_over_what_has_gathered_and_numbers_it_from_1_in_each_term() -> None:
+def test_follower_forwards_what_has_gathered_and_numbers_it_from_1_in_each_term() -> None:
     follower = Follower()
 
-    assert sent(follower.want(b"x", b"y")) == [(1, b"x+y")]
-    assert sent(follower.want(b"z")) == [(2, b"z")]
+    assert sent(follower.submit(b"x", b"y")) == [(1, b"x+y")]
+    assert sent(follower.submit(b"z")) == [(2, b"z")]
     follow(follower.core, 3, "c")
-    (proposal,) = follower.want(b"w")
+    (proposal,) = follower.submit(b"w")
 
     assert proposal == Proposal("a", "c", 3, BOOT, 0, 1, (b"w",))
 
 
-def test_parcel_says_the_least_that_any_of_its_callers_knew() -> None:
+def test_batch_has_the_lowest_acl_index_of_its_callers() -> None:
     follower = Follower()
     for basis in (9, 7, 8):
-        pending = Pending(0, 100.0, lambda _: None, [b"x"], may_follow=True, basis=basis)
+        pending = PendingRequest(
+            0, 100.0, lambda _: None, [b"x"], forward_to_leader=True, acl_index=basis
+        )
         follower.writes.add(pending)
 
     (proposal,) = follower.forwarding.next_messages()
 
-    assert proposal.basis == 7
+    assert proposal.acl_index == 7
 
 
-def test_parcel_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard() -> None:
+def test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard() -> None:
     """The next leader may have it in its log."""
     follower = Follower()
-    follower.want(b"x")
+    follower.submit(b"x")
     follow(follower.core, 3, "c")
 
-    assert sent(follower.want(b"y")) == [(1, b"y")]
-    assert follower.writes.handed_count == 2
+    assert sent(follower.submit(b"y")) == [(1, b"y")]
+    assert follower.writes.forwarded_count == 2
 
 
 def test_follower_without_a_leader_keeps_its_writes() -> None:
     follower = Follower()
-    follower.core.leader_died("b")
+    follower.core.on_leader_died("b")
 
-    assert follower.want(b"x") == ()
-    assert follower.writes.has_waiting
+    assert follower.submit(b"x") == ()
+    assert follower.writes.has_queued
 
 
-def test_follower_has_only_so_many_parcels_under_way() -> None:
+def test_follower_limits_its_batches_in_flight() -> None:
     """Until one of them is found in the log, writes gather."""
     follower = Follower()
-    proposals = [proposal for _ in range(PARCELS_MAX + 2) for proposal in follower.want(b"x")]
+    proposals = [
+        proposal for _ in range(INFLIGHT_BATCHES_MAX + 2) for proposal in follower.submit(b"x")
+    ]
 
-    assert [proposal.number for proposal in proposals] == [*range(1, PARCELS_MAX + 1)]
+    assert [proposal.number for proposal in proposals] == [*range(1, INFLIGHT_BATCHES_MAX + 1)]
 
 
-def test_follower_that_asks_hands_nothing_over_until_it_has_an_answer() -> None:
-    """By then the leader takes nothing of before, so the rest may be handed over again."""
+def test_follower_that_asks_forwards_nothing_until_it_has_a_reply() -> None:
+    """By then the leader takes nothing from before, so the rest may be forwarded again."""
     follower = Follower()
-    follower.want(b"x")
-    follower.want(b"y")
+    follower.submit(b"x")
+    follower.submit(b"y")
     question = follower.ask()
 
     assert (question.number, question.stream, question.commands) == (0, 1, ())
-    assert follower.want(b"z") == []
-    assert follower.hear(question, 1) == ()
+    assert follower.submit(b"z") == []
+    assert follower.receive_reply(question, 1) == ()
 
-    (proposal,) = follower.want()
+    (proposal,) = follower.submit()
     assert proposal == Proposal("a", "b", 2, BOOT, 1, 2, (b"y", b"z"))
-    assert follower.writes.handed_count == 2
+    assert follower.writes.forwarded_count == 2
 
 
-def test_follower_hears_no_answer_to_an_earlier_question() -> None:
+def test_follower_ignores_the_reply_to_an_earlier_query() -> None:
     """What it says may no longer be true."""
     follower = Follower()
-    follower.want(b"x")
+    follower.submit(b"x")
     first = follower.ask()
-    follower.hear(first, 1)
-    follower.want(b"y")
+    follower.receive_reply(first, 1)
+    follower.submit(b"y")
 
-    follower.hear(first, 1)
-    assert follower.want() == []
+    follower.receive_reply(first, 1)
+    assert follower.submit() == []
     second = follower.ask()
-    follower.hear(first, 1)
-    follower.hear(second._replace(boot=BOOT + 1), 1)
-    follower.hear(second._replace(term=1), 1)
+    follower.receive_reply(first, 1)
+    follower.receive_reply(second._replace(boot=BOOT + 1), 1)
+    follower.receive_reply(second._replace(term=1), 1)
 
-    assert follower.want() == [], "it still waits for an answer to the second"
-    follower.hear(second, 2)
-    assert sent(follower.want(b"z")) == [(3, b"z")]
+    assert follower.submit() == [], "it still waits for an answer to the second"
+    follower.receive_reply(second, 2)
+    assert sent(follower.submit(b"z")) == [(3, b"z")]
 
 
-def test_follower_that_hears_nothing_of_its_parcels_asks_again_and_again() -> None:
+def test_follower_without_news_of_its_batches_asks_again_and_again() -> None:
     """A full queue drops messages though the link is up; the question may be dropped, too."""
     follower = Follower()
-    follower.forwarding.tick(ASK_AGAIN_TICKS)
-    assert follower.want() == [], "it waits for nothing"
-    follower.want(b"x")
+    follower.forwarding.tick(RESYNC_TICKS)
+    assert follower.submit() == [], "it waits for nothing"
+    follower.submit(b"x")
 
     for _ in range(2):
-        follower.forwarding.tick(ASK_AGAIN_TICKS - 1)
-        assert follower.want() == []
+        follower.forwarding.tick(RESYNC_TICKS - 1)
+        assert follower.submit() == []
         follower.forwarding.tick(1)
-        (question,) = follower.want()
+        (question,) = follower.submit()
         assert (question.number, question.stream) == (0, 1)
 
 
-def test_follower_whose_parcel_the_leader_can_not_take_now_tries_again() -> None:
+def test_follower_whose_batch_the_leader_can_not_take_now_tries_again() -> None:
     follower = Follower()
-    (proposal,) = follower.want(b"x")
+    (proposal,) = follower.submit(b"x")
 
-    assert follower.hear(proposal, 0, Refusal.NOT_NOW) == ()
-    assert follower.want() == []
+    assert follower.receive_reply(proposal, 0, RejectReason.NOT_NOW) == ()
+    assert follower.submit() == []
     follower.forwarding.tick(1)
-    (question,) = follower.want()
-    assert follower.hear(question, 0) == ()
+    (question,) = follower.submit()
+    assert follower.receive_reply(question, 0) == ()
 
-    assert sent(follower.want()) == [(1, b"x")]
+    assert sent(follower.submit()) == [(1, b"x")]
 
 
-def test_follower_whose_leader_has_no_room_refuses_only_what_was_not_taken() -> None:
-    """The refused parcel may have come twice, and was taken the second time."""
+def test_follower_whose_leader_has_no_space_refuses_only_what_was_not_taken() -> None:
+    """The refused batch may have come twice, and was taken the second time."""
     follower = Follower()
-    (taken,) = follower.want(b"x")
-    follower.want(b"y")
-    follower.hear(taken, 0, Refusal.NO_SPACE)
+    (taken,) = follower.submit(b"x")
+    follower.submit(b"y")
+    follower.receive_reply(taken, 0, RejectReason.NO_SPACE)
     follower.forwarding.tick(1)
-    (question,) = follower.want(b"z")
+    (question,) = follower.submit(b"z")
 
-    ended = follower.hear(question, 1)
+    ended = follower.receive_reply(question, 1)
 
     assert [pending.commands for pending in ended] == [[b"y"], [b"z"]]
     assert all(isinstance(pending.error, NoSpaceError) for pending in ended)
-    assert follower.writes.handed_count == 1
+    assert follower.writes.forwarded_count == 1
 
 
-def test_follower_hands_nothing_to_itself() -> None:
+def test_follower_forwards_nothing_to_itself() -> None:
     """Once it leads, its driver proposes what waits."""
     follower = Follower()
     follower.core = lead()
-    forwarding = Forwarding(follower.core, follower.writes, BOOT)
-    follower.writes.add(Pending(0, 100.0, lambda _: None, [b"x"]))
+    forwarding = Forwarder(follower.core, follower.writes, BOOT)
+    follower.writes.add(PendingRequest(0, 100.0, lambda _: None, [b"x"]))
 
     assert forwarding.next_messages() == ()
 
@@ -202,20 +216,20 @@ class Leader:
 
     def __init__(self) -> None:
         self.core = lead()
-        self.intake = Intake(self.core)
+        self.intake = ProposalReceiver(self.core)
         self.taken: list[tuple[bytes, Sequence[bytes]]] = []
         self.error: RaftError | None = None
 
     def get(
         self, number: int, *, stream: int = 0, boot: int = BOOT, term: int | None = None
-    ) -> tuple[int, Refusal] | None:
+    ) -> tuple[int, RejectReason] | None:
         """A proposal arrives; returns the answer, if there is one."""
         commands = (b"%d" % number,) if number else ()
         in_term = self.core.term if term is None else term
         proposal = Proposal("b", "a", in_term, boot, stream, number, commands)
-        reply = self.intake.take(proposal, self._propose)
+        reply = self.intake.receive(proposal, self._propose)
         assert reply is None or reply[:5] == ("a", "b", in_term, boot, stream)
-        return None if reply is None else (reply.taken, reply.refusal)
+        return None if reply is None else (reply.last_accepted, reply.reject_reason)
 
     def _propose(self, mark: bytes, commands: Sequence[bytes]) -> None:
         if self.error is not None:
@@ -233,7 +247,7 @@ def test_leader_takes_each_number_once_and_in_order() -> None:
 
     assert [leader.get(number) for number in (2, 1, 1, 3, 2, 1, 3)] == [None] * 7
 
-    assert leader.taken == [(mark_of(BOOT, n), (b"%d" % n,)) for n in (1, 2, 3)]
+    assert leader.taken == [(encode_mark(BOOT, n), (b"%d" % n,)) for n in (1, 2, 3)]
 
 
 def test_leader_that_is_asked_says_how_far_it_has_come_and_takes_nothing_of_before() -> None:
@@ -241,11 +255,11 @@ def test_leader_that_is_asked_says_how_far_it_has_come_and_takes_nothing_of_befo
     leader = Leader()
     leader.get(1)
 
-    assert leader.get(0, stream=1) == (1, Refusal.NONE)
+    assert leader.get(0, stream=1) == (1, RejectReason.NONE)
     assert leader.get(2) is None
     assert leader.get(0) is None, "a question that comes late"
     assert leader.get(2, stream=1) is None
-    assert leader.get(0, stream=1) == (2, Refusal.NONE)
+    assert leader.get(0, stream=1) == (2, RejectReason.NONE)
 
     assert leader.numbers == [b"1", b"2"]
 
@@ -254,7 +268,7 @@ def test_leader_that_has_heard_nothing_yet_answers_a_question() -> None:
     """All before it may be lost. What comes late is not taken."""
     leader = Leader()
 
-    assert leader.get(0, stream=3) == (0, Refusal.NONE)
+    assert leader.get(0, stream=3) == (0, RejectReason.NONE)
     assert leader.get(1, stream=2) is None
     assert leader.numbers == []
 
@@ -262,13 +276,13 @@ def test_leader_that_has_heard_nothing_yet_answers_a_question() -> None:
 @pytest.mark.parametrize(
     ("error", "refusal"),
     [
-        (NoSpaceError("full"), Refusal.NO_SPACE),
-        (BusyError("busy"), Refusal.NOT_NOW),
-        (NoLeaderError("a hand-over"), Refusal.NOT_NOW),
+        (NoSpaceError("full"), RejectReason.NO_SPACE),
+        (BusyError("busy"), RejectReason.NOT_NOW),
+        (NoLeaderError("a hand-over"), RejectReason.NOT_NOW),
     ],
 )
-def test_leader_that_refuses_a_parcel_takes_none_behind_it(
-    error: RaftError, refusal: Refusal
+def test_leader_that_refuses_a_batch_takes_none_behind_it(
+    error: RaftError, refusal: RejectReason
 ) -> None:
     """The writes of a caller stay in order."""
     leader = Leader()
@@ -278,17 +292,17 @@ def test_leader_that_refuses_a_parcel_takes_none_behind_it(
     leader.error = None
 
     assert leader.get(3) is None
-    assert leader.get(0, stream=1) == (1, Refusal.NONE)
+    assert leader.get(0, stream=1) == (1, RejectReason.NONE)
     assert leader.numbers == [b"1"]
 
 
 def test_leader_takes_only_what_is_for_its_own_term() -> None:
-    """A parcel for an earlier leader may be under way to another one by now."""
+    """A batch for an earlier leader may be in flight to another one by now."""
     leader = Leader()
 
     assert leader.get(1, term=leader.core.term - 1) is None
     assert leader.get(0, term=leader.core.term + 1) is None
-    leader.core.give_way()
+    leader.core.step_down_temporarily()
     assert leader.get(1) is None
     assert leader.numbers == []
 
@@ -302,8 +316,8 @@ def test_leader_counts_for_each_process_from_1() -> None:
     leader.get(1, boot=BOOT + 1)
 
     assert [mark for mark, _ in leader.taken] == [
-        *(mark_of(BOOT, 1), mark_of(BOOT, 2)),
-        mark_of(BOOT + 1, 1),
+        *(encode_mark(BOOT, 1), encode_mark(BOOT, 2)),
+        encode_mark(BOOT + 1, 1),
     ]
 
 
@@ -311,23 +325,23 @@ def test_leader_counts_for_each_process_from_1() -> None:
 
 
 @pytest.mark.parametrize("arrives", [False, True])
-def test_parcel_when_its_link_breaks_then_it_is_taken_once(arrives: bool) -> None:
+def test_batch_when_its_link_breaks_then_it_is_taken_once(arrives: bool) -> None:
     """The follower can't know whether it has arrived, and it may still do so later."""
     follower, taken = Follower(), list[bytes]()
     leader = lead(server("b", term=2))
     follow(follower.core, leader.term)
-    intake = Intake(leader)
+    intake = ProposalReceiver(leader)
 
     def deliver(proposal: Proposal) -> None:
-        reply = intake.take(proposal, lambda _, commands: taken.extend(commands))
+        reply = intake.receive(proposal, lambda _, commands: taken.extend(commands))
         if reply is not None:
             follower.forwarding.on_reply(reply)
 
-    (first,) = follower.want(b"x")
+    (first,) = follower.submit(b"x")
     if arrives:
         deliver(first)
     deliver(follower.ask())
-    for proposal in follower.want(b"y"):
+    for proposal in follower.submit(b"y"):
         deliver(first)
         deliver(proposal)
         deliver(first)
@@ -335,13 +349,13 @@ def test_parcel_when_its_link_breaks_then_it_is_taken_once(arrives: bool) -> Non
     assert taken == [b"x", b"y"]
 
 
-def test_write_that_was_given_up_is_not_handed_over_again() -> None:
+def test_write_that_was_given_up_is_not_forwarded_again() -> None:
     """Its caller has been told that the outcome is unknown, and may have sent it again."""
     follower = Follower()
-    follower.want(b"x")
-    (late,) = follower.writes.late(200.0, OutcomeUnknownError(), NoLeaderError())
+    follower.submit(b"x")
+    (late,) = follower.writes.fail_timed_out(200.0, OutcomeUnknownError(), NoLeaderError())
     question = follower.ask()
-    follower.hear(question, 0)
+    follower.receive_reply(question, 0)
 
     assert isinstance(late.error, OutcomeUnknownError)
-    assert sent(follower.want(b"y")) == [(1, b"y")]
+    assert sent(follower.submit(b"y")) == [(1, b"y")]

@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from raft.requests.pending import Pending
-from raft.requests.read_index import Reads
+from raft.requests.pending import PendingRequest
+from raft.requests.read_index import PendingReads
 
 
-def read(ticket: int, read_index: int) -> Pending:
-    reader = Pending(1, 100.0, lambda _: None)
-    reader.ticket, reader.last = ticket, read_index
+def read(ticket: int, read_index: int) -> PendingRequest:
+    reader = PendingRequest(1, 100.0, lambda _: None)
+    reader.read_round, reader.last_index = ticket, read_index
     return reader
 
 
-def reads_of(*readers: Pending) -> Reads:
-    reads = Reads()
+def reads_of(*readers: PendingRequest) -> PendingReads:
+    reads = PendingReads()
     for reader in readers:
         reads.add(reader)
     return reads
@@ -24,21 +24,21 @@ def test_read_waits_until_its_round_is_confirmed_and_its_index_applied() -> None
     early, late, far = read(1, 3), read(2, 3), read(1, 9)
     reads = reads_of(early, late, far)
 
-    assert reads.take_due(0, 3) == []
-    assert reads.take_due(1, 3) == [early]
-    assert reads.take_due(2, 8) == [late]
-    assert reads.take_due(2, 9) == [far]
+    assert reads.take_ready(0, 3) == []
+    assert reads.take_ready(1, 3) == [early]
+    assert reads.take_ready(2, 8) == [late]
+    assert reads.take_ready(2, 9) == [far]
     assert not reads.waiting
 
 
 def test_read_that_needs_no_round_goes_on_though_nothing_else_has_changed() -> None:
     """A lease, or the leader's answer, stands for its round."""
     reads = reads_of(read(5, 3))
-    assert reads.take_due(4, 3) == []
+    assert reads.take_ready(4, 3) == []
 
     reads.add(by_lease := read(0, 3))
 
-    assert reads.take_due(4, 3) == [by_lease]
+    assert reads.take_ready(4, 3) == [by_lease]
 
 
 def test_read_that_was_given_up_is_not_done_when_it_is_confirmed_after_all() -> None:
@@ -48,18 +48,18 @@ def test_read_that_was_given_up_is_not_done_when_it_is_confirmed_after_all() -> 
 
     assert reads.take(lambda reader: reader is first) == [first]
 
-    assert reads.take_due(1, 3) == [second]
+    assert reads.take_ready(1, 3) == [second]
     assert reads.take() == []
 
 
-def test_read_that_begins_anew_waits_for_a_round_of_the_new_leadership() -> None:
+def test_read_that_starts_over_waits_for_a_round_of_the_new_leadership() -> None:
     """That one counts from 1 again."""
     reader = read(2, 3)
     reads = reads_of(reader)
-    assert reads.take_due(1, 3) == []
+    assert reads.take_ready(1, 3) == []
 
     assert reads.take() == [reader]
-    reader.ticket = 1
+    reader.read_round = 1
     reads.add(reader)
 
-    assert reads.take_due(1, 3) == [reader]
+    assert reads.take_ready(1, 3) == [reader]

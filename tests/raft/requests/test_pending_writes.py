@@ -14,9 +14,9 @@ from raft.core.errors import (
     OutdatedError,
     RaftError,
 )
-from raft.requests.forwarding import mark_of
-from raft.requests.pending import Pending
-from raft.requests.pending_writes import PARCEL_BYTES_MAX, Parcel, Writes
+from raft.requests.forwarding import encode_mark
+from raft.requests.pending import PendingRequest
+from raft.requests.pending_writes import BATCH_BYTES_MAX, ForwardedBatch, PendingWrites
 
 UNKNOWN, NO_PRIMARY = OutcomeUnknownError("late"), NoLeaderError("late")
 FULL = NoSpaceError("full")
@@ -26,36 +26,38 @@ FOREVER = float("inf")
 
 def write(
     *commands: bytes, deadline_s: float = 100.0, may_follow: bool = True, basis: int = 0
-) -> Pending:
-    return Pending(
-        *(1, deadline_s, lambda _: None, commands or (b"w",)), may_follow=may_follow, basis=basis
+) -> PendingRequest:
+    return PendingRequest(
+        *(1, deadline_s, lambda _: None, commands or (b"w",)),
+        forward_to_leader=may_follow,
+        acl_index=basis,
     )
 
 
-def blind(*commands: bytes) -> Pending:
+def early_ack_write(*commands: bytes) -> PendingRequest:
     pending = write(*commands)
-    pending.blind = True
+    pending.ack_before_apply = True
     return pending
 
 
-def placed(*writes: Pending, first: int = 1, term: int = 1) -> Writes:
+def placed(*writes: PendingRequest, first: int = 1, term: int = 1) -> PendingWrites:
     """These stand in the log, one after another."""
-    all_writes = Writes()
+    all_writes = PendingWrites()
     place(all_writes, *writes, first=first, term=term)
     return all_writes
 
 
-def place(all_writes: Writes, *writes: Pending, first: int, term: int) -> None:
+def place(all_writes: PendingWrites, *writes: PendingRequest, first: int, term: int) -> None:
     for pending in writes:
-        all_writes.place(pending, first, term)
-        first = pending.last + 1
+        all_writes.record_appended(pending, first, term)
+        first = pending.last_index + 1
 
 
-def handed(*parcels: tuple[int, int, Sequence[Pending]]) -> Writes:
-    """These parcels are on their way: term, number and writes of each."""
-    all_writes = Writes()
-    for parcel in parcels:
-        all_writes.hand(Parcel(*parcel))
+def with_batches_in_flight(*batches: tuple[int, int, Sequence[PendingRequest]]) -> PendingWrites:
+    """These forwarded batches are in flight: term, number and writes of each."""
+    all_writes = PendingWrites()
+    for parcel in batches:
+        all_writes.record_forwarded(ForwardedBatch(*parcel))
     return all_writes
 
 
@@ -68,23 +70,23 @@ def noop(index: int, term: int) -> Entry:
 
 
 def mark(index: int, term: int, number: int, boot: int = BOOT) -> Entry:
-    return Entry(index, term, EntryKind.MARK, mark_of(boot, number))
+    return Entry(index, term, EntryKind.MARK, encode_mark(boot, number))
 
 
-def applied(writes: Writes, *entries: Entry) -> list[Pending]:
+def applied(writes: PendingWrites, *entries: Entry) -> list[PendingRequest]:
     """The result of each entry is its index."""
     results = [entry.index for entry in entries]
-    return writes.applied(entries, results, BOOT.to_bytes(8, "big"))
+    return writes.on_applied(entries, results, BOOT.to_bytes(8, "big"))
 
 
-def errors(*writes: Pending) -> list[RaftError | None]:
+def errors(*writes: PendingRequest) -> list[RaftError | None]:
     return [pending.error for pending in writes]
 
 
-def waiting(writes: Writes) -> list[Pending]:
+def waiting(writes: PendingWrites) -> list[PendingRequest]:
     """All that wait for a leader; this takes them."""
     found = []
-    while writes.has_waiting:
+    while writes.has_queued:
         found.append(writes.take_first())
     return found
 
@@ -104,35 +106,35 @@ def test_write_when_it_is_applied_in_pieces_then_its_results_gather() -> None:
     assert next_one.results == [5]
 
 
-def test_blind_write_when_it_ends_half_applied_then_it_has_no_results() -> None:
+def test_early_ack_write_when_it_ends_half_applied_then_it_has_no_results() -> None:
     """With a part of them, its client's other writes would be taken for reads, and done again."""
-    half = blind(b"1", b"2")
+    half = early_ack_write(b"1", b"2")
     writes = placed(half)
     assert applied(writes, *commands(1, 1)) == []
 
-    assert writes.durable(2) == [half]
+    assert writes.on_durable(2) == [half]
 
     assert half.results == []
 
 
-def test_blind_write_when_the_own_disk_has_it_then_it_is_done() -> None:
+def test_early_ack_write_when_the_own_disk_has_it_then_it_is_done() -> None:
     """And no other; what follows on the same log is not."""
-    done, seeing, later = blind(), write(), blind()
+    done, seeing, later = early_ack_write(), write(), early_ack_write()
     writes = placed(done, seeing, later)
 
-    assert writes.durable(2) == [done]
+    assert writes.on_durable(2) == [done]
     assert applied(writes, *commands(1, 3)) == [seeing, later]
 
 
-def test_blind_write_when_this_node_leads_no_more_then_its_disk_is_not_enough() -> None:
+def test_early_ack_write_when_this_node_leads_no_more_then_its_disk_is_not_enough() -> None:
     """The next leader may put other entries there. This node may lead again before it knows."""
-    pending, forwarded = blind(), blind()
+    pending, forwarded = early_ack_write(), early_ack_write()
     writes = placed(pending, first=5, term=2)
-    writes.step_down(4, UNKNOWN)
-    writes.hand(Parcel(3, 1, [forwarded]))
+    writes.on_step_down(4, UNKNOWN)
+    writes.record_forwarded(ForwardedBatch(3, 1, [forwarded]))
     applied(writes, mark(7, 3, 1))
 
-    assert writes.durable(99) == []
+    assert writes.on_durable(99) == []
 
 
 def test_write_that_waits_too_long_is_given_up_and_may_still_happen() -> None:
@@ -140,12 +142,12 @@ def test_write_that_waits_too_long_is_given_up_and_may_still_happen() -> None:
     in_log, on_its_way, unsent = (write(deadline_s=10.0) for _ in range(3))
     new = write(deadline_s=20.0)
     writes = placed(in_log, new)
-    writes.hand(Parcel(2, 1, [on_its_way]))
+    writes.record_forwarded(ForwardedBatch(2, 1, [on_its_way]))
     writes.add(unsent)
 
-    assert writes.late(9.0, UNKNOWN, NO_PRIMARY) == []
-    assert writes.late(10.5, UNKNOWN, NO_PRIMARY) == [in_log, on_its_way, unsent]
-    assert writes.late(15.0, UNKNOWN, NO_PRIMARY) == []
+    assert writes.fail_timed_out(9.0, UNKNOWN, NO_PRIMARY) == []
+    assert writes.fail_timed_out(10.5, UNKNOWN, NO_PRIMARY) == [in_log, on_its_way, unsent]
+    assert writes.fail_timed_out(15.0, UNKNOWN, NO_PRIMARY) == []
 
     assert errors(in_log, on_its_way, unsent, new) == [UNKNOWN, UNKNOWN, NO_PRIMARY, None]
 
@@ -156,8 +158,8 @@ def test_write_for_one_leadership_ends_with_it_unless_it_is_committed() -> None:
     anywhere = write()
     writes = placed(committed, partly, pending, anywhere)
 
-    assert writes.step_down(3, UNKNOWN) == [partly, pending]
-    assert writes.step_down(3, UNKNOWN) == []
+    assert writes.on_step_down(3, UNKNOWN) == [partly, pending]
+    assert writes.on_step_down(3, UNKNOWN) == []
     assert applied(writes, *commands(1, 2)) == [committed]
     assert applied(writes, *commands(3, 6)) == [anywhere]
 
@@ -173,11 +175,11 @@ def test_write_when_an_entry_of_a_later_term_comes_first_then_it_waits_for_the_n
     """Terms never fall along the log, so it is certainly not done."""
     of_own_leadership, on_its_way, new = write(), write(), write()
     writes = placed(of_own_leadership, first=5, term=2)
-    writes.hand(Parcel(3, 1, [on_its_way]))
+    writes.record_forwarded(ForwardedBatch(3, 1, [on_its_way]))
     writes.add(new)
 
     assert applied(writes, noop(5, 3)) == []
-    assert writes.handed_count == 1, "the leader of term 3 may still append it"
+    assert writes.forwarded_count == 1, "the leader of term 3 may still append it"
     assert applied(writes, noop(6, 4)) == []
 
     assert waiting(writes) == [on_its_way, of_own_leadership, new]
@@ -191,19 +193,19 @@ def test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_ot
 
     assert waiting(writes) == [pending]
     assert pending.commands == (b"2", b"3")
-    writes.place(pending, 7, 3)
+    writes.record_appended(pending, 7, 3)
     assert applied(writes, *commands(7, 8, term=3)) == [pending]
     assert pending.results == [5, 7, 8]
 
 
-def test_write_that_has_waited_is_to_say_anew_what_time_it_is() -> None:
+def test_write_that_has_waited_gets_a_new_timestamp() -> None:
     """Else a key that lives for a second would have lived for a part of it before it was written."""
     stamped = write()
-    assert not stamped.needs_stamp
+    assert not stamped.needs_timestamp
     writes = placed(stamped, first=5, term=2)
     applied(writes, noop(5, 3))
 
-    assert writes.take_first().needs_stamp
+    assert writes.take_first().needs_timestamp
 
 
 def test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_its_result() -> None:
@@ -221,12 +223,12 @@ def test_write_when_another_leaders_entry_stands_in_its_place_then_that_is_not_i
 def test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered() -> None:
     """A new leader proposes before it has applied what the last one left."""
     of_old_leader, own, later = write(), write(), write()
-    writes = handed((2, 1, [of_old_leader]))
-    writes.place(own, 8, 3)
+    writes = with_batches_in_flight((2, 1, [of_old_leader]))
+    writes.record_appended(own, 8, 3)
 
     assert applied(writes, mark(5, 2, 1), *commands(6, 6, term=2), noop(7, 3)) == [of_old_leader]
     assert applied(writes, *commands(8, 8, term=3)) == [own]
-    writes.place(later, 9, 3)
+    writes.record_appended(later, 9, 3)
     assert applied(writes, *commands(9, 9, term=3)) == [later]
     assert writes.is_empty
 
@@ -235,7 +237,7 @@ def test_write_of_a_lost_leadership_does_not_hide_those_of_the_next_one() -> Non
     """The log has been cut meanwhile, so the newer one has the lower index."""
     lost, new = write(), write()
     writes = placed(lost, first=20, term=4)
-    writes.place(new, 14, 6)
+    writes.record_appended(new, 14, 6)
 
     assert applied(writes, noop(12, 5), noop(13, 6), *commands(14, 14, term=6)) == [new]
     assert waiting(writes) == [lost]
@@ -244,9 +246,9 @@ def test_write_of_a_lost_leadership_does_not_hide_those_of_the_next_one() -> Non
 # ---- Marks -------------------------------------------------------------------------------------------
 
 
-def test_parcel_when_its_mark_is_applied_then_the_entries_behind_it_are_its_writes() -> None:
+def test_batch_when_its_mark_is_applied_then_the_entries_behind_it_are_its_writes() -> None:
     two, one, next_one = write(b"1", b"2"), write(), write()
-    writes = handed((2, 1, [two, one]), (2, 2, [next_one]))
+    writes = with_batches_in_flight((2, 1, [two, one]), (2, 2, [next_one]))
 
     assert applied(writes, mark(5, 2, 1), *commands(6, 8, term=2)) == [two, one]
     assert applied(writes, *commands(9, 9, term=2), mark(10, 2, 2)) == []
@@ -258,36 +260,36 @@ def test_parcel_when_its_mark_is_applied_then_the_entries_behind_it_are_its_writ
 @pytest.mark.parametrize(
     "foreign", [mark(5, 2, 1, boot=8), mark(5, 2, 2), mark(5, 1, 1)], ids=["node", "number", "term"]
 )
-def test_parcel_when_another_mark_is_applied_then_it_is_still_on_its_way(foreign: Entry) -> None:
+def test_batch_when_another_mark_is_applied_then_it_is_still_in_flight(foreign: Entry) -> None:
     """Of another process, or of writes whose callers have long been answered."""
-    writes = handed((2, 1, [write()]))
+    writes = with_batches_in_flight((2, 1, [write()]))
 
     assert applied(writes, foreign, *commands(6, 6, term=2)) == []
-    assert writes.handed_count == 1
+    assert writes.forwarded_count == 1
 
 
-def test_parcels_when_the_leader_will_not_take_them_then_they_wait_in_their_order() -> None:
+def test_batches_when_the_leader_will_not_take_them_then_they_wait_in_their_order() -> None:
     first, second, third, new = write(), write(), write(), write()
-    writes = handed((2, 1, [first]), (2, 2, [second]), (2, 3, [third]))
+    writes = with_batches_in_flight((2, 1, [first]), (2, 2, [second]), (2, 3, [third]))
     writes.add(new)
 
-    writes.take_back(3, 0)
-    assert writes.handed_count == 3, "another leader speaks for itself"
-    writes.take_back(2, 1)
+    writes.requeue_unaccepted(3, 0)
+    assert writes.forwarded_count == 3, "another leader speaks for itself"
+    writes.requeue_unaccepted(2, 1)
 
-    assert writes.handed_count == 1
+    assert writes.forwarded_count == 1
     assert waiting(writes) == [second, third, new]
 
 
-def test_parcel_has_as_many_writes_as_fit_and_one_at_least() -> None:
-    large, small, last = write(bytes(PARCEL_BYTES_MAX + 1)), write(), write(bytes(PARCEL_BYTES_MAX))
-    writes = Writes()
+def test_batch_has_as_many_writes_as_fit_and_one_at_least() -> None:
+    large, small, last = write(bytes(BATCH_BYTES_MAX + 1)), write(), write(bytes(BATCH_BYTES_MAX))
+    writes = PendingWrites()
     for pending in (large, small, last):
         writes.add(pending)
-    assert writes.waiting_bytes == 2 * PARCEL_BYTES_MAX + 2
+    assert writes.queued_bytes == 2 * BATCH_BYTES_MAX + 2
 
-    assert [writes.take_parcel() for _ in range(3)] == [[large], [small], [last]]
-    assert writes.waiting_bytes == 0
+    assert [writes.take_batch() for _ in range(3)] == [[large], [small], [last]]
+    assert writes.queued_bytes == 0
 
 
 # ---- A state in place of entries ---------------------------------------------------------------------
@@ -298,20 +300,20 @@ def test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_u
     covered, half_covered, later = write(b"1", b"2"), write(b"3", b"4", b"5"), write()
     writes = placed(covered, half_covered, later)
 
-    assert writes.covered(4, 1) == [covered, half_covered]
+    assert writes.on_snapshot(4, 1) == [covered, half_covered]
 
     assert all(isinstance(e, OutcomeUnknownError) for e in errors(covered, half_covered))
     assert applied(writes, *commands(6, 6)) == [later]
 
 
-def test_write_on_its_way_when_a_state_comes_then_it_is_unknown_only_if_the_state_may_have_it() -> (
+def test_write_in_flight_when_a_snapshot_comes_then_it_is_unknown_only_if_that_may_have_it() -> (
     None
 ):
     """It has no entry of a later term than its own."""
     maybe, still_under_way = write(), write()
-    writes = handed((2, 1, [maybe]), (4, 1, [still_under_way]))
+    writes = with_batches_in_flight((2, 1, [maybe]), (4, 1, [still_under_way]))
 
-    assert writes.covered(9, 3) == [maybe]
+    assert writes.on_snapshot(9, 3) == [maybe]
 
     assert isinstance(maybe.error, OutcomeUnknownError)
     assert applied(writes, mark(12, 4, 1), *commands(13, 13, term=4)) == [still_under_way]
@@ -321,9 +323,9 @@ def test_write_behind_a_state_of_a_later_term_waits_for_the_next_leader() -> Non
     """The log goes on in the state's term, so what was to stand there never will."""
     lost, covered = write(), write()
     writes = placed(lost, first=20, term=4)
-    writes.place(covered, 14, 6)
+    writes.record_appended(covered, 14, 6)
 
-    assert writes.covered(15, 6) == [covered]
+    assert writes.on_snapshot(15, 6) == [covered]
     assert waiting(writes) == [lost]
 
 
@@ -336,36 +338,36 @@ def test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unkn
     writes = placed(half, none, first=5, term=2)
     applied(writes, *commands(5, 5, term=2), noop(6, 3))
 
-    assert writes.refuse(FULL, FOREVER) == [half, none]
+    assert writes.reject_queued(FULL, FOREVER) == [half, none]
 
     assert isinstance(half.error, OutcomeUnknownError)
     assert none.error is FULL
 
 
-def test_write_whose_caller_knew_too_little_ends_unless_a_leader_has_it() -> None:
+def test_write_whose_acl_index_is_too_old_ends_unless_a_leader_has_it() -> None:
     """It may have been allowed by rules that hold no more."""
     half, old, new, on_its_way = write(b"1", b"2", basis=8), write(basis=8), write(basis=9), write()
     writes = placed(half, first=5, term=2)
     applied(writes, *commands(5, 5, term=2), noop(6, 3))
     writes.add(old)
     writes.add(new)
-    writes.hand(Parcel(3, 1, [on_its_way]))
+    writes.record_forwarded(ForwardedBatch(3, 1, [on_its_way]))
 
-    assert writes.outdated(9) == [half, old]
+    assert writes.reject_outdated(9) == [half, old]
 
     assert isinstance(half.error, OutcomeUnknownError), "a part of it was done"
     assert isinstance(old.error, OutdatedError)
-    assert writes.waiting_bytes == new.size_bytes
+    assert writes.queued_bytes == new.size_bytes
     assert waiting(writes) == [new]
 
 
 def test_writes_when_this_node_ends_then_all_have_an_answer() -> None:
     in_log, on_its_way, unsent = write(), write(), write()
     writes = placed(in_log)
-    writes.hand(Parcel(2, 1, [on_its_way]))
+    writes.record_forwarded(ForwardedBatch(2, 1, [on_its_way]))
     writes.add(unsent)
 
-    assert writes.fail(UNKNOWN, NO_PRIMARY) == [in_log, on_its_way, unsent]
+    assert writes.fail_all(UNKNOWN, NO_PRIMARY) == [in_log, on_its_way, unsent]
 
     assert writes.is_empty
     assert errors(in_log, on_its_way, unsent) == [UNKNOWN, UNKNOWN, NO_PRIMARY]

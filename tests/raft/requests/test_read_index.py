@@ -87,16 +87,16 @@ class Leading:
         self.lease = Lease(enabled, TIMEOUT_S, lambda: self.now_s)
         self.core: RaftCore = server()
         lead(self.core)
-        self.lease.begin()
-        self.lease.follow(self.core.leadership)
+        self.lease.on_new_leader()
+        self.lease.update(self.core.leadership)
 
     def after(self, seconds: float) -> None:
         self.now_s += seconds
-        self.lease.follow(self.core.leadership)
+        self.lease.update(self.core.leadership)
 
     def begin_round(self) -> None:
         self.core.leadership.round_for_read()
-        self.lease.follow(self.core.leadership)
+        self.lease.update(self.core.leadership)
 
     def answer(self, round_: int | None = None) -> None:
         core = self.core
@@ -105,7 +105,7 @@ class Leading:
                 "b", "a", core.term, True, core.log.last_index, round_ or core.leadership.round
             )
         )
-        self.lease.follow(core.leadership)
+        self.lease.update(core.leadership)
 
 
 def test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered() -> None:
@@ -124,7 +124,7 @@ def test_lease_runs_from_the_begin_of_the_round_that_a_majority_answered() -> No
 
 
 def test_lease_is_not_renewed_by_a_round_that_was_answered_before() -> None:
-    """Nobody promises anything between two rounds, however often the node looks."""
+    """Nobody promises anything between two rounds, however often the node checks."""
     leading = Leading()
     leading.begin_round()
     leading.answer()
@@ -157,12 +157,12 @@ def test_lease_ends_with_the_leadership() -> None:
     assert leading.lease.is_valid()
 
     leading.core.step(append(leading.core.term + 1))
-    leading.lease.follow(leading.core.leadership)
+    leading.lease.update(leading.core.leadership)
     assert not leading.lease.is_valid()
 
     lead(leading.core)
-    leading.lease.begin()
-    leading.lease.follow(leading.core.leadership)
+    leading.lease.on_new_leader()
+    leading.lease.update(leading.core.leadership)
     assert not leading.lease.is_valid()
 
 

@@ -1,4 +1,4 @@
-"""Who waits at a leader, and for what."""
+"""The request tracker on a leader: which writes are acknowledged before they are applied."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ import pytest
 
 from raft.core.config import NodeConfig
 from raft.core.ready import Role
-from raft.requests.pending import Pending
-from raft.requests.tracker import Callers
+from raft.requests.pending import PendingRequest
+from raft.requests.tracker import RequestTracker
 
 STOP = b"stop"
 
 
 class Leader:
-    """The parts around ``Callers`` on a leader with asynchronous replication."""
+    """The parts around ``RequestTracker`` on a leader with asynchronous replication."""
 
     def __init__(self) -> None:
         self.log = SimpleNamespace(last_index=0, commit_index=0)
@@ -31,7 +31,7 @@ class Leader:
         )
         self.applier = SimpleNamespace(applied_index=0, halt="")
         self.machine = SimpleNamespace(may_refuse_others=STOP.__eq__, refuses=False)
-        self.callers = Callers(
+        self.callers = RequestTracker(
             NodeConfig(0.2, 0.8, 1.2, async_replication=True),
             self.core,
             self.machine,
@@ -42,7 +42,7 @@ class Leader:
             mock.Mock(trouble=""),
             mock.Mock(),
             boot_id="07",
-            calls=deque(),
+            callbacks=deque(),
             wake=lambda: None,
         )
 
@@ -51,11 +51,11 @@ class Leader:
         return int(self.log.last_index) + 1 - len(commands)
 
     def is_done_by_its_disk(self, command: bytes = b"set") -> bool:
-        """Whether a blind write that comes now is answered before it is applied."""
-        pending = Pending(1, 100.0, lambda _: None, [command])
-        pending.blind = True
+        """Whether an ``ack_before_apply`` write that comes now is answered before it is applied."""
+        pending = PendingRequest(1, 100.0, lambda _: None, [command])
+        pending.ack_before_apply = True
         self.callers.write(pending)
-        return pending in self.callers.writes.durable(self.log.last_index)
+        return pending in self.callers.writes.on_durable(self.log.last_index)
 
 
 @pytest.fixture
@@ -63,12 +63,12 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_blind_write_when_an_earlier_one_may_refuse_it_then_it_waits_for_its_result(
+def test_early_ack_write_when_an_earlier_one_may_refuse_it_then_it_waits_for_its_result(
     leader: Leader,
 ) -> None:
     """Else a client would have OK for a write that is then refused."""
     assert leader.is_done_by_its_disk()
-    leader.callers.write(Pending(1, 100.0, lambda _: None, [STOP]))
+    leader.callers.write(PendingRequest(1, 100.0, lambda _: None, [STOP]))
     assert not leader.is_done_by_its_disk(), "the stop is in the log"
     leader.machine.refuses, leader.applier.applied_index = True, leader.log.last_index
     assert not leader.is_done_by_its_disk(), "the stop holds"
@@ -76,11 +76,11 @@ def test_blind_write_when_an_earlier_one_may_refuse_it_then_it_waits_for_its_res
     assert leader.is_done_by_its_disk()
 
 
-def test_blind_write_when_another_node_has_led_then_its_entries_are_applied_first(
+def test_early_ack_write_when_another_node_has_led_then_its_entries_are_applied_first(
     leader: Leader,
 ) -> None:
     leader.log.last_index = 5
-    leader.callers.leader_changed(has_stepped_down=False)
+    leader.callers.on_leader_change(has_stepped_down=False)
     assert not leader.is_done_by_its_disk()
     leader.applier.applied_index = 5
     assert leader.is_done_by_its_disk()

@@ -1,4 +1,4 @@
-"""Disks that lack what others have."""
+"""Disk operations on file systems that lack some features."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def test_new_file_when_somebody_has_put_a_link_there_then_it_is_not_followed(
     path = tmp_path / "backup.partial"
     path.symlink_to("theirs")
 
-    with disk.create(path) as file:
+    with disk.create_private(path) as file:
         file.write(b"all data")
 
     assert path.lstat().st_mode & 0o177777 == 0o100600
@@ -43,7 +43,7 @@ def test_write_and_sync_in_one_call_when_the_file_system_may_not_sync_then_it_is
     types = {str(tmp_path): type_of}
     monkeypatch.setattr(disk, "file_system_type", types.__getitem__)
 
-    found = disk.system_disk(tmp_path / "not" / "yet")
+    found = disk.disk_ops_for(tmp_path / "not" / "yet")
 
     assert (found.pwrite_durably is not None) == is_used
 
@@ -84,7 +84,7 @@ def test_python_that_was_built_without_the_flag_writes_and_syncs_in_one_call_too
     assert getattr(os, "RWF_DSYNC", libc._RWF_DSYNC) == libc._RWF_DSYNC
     monkeypatch.delattr(os, "RWF_DSYNC", raising=False)
     monkeypatch.setattr(disk, "file_system_type", lambda _path: 0xEF53)  # as ext4
-    write, path = disk.system_disk(tmp_path).pwrite_durably, tmp_path / "log"
+    write, path = disk.disk_ops_for(tmp_path).pwrite_durably, tmp_path / "log"
     assert write is not None
 
     with path.open("wb") as file:

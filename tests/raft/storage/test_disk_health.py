@@ -1,4 +1,4 @@
-"""How much room a disk has, and what the log says of it."""
+"""How much free space a disk has, and what is logged about it."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from raft.core.messages import Room
+from raft.core.messages import DiskSpace
 from raft.storage.disk_health import (
     DISK_FLOOR_BYTES,
     DISK_RESERVE_BYTES,
@@ -21,27 +21,27 @@ from raft.storage.disk_health import (
 @pytest.mark.parametrize(
     ("total_mib", "free_mib", "room"),
     [
-        (64, 60, Room.PLENTY),  # /dev/shm of a container
-        (64, 15, Room.SHORT),
-        (64, 7, Room.NONE),
-        (100_000, 65, Room.PLENTY),
-        (100_000, 63, Room.SHORT),
-        (100_000, 31, Room.NONE),
+        (64, 60, DiskSpace.PLENTY),  # /dev/shm of a container
+        (64, 15, DiskSpace.LOW),
+        (64, 7, DiskSpace.NONE),
+        (100_000, 65, DiskSpace.PLENTY),
+        (100_000, 63, DiskSpace.LOW),
+        (100_000, 31, DiskSpace.NONE),
     ],
 )
 def test_disk_when_it_is_small_then_its_reserve_is_a_share_of_it(
-    total_mib: int, free_mib: int, room: Room
+    total_mib: int, free_mib: int, room: DiskSpace
 ) -> None:
     """A reserve as large as the disk would refuse every write."""
     disk = Mock(bytes_total=lambda: total_mib << 20, bytes_free=lambda: free_mib << 20)
     watch = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize))
 
-    watch.look()
+    watch.check_disk_space()
 
-    assert watch.room is room
+    assert watch.disk_space is room
 
 
-def test_room_when_it_shrinks_and_grows_then_the_log_says_each_step(
+def test_free_space_when_it_shrinks_and_grows_then_each_step_is_logged(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """At the limit it does not go to and fro: the leadership would go with it."""
@@ -56,10 +56,10 @@ def test_room_when_it_shrinks_and_grows_then_the_log_says_each_step(
         *(DISK_FLOOR_BYTES - 1, DISK_RESERVE_BYTES, enough - 1, enough, DISK_WARNING_BYTES),
     ):
         disk.bytes_free.return_value = free_bytes
-        watch.look()
-        seen.append(watch.room)
+        watch.check_disk_space()
+        seen.append(watch.disk_space)
 
-    plenty, short, none = Room.PLENTY, Room.SHORT, Room.NONE
+    plenty, short, none = DiskSpace.PLENTY, DiskSpace.LOW, DiskSpace.NONE
     assert seen == [plenty, plenty, plenty, short, none, short, short, plenty, plenty]
     assert caplog.messages == [
         "the disk has 255 MiB left",

@@ -1,4 +1,4 @@
-"""What members keep of their logs, read as one."""
+"""The members' archived logs, read as one log."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ import pytest
 from raft.core.entries import Entry, HardState
 from raft.storage.log_archive import (
     MemberLog,
-    first_without_gap,
-    kept_stretches,
-    member_log,
-    read_stretch,
-    stretches_after,
+    archived_ranges,
+    first_contiguous_index,
+    ranges_after,
+    read_range,
+    scan_member_log,
 )
 from raft.storage.wal_format import CorruptLogError
 from tests.raft.support.log_files import VOTE, entries, flip, open_log
@@ -23,17 +23,17 @@ SMALL = 200  # bytes: a few entries a segment
 
 
 def found(directory: Path) -> MemberLog:
-    log = member_log(directory)
+    log = scan_member_log(directory)
     assert log is not None
     return log
 
 
 def read(logs: Sequence[MemberLog], index: int) -> list[Entry]:
-    return [entry for stretch in stretches_after(logs, index) for entry in read_stretch(stretch)]
+    return [entry for stretch in ranges_after(logs, index) for entry in read_range(stretch)]
 
 
 def last_without_gap(logs: Sequence[MemberLog], index: int) -> int:
-    return max(stretch.end for stretch in stretches_after(logs, index)) - 1
+    return max(stretch.end for stretch in ranges_after(logs, index)) - 1
 
 
 def test_drop_when_the_dropped_is_kept_then_the_whole_log_can_be_read(tmp_path: Path) -> None:
@@ -44,14 +44,14 @@ def test_drop_when_the_dropped_is_kept_then_the_whole_log_can_be_read(tmp_path: 
             log.append(None, entries(index, index))
         first = log.drop_before(20)
         assert 1 < first <= 20
-        assert first_without_gap(tmp_path) == 1
+        assert first_contiguous_index(tmp_path) == 1
         assert read([found(tmp_path)], 0) == entries(1, 30)
 
     with open_log(tmp_path, segment_bytes_max=SMALL) as log:
         assert log.first_index == first
         log.drop_before(30)  # now the dropped is removed
-        assert max(stretch.end for stretch in kept_stretches(tmp_path)) == first < log.first_index
-        assert first_without_gap(tmp_path) == log.first_index
+        assert max(stretch.end for stretch in archived_ranges(tmp_path)) == first < log.first_index
+        assert first_contiguous_index(tmp_path) == log.first_index
 
     assert last_without_gap([found(tmp_path)], 0) == first - 1
     assert last_without_gap([found(tmp_path)], log.first_index - 1) == 30
@@ -75,7 +75,7 @@ def test_entries_when_some_were_replaced_then_only_those_that_count_are_read(
     assert found(tmp_path).last == (3, 6)
 
 
-def test_entries_when_a_log_began_anew_then_another_member_fills_the_gap(tmp_path: Path) -> None:
+def test_entries_when_a_log_was_reset_then_another_member_fills_the_gap(tmp_path: Path) -> None:
     """That one was cut off later, and has entries at its end that were never committed."""
     best, other = tmp_path / "best", tmp_path / "other"
     with open_log(best, segment_bytes_max=SMALL, keep_dropped=True) as log:
@@ -122,11 +122,11 @@ def test_entries_when_a_kept_segment_is_damaged_then_refuses(tmp_path: Path) -> 
             log.append(None, entries(index, index))
         log.drop_before(20)
     logs = [found(tmp_path)]
-    flip(logs[0].stretches[1].path, 150)
+    flip(logs[0].ranges[1].path, 150)
 
     with pytest.raises(CorruptLogError):
         read(logs, 0)
 
 
 def test_member_log_when_there_is_none_then_none(tmp_path: Path) -> None:
-    assert member_log(tmp_path) is None
+    assert scan_member_log(tmp_path) is None

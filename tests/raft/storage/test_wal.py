@@ -16,10 +16,10 @@ import pytest
 from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry, EntryKind, HardState
 from raft.core.membership import Member, Membership
 from raft.storage import wal, wal_format
-from raft.storage.disk import Disk, DiskRefusesError
-from raft.storage.wal import Recovered, ReplicationLog
+from raft.storage.disk import DiskOps, RecoverableDiskError
+from raft.storage.wal import RecoveredLog, ReplicationLog
 from raft.storage.wal_format import CorruptLogError, DataDirLockedError
-from raft.storage.wal_index import DiskIndex
+from raft.storage.wal_index import WalIndex
 from tests.raft.support.log_files import (
     IDENTITY,
     VOTE,
@@ -44,7 +44,7 @@ def test_open_when_directory_is_new_then_log_is_empty(tmp_path: Path) -> None:
     """An empty directory belongs to a member that has never voted and has no name yet."""
     with closing(ReplicationLog(tmp_path / "data" / "node1", fsync=False)) as log:
         assert log.identity is None
-        assert log.recovered == Recovered(HardState(0, None), 1, 0, 0, (), (), ())
+        assert log.recovered == RecoveredLog(HardState(0, None), 1, 0, 0, (), (), ())
         with pytest.raises(IndexError):
             log.read(1, 1, 1000)
 
@@ -68,7 +68,7 @@ def test_open_when_batches_were_appended_then_all_are_back(tmp_path: Path) -> No
         entry(3, term=2),
         membership,
     ]
-    assert recovered == Recovered(
+    assert recovered == RecoveredLog(
         hard_state=HardState(3, None),
         first_index=1,
         base_term=0,
@@ -242,7 +242,7 @@ def test_open_when_identity_is_unreadable_then_refused(tmp_path: Path, content: 
 def test_open_when_identity_is_missing_from_a_log_then_refused(
     tmp_path: Path, begins_anew: bool
 ) -> None:
-    """Nobody knows whose votes these are. A log that has begun anew holds one without a record."""
+    """Nobody knows whose votes these are. A log that was reset holds one without a record."""
     write_log(tmp_path, entries(1, 5))
     if begins_anew:
         with open_log(tmp_path) as log:
@@ -325,7 +325,7 @@ def test_append_when_the_file_has_zeros_then_they_are_written_over(tmp_path: Pat
 
     So does the first write after a restart, because recovery finds the zeros again.
     """
-    zeros_bytes = wal._ZEROS_BYTES
+    zeros_bytes = wal._PREALLOCATE_BYTES
     segment_bytes_max = 2 * zeros_bytes + 1000
     data_bytes = {4: zeros_bytes, 5: zeros_bytes // 2, 6: zeros_bytes // 2}
     sizes_bytes: list[int] = []
@@ -336,7 +336,7 @@ def test_append_when_the_file_has_zeros_then_they_are_written_over(tmp_path: Pat
         return os.pwrite(fd, data, offset)
 
     for indexes in (range(1, 3), range(3, 8)):
-        with open_log(tmp_path, segment_bytes_max=segment_bytes_max, disk=Disk(pwrite)) as log:
+        with open_log(tmp_path, segment_bytes_max=segment_bytes_max, disk=DiskOps(pwrite)) as log:
             written_bytes.clear()
             for index in indexes:
                 log.append(VOTE, [entry(index, data=b"x" * data_bytes.get(index, 0))])
@@ -465,7 +465,7 @@ def test_append_when_the_disk_fails_then_every_further_append_is_refused(
     ("refused", "code"), [(1, errno.ENOSPC), (2, errno.EDQUOT), (3, errno.EROFS)]
 )
 @pytest.mark.parametrize("segment_bytes_max", [4000, 7000, 1 << 20])
-def test_append_when_any_of_its_turns_finds_no_room_then_the_log_is_whole_when_it_is_tried_again(
+def test_append_when_any_of_its_writes_finds_no_space_then_the_log_is_whole_after_a_retry(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     taken_bytes: int,
@@ -488,13 +488,13 @@ def test_append_when_any_of_its_turns_finds_no_room_then_the_log_is_whole_when_i
         return os.pwrite(fd, data, offset)
 
     with open_log(
-        tmp_path, fsync=True, disk=Disk(pwrite), segment_bytes_max=segment_bytes_max
+        tmp_path, fsync=True, disk=DiskOps(pwrite), segment_bytes_max=segment_bytes_max
     ) as log:
         log.append(VOTE, [entry(1)])
         calls = 0
         is_taken = False
         while not is_taken:
-            with suppress(DiskRefusesError):
+            with suppress(RecoverableDiskError):
                 log.append(HardState(5, "n2"), batch)
                 is_taken = True
             assert log.read(1, 1, 1000) == [entry(1)]
@@ -516,7 +516,7 @@ def test_append_when_no_more_files_can_be_opened_then_refused_until_there_are(
         log.append(VOTE, entries(1, 20))
         with no_more_files():
             log.drop_before(10)
-            with pytest.raises(DiskRefusesError, match="Too many open files"):
+            with pytest.raises(RecoverableDiskError, match="Too many open files"):
                 log.append(None, [entry(21, data=b"x" * 300)])
         log.append(None, [entry(21, data=b"x" * 300)])
         assert log.last_index == 21
@@ -524,7 +524,7 @@ def test_append_when_no_more_files_can_be_opened_then_refused_until_there_are(
     assert recover(tmp_path).tail[-1] == entry(21, data=b"x" * 300)
 
 
-def test_append_when_the_call_that_writes_and_syncs_fails_then_both_are_done_anew(
+def test_append_when_the_call_that_writes_and_syncs_fails_then_both_are_repeated(
     tmp_path: Path,
 ) -> None:
     """The call does not say whether the write or the sync has failed.
@@ -552,7 +552,7 @@ def test_append_when_the_call_that_writes_and_syncs_fails_then_both_are_done_ane
             log.append(None, [entry(2)])
 
 
-def test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_done_anew(
+def test_append_when_the_call_that_writes_and_syncs_meets_a_broken_disk_then_nothing_is_repeated(
     tmp_path: Path,
 ) -> None:
     """After an error of the disk, a later sync that succeeds proves nothing."""
@@ -629,7 +629,7 @@ def test_index_when_a_log_has_many_small_batches_then_memory_stays_small() -> No
     count = 20_000
     tracemalloc.start()
     try:
-        index = DiskIndex()
+        index = WalIndex()
         for i in range(1, count + 1):
             index.add(VOTE, [entry(i)], 1, i * 137, 137)
         used_bytes, _peak = tracemalloc.get_traced_memory()

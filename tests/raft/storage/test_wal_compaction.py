@@ -1,4 +1,4 @@
-"""The durable log made shorter: dropped at its front, or begun anew after a state was installed."""
+"""Compaction of the durable log: dropping its front, or resetting it after a snapshot install."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ import pytest
 
 from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.membership import Member, Membership
-from raft.storage.disk import DiskRefusesError
-from raft.storage.wal import Recovered, ReplicationLog
+from raft.storage.disk import RecoverableDiskError
+from raft.storage.wal import RecoveredLog, ReplicationLog
 from tests.raft.support.log_files import (
     VOTE,
     PowerLossDisk,
@@ -92,7 +92,7 @@ def test_open_when_entries_were_dropped_then_the_log_begins_later(tmp_path: Path
             log.append(None, [entry(18, term=1)])
 
     recovered = recover(tmp_path)
-    assert recovered == Recovered(
+    assert recovered == RecoveredLog(
         HardState(3, None),
         first_index=18,
         base_term=2,
@@ -121,7 +121,7 @@ def test_drop_before_when_all_entries_are_older_then_the_last_segment_stays(tmp_
     assert not list(tmp_path.glob("*.torn"))
     with open_log(tmp_path) as log:
         recovered = log.recovered
-        assert recovered == Recovered(HardState(2, "b" * 16), 41, 1, 40, (), (), ())
+        assert recovered == RecoveredLog(HardState(2, "b" * 16), 41, 1, 40, (), (), ())
         log.append(None, [entry(41, term=2)])
     assert recover(tmp_path).tail == (entry(41, term=2),)
 
@@ -150,7 +150,7 @@ def test_drop_before_when_the_disk_fails_then_every_further_change_is_refused(
     assert recover(tmp_path).last_index == 40
 
 
-# ---- Beginning anew ----------------------------------------------------------------------------
+# ---- Resetting ---------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize("index", [0, 1, 7, 39, 40, 41, 1000])
@@ -173,7 +173,7 @@ def test_reset_when_it_returns_then_the_log_is_empty_and_goes_on_there(
             log.append(None, [entry(index, term=3)])
         with pytest.raises(AssertionError):
             log.append(None, [entry(index + 2, term=3)])
-    assert recover(tmp_path) == Recovered(vote, index + 1, min(index, 2), index, (), (), ())
+    assert recover(tmp_path) == RecoveredLog(vote, index + 1, min(index, 2), index, (), (), ())
 
     with open_log(tmp_path) as log:
         assert log.drop_before(index + 9) == log.drop_before(1) == index + 1
@@ -183,19 +183,19 @@ def test_reset_when_it_returns_then_the_log_is_empty_and_goes_on_there(
     assert recovered.term_runs == ((index + 1, 3),)
 
 
-def test_reset_when_the_disk_has_no_room_then_nothing_is_changed(tmp_path: Path) -> None:
+def test_reset_when_the_disk_has_no_space_then_nothing_is_changed(tmp_path: Path) -> None:
     """So it can be tried again when there is some."""
     write_segments(tmp_path)
     watched = WatchedDisk()
     with open_log(tmp_path, disk=watched.disk()) as log:
         log.append(HardState(3, None), [])
         held = log.first_index, log.last_index
-        watched.room_bytes = 0
-        with pytest.raises(DiskRefusesError):
+        watched.free_bytes = 0
+        with pytest.raises(RecoverableDiskError):
             log.reset(100, 2)
         assert (log.first_index, log.last_index) == held
         assert log.read(held[1], held[1], 1000) == [entry(held[1])]
-        watched.room_bytes = sys.maxsize
+        watched.free_bytes = sys.maxsize
 
         log.reset(100, 2)
 
@@ -208,10 +208,10 @@ def test_reset_when_the_disk_has_no_room_then_nothing_is_changed(tmp_path: Path)
 
 def _outcomes(
     directory: Path, change: Callable[[ReplicationLog], object], *, power_loss: bool
-) -> list[Recovered]:
+) -> list[RecoveredLog]:
     """The recovered logs if the process, or the power, fails after 0, 1, 2 ... calls."""
     write_segments(directory / "whole")
-    outcomes: list[Recovered] = []
+    outcomes: list[RecoveredLog] = []
     for calls_max in range(1000):
         copy = directory / str(calls_max)
         shutil.copytree(directory / "whole", copy)
@@ -264,7 +264,7 @@ def test_reset_when_stopped_at_any_call_then_the_old_log_or_the_new_is_there(
     """There is never a part of the old log, or a log without its vote."""
     outcomes = _outcomes(tmp_path, lambda log: log.reset(index, 1), power_loss=power_loss)
 
-    new = Recovered(VOTE, index + 1, 1, index, (), (), ())
+    new = RecoveredLog(VOTE, index + 1, 1, index, (), (), ())
     news = [recovered == new for recovered in outcomes]
     assert news == sorted(news)
     assert set(news) == {False, True}
@@ -307,7 +307,7 @@ def test_read_when_another_thread_changes_the_log_then_what_comes_fits_together(
     A file stays open while anyone reads it. So its number can't stand for another file.
     """
     seed = 11
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     done = threading.Event()
 
     def read_on(log: ReplicationLog) -> int:
@@ -332,13 +332,13 @@ def test_read_when_another_thread_changes_the_log_then_what_comes_fits_together(
         try:
             for term in range(2, 2000):
                 first, last = log.first_index, log.last_index
-                replaced = chance.randint(max(first, last - 20), last + 1)
-                middle = chance.randint(replaced, last + 5)
+                replaced = rng.randint(max(first, last - 20), last + 1)
+                middle = rng.randint(replaced, last + 5)
                 log.append(HardState(term, None), entries(replaced, middle, term))
                 log.append(None, entries(middle + 1, last + 5, term))
-                if chance.random() < 0.3:
+                if rng.random() < 0.3:
                     log.drop_before(last - 10)
-                if chance.random() < 0.01:
+                if rng.random() < 0.01:
                     log.reset(last + 100, term)
         finally:
             done.set()

@@ -31,7 +31,7 @@ FLIPS = (0x01, 0x80, 0xFF)
 @pytest.fixture(autouse=True)
 def few_zeros(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes files so short that a test can damage each of their bytes."""
-    monkeypatch.setattr(wal, "_ZEROS_BYTES", 5 * SECTOR_BYTES)
+    monkeypatch.setattr(wal, "_PREALLOCATE_BYTES", 5 * SECTOR_BYTES)
 
 
 def put(path: Path, offset: int, data: bytes) -> None:
@@ -347,14 +347,14 @@ def test_open_when_a_segments_vote_is_no_text_then_refused(tmp_path: Path) -> No
     data = segment.read_bytes()
     fields = data[: wal_format.SEGMENT_HEADER_BYTES - 4]
     wrong = fields[:-64] + b"\x01\xf4" + bytes(62)
-    segment.write_bytes(wal_format._sealed(wrong) + data[len(wrong) + 4 :])
+    segment.write_bytes(wal_format._with_crc(wrong) + data[len(wrong) + 4 :])
 
     with pytest.raises(CorruptLogError, match="no member's id"):
         recover(tmp_path)
 
 
 @pytest.mark.parametrize(("version", "fields_bytes"), [(1, 16), (3, 100)])
-def test_open_when_written_by_another_version_then_told_to_use_that(
+def test_open_when_written_by_another_version_then_says_to_use_that(
     tmp_path: Path, version: int, fields_bytes: int
 ) -> None:
     """An unknown format is no damage. Nobody should throw the data away for it."""
@@ -362,7 +362,7 @@ def test_open_when_written_by_another_version_then_told_to_use_that(
     segment = segments(tmp_path)[0]
     data = segment.read_bytes()
     header = b"RLOG" + version.to_bytes(4, "big") + b"x" * fields_bytes
-    segment.write_bytes(wal_format._sealed(header) + data[len(header) + 4 :])
+    segment.write_bytes(wal_format._with_crc(header) + data[len(header) + 4 :])
 
     with pytest.raises(UnknownFormatError, match=rf"version {version}.*Start the version"):
         recover(tmp_path)
@@ -373,7 +373,7 @@ def test_open_when_written_by_another_version_then_told_to_use_that(
         recover(tmp_path)
 
 
-def test_open_when_an_entry_is_of_a_later_kind_then_told_to_use_that_version(
+def test_open_when_an_entry_is_of_a_later_kind_then_says_to_use_that_version(
     tmp_path: Path,
 ) -> None:
     """Its checksum is right, so it is no damage."""

@@ -19,8 +19,8 @@ from hypothesis.stateful import (
 
 from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState
 from raft.storage import wal
-from raft.storage.log_archive import member_log, read_stretch, stretches_after
-from raft.storage.wal import Recovered, ReplicationLog
+from raft.storage.log_archive import ranges_after, read_range, scan_member_log
+from raft.storage.wal import RecoveredLog, ReplicationLog
 from tests.raft.support.log_files import IDENTITY, PowerLossDisk, entry, segments
 
 
@@ -39,7 +39,7 @@ class LogMachine(RuleBasedStateMachine):
         self.first = 1  # index of the model's first entry
         self.base_term = 0
         self.model: list[Entry] = []
-        self.dropped: list[Entry] = []  # since the log last began anew
+        self.dropped: list[Entry] = []  # since the log was last reset
         self.log = self._open()
         self.log.save_identity(IDENTITY)
 
@@ -125,7 +125,7 @@ class LogMachine(RuleBasedStateMachine):
         assert self.log.identity == IDENTITY
         self._check_recovered()
 
-    def _lose_power(self, fate: st.DataObject) -> Recovered:
+    def _lose_power(self, fate: st.DataObject) -> RecoveredLog:
         self.log.close()
         self.power.lose_power(self.directory, lambda low, high: fate.draw(st.integers(low, high)))
         self.log = self._open()
@@ -223,11 +223,11 @@ class LogMachine(RuleBasedStateMachine):
 
     @invariant()
     def what_was_dropped_is_kept(self) -> None:
-        if self.keep_dropped and (log := member_log(self.directory)):
+        if self.keep_dropped and (log := scan_member_log(self.directory)):
             whole = self.dropped + self.model
             start = whole[0].index - 1 if whole else self.last
-            parts = stretches_after([log], start)
-            assert [entry for part in parts for entry in read_stretch(part)] == whole
+            parts = ranges_after([log], start)
+            assert [entry for part in parts for entry in read_range(part)] == whole
             assert log.last[1] == self.last
 
     def teardown(self) -> None:
@@ -245,7 +245,7 @@ def test_log_when_used_in_any_way_then_it_equals_a_plain_list(
     """Appends, replacements, restarts and power losses in any order (hypothesis prints them)."""
     monkeypatch.setattr(LogMachine, "segment_bytes_max", segment_bytes_max)
     monkeypatch.setattr(LogMachine, "keep_dropped", keep_dropped)
-    monkeypatch.setattr(wal, "_ZEROS_BYTES", 1500)
+    monkeypatch.setattr(wal, "_PREALLOCATE_BYTES", 1500)
     run_state_machine_as_test(
         LogMachine, settings=settings(max_examples=60, stateful_step_count=30, deadline=None)
     )

@@ -1,4 +1,4 @@
-"""A keeper of the state by itself, with a node that only takes notes."""
+"""A snapshotter in isolation, with a fake node that only records calls."""
 
 from __future__ import annotations
 
@@ -11,18 +11,18 @@ from typing import NoReturn
 from raft.core.membership import Identity, MemberId, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import StateMachine
-from raft.driver.snapshots import StateKeeper
+from raft.driver.snapshots import Snapshotter
 from raft.storage.wal import ReplicationLog
 
 
-def no_room(*_: object) -> NoReturn:
+def no_space(*_: object) -> NoReturn:
     raise OSError(errno.ENOSPC, "no room")
 
 
 class FakeHost:
-    """A node that notes what it is to send."""
+    """A node that records what it is to send."""
 
-    is_suspect = False
+    is_state_corrupt = False
 
     def __init__(self) -> None:
         self.posted: list[Message] = []
@@ -43,7 +43,7 @@ class FakeHost:
     def live_match_indexes(self) -> list[int]:
         return self.matched
 
-    def drop_log(self, index: int) -> None:
+    def compact_log(self, index: int) -> None:
         self.dropped.append(index)
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
@@ -52,7 +52,7 @@ class FakeHost:
     def post(self, message: Message) -> None:
         self.posted.append(message)
 
-    def answer_chunk(
+    def reply_to_snapshot_chunk(
         self, chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome
     ) -> None:
         self.answers.append(outcome)
@@ -62,15 +62,15 @@ class FakeHost:
         return True
 
 
-class Kept:
-    """A keeper of this machine, with a log of its own."""
+class SnapshotterHarness:
+    """A snapshotter for this state machine, with a log of its own."""
 
     def __init__(self, directory: Path, machine: StateMachine) -> None:
         self.disk = ReplicationLog(directory)
         self.disk.save_identity(Identity("c", "me", "node1"))
         self.host = FakeHost()
         self.machine = machine
-        self.keeper = StateKeeper("me", self.disk, self.machine, self.host, 1 << 20)
+        self.keeper = Snapshotter("me", self.disk, self.machine, self.host, 1 << 20)
 
     def snapshot(self) -> bytes:
         """The state as it travels."""

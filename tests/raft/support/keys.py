@@ -15,12 +15,12 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError
 from raft.core.state_machine import APPLY_S_MAX
 
-TIME_KEY = "time"  # holds the latest stamp
+TIME_KEY = "time"  # holds the latest timestamp
 
 
-def command(*words: str) -> bytes:
+def command(*args: str) -> bytes:
     """The data of a command's log entry."""
-    return " ".join(words).encode()
+    return " ".join(args).encode()
 
 
 class Keys:
@@ -48,7 +48,7 @@ class Keys:
 
 
 class KeysMachine(StateFile):
-    """Keys in a file, with hashes for the audit, stamps, and faults that a test may turn on."""
+    """Keys in a file, with hashes for the hash check, timestamps, and faults that a test may enable."""
 
     is_wrong = False  # it no longer does what the log says, as if its memory were broken
     failure: Exception | None = None  # raised by ``apply``
@@ -78,13 +78,13 @@ class KeysMachine(StateFile):
         return results
 
     def get(self, key: str) -> bytes | None:
-        with self.held():
+        with self.locked():
             return self.keys.values.get(key.encode())
 
     @property
     def state_hash(self) -> int:
         """Python's own hash will do, because all nodes of a test are in one process."""
-        with self.held():
+        with self.locked():
             return hash(frozenset(self.keys.values.items())) % (1 << 64)
 
     def hash_at(self, index: int) -> int | None:

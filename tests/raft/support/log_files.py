@@ -12,8 +12,8 @@ from pathlib import Path
 from raft.core.entries import Entry, EntryKind, HardState, encode_entries
 from raft.core.membership import Identity
 from raft.storage import wal_format
-from raft.storage.disk import Disk
-from raft.storage.wal import Recovered, ReplicationLog
+from raft.storage.disk import DiskOps
+from raft.storage.wal import RecoveredLog, ReplicationLog
 
 IDENTITY = Identity(cluster_id="c" * 16, member_id="a" * 16, node_id="node1")
 VOTE = HardState(term=1, voted_for=IDENTITY.member_id)
@@ -35,7 +35,7 @@ def open_log(
     segment_bytes_max: int = 64 << 20,
     tail_bytes_max: int = 16 << 20,
     keep_dropped: bool = False,
-    disk: Disk | None = None,
+    disk: DiskOps | None = None,
 ) -> closing[ReplicationLog]:
     """Open a log, by default without waiting for the disk. A new one gets an identity."""
     log = ReplicationLog(
@@ -51,7 +51,7 @@ def open_log(
     return closing(log)
 
 
-def recover(directory: Path) -> Recovered:
+def recover(directory: Path) -> RecoveredLog:
     with open_log(directory) as log:
         return log.recovered
 
@@ -71,7 +71,7 @@ def segments(directory: Path) -> list[Path]:
 def record_ends(segment: Path) -> list[int]:
     """The offset at which each record ends, the file header's first."""
     with segment.open("rb") as file:
-        found = wal_format.scan(segment, file.fileno(), segment.stat().st_size)
+        found = wal_format.scan_records(segment, file.fileno(), segment.stat().st_size)
         records = [(offset, offset + size_bytes) for offset, size_bytes, _kind, _data in found]
     return [records[0][0], *(end for _offset, end in records)]
 
@@ -106,10 +106,10 @@ class WatchedDisk:
         self.fail: dict[str, OSError] = {}
         self.short_bytes = sys.maxsize  # the most that one write takes
         self.calls_max = sys.maxsize  # all further ones fail, and do nothing
-        self.room_bytes = sys.maxsize  # what writes may still take, then there is no room
+        self.free_bytes = sys.maxsize  # what writes may still take, then the disk is full
 
-    def disk(self) -> Disk:
-        return Disk(
+    def disk(self) -> DiskOps:
+        return DiskOps(
             self._pwrite, self._fdatasync, self._fsync, self._ftruncate, self._rename, self._unlink
         )
 
@@ -117,7 +117,7 @@ class WatchedDisk:
         calls, self.calls = self.calls, []
         return calls
 
-    def _note(self, call: str, file: int | Path) -> None:
+    def _record(self, call: str, file: int | Path) -> None:
         name = path_of(file).name if isinstance(file, int) else file.name
         self.calls.append((call, name))
         if call in self.fail:
@@ -126,31 +126,31 @@ class WatchedDisk:
             raise OSError(errno.EIO, "stopped")
 
     def _pwrite(self, fd: int, data: bytes, offset: int) -> int:
-        self._note("pwrite", fd)
-        if self.room_bytes == 0:
+        self._record("pwrite", fd)
+        if self.free_bytes == 0:
             raise OSError(errno.ENOSPC, "no room")
-        count = os.pwrite(fd, data[: min(self.short_bytes, self.room_bytes)], offset)
-        self.room_bytes -= count
+        count = os.pwrite(fd, data[: min(self.short_bytes, self.free_bytes)], offset)
+        self.free_bytes -= count
         return count
 
     def _fdatasync(self, fd: int) -> None:
-        self._note("fdatasync", fd)
-        Disk().fdatasync(fd)
+        self._record("fdatasync", fd)
+        DiskOps().fdatasync(fd)
 
     def _fsync(self, fd: int) -> None:
-        self._note("fsync", fd)
+        self._record("fsync", fd)
         os.fsync(fd)
 
     def _ftruncate(self, fd: int, length: int) -> None:
-        self._note("ftruncate", fd)
+        self._record("ftruncate", fd)
         os.ftruncate(fd, length)
 
     def _rename(self, source: Path, target: Path) -> None:
-        self._note("rename", target)
+        self._record("rename", target)
         source.rename(target)
 
     def _unlink(self, path: Path) -> None:
-        self._note("unlink", path)
+        self._record("unlink", path)
         path.unlink()
 
 
@@ -164,8 +164,8 @@ class PowerLossDisk:
         self._renamed: dict[Path, Path] = {}  # of these, those that have another name now
         self.syncs_left = sys.maxsize  # until the power fails, within a sync
 
-    def disk(self) -> Disk:
-        return Disk(
+    def disk(self) -> DiskOps:
+        return DiskOps(
             os.pwrite, self._fdatasync, self._fsync, rename=self._rename, unlink=self._unlink
         )
 

@@ -1,6 +1,6 @@
 """Servers for the tests of Raft's core, and their disks.
 
-Rule: no thread, socket or clock, and no chance but the generator that a test passes.
+Rule: no thread, socket or clock, and no randomness but the generator that a test passes.
 
 The tests of the core use them, the scenarios, and the simulated cluster.
 """
@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import NamedTuple, cast
 
 from raft.core.consensus import RaftCore
-from raft.core.entries import Entry, EntryKind, HardState, Part
+from raft.core.entries import Entry, EntryChunk, EntryKind, HardState
 from raft.core.log import WINDOW_BYTES_MAX, RaftLog, entry_bytes
 from raft.core.membership import Member, MemberId, Membership, Snapshot
 from raft.core.messages import (
@@ -33,9 +33,9 @@ from raft.core.messages import (
     VoteRequest,
 )
 from raft.core.ready import RaftConfig, Role
-from raft.driver.bootstrap import fit_log
-from raft.requests.pending import Pending
-from raft.requests.read_index import Reads
+from raft.driver.bootstrap import reconcile_log
+from raft.requests.pending import PendingRequest
+from raft.requests.read_index import PendingReads
 from raft.storage.wal import ReplicationLog
 
 CONFIG = RaftConfig(heartbeat_ticks=3, election_ticks_min=10, election_ticks_max=20)
@@ -104,7 +104,7 @@ class SimDisk:
         # The log: entries after the base, which is (index, term).
         self.base = (0, 0)
         self.entries: list[Entry] = []
-        # The founding membership stands as if before the first entry; it has no members for a
+        # The bootstrap membership stands as if before the first entry; it has no members for a
         # server that joins later.
         self.state = SimState(Snapshot(0, 0, founding, 0), ())
 
@@ -181,7 +181,7 @@ class SimDisk:
     ) -> RaftCore:
         """A server that starts from this disk, with its newest ``tail_count`` entries in memory."""
         index, _, members, membership_index = self.state.snapshot
-        fit_log(cast(ReplicationLog, self), self.state.snapshot)
+        reconcile_log(cast(ReplicationLog, self), self.state.snapshot)
         count = len(self.entries)
         tail = self.entries[max(0, count - tail_count) if tail_count is not None else 0 :]
         changes = [
@@ -375,29 +375,29 @@ class Readers:
     def __init__(self, core: RaftCore) -> None:
         self._core = core
         self._leadership = core.leadership
-        self._reads = Reads()
-        self._tokens: dict[Pending, object] = {}
+        self._reads = PendingReads()
+        self._tokens: dict[PendingRequest, object] = {}
 
     def add(self, token: object) -> None:
         """A read arrives. Raises NotLeaderError or NoLeaderError."""
         self._follow()
-        reader = Pending(self._core.term, 0.0, lambda _: None)
-        reader.last = self._core.read_index()
-        reader.ticket = self._leadership.round_for_read()
+        reader = PendingRequest(self._core.term, 0.0, lambda _: None)
+        reader.last_index = self._core.read_index()
+        reader.read_round = self._leadership.round_for_read()
         self._reads.add(reader)
         self._tokens[reader] = token
 
     def take(self) -> list[tuple[int, list[object]]]:
         """The reads that may go on by now, behind their read indexes."""
         self._follow()
-        due = self._reads.take_due(self._leadership.confirmed_round, self._core.log.commit_index)
-        by_index = groupby(due, key=attrgetter("last"))
+        due = self._reads.take_ready(self._leadership.confirmed_round, self._core.log.commit_index)
+        by_index = groupby(due, key=attrgetter("last_index"))
         return [(index, [*map(self._tokens.pop, readers)]) for index, readers in by_index]
 
     def _follow(self) -> None:
         """Reads end with their leadership."""
         if self._leadership is not self._core.leadership:
-            self._leadership, self._reads, self._tokens = self._core.leadership, Reads(), {}
+            self._leadership, self._reads, self._tokens = self._core.leadership, PendingReads(), {}
 
 
 def terms(core: RaftCore) -> list[int]:
@@ -416,8 +416,8 @@ def describe_entry(entry: Entry, describe_command: Callable[[bytes], str] = as_t
         carried = describe_command(entry.data)
     elif entry.kind is EntryKind.NOOP:
         carried = "no-op"
-    elif entry.kind is EntryKind.PART:
-        carried = _describe_part(entry.data)
+    elif entry.kind is EntryKind.CHUNK:
+        carried = _describe_chunk(entry.data)
     elif entry.kind is EntryKind.MARK:
         carried = f"mark {int.from_bytes(entry.data[8:], 'big')} of {entry.data[:2].hex()}"
     else:
@@ -475,17 +475,19 @@ def _describe_other(message: Message, describe_command: Callable[[bytes], str]) 
             return f"asks how many proposals were taken before stream {message.stream}"
         case Proposal():
             carried = " ".join(
-                _describe_part(each) if isinstance(each, Part) else describe_command(each)
+                _describe_chunk(each) if isinstance(each, EntryChunk) else describe_command(each)
                 for each in message.commands
             )
             return f"proposes {message.number} in stream {message.stream}: {carried}"
         case ProposalReply():
-            why = f", and no more now: {message.refusal.name}" if message.refusal else ""
-            return f"has taken {message.taken} proposals by stream {message.stream}{why}"
+            why = (
+                f", and no more now: {message.reject_reason.name}" if message.reject_reason else ""
+            )
+            return f"has taken {message.last_accepted} proposals by stream {message.stream}{why}"
         case _:  # of large values
             return type(message).__name__
 
 
-def _describe_part(data: bytes) -> str:
+def _describe_chunk(data: bytes) -> str:
     what, offset = ("part", "end", "drop")[data[0]], int.from_bytes(data[9:13], "big")
     return f"{what} at {offset} of {data[1:3].hex()}"

@@ -1,4 +1,4 @@
-"""The programs that were released, as the repository has them."""
+"""The released versions, from the repository's history."""
 
 from __future__ import annotations
 

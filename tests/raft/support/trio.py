@@ -29,7 +29,7 @@ from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerHandler, PeerListener
 from tests.raft.support.keys import KeysMachine, command
 from tests.raft.support.ports import free_ports
-from tests.raft.support.waits import PATIENCE_S, eventually
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 S = TypeVar("S", bound="BaseServer")
 T = TypeVar("T", bound="BaseTrio[Any]")
@@ -48,15 +48,15 @@ class Network:
         self.cut_off: set[MemberId] = set()
 
 
-class Valve:
-    """Stands before a node and swallows what the network does not let through."""
+class MessageFilter:
+    """Sits in front of a node and drops what the network does not let through."""
 
     def __init__(self, handler: PeerHandler, network: Network) -> None:
         self._handler = handler
         self._network = network
         self.on_connected = handler.on_connected
         self.on_disconnected = handler.on_disconnected
-        self.on_bytes = handler.on_bytes
+        self.on_partial_message = handler.on_partial_message
 
     @property
     def identity(self) -> Identity:
@@ -69,7 +69,7 @@ class Valve:
             self._handler.on_messages(passing)
 
 
-class ValveListener(PeerListener):
+class FilteringListener(PeerListener):
     """A listener whose node hears only what the network lets through."""
 
     def __init__(self, server: BaseServer) -> None:
@@ -79,12 +79,12 @@ class ValveListener(PeerListener):
             boot_id=server.boot_id,
             lease_reads=server.config.lease_reads,
             on_fatal=server.fatal.append,
-            program=server.config.program,
+            own_version=server.config.program,
         )
         self._network = server.trio.network
 
     def start(self, handler: PeerHandler) -> None:
-        super().start(Valve(handler, self._network))
+        super().start(MessageFilter(handler, self._network))
 
 
 class BaseServer(ABC):
@@ -116,12 +116,12 @@ class BaseServer(ABC):
             identity,
             self.disk,
             self.load_machine(directory),
-            ValveListener(self),
+            FilteringListener(self),
             address=(self.member.host, self.member.peer_port),
             boot_id=self.boot_id,
             on_step_down=self._on_step_down,
             on_fatal=self.fatal.append,
-            upkeep=self._upkeep,
+            upkeep=self._cron,
         )
         self.node.start()
         self.is_up = True
@@ -137,7 +137,7 @@ class BaseServer(ABC):
     def _on_step_down(self) -> None:
         self.step_downs += 1
 
-    def _upkeep(self) -> Iterator[Sequence[bytes]]:
+    def _cron(self) -> Iterator[Sequence[bytes]]:
         due, self.upkeep = self.upkeep, []
         yield due
 
@@ -164,7 +164,7 @@ class BaseTrio(Generic[S]):
         self.network = Network()
         self.cluster_id = new_id()
         self._ports = iter(free_ports(PORTS))
-        members = [self.place(f"n{number}", voter=True) for number in range(1, count + 1)]
+        members = [self.new_member(f"n{number}", voter=True) for number in range(1, count + 1)]
         founding = Entry(1, 1, EntryKind.MEMBERSHIP, Membership(tuple(members)).encode())
         for member in members:
             disk = ReplicationLog(directory / member.node_id)
@@ -173,7 +173,7 @@ class BaseTrio(Generic[S]):
             disk.close()
         self.servers = [self.server_type(self, member, config) for member in members]
 
-    def place(self, node_id: str, *, voter: bool = False) -> Member:
+    def new_member(self, node_id: str, *, voter: bool = False) -> Member:
         """A member on ports of its own."""
         port, peer_port = next(self._ports), next(self._ports)
         return Member(new_id(), node_id, "127.0.0.1", port, peer_port, voter)
@@ -181,7 +181,7 @@ class BaseTrio(Generic[S]):
     def move(self, server: S) -> S:
         """Stop it; it will start at another address."""
         server.stop()
-        place = self.place("elsewhere")
+        place = self.new_member("elsewhere")
         server.member = server.member._replace(port=place.port, peer_port=place.peer_port)
         return server
 
@@ -207,7 +207,7 @@ class BaseTrio(Generic[S]):
         eventually(leads, f"{server.member.node_id} leads")
         return self.leader()
 
-    def leader(self, among: Sequence[S] = (), within_s: float = PATIENCE_S) -> S:
+    def leader(self, among: Sequence[S] = (), within_s: float = WAIT_TIMEOUT_S) -> S:
         """The one that leads, has committed in its term, and is followed by all that run.
 
         Without the last a candidate of the start, in a later term already, could yet depose it.
@@ -260,7 +260,7 @@ class Server(BaseServer):
         """Write through this node; the index."""
         done = self.node.propose([command("SET", key, value)])
         assert list(done.results) == ["OK"]
-        return done.last
+        return done.last_index
 
     def get(self, key: str) -> bytes | None:
         """Read through this node."""

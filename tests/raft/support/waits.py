@@ -13,13 +13,13 @@ from raft.core.errors import RaftError
 T = TypeVar("T")
 
 # How long a test waits before it fails. A test that passes never waits that long.
-PATIENCE_S: Final = 120.0
+WAIT_TIMEOUT_S: Final = 120.0
 
 
 def eventually(
     condition: Callable[[], T | None],
     what: str,
-    within_s: float = PATIENCE_S,
+    within_s: float = WAIT_TIMEOUT_S,
     explain: Callable[[], str] = str,
 ) -> T:
     """The first true value of ``condition``. If there is none in time, fails with ``what``."""

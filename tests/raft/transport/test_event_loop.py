@@ -1,4 +1,4 @@
-"""The loop: nothing that is announced is overlooked, and nobody is called after ``unregister``."""
+"""The event loop: no wake-up is lost, and no callback runs after ``unregister``."""
 
 from __future__ import annotations
 
@@ -9,58 +9,60 @@ from contextlib import closing
 
 import pytest
 
-from raft.transport.event_loop import Loop
-from raft.transport.poll import ENDS
+from raft.transport.event_loop import EventLoop
+from raft.transport.poll import HANGUP
 from raft.transport.sockets import listen
-from tests.raft.support.waits import PATIENCE_S, eventually
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 
 @pytest.fixture(params=["epoll", "poll"])
-def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Loop]:
+def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[EventLoop]:
     """Also as on systems without ``epoll``."""
     if request.param == "poll":
         monkeypatch.setattr("raft.transport.event_loop.IS_LINUX", False)
         monkeypatch.setattr("raft.transport.poll.IS_LINUX", False)
     failures: list[BaseException] = []
-    loop = Loop(failures.append)
+    loop = EventLoop(failures.append)
     yield loop
     loop.close()
     assert not failures
 
 
-def test_wake_when_it_comes_at_any_moment_of_a_turn_then_another_turn_follows(loop: Loop) -> None:
+def test_wake_when_it_comes_at_any_point_of_an_iteration_then_another_iteration_follows(
+    loop: EventLoop,
+) -> None:
     """Otherwise the work would wait for the next message, for seconds perhaps."""
     asked, seen = [0], [0]
     has_seen = threading.Condition()
 
-    def on_turn() -> None:
+    def on_iteration() -> None:
         with has_seen:
             seen[0] = asked[0]
             has_seen.notify()
 
-    loop.on_turn = on_turn
+    loop.on_iteration = on_iteration
     loop.start()
     for number in range(1, 2000):
         asked[0] = number
         loop.wake()
         with has_seen:
-            assert has_seen.wait_for(lambda: seen == asked, PATIENCE_S), number
+            assert has_seen.wait_for(lambda: seen == asked, WAIT_TIMEOUT_S), number
 
 
-def test_turn_when_it_names_a_time_then_the_next_one_comes_by_itself(loop: Loop) -> None:
+def test_iteration_when_it_names_a_time_then_the_next_one_comes_by_itself(loop: EventLoop) -> None:
     turns = threading.Semaphore(0)
 
-    def on_turn() -> float:
+    def on_iteration() -> float:
         turns.release()
         return 0.001
 
-    loop.on_turn = on_turn
+    loop.on_iteration = on_iteration
     loop.start()
 
-    assert all(turns.acquire(timeout=PATIENCE_S) for _ in range(10))
+    assert all(turns.acquire(timeout=WAIT_TIMEOUT_S) for _ in range(10))
 
 
-def test_socket_when_forgotten_then_its_watcher_is_called_no_more(loop: Loop) -> None:
+def test_socket_when_forgotten_then_its_watcher_is_called_no_more(loop: EventLoop) -> None:
     """Its thread reads by itself from then on, and may close it."""
     ours, theirs = socket.socketpair()
     with closing(ours), closing(theirs):
@@ -73,7 +75,7 @@ def test_socket_when_forgotten_then_its_watcher_is_called_no_more(loop: Loop) ->
         loop.start()
         loop.register(ours.fileno(), watcher)
         theirs.sendall(b"x")
-        assert heard.acquire(timeout=PATIENCE_S)
+        assert heard.acquire(timeout=WAIT_TIMEOUT_S)
 
         loop.unregister(ours.fileno())
         theirs.sendall(b"y")
@@ -82,7 +84,9 @@ def test_socket_when_forgotten_then_its_watcher_is_called_no_more(loop: Loop) ->
         assert not heard.acquire(blocking=False)
 
 
-def test_socket_when_watched_for_its_end_then_what_it_brings_before_is_no_end(loop: Loop) -> None:
+def test_socket_when_watched_for_its_end_then_what_it_brings_before_is_no_end(
+    loop: EventLoop,
+) -> None:
     """A client that waits may send its next requests meanwhile, and still be there."""
     with (
         listen("127.0.0.1", 0) as port,
@@ -90,23 +94,25 @@ def test_socket_when_watched_for_its_end_then_what_it_brings_before_is_no_end(lo
         port.accept()[0] as ours,
     ):
         ended, turned = threading.Event(), threading.Semaphore(0)
-        loop.on_turn = turned.release
+        loop.on_iteration = turned.release
         loop.start()
         theirs.sendall(b"x")
-        loop.register(ours.fileno(), ended.set, events=ENDS)
+        loop.register(ours.fileno(), ended.set, events=HANGUP)
         for _ in range(3):
             loop.wake()
-            assert turned.acquire(timeout=PATIENCE_S)
+            assert turned.acquire(timeout=WAIT_TIMEOUT_S)
         assert not ended.is_set()
 
         theirs.shutdown(socket.SHUT_WR)
 
-        assert ended.wait(PATIENCE_S)
+        assert ended.wait(WAIT_TIMEOUT_S)
         loop.unregister(ours.fileno())
         assert ours.recv(1) == b"x"
 
 
-def test_close_when_a_socket_has_brought_something_then_it_is_taken_in_before(loop: Loop) -> None:
+def test_close_when_a_socket_has_brought_something_then_it_is_taken_in_before(
+    loop: EventLoop,
+) -> None:
     """Who waits for an answer gets it, or the end of the connection."""
     ours, theirs = socket.socketpair()
     with closing(ours), closing(theirs):
@@ -120,51 +126,53 @@ def test_close_when_a_socket_has_brought_something_then_it_is_taken_in_before(lo
         assert heard == [b"x"]
 
 
-def test_socket_when_watched_after_the_end_then_a_last_turn_sees_to_it(loop: Loop) -> None:
+def test_socket_when_watched_after_the_end_then_a_last_iteration_handles_it(
+    loop: EventLoop,
+) -> None:
     """A thread that is about to sleep until something comes would sleep for ever."""
     loop.start()
     loop.close()
     calls: list[str] = []
-    loop.on_turn = lambda: calls.append("turn")
+    loop.on_iteration = lambda: calls.append("turn")
 
     loop.register(0, lambda: calls.append("watcher"))
 
     assert calls == ["watcher", "turn"]
 
 
-def test_turn_when_it_is_held_up_then_another_thread_goes_on_in_its_place(loop: Loop) -> None:
+def test_iteration_when_it_is_held_up_then_another_thread_takes_over(loop: EventLoop) -> None:
     held, go_on, left, turned = (threading.Event() for _ in range(4))
     takes_back: list[bool] = []
 
-    def on_turn() -> None:
-        lent_s = loop.lend()
+    def on_iteration() -> None:
+        lent_s = loop.enter_blocking()
         if not held.is_set():
             held.set()
-            assert go_on.wait(PATIENCE_S)
-            takes_back.append(loop.take_back(lent_s))
+            assert go_on.wait(WAIT_TIMEOUT_S)
+            takes_back.append(loop.exit_blocking(lent_s))
             left.set()
-        elif loop.take_back(lent_s):
+        elif loop.exit_blocking(lent_s):
             turned.set()
 
-    loop.on_turn = on_turn
+    loop.on_iteration = on_iteration
     loop.start()
-    assert held.wait(PATIENCE_S)
+    assert held.wait(WAIT_TIMEOUT_S)
     loop.wake()
 
     def relieved() -> bool:
-        loop.relieve()
+        loop.replace_if_blocked()
         return turned.wait(0.01)
 
     eventually(relieved, "another thread has the loop")
     go_on.set()
-    assert left.wait(PATIENCE_S)
+    assert left.wait(WAIT_TIMEOUT_S)
     assert takes_back == [False], "two threads would turn at once"
 
 
 def test_error_in_a_watcher_is_fatal() -> None:
     """The node counts on this thread."""
     failed = threading.Event()
-    loop = Loop(lambda error: failed.set())
+    loop = EventLoop(lambda error: failed.set())
     ours, theirs = socket.socketpair()
 
     def fail() -> None:
@@ -176,6 +184,6 @@ def test_error_in_a_watcher_is_fatal() -> None:
         theirs.sendall(b"x")
         loop.start()
 
-        assert failed.wait(PATIENCE_S)
+        assert failed.wait(WAIT_TIMEOUT_S)
         loop.unregister(ours.fileno())
         loop.close()

@@ -13,28 +13,28 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft.core import chunks
-from raft.core.entries import DATA_BYTES_MAX, Entry, EntryKind, Part
+from raft.core.entries import DATA_BYTES_MAX, Entry, EntryChunk, EntryKind
 from raft.core.membership import Membership
 from raft.core.messages import (
-    FIRST_PROGRAM,
+    FIRST_VERSION,
     NO_PAYLOAD,
     AppendEntries,
     AppendReference,
     AppendReply,
+    AppMessage,
     ClockReport,
+    DiskSpace,
+    DiskSpaceReport,
     HashReport,
+    LegacyChunk,
+    LegacyChunkReply,
     Message,
-    Notice,
-    PayloadPiece,
-    PayloadReply,
-    Program,
+    PeerVersion,
     Proposal,
     ProposalReply,
     ReadIndexReply,
     ReadIndexRequest,
-    Refusal,
-    Room,
-    RoomReport,
+    RejectReason,
     SnapshotChunk,
     SnapshotOutcome,
     SnapshotReply,
@@ -73,25 +73,27 @@ MESSAGES: list[Message] = [
         *(HIGH - 3, HIGH - 4),
     ),
     AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.MARK, b"m" * 16),), 6, 11),
-    AppendReply(A, B, TERM_MAX, False, HIGH, HIGH - 1, HIGH - 2, HIGH - 3, HIGH - 4, Room.NONE),
+    AppendReply(
+        A, B, TERM_MAX, False, HIGH, HIGH - 1, HIGH - 2, HIGH - 3, HIGH - 4, DiskSpace.NONE
+    ),
     VoteRequest(A, B, TERM_MAX, HIGH, HIGH - 1, True),
     VoteRequest(A, B, 4, 8, 3, False, transfer=True),
     VoteReply(A, B, 4, True, False),
     TimeoutNow(A, B, 4),
     HashReport(A, B, 4, HIGH, HIGH - 1, True),
     ReadIndexRequest(A, B, 4, HIGH, True),
-    Notice(A, B, 4, b"\x00data"),
+    AppMessage(A, B, 4, b"\x00data"),
     ReadIndexReply(A, B, 4, HIGH, HIGH - 1, HIGH - 2),
     SnapshotChunk(A, B, 4, HIGH, HIGH - 1, b"\x00state", True),
     SnapshotReply(A, B, 4, HIGH, HIGH - 1, SnapshotOutcome.INSTALLED),
     ClockReport(A, B, 4, HIGH, HIGH - 1, True),
-    PayloadPiece(A, B, 4, DIGEST, FRAME_BYTES_MAX, FRAME_BYTES_MAX - 5, b"\x00data"),
-    PayloadReply(A, B, 4, NO_PAYLOAD, HIGH, HIGH - 1),
+    LegacyChunk(A, B, 4, DIGEST, FRAME_BYTES_MAX, FRAME_BYTES_MAX - 5, b"\x00data"),
+    LegacyChunkReply(A, B, 4, NO_PAYLOAD, HIGH, HIGH - 1),
     AppendReference(A, B, TERM_MAX, HIGH, 2, TERM_MAX - 1, DIGEST, HIGH - 1, HIGH - 2),
     Proposal(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, (b"one", b"", b"\x00three"), HIGH - 3),
     Proposal(A, B, 4, 1, 2, 0, ()),
-    ProposalReply(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, Refusal.NO_SPACE),
-    RoomReport(A, B, 4, Room.SHORT),
+    ProposalReply(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, RejectReason.NO_SPACE),
+    DiskSpaceReport(A, B, 4, DiskSpace.LOW),
 ]
 each_message = pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
 
@@ -103,7 +105,7 @@ def decoder() -> FrameDecoder:
 def decode(data: bytes) -> list[Message]:
     frames = decoder()
     frames.feed(data)
-    return list(frames.take())
+    return list(frames.messages())
 
 
 def resealed(frame: bytes, change: Callable[[bytearray], None]) -> bytes:
@@ -129,7 +131,7 @@ def test_decoder_fed_in_pieces_of_any_size_gives_the_same_messages(
             break
         end = start + sizes[i % len(sizes)]
         frames.feed(stream[start:end])
-        got += frames.take()
+        got += frames.messages()
         start = end
 
     assert got == sent
@@ -155,9 +157,9 @@ def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEnt
         ),
         (entries_after(7, 4), "term 4 from a leader of term 3"),
         (entries_after(7, 2, Entry(8, 3, EntryKind.MEMBERSHIP, b"[{}]")), "not a membership"),
-        (PayloadPiece(A, B, 4, NO_PAYLOAD, FRAME_BYTES_MAX + 1, 0, b"x"), "body is wrong"),
-        (PayloadPiece(A, B, 4, NO_PAYLOAD, 9, 9, b"x"), "body is wrong"),
-        (PayloadPiece(A, B, 4, NO_PAYLOAD, 9, 0, b""), "body is wrong"),
+        (LegacyChunk(A, B, 4, NO_PAYLOAD, FRAME_BYTES_MAX + 1, 0, b"x"), "body is wrong"),
+        (LegacyChunk(A, B, 4, NO_PAYLOAD, 9, 9, b"x"), "body is wrong"),
+        (LegacyChunk(A, B, 4, NO_PAYLOAD, 9, 0, b""), "body is wrong"),
         (AppendReference(A, B, 4, 7, 3, 2, NO_PAYLOAD, 6, 11), "body is wrong"),
         (AppendReference(A, B, 4, 7, 3, 5, NO_PAYLOAD, 6, 11), "body is wrong"),
     ],
@@ -233,7 +235,7 @@ def test_decoder_fed_a_well_formed_frame_that_is_wrong_says_what(
 
 
 def test_decoder_fed_a_frame_of_an_unknown_type_passes_it_over() -> None:
-    """A newer program may send kinds of messages that this one need not know.
+    """A newer version may send kinds of messages that this one need not know.
 
     Only damage is an error.
     """
@@ -272,17 +274,17 @@ def test_decoder_fed_a_bad_frame_gives_what_came_before_it_and_nothing_after() -
     good = encode_message(CLUSTER, first)
     frames.feed(good + resealed(good, set_bytes(5, b"\x01")) + good)
 
-    taken = frames.take()
+    taken = frames.messages()
     assert next(taken) == first
     with pytest.raises(FrameError):
         next(taken)
     with pytest.raises(FrameError):
-        next(frames.take())
+        next(frames.messages())
 
 
 def test_encode_message_keeps_the_bytes_of_format_version_3() -> None:
     """Nodes of two releases talk to each other. So another layout needs another version number."""
-    reply = AppendReply(A, B, 1, True, 2, 3, 4, 5, 6, Room.SHORT)
+    reply = AppendReply(A, B, 1, True, 2, 3, 4, 5, 6, DiskSpace.LOW)
 
     numbers = "".join(f"{n:016x}" for n in range(2, 7))
     assert encode_message(CLUSTER, reply).hex() == (
@@ -290,7 +292,7 @@ def test_encode_message_keeps_the_bytes_of_format_version_3() -> None:
     )
 
 
-def test_decode_handshake_of_the_first_program_gives_level_1() -> None:
+def test_decode_handshake_of_the_first_version_gives_level_1() -> None:
     """It sends nothing after its name. A name with a digit in it must not look like a level."""
     hello = encode_handshake(Hello(CLUSTER, A, B, C, False, "node 2", "h", 1))
     start, end = hello.index(b"node 2"), hello.index(b"\0" + b"1 0.1.0", 40)
@@ -302,7 +304,7 @@ def test_decode_handshake_of_the_first_program_gives_level_1() -> None:
 
     assert end == start + 6
     assert isinstance(decoded, Hello)
-    assert (decoded.node_id, decoded.program) == ("node 2", FIRST_PROGRAM)
+    assert (decoded.node_id, decoded.peer_version) == ("node 2", FIRST_VERSION)
 
 
 @pytest.mark.proof
@@ -310,8 +312,8 @@ def test_decode_handshake_of_the_first_program_gives_level_1() -> None:
 def test_decode_handshake_of_an_encoded_one_gives_it_back_fit_to_print(
     text: str, lease_reads: bool, port: int
 ) -> None:
-    """A stranger's text goes to the log: no line breaks, no control characters, not too long."""
-    program = Program(port + 1, "1.2.3")
+    """An unauthenticated peer's text is logged: no line breaks, no control characters, not too long."""
+    program = PeerVersion(port + 1, "1.2.3")
     hello = Hello(CLUSTER, A, B, C, lease_reads, text, "host-ä.example", port, program)
     refused = Refused(CLUSTER, A, B, C, text * 100)
 
@@ -321,7 +323,7 @@ def test_decode_handshake_of_an_encoded_one_gives_it_back_fit_to_print(
     assert isinstance(name, Hello)
     assert isinstance(reason, Refused)
     assert (name.ids, name.boot_id, name.lease_reads) == (hello.ids, C, lease_reads)
-    assert (name.host, name.peer_port, name.program) == ("host-ä.example", port, program)
+    assert (name.host, name.peer_port, name.peer_version) == ("host-ä.example", port, program)
     assert name.node_id == "".join(c if c.isprintable() else "?" for c in text)
     assert reason.reason.isprintable()
     assert len(encode_handshake(refused)) <= HANDSHAKE_BYTES_MAX
@@ -330,26 +332,26 @@ def test_decode_handshake_of_an_encoded_one_gives_it_back_fit_to_print(
 @pytest.mark.parametrize(("told", "protocol"), [("4 0.4.0", 4), ("6 0.5.0 ab cd", 6), ("9 1.0", 6)])
 def test_hello_without_a_protocol_has_that_of_its_level(told: str, protocol: int) -> None:
     """Up to version 0.5.0 one number was both. A program's own level says nothing of later ones."""
-    assert frames._program(told.encode())[0].protocol == protocol
+    assert frames._parse_version_and_auth(told.encode())[0].protocol == protocol
 
 
-def test_parts_stay_parts_on_their_way_to_the_leader() -> None:
+def test_chunks_stay_chunks_on_their_way_to_the_leader() -> None:
     """As a command, their bytes would reach the state machine."""
-    part = chunks.drop(7)
+    part = chunks.drop_marker(7)
     decoder = FrameDecoder(CLUSTER, sender=A, to=B)
 
     decoder.feed(encode_message(CLUSTER, Proposal(A, B, 4, 1, 2, 3, (bytes(part), part))))
 
-    (proposal,) = decoder.take()
+    (proposal,) = decoder.messages()
     assert isinstance(proposal, Proposal)
-    assert [(type(each), each) for each in proposal.commands] == [(bytes, part), (Part, part)]
+    assert [(type(each), each) for each in proposal.commands] == [(bytes, part), (EntryChunk, part)]
 
 
 @pytest.mark.parametrize(
     "message",
     [
-        Proposal(A, B, 4, 1, 2, 3, (Part(b"short"),)),
-        AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.PART, b"short"),), 6, 11),
+        Proposal(A, B, 4, 1, 2, 3, (EntryChunk(b"short"),)),
+        AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.CHUNK, b"short"),), 6, 11),
         AppendEntries(A, B, 3, 7, 2, (Entry(8, 3, EntryKind.PROTOCOL, b"seven"),), 6, 11),
     ],
 )
@@ -358,7 +360,7 @@ def test_entry_that_no_node_could_apply_is_refused_at_the_port(message: Message)
     decoder.feed(encode_message(CLUSTER, message))
 
     with pytest.raises(FrameError, match="body is wrong"):
-        list(decoder.take())
+        list(decoder.messages())
 
 
 @pytest.mark.slow
@@ -370,4 +372,4 @@ def test_entry_when_it_is_as_large_as_allowed_then_a_frame_holds_it() -> None:
 
     decoder.feed(encode_message(CLUSTER, message))
 
-    assert next(decoder.take()) == message
+    assert next(decoder.messages()) == message

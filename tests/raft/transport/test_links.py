@@ -19,19 +19,19 @@ from hypothesis import strategies as st
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Identity, Member
 from raft.core.messages import (
-    FIRST_PROGRAM,
+    FIRST_VERSION,
     AppendEntries,
     AppendReply,
+    AppMessage,
     HashReport,
     Message,
-    Notice,
-    Program,
+    PeerVersion,
     SnapshotChunk,
     VoteReply,
     VoteRequest,
 )
 from raft.transport import links
-from raft.transport.event_loop import Loop
+from raft.transport.event_loop import EventLoop
 from raft.transport.frames import (
     FRAME_BYTES_MAX,
     FrameDecoder,
@@ -48,7 +48,7 @@ from raft.transport.links import (
     backoff_s,
 )
 from raft.transport.listener import UNIDENTIFIED_MAX, PeerListener
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import KEEP_IDLE, AddressMissingError, PortTakenError
 
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
@@ -73,7 +73,7 @@ def vote(number: int) -> VoteReply:
 
 
 class Recorder:
-    """Hears everything, as a node does, and lets a test wait for it."""
+    """Receives all callbacks, as a node does, and lets a test wait for them."""
 
     def __init__(self, identity: Identity = NODE_B) -> None:
         self.identity = identity
@@ -81,33 +81,33 @@ class Recorder:
         self.events: list[tuple[str, ...]] = []
         self.heard = threading.Condition()
 
-    def note(self, *event: str) -> None:
+    def record(self, *event: str) -> None:
         with self.heard:
             self.events.append(event)
             self.heard.notify_all()
 
     def on_connected(self, hello: Hello) -> None:
-        self.note("connected", hello.sender, hello.boot_id)
+        self.record("connected", hello.sender, hello.boot_id)
 
     def on_disconnected(self, member_id: str) -> None:
-        self.note("disconnected", member_id)
+        self.record("disconnected", member_id)
 
     def on_messages(self, messages: Sequence[Message]) -> None:
         with self.heard:
             self.messages += messages
             self.heard.notify_all()
 
-    def on_bytes(self, member_id: str) -> None:
-        self.note("part", member_id)
+    def on_partial_message(self, member_id: str) -> None:
+        self.record("part", member_id)
 
     def on_up(self, member_id: str) -> None:
-        self.note("up", member_id)
+        self.record("up", member_id)
 
     def on_peer_dead(self, member_id: str) -> None:
-        self.note("dead", member_id)
+        self.record("dead", member_id)
 
     def on_fatal(self, error: BaseException) -> None:
-        self.note("fatal", repr(error))
+        self.record("fatal", repr(error))
 
     def wait_for(self, condition: Callable[[], bool], timeout_s: float = DEADLINE_S) -> bool:
         with self.heard:
@@ -126,7 +126,7 @@ class Peers:
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._loop = Loop(lambda error: None)
+        self._loop = EventLoop(lambda error: None)
         stack.callback(self._loop.close)
         self._loop.start()
 
@@ -137,8 +137,8 @@ class Peers:
         port: int = 0,
         boot_id: str = B,
         handshake_timeout_s: float = DEADLINE_S,
-        trust: Trust | None = None,
-        program: Program = FIRST_PROGRAM,
+        trust: PeerAuth | None = None,
+        program: PeerVersion = FIRST_VERSION,
     ) -> PeerListener:
         listener = PeerListener(
             "127.0.0.1",
@@ -147,8 +147,8 @@ class Peers:
             lease_reads=False,
             on_fatal=handler.on_fatal,
             handshake_timeout_s=handshake_timeout_s,
-            trust=trust,
-            program=program,
+            auth=trust,
+            own_version=program,
         )
         self._stack.callback(listener.close)
         listener.start(handler)
@@ -326,17 +326,17 @@ def test_link_with_a_full_queue_drops_the_oldest(peers: Peers, heard: Recorder) 
     heard.wait_for_messages(*(vote(n) for n in range(44, QUEUE_MESSAGES_MAX + 44)))
 
 
-def test_notices_when_they_wait_then_messages_pass_and_they_are_not_too_many(
+def test_app_messages_when_they_wait_then_raft_messages_pass_and_they_are_bounded(
     peers: Peers, heard: Recorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A flood of them must not hold up the leader's heartbeats, nor fill the memory."""
-    monkeypatch.setattr(links, "NOTICES_BYTES_MAX", 25)
-    link = peers.link(peers.listener(heard, program=Program(4, "")).address[1], heard)
+    monkeypatch.setattr(links, "APP_MESSAGES_BYTES_MAX", 25)
+    link = peers.link(peers.listener(heard, program=PeerVersion(4, "")).address[1], heard)
     heard.wait_for_event("up", B)
-    a, b, c, *others = (Notice(A, B, 1, b"%010d" % n) for n in range(9))
+    a, b, c, *others = (AppMessage(A, B, 1, b"%010d" % n) for n in range(9))
     with link._sending:  # as a peer that reads slowly makes a thread do
         for notice in (a, b, c, *others):
-            link.tell(notice)
+            link.post_app_message(notice)
         link.post(vote(1))
     link.send()
 
@@ -346,14 +346,14 @@ def test_notices_when_they_wait_then_messages_pass_and_they_are_not_too_many(
     )
 
 
-def test_notice_when_the_peer_runs_the_first_program_then_it_gets_none(
+def test_app_message_when_the_peer_runs_the_first_version_then_it_gets_none(
     peers: Peers, heard: Recorder
 ) -> None:
-    """That program cuts the connection at a frame that it does not know."""
+    """That version cuts the connection at a frame that it does not know."""
     link = peers.link(peers.listener(heard).address[1], heard)
     heard.wait_for_event("up", B)
 
-    link.tell(Notice(A, B, 1, b"news"))
+    link.post_app_message(AppMessage(A, B, 1, b"news"))
     link.post(vote(1))
     link.post(vote(2))
 
@@ -387,19 +387,19 @@ def test_post_into_a_full_socket_does_not_wait_and_leaves_every_frame_whole(
     frames = FrameDecoder(CLUSTER, sender=A, to=B)
 
     link.post(big)
-    frames.feed(sock.recv(1 << 20, socket.MSG_WAITALL))  # there is room again
+    frames.feed(sock.recv(1 << 20, socket.MSG_WAITALL))  # there is buffer space again
     for message in further:
         link.post(message)
 
     got: list[Message] = []
     while len(got) < 1 + len(further):
         frames.feed(sock.recv(1 << 20))
-        got += frames.take()
+        got += frames.messages()
     assert got == [big, *further]
 
 
 @pytest.mark.slow
-def test_frame_that_arrives_in_parts_is_told_of_before_it_is_whole(peers: Peers) -> None:
+def test_frame_that_arrives_in_parts_is_reported_before_it_is_whole(peers: Peers) -> None:
     """A long frame may take longer than an election timeout.
 
     The follower must know that its leader lives.
@@ -443,7 +443,7 @@ def test_peer_that_stops_reading_is_cut(peers: Peers) -> None:
 
     stuck = stuck_link(peers, fake, send_timeout_s=0.2)
 
-    fake.accept()  # it dials anew
+    fake.accept()  # it dials again
     assert "has read nothing for 0.2 s" in stuck.last_error
     assert not stuck.is_up
 
@@ -488,7 +488,7 @@ def test_peer_whose_port_takes_one_more_connection_while_it_dies_is_called_dead(
 def test_peer_was_dead_only_if_another_process_answers(
     peers: Peers, heard: Recorder, answers_as: str, was_dead: bool
 ) -> None:
-    """A broken connection alone is no evidence, and a restart may be quicker than the first look."""
+    """A broken connection alone is no evidence, and a restart may be quicker than the first probe."""
     fake = peers.fake()
     peers.link(fake.port, heard)
 
@@ -545,7 +545,7 @@ def test_node_that_lost_its_disk_refuses_and_shows_that_the_old_member_is_dead(
 
     reborn = Recorder(Identity(CLUSTER, C, "node-b"))
     peers.listener(reborn, port=fake.port, boot_id=C)
-    link.kick()
+    link.redial_now()
 
     expected = f"is member {C} of cluster {CLUSTER}, not member {B}"
     assert wait_until(lambda: expected in link.last_error), link.last_error
@@ -575,7 +575,7 @@ def test_link_kicked_in_its_pause_dials_at_once(peers: Peers, heard: Recorder) -
     assert not tried.acquire(timeout=0.02)
 
     for _ in range(3):
-        link.kick()
+        link.redial_now()
         assert tried.acquire(timeout=DEADLINE_S)
     link.close()
     assert "raft-peer-node-b" not in names_of_threads()
@@ -585,7 +585,7 @@ def test_link_kicked_in_its_pause_dials_at_once(peers: Peers, heard: Recorder) -
 def test_link_that_breaks_as_soon_as_it_is_up_redials_once_and_then_pauses(
     peers: Peers, heard: Recorder
 ) -> None:
-    """The first look at the peer is immediate.
+    """The first probe of the peer is immediate.
 
     But two nodes must not break each other's links in circles.
     """
@@ -595,7 +595,7 @@ def test_link_that_breaks_as_soon_as_it_is_up_redials_once_and_then_pauses(
     fake.welcome().close()
     sock = fake.welcome()
     heard.wait_for_event("up", B, times=2)
-    link.kick()  # while it is up, which is no reason to dial later
+    link.redial_now()  # while it is up, which is no reason to dial later
     sock.close()
     fake.listening.settimeout(0.05)
     with pytest.raises(TimeoutError):
@@ -603,7 +603,7 @@ def test_link_that_breaks_as_soon_as_it_is_up_redials_once_and_then_pauses(
 
     fake.listening.settimeout(DEADLINE_S)
     assert wait_until(lambda: not link.is_up)
-    link.kick()
+    link.redial_now()
     fake.welcome()
     heard.wait_for_event("up", B, times=3)
 
@@ -655,7 +655,7 @@ def test_error_in_a_callback_of_a_link_is_fatal(peers: Peers, heard: Recorder) -
     ],
     ids=["cluster", "copy", "read-mode"],
 )
-def test_caller_that_does_not_belong_is_told_why_once(
+def test_caller_that_does_not_belong_gets_the_reason_once(
     peers: Peers,
     heard: Recorder,
     caplog: pytest.LogCaptureFixture,
@@ -675,7 +675,7 @@ def test_caller_that_does_not_belong_is_told_why_once(
     link = peers.link(listener.address[1], heard, me=me, connect=connect, lease_reads=lease_reads)
     for _ in range(4):
         assert tried.acquire(timeout=DEADLINE_S)
-        link.kick()
+        link.redial_now()
 
     assert reason in link.last_error
     assert not link.is_up
@@ -699,12 +699,12 @@ def test_caller_that_does_not_belong_is_told_why_once(
 def test_garbage_before_a_hello_closes_that_connection_only(
     peers: Peers, heard: Recorder, garbage: bytes
 ) -> None:
-    """The next peer is served as usual, and a stranger gets no more than 1 KiB of memory."""
+    """The next peer is served as usual, and an unauthenticated one gets at most 1 KiB of memory."""
     listener = peers.listener(heard)
 
-    with dial(listener) as stranger:
-        stranger.sendall(garbage)
-        assert is_closed_by_peer(stranger)
+    with dial(listener) as unauthenticated:
+        unauthenticated.sendall(garbage)
+        assert is_closed_by_peer(unauthenticated)
 
     assert heard.events == []
     peers.link(listener.address[1], heard)
@@ -723,7 +723,7 @@ def test_connection_that_says_nothing_is_closed_at_the_deadline(
         assert is_closed_by_peer(slow)
 
 
-def test_strangers_beyond_the_limit_push_out_the_oldest_and_not_a_peer(
+def test_unauthenticated_peers_beyond_the_limit_push_out_the_oldest_and_not_a_member(
     peers: Peers, heard: Recorder
 ) -> None:
     """Idle connections neither pile up nor lock the members out."""
@@ -732,8 +732,10 @@ def test_strangers_beyond_the_limit_push_out_the_oldest_and_not_a_peer(
     heard.wait_for_event("up", B)
 
     with ExitStack() as stack:
-        strangers = [stack.enter_context(dial(listener)) for _ in range(UNIDENTIFIED_MAX + 1)]
-        assert is_closed_by_peer(strangers[0])
+        unauthenticated_peers = [
+            stack.enter_context(dial(listener)) for _ in range(UNIDENTIFIED_MAX + 1)
+        ]
+        assert is_closed_by_peer(unauthenticated_peers[0])
         late = Identity(CLUSTER, C, "node-c")
         peers.link(listener.address[1], heard, me=late, boot_id=C)
         heard.wait_for_event("connected", C, C)
@@ -768,7 +770,7 @@ def test_bad_frame_from_a_peer_closes_its_connection(peers: Peers, heard: Record
 def test_newer_connection_of_a_peer_replaces_the_older_and_is_the_one_that_counts(
     peers: Peers, heard: Recorder
 ) -> None:
-    """If the peer has dialled anew, the end of the older connection means nothing."""
+    """If the peer has dialled again, the end of the older connection means nothing."""
     listener = peers.listener(heard)
 
     with dial(listener, HELLO_A) as older:
@@ -894,7 +896,7 @@ def test_closed_link_called_again_does_nothing(peers: Peers, heard: Recorder) ->
     link.close()
 
     link.send()
-    link.kick()
+    link.redial_now()
     link.post(vote(1))
     link.close()
 
@@ -919,4 +921,4 @@ def test_process_has_ended_only_if_another_one_has_taken_its_place(
     known.connected = connected
     known.dead = {B} if port_refuses else set()
 
-    assert known.runs(B, "this process") is is_running
+    assert known.is_process_running(B, "this process") is is_running

@@ -1,4 +1,4 @@
-"""What nodes tell peers whose program is older: nothing that it can't read."""
+"""Nodes send peers of an older version nothing that those can't read."""
 
 from __future__ import annotations
 
@@ -11,8 +11,15 @@ from typing import Final, get_args
 
 import pytest
 
-from raft.core.messages import BROUGHT_BY, FIRST_PROGRAM, AppendEntries, Message, Program, Proposal
-from raft.requests.forwarding import Stream
+from raft.core.messages import (
+    FIRST_VERSION,
+    MESSAGES_BY_PROTOCOL,
+    AppendEntries,
+    Message,
+    PeerVersion,
+    Proposal,
+)
+from raft.requests.forwarding import StreamState
 from raft.transport.frames import encode_message
 from raft.transport.links import PeerLink
 from tests.raft.support.released import RELEASED, older_tree
@@ -20,7 +27,7 @@ from tests.raft.support.trio import ENDLESS, Trio
 from tests.raft.support.waits import eventually
 from tests.raft.transport.test_frames import CLUSTER, MESSAGES, A, B
 
-# The frame types that each level of program has brought. These programs are out there, so nothing can be
+# The frame types that each level has introduced. These versions are released, so nothing can be
 # added to their rows. A new type of frame needs a row of its own, with a new level.
 FRAME_TYPES: Final = {1: range(3, 11), 4: (*range(11, 17), 19), 6: range(20, 23)}
 
@@ -43,13 +50,13 @@ for line in sys.stdin:
 
 
 def since(message: Message) -> int:
-    """The level of the program that brought this message."""
-    return next(level for level, kinds in BROUGHT_BY.items() if type(message) in kinds)
+    """The level of the version that introduced this message."""
+    return next(level for level, kinds in MESSAGES_BY_PROTOCOL.items() if type(message) in kinds)
 
 
 def test_every_message_has_the_level_that_brought_it() -> None:
     """Otherwise an older peer would get it, and end the connection again and again."""
-    kinds = [kind for brought in BROUGHT_BY.values() for kind in brought]
+    kinds = [kind for brought in MESSAGES_BY_PROTOCOL.values() for kind in brought]
 
     assert sorted(kinds, key=str) == sorted(get_args(Message), key=str)
     assert {type(message) for message in MESSAGES} == {*kinds}, "each has an example"
@@ -60,12 +67,10 @@ def test_every_message_has_the_level_that_brought_it() -> None:
 
 @pytest.mark.proof
 @pytest.mark.parametrize("version", RELEASED)
-def test_program_that_was_released_reads_the_messages_of_its_level(
-    tmp_path: Path, version: str
-) -> None:
+def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, version: str) -> None:
     """As the same values; and none of the others."""
     directory = older_tree(tmp_path, version)
-    # Entries of a kind that a program does not know are not proposed while it is a member.
+    # Entries of a kind that a version does not know are not proposed while it is a member.
     messages = [m for m in MESSAGES if "MARK" not in str(m) or not isinstance(m, AppendEntries)]
     frames = "\n".join(encode_message(CLUSTER, message).hex() for message in messages)
 
@@ -78,30 +83,30 @@ def test_program_that_was_released_reads_the_messages_of_its_level(
         check=True,
     )
 
-    program = Program(1, version, protocol=RELEASED[version].level)
-    assert read.stdout.splitlines() == [str(m) if program.knows(m) else "" for m in messages]
+    program = PeerVersion(1, version, protocol=RELEASED[version].level)
+    assert read.stdout.splitlines() == [str(m) if program.supports(m) else "" for m in messages]
 
 
 @pytest.mark.slow
-def test_node_when_the_leaders_program_is_older_then_it_is_not_asked_what_it_can_not_read(
+def test_node_when_the_leaders_version_is_older_then_it_is_not_asked_what_it_can_not_read(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A follower asks after each new connection how far the leader has come with its writes."""
     sent: list[Message] = []
     put = PeerLink.put
 
-    def noted(link: PeerLink, message: Message) -> None:
+    def recording(link: PeerLink, message: Message) -> None:
         put(link, message)
         sent.extend(queued for queued in link._queue if queued is message)
 
-    monkeypatch.setattr(PeerLink, "put", noted)
-    trio = make_trio(replace(ENDLESS, program=FIRST_PROGRAM))
+    monkeypatch.setattr(PeerLink, "put", recording)
+    trio = make_trio(replace(ENDLESS, program=FIRST_VERSION))
     follower = trio.others(trio.leader())[0]
-    forwarding = follower.driver.callers.forwarding
-    with follower.driver.changing:
-        forwarding.ask()
+    forwarding = follower.driver.tracker.forwarder
+    with follower.driver.core_lock:
+        forwarding.resync()
 
-    eventually(lambda: forwarding._state is Stream.ASKED, "it wants to ask")
+    eventually(lambda: forwarding._state is StreamState.RESYNCING, "it wants to ask")
 
     trio.await_applied(trio.leader().set("k", "v"))
     assert [message for message in sent if isinstance(message, Proposal)] == []

@@ -1,4 +1,4 @@
-"""Nodes that share a secret, and others: who gets a link, and who gets an answer."""
+"""Peer authentication by a shared secret: who gets a link, and who gets a reply."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from raft.core.membership import Identity
-from raft.core.messages import FIRST_PROGRAM
+from raft.core.messages import FIRST_VERSION
 from raft.membership_changes import UNKNOWN_ID
-from raft.transport.admin_requests import ask
-from raft.transport.frames import FrameType, Hello, encode_handshake, encode_text
-from raft.transport.handshake import NO_CLUSTER, receive_handshake, receive_text
-from raft.transport.peer_auth import StrangerError, Trust
+from raft.transport.admin_requests import send_admin_request
+from raft.transport.frames import FrameType, Hello, encode_admin_frame, encode_handshake
+from raft.transport.handshake import NO_CLUSTER, receive_admin_frame, receive_handshake
+from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
 from tests.raft.transport.test_links import (
@@ -33,8 +33,8 @@ from tests.raft.transport.test_links import (
 ONE, TWO = b"the first secret of all", b"another secret, which is newer"
 
 
-def trust(*secrets: bytes, required: bool = True) -> Trust:
-    return Trust(lambda: secrets, lambda: required)
+def peer_auth(*secrets: bytes, required: bool = True) -> PeerAuth:
+    return PeerAuth(lambda: secrets, lambda: required)
 
 
 @pytest.fixture
@@ -63,8 +63,8 @@ def test_link_when_both_know_a_secret_then_it_is_up(
     peers: Peers, listener: Sequence[bytes], caller: Sequence[bytes], is_up: bool
 ) -> None:
     here, there = Recorder(NODE_A), Recorder(NODE_B)
-    port = peers.listener(there, trust=trust(*listener)).address[1]
-    link = peers.link(port, here, trust=trust(*caller))
+    port = peers.listener(there, trust=peer_auth(*listener)).address[1]
+    link = peers.link(port, here, trust=peer_auth(*caller))
     if is_up:
         here.wait_for_event("up", NODE_B.member_id)
         assert wait_until(lambda: link.is_up)
@@ -73,107 +73,109 @@ def test_link_when_both_know_a_secret_then_it_is_up(
         assert not there.messages
 
 
-def test_caller_when_it_proves_nothing_then_it_is_refused(peers: Peers) -> None:
-    """Whoever wants no proofs can still not get around giving one."""
+def test_caller_when_it_does_not_authenticate_then_it_is_refused(peers: Peers) -> None:
+    """A caller that requires no authentication still has to authenticate itself."""
     here, there = Recorder(NODE_A), Recorder(NODE_B)
-    port = peers.listener(there, trust=trust(ONE)).address[1]
-    link = peers.link(port, here, trust=trust(required=False))
+    port = peers.listener(there, trust=peer_auth(ONE)).address[1]
+    link = peers.link(port, here, trust=peer_auth(required=False))
     assert wait_until(lambda: "does not prove" in link.last_error)
 
 
-def test_greeting_when_the_secrets_differ_then_it_fails_if_a_proof_is_needed() -> None:
+def test_greeting_when_the_secrets_differ_then_it_fails_if_authentication_is_required() -> None:
     hello, answer = Hello(CLUSTER, A, B, A, False, "a"), Hello(CLUSTER, B, A, B, False, "b")
 
     def listen(sock: socket.socket) -> None:
         with suppress(OSError):  # the caller hangs up
             heard = receive_handshake(sock, 30.0)
             assert isinstance(heard, Hello)
-            assert not trust(TWO, required=False).answer(sock, heard, answer, 30.0)
+            assert not peer_auth(TWO, required=False).server_handshake(sock, heard, answer, 30.0)
 
     for required in (False, True):
         here, there = socket.socketpair()
         with here, there:
             thread = threading.Thread(target=listen, args=(there,))
             thread.start()
-            with pytest.raises(StrangerError) if required else nullcontext():
-                trust(ONE, required=required).greet(here, hello, 30.0)
+            with pytest.raises(PeerAuthError) if required else nullcontext():
+                peer_auth(ONE, required=required).client_handshake(here, hello, 30.0)
             here.close()
             thread.join()
 
 
-def test_listener_when_a_caller_proves_nothing_then_it_objects(peers: Peers) -> None:
-    listener = peers.listener(Recorder(NODE_B), trust=trust(ONE))
+def test_listener_when_a_caller_does_not_authenticate_then_it_objects(peers: Peers) -> None:
+    listener = peers.listener(Recorder(NODE_B), trust=peer_auth(ONE))
     hello = Hello(CLUSTER, A, NODE_B.member_id, A, False, "a")
-    assert "does not prove" in str(listener._objection(hello, NODE_B))
+    assert "does not prove" in str(listener._rejection_reason(hello, NODE_B))
 
 
 @pytest.mark.parametrize("secrets", [(), (TWO,)])
-def test_link_when_no_proof_is_needed_yet_then_it_is_up_but_not_proved(
+def test_link_when_authentication_is_not_required_yet_then_it_is_up_but_unauthenticated(
     peers: Peers, secrets: Sequence[bytes]
 ) -> None:
     """So it is while the nodes of a cluster from before are upgraded."""
     here, there = Recorder(NODE_A), Recorder(NODE_B)
-    port = peers.listener(there, trust=trust(ONE, required=False)).address[1]
-    link = peers.link(port, here, trust=trust(*secrets, required=False))
+    port = peers.listener(there, trust=peer_auth(ONE, required=False)).address[1]
+    link = peers.link(port, here, trust=peer_auth(*secrets, required=False))
     here.wait_for_event("up", NODE_B.member_id)
-    assert not link.is_proved
+    assert not link.is_authenticated
 
 
 def test_link_when_both_speak_tls_then_it_is_up(peers: Peers, tmp_path: Path) -> None:
     certificates = Certificates(make_certificates(tmp_path))
-    both = Trust(lambda: (ONE,), lambda: True, certificates)
+    both = PeerAuth(lambda: (ONE,), lambda: True, certificates)
     here, there = Recorder(NODE_A), Recorder(NODE_B)
     port = peers.listener(there, trust=both).address[1]
     peers.link(port, here, trust=both)
     here.wait_for_event("up", NODE_B.member_id)
-    plain = peers.link(port, here, trust=trust(ONE))
+    plain = peers.link(port, here, trust=peer_auth(ONE))
     assert wait_until(lambda: bool(plain.last_error))
 
 
-def test_question_when_the_asker_knows_the_secret_then_it_is_answered(peers: Peers) -> None:
-    listener = peers.listener(Recorder(NODE_B), trust=trust(ONE))
+def test_query_when_the_sender_knows_the_secret_then_it_is_answered(peers: Peers) -> None:
+    listener = peers.listener(Recorder(NODE_B), trust=peer_auth(ONE))
     asked = []
 
     def answer(question: bytes) -> bytes:
         asked.append(question)
         return question * 50_000
 
-    listener.on_question = answer
+    listener.on_admin_request = answer
     me = Identity("", NODE_A.member_id, "a")
 
     def question(secret: bytes) -> bytes:
         there = listener.address
-        return ask(me, A, FIRST_PROGRAM, there, "who?", trust(secret), timeout_s=5.0)
+        return send_admin_request(
+            me, A, FIRST_VERSION, there, "who?", peer_auth(secret), timeout_s=5.0
+        )
 
     assert question(ONE) == b"who?" * 50_000
-    with pytest.raises(StrangerError):
+    with pytest.raises(PeerAuthError):
         question(TWO)
     assert asked == [b"who?"]
 
 
-def test_question_after_a_handshake_that_only_asked_who_listens_is_not_answered(
+def test_query_after_a_handshake_that_only_asked_who_listens_is_not_answered(
     peers: Peers,
 ) -> None:
     """A member makes such a handshake with whoever is at a new address. That one could pass it on."""
-    listener = peers.listener(Recorder(NODE_B), trust=trust(ONE))
-    listener.on_question = lambda question: b"done"
+    listener = peers.listener(Recorder(NODE_B), trust=peer_auth(ONE))
+    listener.on_admin_request = lambda question: b"done"
     hello = Hello(NO_CLUSTER, NODE_A.member_id, UNKNOWN_ID, A, False, "a")
     with socket.create_connection(listener.address) as sock:
-        trust(ONE).greet(sock, hello, 60.0)
+        peer_auth(ONE).client_handshake(sock, hello, 60.0)
 
         with pytest.raises(ConnectionError):
-            sock.sendall(encode_text(FrameType.QUESTION, hello.ids, b"remove b"))
-            receive_text(sock, FrameType.ANSWER, 60.0)
+            sock.sendall(encode_admin_frame(FrameType.ADMIN_REQUEST, hello.ids, b"remove b"))
+            receive_admin_frame(sock, FrameType.ADMIN_REPLY, 60.0)
 
 
 def test_proof_that_is_not_ascii_is_only_wrong() -> None:
-    """Any other error would end the node, and a stranger needs no secret for it."""
-    hello = Hello(CLUSTER, NODE_A.member_id, NODE_B.member_id, A, False, "a", number="1", proof="é")
+    """Any other error would end the node, and an attacker needs no secret for it."""
+    hello = Hello(CLUSTER, NODE_A.member_id, NODE_B.member_id, A, False, "a", nonce="1", proof="é")
     for shake_hands in (
-        lambda sock: trust(ONE).greet(sock, hello, 60.0),
-        lambda sock: trust(ONE).answer(sock, hello, hello, 60.0),
+        lambda sock: peer_auth(ONE).client_handshake(sock, hello, 60.0),
+        lambda sock: peer_auth(ONE).server_handshake(sock, hello, hello, 60.0),
     ):
-        here, stranger = socket.socketpair()
-        with here, stranger, pytest.raises(StrangerError):
-            stranger.sendall(encode_handshake(hello))
+        here, unauthenticated = socket.socketpair()
+        with here, unauthenticated, pytest.raises(PeerAuthError):
+            unauthenticated.sendall(encode_handshake(hello))
             shake_hands(here)

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from raft.transport.peer_auth import Trust
+from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import listen
 from raft.util.libc import send_in_steps
 
@@ -23,14 +23,12 @@ def test_listen_when_the_name_has_an_address_of_ipv6_only_then_takes_that(
 
 
 def test_connection_to_a_node_sends_small_messages_without_delay() -> None:
-    """Else each question between nodes takes 40 ms: it has several."""
-    with listen("127.0.0.1", 0) as there, Trust().connect(there.getsockname(), 5) as sock:
+    """Else each query between nodes takes 40 ms: it has several."""
+    with listen("127.0.0.1", 0) as there, PeerAuth().connect(there.getsockname(), 5) as sock:
         assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
 
 
-def test_send_in_steps_when_nobody_reads_then_sends_what_there_is_room_for_and_does_not_wait() -> (
-    None
-):
+def test_send_in_steps_when_nobody_reads_then_sends_what_fits_and_does_not_wait() -> None:
     """Without a flag for that: macOS ignores it."""
     with (
         listen("127.0.0.1", 0) as port,

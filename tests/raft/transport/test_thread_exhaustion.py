@@ -116,7 +116,7 @@ def test_link_when_it_ends_without_having_had_a_thread_then_nothing_of_it_stays(
     link = net.link(port, heard)
     no_thread.clear()
 
-    link.end()
+    link.stop()
     link.post(vote(1))
     link.start()
 
@@ -130,14 +130,14 @@ def test_link_when_it_ends_without_having_had_a_thread_then_nothing_of_it_stays(
 def test_garbage_when_it_differs_in_numbers_alone_then_it_is_logged_once(
     net: Peers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Otherwise a stranger who sends a length on each connection fills the disk that the log is on."""
+    """Otherwise an unauthenticated peer that sends a length on each connection fills the log's disk."""
     caplog.set_level(logging.WARNING)
     listener = net.listener(Recorder())
 
     for number in range(5):
-        with dial(listener) as stranger:
-            stranger.sendall(struct.pack(">I", 2000 + number))
-            assert is_closed_by_peer(stranger)
+        with dial(listener) as unauthenticated:
+            unauthenticated.sendall(struct.pack(">I", 2000 + number))
+            assert is_closed_by_peer(unauthenticated)
 
     (said,) = [r.getMessage() for r in caplog.records if "no peer from" in r.getMessage()]
     assert "a frame claims 2000 bytes" in said

@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
-from raft.transport.sockets import Receiver, has_ended, send_without_waiting
+from raft.transport.sockets import SocketReader, is_at_eof, send_nonblocking
 from raft.transport.tls import CertificateError, Certificates, TlsFiles, TlsSocket
 from tests.raft.support.certificates import make_certificates
 
@@ -31,10 +31,10 @@ def files(tmp_path_factory: pytest.TempPathFactory) -> TlsFiles:
     return make_certificates(tmp_path_factory.mktemp("certificates"))
 
 
-def shaken(server: TlsSocket, client: TlsSocket) -> tuple[TlsSocket, TlsSocket]:
-    thread = threading.Thread(target=server.shake_hands, args=(TIMEOUT_S,))
+def handshaken(server: TlsSocket, client: TlsSocket) -> tuple[TlsSocket, TlsSocket]:
+    thread = threading.Thread(target=server.handshake, args=(TIMEOUT_S,))
     thread.start()
-    client.shake_hands(TIMEOUT_S)
+    client.handshake(TIMEOUT_S)
     thread.join()
     return server, client
 
@@ -44,10 +44,10 @@ def pair(files: TlsFiles) -> Iterator[tuple[TlsSocket, TlsSocket]]:
     """A server's end and a client's."""
     certificates = Certificates(files)
     ours, theirs = socket.socketpair()
-    server = TlsSocket(ours, certificates.for_callers())
-    client = TlsSocket(theirs, certificates.for_peers(), hostname="127.0.0.1")
+    server = TlsSocket(ours, certificates.server_context())
+    client = TlsSocket(theirs, certificates.client_context(), hostname="127.0.0.1")
     with closing(server), closing(client):
-        yield shaken(server, client)
+        yield handshaken(server, client)
 
 
 @pytest.mark.slow
@@ -79,12 +79,12 @@ def test_data_when_the_other_side_reads_slowly_then_it_can_be_sent_in_parts(
     """Whoever must not wait gets the rest back, and sends it later: nothing is lost or doubled."""
     server, client = pair
     data = random.randbytes(3_000_000)
-    left, received, receiver = data, b"", Receiver(64 * 1024)
+    left, received, receiver = data, b"", SocketReader(64 * 1024)
     refusals = 0
     while len(received) < len(data):
         while left:
             try:
-                left = left[send_without_waiting(server, left) :]
+                left = left[send_nonblocking(server, left) :]
             except BlockingIOError:
                 refusals += 1
                 break
@@ -103,20 +103,20 @@ def test_receiver_when_it_is_woken_then_it_leaves_nothing_behind(
     select.select([client], [], [], TIMEOUT_S)
     received = b""
     while len(received) < 1000:
-        received += Receiver(64 * 1024).receive(client)
+        received += SocketReader(64 * 1024).receive(client)
     with pytest.raises(BlockingIOError):
-        Receiver(64 * 1024).receive(client)
+        SocketReader(64 * 1024).receive(client)
 
 
 def test_end_when_the_other_side_is_gone_then_both_ways_of_receiving_say_so(
     pair: tuple[TlsSocket, TlsSocket],
 ) -> None:
     server, client = pair
-    assert not has_ended(client)
+    assert not is_at_eof(client)
     server.close()
-    assert has_ended(client)
+    assert is_at_eof(client)
     assert client.recv(10) == b""
-    assert Receiver(100).receive(client) == b""
+    assert SocketReader(100).receive(client) == b""
 
 
 def test_caller_when_its_certificate_is_of_another_authority_then_it_is_refused(
@@ -124,18 +124,18 @@ def test_caller_when_its_certificate_is_of_another_authority_then_it_is_refused(
 ) -> None:
     other = Certificates(make_certificates(tmp_path))
     ours, theirs = socket.socketpair()
-    server = TlsSocket(ours, Certificates(files).for_callers())
-    client = TlsSocket(theirs, other.for_peers(), hostname="127.0.0.1")
+    server = TlsSocket(ours, Certificates(files).server_context())
+    client = TlsSocket(theirs, other.client_context(), hostname="127.0.0.1")
     with closing(server), closing(client):
 
         def refuse() -> None:
             with suppress(OSError):
-                server.shake_hands(TIMEOUT_S)
+                server.handshake(TIMEOUT_S)
 
         thread = threading.Thread(target=refuse)
         thread.start()
         with pytest.raises(ssl.SSLError):
-            client.shake_hands(TIMEOUT_S)
+            client.handshake(TIMEOUT_S)
         thread.join()
 
 
@@ -145,13 +145,16 @@ def test_certificate_when_the_new_files_have_the_time_and_size_of_the_old_then_i
     """As files that a tool copies with their times, or that have none of their own."""
     files = make_certificates(tmp_path)
     certificates = Certificates(files)
-    before, paths = certificates.for_callers(), (files.certificate, files.key, tmp_path / "ca.pem")
+    before, paths = (
+        certificates.server_context(),
+        (files.certificate, files.key, tmp_path / "ca.pem"),
+    )
     times = [(path, path.stat()) for path in paths]
     make_certificates(tmp_path)
     for path, status in times:
         path.write_bytes(path.read_bytes().rstrip(b"\n").ljust(status.st_size, b"\n"))
         os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-    assert certificates.for_callers() is not before
+    assert certificates.server_context() is not before
 
 
 def test_certificate_when_an_editor_has_put_a_mark_before_it_then_it_is_read(
@@ -160,7 +163,7 @@ def test_certificate_when_an_editor_has_put_a_mark_before_it_then_it_is_read(
     files = make_certificates(tmp_path)
     for path in (files.certificate, files.key, tmp_path / "ca.pem"):
         path.write_bytes(b"\xef\xbb\xbf" + path.read_bytes().replace(b"\n", b" \r\n"))
-    assert not Certificates(files).trouble(time.time())
+    assert not Certificates(files).alarm(time.time())
     files.key.write_text(files.key.read_text("utf-8-sig"), encoding="utf-16")
     with pytest.raises(CertificateError, match="save it as UTF-8"):
         Certificates(files)
@@ -179,7 +182,7 @@ def test_certificate_when_a_file_is_broken_then_the_one_from_before_is_used(
     """Files that are copied over a network are like that for a moment, and people make mistakes."""
     files = make_certificates(tmp_path)
     certificates = Certificates(files)
-    before = certificates.for_callers()
+    before = certificates.server_context()
     file = tmp_path / name
     if content == "half":
         file.write_bytes(file.read_bytes()[:300])
@@ -190,16 +193,16 @@ def test_certificate_when_a_file_is_broken_then_the_one_from_before_is_used(
     else:
         file.unlink()
 
-    assert certificates.for_callers() is before
-    assert "old certificate is still in use" in certificates.trouble(time.time())
+    assert certificates.server_context() is before
+    assert "old certificate is still in use" in certificates.alarm(time.time())
     with pytest.raises(CertificateError, match=re.escape(str(tmp_path / name))):
         Certificates(
             TlsFiles(*(tmp_path / each for each in ("node.pem", "node-key.pem", "ca.pem")))
         )
 
     make_certificates(tmp_path)
-    assert certificates.for_callers() is not before
-    assert not certificates.trouble(time.time())
+    assert certificates.server_context() is not before
+    assert not certificates.alarm(time.time())
 
 
 @pytest.mark.parametrize(
@@ -219,7 +222,7 @@ def test_certificate_when_nodes_will_refuse_it_then_says_so_before(
     began = datetime.now(UTC) - age
     certificates = Certificates(make_certificates(tmp_path, began, began + lasts))
 
-    found = certificates.trouble(time.time())
+    found = certificates.alarm(time.time())
 
     assert re.search(trouble, found) if trouble else not found
 
@@ -271,7 +274,7 @@ def test_file_when_it_is_unusable_then_the_message_names_it_and_the_cause(
 
     with pytest.raises(CertificateError, match=f"{re.escape(str(path))}.*{cause}") as failure:
         Certificates(own)
-    assert running.trouble(time.time()) == f"the old certificate is still in use: {failure.value}"
+    assert running.alarm(time.time()) == f"the old certificate is still in use: {failure.value}"
 
 
 def _connect(
@@ -289,7 +292,7 @@ def _connect(
 
         called = pool.submit(call)
         with closing(TlsSocket(ours, context)) as server:
-            server.shake_hands(TIMEOUT_S)
+            server.handshake(TIMEOUT_S)
             server.sendall(b"x")
             return *called.result(), server.has_certificate
 
@@ -298,14 +301,14 @@ def test_session_when_a_client_resumes_it_then_its_certificate_still_counts_unti
     files: TlsFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certificates = Certificates(files)
-    context, caller = certificates.for_callers(ssl.CERT_REQUIRED), certificates.for_peers()
+    context, caller = certificates.server_context(ssl.CERT_REQUIRED), certificates.client_context()
     session, *_ = _connect(context, caller)
 
     session, is_resumed, has_certificate = _connect(context, caller, session)
 
     assert is_resumed
     assert has_certificate
-    monkeypatch.setattr("raft.transport.tls._end_s", lambda _: 0.0)
+    monkeypatch.setattr("raft.transport.tls._expiry_s", lambda _: 0.0)
     with pytest.raises(ssl.SSLError, match="has expired"):
         _connect(context, caller, session)
 
@@ -316,17 +319,17 @@ def test_session_when_it_began_without_a_certificate_then_it_is_not_resumed_wher
     certificates = Certificates(files)
     caller = ssl.create_default_context(cafile=files.authority)
     caller.check_hostname = False
-    optional = certificates.for_callers(ssl.CERT_OPTIONAL)
+    optional = certificates.server_context(ssl.CERT_OPTIONAL)
     session, *_ = _connect(optional, caller)
 
     assert _connect(optional, caller, session)[1:] == (True, False)
     with pytest.raises(ssl.SSLError, match="CERTIFICATE"):
-        _connect(certificates.for_callers(ssl.CERT_REQUIRED), caller, session)
+        _connect(certificates.server_context(ssl.CERT_REQUIRED), caller, session)
 
 
 def test_node_when_it_dials_another_then_it_gets_no_ticket(files: TlsFiles) -> None:
     certificates = Certificates(files)
 
-    session, *_ = _connect(certificates.for_callers(), certificates.for_peers())
+    session, *_ = _connect(certificates.server_context(), certificates.client_context())
 
     assert session is None or not session.has_ticket

@@ -16,9 +16,9 @@ from django.db import close_old_connections
 try:
     from kvstore.django.tasks import TaskBackend, task_backends
 except ImportError as error:
-    LACKS = str(error)
+    IMPORT_ERROR = str(error)
 else:
-    LACKS = ""
+    IMPORT_ERROR = ""
 
 
 class Command(BaseCommand):
@@ -31,8 +31,8 @@ class Command(BaseCommand):
         parser.add_argument("--backend", default="default", help="its name in TASKS")
 
     def handle(self, *args: Any, queues: list[str], backend: str, **options: Any) -> None:
-        if LACKS:
-            raise CommandError(LACKS)
+        if IMPORT_ERROR:
+            raise CommandError(IMPORT_ERROR)
         tasks = task_backends[backend]
         if not isinstance(tasks, TaskBackend):
             hint = "set its BACKEND in TASKS to kvstore.django.tasks.TaskBackend"

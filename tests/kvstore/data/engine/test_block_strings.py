@@ -1,4 +1,4 @@
-"""Strings that are kept in blocks: for clients they are as others; a change costs what it changes."""
+"""Strings stored in blocks: clients see no difference, and a change costs only its size."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.commands.registry import REQUESTS
+from kvstore.commands.registry import SPECS_BY_NAME
 from kvstore.data.engine import block_strings, blocks, keyspace
 from kvstore.data.engine.value_types import unpack
-from kvstore.protocol.replies import Pieces, Reply
+from kvstore.protocol.replies import ChunkedBytes, Reply
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, USERS_LEVEL
-from tests.kvstore.state.test_store_model import EVERYWHERE, told
+from tests.kvstore.state.test_store_model import EVERYWHERE, comparable
 from tests.support.states import NOW, flush, load, open_db, read_one, write
 
 KEYS = (b"a", b"b", b"c")
@@ -38,16 +38,16 @@ def store_at(level: int) -> KeyValueStore:
 
 def joined(reply: Reply) -> Reply:
     """A reply as a client sees it."""
-    if isinstance(reply, Pieces):
+    if isinstance(reply, ChunkedBytes):
         return b"".join(reply)
-    return [*map(joined, reply)] if isinstance(reply, list) else told(reply)
+    return [*map(joined, reply)] if isinstance(reply, list) else comparable(reply)
 
 
 # ---- As other strings --------------------------------------------------------------------------
 
 _KEY = st.sampled_from(KEYS)
 _VALUE = st.binary(max_size=70)
-_PLACE = st.integers(-100, 100).map(lambda number: b"%d" % number)
+_INDEX = st.integers(-100, 100).map(lambda number: b"%d" % number)
 _OFFSET = st.integers(0, 100).map(lambda number: b"%d" % number)
 _BIT = st.integers(0, 900).map(lambda number: b"%d" % number)
 _FIELD = st.tuples(st.sampled_from([b"u1", b"i8", b"u13", b"i64"]), _BIT)
@@ -80,10 +80,10 @@ READS = st.one_of(
     _command(b"GET", _KEY),
     _command(b"MGET", _KEY, _KEY),
     _command(b"STRLEN", _KEY),
-    _command(b"GETRANGE", _KEY, _PLACE, _PLACE),
+    _command(b"GETRANGE", _KEY, _INDEX, _INDEX),
     _command(b"GETBIT", _KEY, _BIT),
-    _command(b"BITCOUNT", _KEY, _PLACE, _PLACE, st.sampled_from([b"BIT", b"BYTE"])),
-    _command(b"BITPOS", _KEY, st.sampled_from([b"0", b"1"]), _PLACE),
+    _command(b"BITCOUNT", _KEY, _INDEX, _INDEX, st.sampled_from([b"BIT", b"BYTE"])),
+    _command(b"BITPOS", _KEY, st.sampled_from([b"0", b"1"]), _INDEX),
     _command(b"LCS", _KEY, _KEY),
     _command(b"DUMP", _KEY),
     _command(b"TYPE", _KEY),
@@ -113,7 +113,7 @@ def test_strings_in_blocks_are_as_those_that_are_kept_whole(
                 flush(store, db)
             if step == "load":
                 store = load(directory)
-        elif step[0] in REQUESTS and "read" in REQUESTS[step[0]].flags:
+        elif step[0] in SPECS_BY_NAME and "read" in SPECS_BY_NAME[step[0]].flags:
             assert joined(read_one(store, step, NOW)) == joined(read_one(other, step, NOW)), step
         else:
             assert joined(write(store, *step)) == joined(write(other, *step)), step
@@ -127,7 +127,7 @@ def check_blocks(store: KeyValueStore) -> None:
         unpack(value)[0]
         for keys in store.databases
         for key in keys
-        if isinstance(value := keys.held(key), str)
+        if isinstance(value := keys.peek(key), str)
     ]
-    expected = {key for pointer in pointers for key in store._blocks.piece_keys(pointer)}
+    expected = {key for pointer in pointers for key in store._blocks.chunk_keys(pointer)}
     assert {*store._blocks} - {b""} == expected

@@ -11,17 +11,17 @@ import pytest
 
 from benchmarks.blocks import new_store, write
 from kvstore.commands import text_protocol
-from kvstore.commands.dispatch import function_of
+from kvstore.commands.dispatch import find_handler
 from kvstore.data.engine import blocks as blocks_module
 from kvstore.data.engine import collection
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
-from kvstore.data.engine.blocks import Blocks, Directory
+from kvstore.data.engine.blocks import BlockDirectory, Blocks
 from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol import resp
-from kvstore.protocol.replies import Later, Parts, Reply, joined
-from kvstore.protocol.resp import encode_pieces, encode_reply
+from kvstore.protocol.replies import ChunkedList, LazyReply, Reply, join_encoded
+from kvstore.protocol.resp import encode_chunked, encode_reply
 from kvstore.state import store as store_module
 from kvstore.state.store import KeyValueStore
 from tests.support.states import NOW, read_one
@@ -29,16 +29,16 @@ from tests.support.states import NOW, read_one
 _LETTERS = (b"a", b"b", b"\0", b"\1", b"\xfc", b"\xfd", b"\xfe", b"\xff")  # some are marks
 
 
-def _text(chance: random.Random) -> bytes:
+def _text(rng: random.Random) -> bytes:
     """A few bytes, and sometimes so many that they need a block of their own.
 
     Some begin with the same hundreds of bytes.
     """
-    start = b"y" * chance.choice((0, 0, 0, 400))
+    start = b"y" * rng.choice((0, 0, 0, 400))
     return (
         start
-        + b"".join(chance.choices(_LETTERS, k=chance.randrange(6)))
-        + b"x" * chance.choice((0, 0, 0, 0, 30, 300, 2000))
+        + b"".join(rng.choices(_LETTERS, k=rng.randrange(6)))
+        + b"x" * rng.choice((0, 0, 0, 0, 30, 300, 2000))
     )
 
 
@@ -55,7 +55,7 @@ def _columns(blocks: Blocks) -> dict[int, list[object]]:
     return {
         number: [getattr(directory, name) for name in names]
         for number, directory in blocks._rows.items()
-        if isinstance(directory, Directory)
+        if isinstance(directory, BlockDirectory)
     }
 
 
@@ -69,12 +69,12 @@ def check_blocks(blocks: Blocks) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_map_in_blocks_holds_what_a_dict_does(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", dict[bytes, bytes]()
-    for step in range(chance.choice((30, 300, 3000))):
+    for step in range(rng.choice((30, 300, 3000))):
         names = BlockMap(blocks, part)
-        name, value = _text(chance), _text(chance)
-        if chance.random() < 0.6:
+        name, value = _text(rng), _text(rng)
+        if rng.random() < 0.6:
             assert names.put(name, value) == (name not in expected)
             expected[name] = value
         else:
@@ -83,20 +83,20 @@ def test_map_in_blocks_holds_what_a_dict_does(seed: int) -> None:
         part = names.part
         if step % 37 == 0:
             check_blocks(blocks)
-            _check_map(names, expected, chance)
+            _check_map(names, expected, rng)
     BlockMap(blocks, part).clear()
 
     assert {*blocks} <= {b""}, "only the count of ids is left"
 
 
-def _check_map(names: BlockMap, expected: dict[bytes, bytes], chance: random.Random) -> None:
+def _check_map(names: BlockMap, expected: dict[bytes, bytes], rng: random.Random) -> None:
     pairs = sorted(expected.items())
-    start, stop, other = chance.randrange(50), chance.randrange(100), _text(chance)
+    start, stop, other = rng.randrange(50), rng.randrange(100), _text(rng)
     assert len(names) == len(expected)
-    assert sorted(zip(names.words()[::2], names.words()[1::2], strict=True)) == pairs
+    assert sorted(zip(names.flat_items()[::2], names.flat_items()[1::2], strict=True)) == pairs
     assert names.slice(start, stop) == pairs[start:stop]
-    ranks = chance.choices(range(len(pairs)), k=5) if pairs else []
-    assert names.pick(ranks) == [pairs[rank] for rank in ranks]
+    ranks = rng.choices(range(len(pairs)), k=5) if pairs else []
+    assert names.at_ranks(ranks) == [pairs[rank] for rank in ranks]
     assert names.rank(other) == sum(name < other for name in expected)
     assert {pair for page in _pages(names) for pair in page} == {*pairs}
 
@@ -114,15 +114,15 @@ def _pages(names: BlockMap) -> Iterator[list[tuple[bytes, bytes]]]:
 @pytest.mark.parametrize("seed", range(12))
 def test_many_names_at_once_are_as_one_after_the_other(seed: int) -> None:
     """Whether they stand close together or not."""
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     blocks, expected = Blocks(17), dict[bytes, bytes]()
     names = BlockMap(blocks)
     for _ in range(60):
-        first, step = chance.randrange(9000), chance.choice((1, 1, 50))
+        first, step = rng.randrange(9000), rng.choice((1, 1, 50))
         some = [b"%04d" % number for number in range(first, first + step * 90, step)]
-        chance.shuffle(some)
-        if chance.random() < 0.7:
-            pairs = [(name, _text(chance)) for name in some]
+        rng.shuffle(some)
+        if rng.random() < 0.7:
+            pairs = [(name, _text(rng)) for name in some]
             assert names.put_all(pairs) == len({*some} - {*expected})
             expected.update(pairs)
         else:
@@ -156,15 +156,15 @@ def test_many_names_are_removed_beside_a_long_value(place: int) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_list_in_blocks_holds_what_a_list_does(seed: int) -> None:
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     blocks, part, expected = Blocks(17), b"", list[bytes]()
-    for step in range(chance.choice((30, 300, 3000))):
+    for step in range(rng.choice((30, 300, 3000))):
         values = BlockList(blocks, part)
-        value, left = _text(chance), chance.random() < 0.5
-        at, end = sorted(chance.choices(range(len(expected) + 1), k=2))
-        kind = chance.random()
+        value, left = _text(rng), rng.random() < 0.5
+        at, end = sorted(rng.choices(range(len(expected) + 1), k=2))
+        kind = rng.random()
         if kind < 0.6 or not expected:
-            pushed = [value, *(_text(chance) for _ in range(chance.choice((0, 0, 0, 40))))]
+            pushed = [value, *(_text(rng) for _ in range(rng.choice((0, 0, 0, 40))))]
             values.push(*pushed, left=left)
             expected = [*pushed[::-1], *expected] if left else [*expected, *pushed]
         elif kind < 0.75:
@@ -208,13 +208,13 @@ def test_list_takes_any_number_of_elements_in_one_place() -> None:
         values.insert(1, b"%0600d" % number)
 
     assert [int(value) for value in values.slice(1, 2001)] == [*range(2000)][::-1]
-    assert max(map(len, blocks.directory(values.part).firsts)) <= 64
+    assert max(map(len, blocks.directory(values.part).boundaries)) <= 64
     check_blocks(blocks)
 
 
 def test_scan_misses_no_name_that_is_there_all_the_while() -> None:
     """Whatever comes and goes between its steps, so that blocks are divided and joined."""
-    chance = random.Random(1)
+    rng = random.Random(1)
     names = BlockMap(Blocks(17))
     names.fill((b"%04d" % number, b"x" * 50) for number in range(5000))  # each tenth one stays
     found, position = set(), 0
@@ -224,25 +224,25 @@ def test_scan_misses_no_name_that_is_there_all_the_while() -> None:
         if not position:
             break
         for _ in range(60):
-            names.remove(b"%03d%d" % (chance.randrange(500), chance.randrange(1, 10)))
-        names.put(b"%03d%d" % (chance.randrange(500), chance.randrange(1, 10)), b"x" * 900)
+            names.remove(b"%03d%d" % (rng.randrange(500), rng.randrange(1, 10)))
+        names.put(b"%03d%d" % (rng.randrange(500), rng.randrange(1, 10)), b"x" * 900)
 
     assert len(found) == 500
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_flush_has_the_blocks_of_its_begin(seed: int) -> None:
+def test_flush_has_the_blocks_as_of_its_start(seed: int) -> None:
     """Whatever is written, copied or deleted while it runs. One that fails is made up for."""
-    chance, blocks, disk = random.Random(seed), Blocks(17), dict[bytes, KeyRow]()
+    rng, blocks, disk = random.Random(seed), Blocks(17), dict[bytes, KeyRow]()
     parts = [b""] * 4
 
     def change() -> None:
-        at, other = chance.choices(range(len(parts)), k=2)
-        values, kind = BlockList(blocks, parts[at]), chance.random()
+        at, other = rng.choices(range(len(parts)), k=2)
+        values, kind = BlockList(blocks, parts[at]), rng.random()
         if kind < 0.5:
-            values.push(*(b"%0500d" % chance.randrange(9) for _ in range(20)), left=kind < 0.2)
+            values.push(*(b"%0500d" % rng.randrange(9) for _ in range(20)), left=kind < 0.2)
         elif kind < 0.7:
-            values.delete(chance.randrange(9), chance.randrange(99))
+            values.delete(rng.randrange(9), rng.randrange(99))
         elif kind < 0.9:
             values.clear()
         elif at != other:
@@ -255,14 +255,14 @@ def test_flush_has_the_blocks_of_its_begin(seed: int) -> None:
         expected = {key: blocks.get(key) for key in blocks}
         found = dict(disk)
         flush = blocks.begin_flush()
-        for part in flush.slices(nullcontext(), rows_max=3):
+        for part in flush.batches(nullcontext(), rows_max=3):
             found.update((row[0], row) for row in part.rows)  # type: ignore[misc]
             for key in part.gone:
                 found.pop(key, None)  # type: ignore[arg-type]
-            if chance.random() < 0.1:
+            if rng.random() < 0.1:
                 change()
         assert {key: row[-1] for key, row in found.items()} == expected
-        blocks.changes.end_flush(flush, saved=step % 3 > 0)
+        blocks.dirty.end_flush(flush, saved=step % 3 > 0)
         if step % 3:
             disk = found
     check_blocks(blocks)
@@ -270,14 +270,14 @@ def test_flush_has_the_blocks_of_its_begin(seed: int) -> None:
 
 def test_directory_finds_an_element_among_many_blocks() -> None:
     """It counts in groups, which have to follow each change."""
-    directory, chance = Directory(1), random.Random(1)
+    directory, rng = BlockDirectory(1), random.Random(1)
     for number in range(700):
-        directory.insert(number, (b"%03d" % number, b"%03d" % number, chance.randrange(1, 5)))
+        directory.insert(number, (b"%03d" % number, b"%03d" % number, rng.randrange(1, 5)))
     places = [(at, i) for at, count in enumerate(directory.counts) for i in range(count)]
 
     assert [directory.find(index) for index in range(directory.count)] == places
     assert [*directory.find_all(range(directory.count))] == places
-    assert all(directory.before(at) + i == index for index, (at, i) in enumerate(places))
+    assert all(directory.count_before(at) + i == index for index, (at, i) in enumerate(places))
 
 
 @pytest.mark.parametrize("in_order", [True, False])
@@ -292,11 +292,11 @@ def test_long_names_that_begin_alike_take_little_more_than_their_bytes(in_order:
         for name in random.Random(1).sample(names, len(names)):
             elements.put(name)
 
-    in_directory = sum(map(len, blocks.directory(elements.part).firsts))
+    in_directory = sum(map(len, blocks.directory(elements.part).boundaries))
     assert blocks.memory_bytes + in_directory < 1.6 * sum(map(len, names))
 
 
-def test_map_that_was_filled_in_order_has_room_for_names_between() -> None:
+def test_map_that_was_filled_in_order_has_space_for_names_between() -> None:
     """Else nearly each of them would divide a block, and so write two."""
     blocks = Blocks(17)
     elements = BlockMap(blocks)
@@ -310,7 +310,7 @@ def test_map_that_was_filled_in_order_has_room_for_names_between() -> None:
     assert len(directory.keys) == count
 
 
-def test_collections_are_nothing_that_the_garbage_collector_looks_at() -> None:
+def test_collections_are_not_tracked_by_the_garbage_collector() -> None:
     """Its pauses would grow with each of them."""
     store = new_store()
     for number in range(100):
@@ -328,8 +328,8 @@ def test_collection_that_is_kept_open_is_always_the_one_that_the_key_holds() -> 
     def fill() -> None:
         write(store, b"ZADD", b"a", *(w for m, s in scores.items() for w in (b"%d" % s, m)))
 
-    def ask(*words: bytes) -> Reply:
-        return read_one(store, words, NOW)
+    def ask(*args: bytes) -> Reply:
+        return read_one(store, args, NOW)
 
     fill()
     assert ask(b"ZCARD", b"a") == 500
@@ -348,7 +348,7 @@ def test_collection_that_is_kept_open_is_always_the_one_that_the_key_holds() -> 
     assert ask(b"ZCARD", b"a") == 1
     assert isinstance(ask(b"SCARD", b"b"), WrongTypeError)
     write(store, b"FLUSHALL")
-    assert not store._blocks.opened, "its memory would stay in use"
+    assert not store._blocks.open_collections, "its memory would stay in use"
 
 
 def test_long_reads_are_in_the_slow_log_when_their_replies_are_made() -> None:
@@ -358,27 +358,27 @@ def test_long_reads_are_in_the_slow_log_when_their_replies_are_made() -> None:
     store.slow_log.slower_than_s = 0.0
 
     reply = read_one(store, [b"SORT", b"l", b"LIMIT", b"0", b"1"], NOW)
-    assert isinstance(reply, Later)
+    assert isinstance(reply, LazyReply)
     assert not store.slow_log.entries
     reply.make()
 
-    assert [entry.words[0] for entry in store.slow_log.entries] == [b"SORT"]
+    assert [entry.args[0] for entry in store.slow_log.entries] == [b"SORT"]
 
 
 @pytest.mark.parametrize("request_line", ["HRANDFIELD h 60", "HRANDFIELD h -60"])
-def test_long_draws_leave_the_store_to_others(
+def test_long_draws_release_the_store_lock(
     monkeypatch: pytest.MonkeyPatch, request_line: str
 ) -> None:
     """Before anything is drawn."""
     monkeypatch.setattr(store_module, "READ_MAX", 50)
-    monkeypatch.setattr(collection, "WHOLE_BYTES_MAX", 100)
+    monkeypatch.setattr(collection, "INLINE_BYTES_MAX", 100)
     store = new_store()
     for number in range(100):
         write(store, b"HSET", b"h", b"%03d" % number, b"")
 
     reply = read_one(store, request_line.encode().split(), NOW)
 
-    assert isinstance(reply, Later)
+    assert isinstance(reply, LazyReply)
     made = reply.make()
     assert isinstance(made, list)
     assert len(made) == 60
@@ -400,16 +400,16 @@ _AT_ONCE = {b"SUNION", b"SORT", b"ZUNION", b"ZINTER", b"HMGET", b"SMISMEMBER"}
         *("HMGET h 001 050 x 002 003 004", "SMISMEMBER s m001 m002 m003 m004 x"),
     ],
 )
-def test_long_read_leaves_the_store_to_others(
+def test_long_read_releases_the_store_lock(
     monkeypatch: pytest.MonkeyPatch, request_line: str, protocol: int
 ) -> None:
-    """Its reply is made later, most often in parts, and shows what was there when it was asked."""
+    """The reply is built lazily, usually in chunks, from the state at the time of the request."""
     monkeypatch.setattr(store_module, "READ_MAX", 50)
-    monkeypatch.setattr(store_module, "READ_WORDS_MAX", 6)
-    monkeypatch.setattr(blocks_module, "PART_MAX", 20)
-    monkeypatch.setattr(blocks_module, "SORTED_MAX", 7)
-    monkeypatch.setattr(resp, "_PART_ITEMS", 20)
-    monkeypatch.setattr(collection, "WHOLE_BYTES_MAX", 100)
+    monkeypatch.setattr(store_module, "READ_ARGS_MAX", 6)
+    monkeypatch.setattr(blocks_module, "REPLY_CHUNK_MAX", 20)
+    monkeypatch.setattr(blocks_module, "SORT_CHUNK_MAX", 7)
+    monkeypatch.setattr(resp, "_CHUNK_ITEMS", 20)
+    monkeypatch.setattr(collection, "INLINE_BYTES_MAX", 100)
     store = new_store()
     for number in range(100):
         name = b"%03d" % number
@@ -423,16 +423,16 @@ def test_long_read_leaves_the_store_to_others(
     at_once = read_now(store, argv)
 
     reply = read_one(store, argv, NOW)
-    assert isinstance(reply, Later)
+    assert isinstance(reply, LazyReply)
     write(store, b"HSET", b"h", b"050", b"new")
     write(store, b"LTRIM", b"l", b"90", b"-1")
     write(store, b"DEL", b"s", b"t", b"x", b"z")
     made = reply.make()
-    assert isinstance(made, Parts) or argv[0] in _AT_ONCE
+    assert isinstance(made, ChunkedList) or argv[0] in _AT_ONCE
 
-    assert joined([encode_pieces(reply, protocol)]) == encode_reply(at_once, protocol)
-    assert text_protocol.line_value(reply.make()) == text_protocol.line_value(at_once)
+    assert join_encoded([encode_chunked(reply, protocol)]) == encode_reply(at_once, protocol)
+    assert text_protocol.value_to_json(reply.make()) == text_protocol.value_to_json(at_once)
 
 
 def read_now(store: KeyValueStore, argv: list[bytes]) -> Reply:
-    return function_of(argv)(store.keys, argv)  # type: ignore[misc]
+    return find_handler(argv)(store.keys, argv)  # type: ignore[misc]

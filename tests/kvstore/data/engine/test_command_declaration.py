@@ -1,4 +1,4 @@
-"""What follows from the declaration of a command."""
+"""What is derived from a command's declaration."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from kvstore.access.users import new_user, with_rules
-from kvstore.commands.registry import keys_of, lookup, names_unix_time, only_reads, wait_ms
-from kvstore.data.engine.command_declaration import Commands
+from kvstore.commands.registry import has_absolute_expiry, keys_of, lookup, only_reads, wait_ms
+from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Argv, Reply
@@ -26,7 +26,7 @@ def nothing(keys: Keyspace, argv: Argv) -> Reply:
     return None
 
 
-def words(line: str) -> Argv:
+def to_argv(line: str) -> Argv:
     return line.encode().split()
 
 
@@ -45,19 +45,19 @@ def words(line: str) -> Argv:
         ("X key <ONE a|TWO a b> [MORE]", -4, "X a ONE 1", "a"),
     ],
 )
-def test_usage_gives_the_number_of_words_and_the_keys(
+def test_usage_gives_the_arity_and_the_keys(
     usage: str, arity: int, request_: str, keys: str
 ) -> None:
-    commands = Commands("string")
+    commands = CommandGroup("string")
 
     commands.read(usage, "1.0.0")(nothing)
 
     ((row, _),) = commands.declared
-    assert (row.arity, keys_of(row, words(request_))) == (arity, words(keys))
+    assert (row.arity, keys_of(row, to_argv(request_))) == (arity, to_argv(keys))
 
 
-def test_function_gets_words_by_their_names_then_the_rest_then_what_is_parsed() -> None:
-    commands = Commands("string")
+def test_function_gets_args_by_name_then_the_rest_then_parsed_options() -> None:
+    commands = CommandGroup("string")
 
     @commands.read("X key skipped new-key member [member ...]", "1.0.0", len)
     def function(keys: Keyspace, key: bytes, new_key: bytes, rest: Argv, count: int) -> Reply:
@@ -65,7 +65,7 @@ def test_function_gets_words_by_their_names_then_the_rest_then_what_is_parsed() 
         return [key, new_key, rest, count]
 
     ((_, do),) = commands.declared
-    assert do(KeyValueStore().keys, words("X a b c d e")) == [b"a", b"c", [b"d", b"e"], 6]
+    assert do(KeyValueStore().keys, to_argv("X a b c d e")) == [b"a", b"c", [b"d", b"e"], 6]
 
 
 @pytest.mark.parametrize(
@@ -82,10 +82,10 @@ def test_function_gets_words_by_their_names_then_the_rest_then_what_is_parsed() 
         ("X source target", "1.0.0: RO access, RW insert", "Keys are called destination, "),
     ],
 )
-def test_declaration_with_a_slip_is_refused(usage: str, notes: str, text: str) -> None:
+def test_declaration_with_a_mistake_is_refused(usage: str, notes: str, text: str) -> None:
     with pytest.raises(TypeError, match=text):
 
-        @Commands("hash").read(usage, notes)
+        @CommandGroup("hash").read(usage, notes)
         def function(keys: Keyspace, key: bytes, field: bytes, count: int) -> Reply:
             """Does nothing."""
             return None
@@ -93,11 +93,11 @@ def test_declaration_with_a_slip_is_refused(usage: str, notes: str, text: str) -
 
 def test_function_without_a_docstring_is_refused() -> None:
     with pytest.raises(TypeError, match="needs a docstring"):
-        Commands("hash").read("X key", "1.0.0")(lambda keys, argv: None)
+        CommandGroup("hash").read("X key", "1.0.0")(lambda keys, argv: None)
 
 
 def test_commands_of_one_function_keep_their_order_and_each_has_its_summary() -> None:
-    commands = Commands("string", level=6)
+    commands = CommandGroup("string", level=6)
 
     @commands.write("A key", "1.0.0")
     @commands.write("B key", "1.0.0", level=7)
@@ -136,15 +136,15 @@ def test_commands_of_one_function_keep_their_order_and_each_has_its_summary() ->
 def test_keys_are_found_although_numbers_are_wrong_or_names_are_those_of_options(
     line: str, keys: str
 ) -> None:
-    """People ask ACL DRYRUN with such words."""
-    row = lookup(words(line))
+    """Users pass such arguments to ACL DRYRUN."""
+    row = lookup(to_argv(line))
 
-    assert keys_of(row, words(line)) == words(keys)
-    assert only_reads(row, words(line)) == (len(words(keys)) == 1)
+    assert keys_of(row, to_argv(line)) == to_argv(keys)
+    assert only_reads(row, to_argv(line)) == (len(to_argv(keys)) == 1)
 
 
-def test_rights_when_an_option_of_sort_lacks_its_pattern_then_it_is_denied() -> None:
-    user, argv = with_rules(new_user("ann"), [b"+@all", b"~k"]), words("SORT k GET")
+def test_permissions_when_an_option_of_sort_lacks_its_pattern_then_it_is_denied() -> None:
+    user, argv = with_rules(new_user("ann"), [b"+@all", b"~k"]), to_argv("SORT k GET")
 
     assert user.denial(lookup(argv), argv) is not None
 
@@ -157,7 +157,7 @@ def test_rights_when_an_option_of_sort_lacks_its_pattern_then_it_is_denied() -> 
     ],
 )
 def test_request_says_how_long_it_may_wait(line: str, ms: int | None) -> None:
-    assert wait_ms(words(line)) == ms
+    assert wait_ms(to_argv(line)) == ms
 
 
 @pytest.mark.parametrize(
@@ -173,7 +173,7 @@ def test_request_says_how_long_it_may_wait(line: str, ms: int | None) -> None:
     ],
 )
 def test_request_says_whether_it_names_unix_time(line: str) -> None:
-    assert [names_unix_time(words(line.format(at))) for at in ("", "AT")] == [False, True]
+    assert [has_absolute_expiry(to_argv(line.format(at))) for at in ("", "AT")] == [False, True]
 
 
 @pytest.mark.slow
@@ -213,7 +213,7 @@ def test_command_of_the_guide_when_added_to_one_file_then_is_everywhere(tmp_path
         ask("ACL SETUSER ann on +@hash ~a* %R~h")
         assert ask("ACL DRYRUN ann HSWAP a a b") == OK
         assert "permissions" in str(ask("ACL DRYRUN ann HSWAP h a b"))
-        cluster.in_step()
+        cluster.await_in_sync()
     (tmp_path / "tables.py").write_bytes((ROOT / "docs" / "tables.py").read_bytes())
     show = "import tables; print(tables._commands())"
     assert "`HSWAP key field other` | Swaps" in run_program(

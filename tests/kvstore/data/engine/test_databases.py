@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.data.engine.databases import BLOCK_ROWS, SYSTEM_ROWS, database_of, rows_number
+from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, database_of, table_number
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import DATABASES, DATABASES_MAX
 from kvstore.server.listener import TCPServer
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
-from kvstore.state.internal_entries import first_payloads
-from kvstore.state.store import DATABASES_AGREED, KeyValueStore
+from kvstore.state.internal_entries import bootstrap_payloads
+from kvstore.state.store import DATABASE_COUNT, KeyValueStore
 from kvstore.version import DATABASES_LEVEL, PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import NOW, flush, load, open_db, write
@@ -42,7 +42,7 @@ def selecting(server: TCPServer, number: int) -> Any:
 def store_with(count: int) -> KeyValueStore:
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
-    write(store, b"SYSTEM", DATABASES_AGREED, b"0", b"%d" % count)
+    write(store, b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % count)
     return store
 
 
@@ -56,11 +56,11 @@ def test_setting_beyond_what_an_entry_can_name_then_it_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("wanted", "count"), [(4, 16), (16, 16), (40, 40)])
-def test_founded_cluster_then_it_has_as_many_as_its_founder_says_from_the_first_entry_on(
+def test_new_cluster_then_it_has_the_database_count_of_its_bootstrap_node_from_the_first_entry(
     wanted: int, count: int
 ) -> None:
     store = KeyValueStore()
-    payloads = first_payloads(1_700_000_000_000_000_000, is_restored=False, databases=wanted)
+    payloads = bootstrap_payloads(1_700_000_000_000_000_000, is_restored=False, databases=wanted)
 
     for index, payload in enumerate(payloads, 1):
         store.apply(index, payload)
@@ -71,7 +71,7 @@ def test_founded_cluster_then_it_has_as_many_as_its_founder_says_from_the_first_
 def test_restored_cluster_then_it_has_as_many_as_the_backup() -> None:
     store = store_with(64)
 
-    for payload in first_payloads(1_700_000_000_000_000_000, is_restored=True, databases=20):
+    for payload in bootstrap_payloads(1_700_000_000_000_000_000, is_restored=True, databases=20):
         store.apply(store.applied_index + 1, payload)
 
     assert store.databases.count == 64
@@ -92,7 +92,7 @@ def test_select_then_the_databases_come_that_this_node_was_given(server: TCPServ
 def test_select_when_not_all_members_know_how_then_the_error_says_so(
     server: TCPServer, node: PromptNode
 ) -> None:
-    node.store._agree(node.store.agreement._replace(level=DATABASES_LEVEL - 1))
+    node.store._set_cluster_level(node.store.agreement._replace(level=DATABASES_LEVEL - 1))
 
     with pytest.raises(redis.ResponseError, match="not all members know"):
         selecting(server, 16)
@@ -103,9 +103,9 @@ def test_select_when_not_all_members_know_how_then_the_error_says_so(
 def test_node_when_it_is_given_fewer_than_there_are_then_they_stay(
     server: TCPServer, node: PromptNode
 ) -> None:
-    write(node.store, b"SYSTEM", DATABASES_AGREED, b"0", b"30")
+    write(node.store, b"SYSTEM", DATABASE_COUNT, b"0", b"30")
 
-    server.service.proposals.add_databases(20)
+    server.service.proposer.add_databases(20)
 
     assert node.store.databases.count == 30
 
@@ -130,7 +130,7 @@ def test_commands_that_name_databases_then_they_reach_all_of_them(server: TCPSer
     "words",
     ["MOVE k 20", "COPY k l DB 20", "SWAPDB 0 20", "SELECT 20", "SESSION DO 1 1 1 MOVE k 20"],
 )
-def test_database_that_there_is_not_then_no_road_leads_to_it(
+def test_nonexistent_database_is_refused_on_every_request_path(
     server: TCPServer, node: PromptNode, words: str
 ) -> None:
     """An older member would stop at an entry that names one."""
@@ -193,7 +193,7 @@ def test_key_that_expires_then_it_goes_in_any_database() -> None:
     store = store_with(20)
     write(store, b"IN", b"19", b"SET", b"k", b"v", b"PX", b"1")
 
-    assert store.has_due(NOW + 2)
+    assert store.has_expired_keys(NOW + 2)
 
 
 # ---- What they cost, and where they are kept -----------------------------------------------------
@@ -208,11 +208,11 @@ def test_idle_databases_then_there_is_nothing_of_them() -> None:
 
 
 def test_rows_then_no_database_has_those_of_the_cluster_itself() -> None:
-    numbers = [*map(rows_number, range(DATABASES_MAX))]
+    numbers = [*map(table_number, range(DATABASES_MAX))]
 
-    assert len({*numbers, SYSTEM_ROWS, BLOCK_ROWS}) == DATABASES_MAX + 2
+    assert len({*numbers, SYSTEM_TABLE, BLOCK_TABLE}) == DATABASES_MAX + 2
     assert [*map(database_of, numbers)] == [*range(DATABASES_MAX)]
-    assert database_of(SYSTEM_ROWS) is database_of(BLOCK_ROWS) is None
+    assert database_of(SYSTEM_TABLE) is database_of(BLOCK_TABLE) is None
 
 
 def test_saved_state_then_all_databases_are_back_and_there_are_as_many(tmp_path: Path) -> None:
@@ -246,7 +246,7 @@ def test_saved_state_then_all_databases_are_back_and_there_are_as_many(tmp_path:
 
 def test_state_of_a_database_that_there_is_not_then_it_is_refused() -> None:
     with pytest.raises(ValueError, match="there is no database 16"):
-        KeyValueStore.load(1, 0, {rows_number(16): [(b"k", 1, 0, b"v")]})
+        KeyValueStore.load(1, 0, {table_number(16): [(b"k", 1, 0, b"v")]})
 
 
 def test_names_when_one_is_unknown_then_it_is_an_error() -> None:

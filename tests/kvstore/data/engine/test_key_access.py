@@ -1,4 +1,4 @@
-"""When keys were used last, or how often: what a node knows of it, and what the others tell."""
+"""Key access tracking (LRU/LFU): what a node records, and what it learns from other nodes."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.commands.key_stats import note_run
+from kvstore.commands.key_stats import record_key_access
 from kvstore.data.engine import key_access
-from kvstore.data.engine.key_access import KeyUses
+from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.server.listener import TCPServer
-from kvstore.service.access_gossip import UseNotices
-from kvstore.state.entry_payload import decode_words
+from kvstore.service.access_gossip import KeyAccessGossip
+from kvstore.state.entry_payload import decode_argvs
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of
@@ -27,32 +27,32 @@ DAY_MS = 86_400_000
 @pytest.fixture(autouse=True)
 def _is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is new never waits."""
-    monkeypatch.setattr(key_access, "NEW_BYTES_MAX", 0)
+    monkeypatch.setattr(key_access, "PENDING_BYTES_MAX", 0)
 
 
 class Node:
-    """The uses that a node knows, and its clock."""
+    """A node's key access records, and its clock."""
 
     def __init__(self, *, counts: bool = False) -> None:
-        self.uses = KeyUses(counts=counts)
+        self.uses = KeyAccessTracker(is_lfu=counts)
         self.now_ms = self.revision = 1000
         self.keys_count = 0
         self.settle()
 
     def settle(self) -> None:
-        """Two looks: the first one closes what is new."""
+        """Run two cron passes: the first one closes the batch of new accesses."""
         for _ in range(2):
-            self.uses.settle(self.now_ms, self.revision, self.keys_count)
+            self.uses.flush(self.now_ms, self.revision, self.keys_count)
 
     def use(self, *keys: bytes) -> None:
-        self.uses.note(0, keys)
+        self.uses.record(0, keys)
         self.settle()
 
     def idle_s(self, key: bytes, version: int = 1, database: int = 0) -> int:
         return self.uses.idle_s(database, key, version, self.now_ms)
 
     def uses_count(self, key: bytes) -> int:
-        return self.uses.worth(0, key, 0)[0]
+        return self.uses.eviction_rank(0, key, 0)[0]
 
 
 # ---- When a key was used --------------------------------------------------------------------------
@@ -69,7 +69,7 @@ def test_key_is_idle_since_its_last_use_or_change() -> None:
 
     assert (node.idle_s(b"old"), node.idle_s(b"read")) == (7, 2)
     assert node.idle_s(b"written", version=written) == 2
-    node.uses.note(0, [b"old"])
+    node.uses.record(0, [b"old"])
     assert node.idle_s(b"old") == 0, "before anybody has looked"
     assert node.idle_s(b"old", database=1) == 7, "that is another key"
     assert node.idle_s(b"new", version=written + 1) == 0
@@ -82,10 +82,10 @@ def test_key_is_idle_since_its_last_use_or_change() -> None:
         *(("TTL k", False), ("OBJECT ENCODING k", False), ("EXISTS k", False), ("TYPE k", False)),
     ],
 )
-def test_look_from_outside_is_no_use(line: str, is_use: bool) -> None:
+def test_introspection_does_not_count_as_access(line: str, is_use: bool) -> None:
     """As in Redis: else all keys would count as used when somebody browses them."""
     node = Node(counts=True)
-    note_run(node.uses, 0, [line.encode().split()])
+    record_key_access(node.uses, 0, [line.encode().split()])
 
     assert node.uses_count(b"k") == 2 * is_use
 
@@ -94,7 +94,7 @@ def test_key_whose_use_is_forgotten_does_not_look_idle_for_longer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever deletes what is idle must not delete what is in use."""
-    monkeypatch.setattr(key_access, "MARKS_MIN", 10)
+    monkeypatch.setattr(key_access, "FINGERPRINTS_MIN", 10)
     node = Node()
     began_ms = node.now_ms
     used_ms: dict[bytes, int] = {}
@@ -109,14 +109,14 @@ def test_key_whose_use_is_forgotten_does_not_look_idle_for_longer(
     assert node.idle_s(b"99") == 0
     assert node.idle_s(b"90") == 9 * DAY_MS // 1000, "the last ones are known"
     assert 10 * DAY_MS <= 1000 * node.idle_s(b"0") < node.now_ms - began_ms
-    assert len(node.uses.marks()) <= 20
+    assert len(node.uses.all_fingerprints()) <= 20
 
 
 def test_uses_when_there_are_more_keys_then_more_are_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nothing is forgotten while clients use the keys that are there."""
-    monkeypatch.setattr(key_access, "MARKS_MIN", 10)
+    monkeypatch.setattr(key_access, "FINGERPRINTS_MIN", 10)
     node = Node()
     node.keys_count = 100
     for _ in range(3):
@@ -131,13 +131,13 @@ def test_uses_of_very_many_keys_wait_until_most_were_used_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That is what they cost. At this node nobody sees it."""
-    monkeypatch.setattr(key_access, "SETTLED_PER_S", 100)
-    monkeypatch.setattr(key_access, "NEW_BYTES_MAX", 10**6)
+    monkeypatch.setattr(key_access, "FLUSHED_KEYS_PER_S", 100)
+    monkeypatch.setattr(key_access, "PENDING_BYTES_MAX", 10**6)
     node, told = Node(), list[int]()
     for _ in range(100):
         node.now_ms += 100
-        node.uses.note(0, (b"%d" % number for number in range(50)))
-        told.append(len(node.uses.settle(node.now_ms, 1, 0)))
+        node.uses.record(0, (b"%d" % number for number in range(50)))
+        told.append(len(node.uses.flush(node.now_ms, 1, 0)))
         assert node.idle_s(b"0") == 0
 
     assert sum(told) == 50 * len([*filter(None, told)])
@@ -148,8 +148,8 @@ def test_uses_when_long_keys_are_read_then_they_are_not_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A client may ask for keys that are not there, with names of many KiB."""
-    monkeypatch.setattr(key_access, "SETTLED_PER_S", 0)
-    monkeypatch.setattr(key_access, "NEW_BYTES_MAX", 500_000)
+    monkeypatch.setattr(key_access, "FLUSHED_KEYS_PER_S", 0)
+    monkeypatch.setattr(key_access, "PENDING_BYTES_MAX", 500_000)
     node = Node()
     tracemalloc.start()
     try:
@@ -162,8 +162,8 @@ def test_uses_when_long_keys_are_read_then_they_are_not_kept(
     assert node.idle_s(b"\x03" * 100_000) == 0
 
 
-def test_keys_that_another_thread_adds_during_the_look_then_it_ends_well() -> None:
-    """The thread that looks is one that a node can't do without."""
+def test_keys_that_another_thread_adds_during_cron_cause_no_error() -> None:
+    """Cron runs on a thread that is essential to the node."""
 
     class Busy(set[bytes]):
         """A new key comes between the first step of a loop and the second."""
@@ -174,22 +174,22 @@ def test_keys_that_another_thread_adds_during_the_look_then_it_ends_well() -> No
             return rest
 
     node = Node()
-    node.uses._new[0] = Busy((b"a", b"b"))
+    node.uses._pending[0] = Busy((b"a", b"b"))
 
     node.settle()
 
-    assert b"a" in node.uses._new[0], "the next look finds it"
+    assert b"a" in node.uses._pending[0], "the next look finds it"
 
 
-def test_databases_that_are_swapped_then_idle_times_begin_anew(
+def test_databases_that_are_swapped_then_idle_times_are_reset(
     node: PromptNode, server: TCPServer
 ) -> None:
     """The uses of their keys are known by the number of the database."""
-    uses, clock = node.machine.uses, node.cluster_clock
-    uses.settle(clock.now_ms() - DAY_MS, node.store.revision, 0)
+    uses, clock = node.machine.key_access, node.cluster_clock
+    uses.flush(clock.now_ms() - DAY_MS, node.store.revision, 0)
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"SET", b"k", b"v")
-    uses.settle(clock.now_ms() - DAY_MS, node.store.revision, 1)
+    uses.flush(clock.now_ms() - DAY_MS, node.store.revision, 1)
     with client_of(server) as client:
         assert client.object("IDLETIME", "k") >= DAY_MS // 1000
 
@@ -207,9 +207,9 @@ def test_databases_that_are_swapped_then_idle_times_begin_anew(
     [(0, 5), (1, 5), (2, 6), (12, 6), (13, 7), (101, 9), (1001, 19), (10**5, 146), (10**6, 255)],
 )
 def test_frequency_grows_as_in_redis(uses_count: int, frequency: int) -> None:
-    """There it grows by chance. The first use has made the key."""
+    """In Redis it grows probabilistically. The first access created the key."""
     node = Node(counts=True)
-    node.uses.note(0, [b"k"] * uses_count)
+    node.uses.record(0, [b"k"] * uses_count)
 
     assert node.uses.frequency(0, b"k") == frequency
 
@@ -218,7 +218,7 @@ def test_uses_that_are_counted_when_there_were_many_since_then_fade(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What was popular last year must not stay for ever, nor fill the memory."""
-    monkeypatch.setattr(key_access, "MARKS_MIN", 10)
+    monkeypatch.setattr(key_access, "FINGERPRINTS_MIN", 10)
     node = Node(counts=True)
     node.use(*[b"old"] * 10)
     assert (node.uses_count(b"old"), node.uses_count(b"new")) == (10, 0)
@@ -228,7 +228,7 @@ def test_uses_that_are_counted_when_there_were_many_since_then_fade(
     assert (node.uses_count(b"old"), node.uses_count(b"new")) == (0, 10)
 
 
-def test_policy_that_is_changed_then_the_other_question_has_an_answer(server: TCPServer) -> None:
+def test_policy_that_is_changed_then_the_other_statistic_is_available(server: TCPServer) -> None:
     with client_of(server) as client:
         client.set("k", "v")
         for policy, question, other in (
@@ -241,11 +241,12 @@ def test_policy_that_is_changed_then_the_other_question_has_an_answer(server: TC
                 client.object(other, "k")
 
 
-# ---- What nodes tell each other --------------------------------------------------------------------
+# ---- Exchange between nodes
+# ------------------------------------------------------------------------
 
 
-class Speaker(Node):
-    """One that tells others, and hears them."""
+class ClusterNode(Node):
+    """A node that sends its key accesses to other nodes, and receives theirs."""
 
     def __init__(self, *, counts: bool, level: int = PROGRAM.level) -> None:
         super().__init__(counts=counts)
@@ -260,69 +261,69 @@ class Speaker(Node):
         store = KeyValueStore()
         agree_on(store, level)
         parts: Any = self.node, SimpleNamespace(uses=self.uses, store=store)
-        self.notices = UseNotices(*parts)
+        self.notices = KeyAccessGossip(*parts)
         self.look()
         self.told.clear()
 
     def look(self) -> None:
         for _ in range(10):
-            self.notices.look()
+            self.notices.cron()
 
-    def hear(self, told: Sequence[bytes]) -> None:
+    def receive(self, told: Sequence[bytes]) -> None:
         for notice in told:
-            _, [(_, one, other)] = decode_words(notice)
-            self.notices.hear(one, other)
+            _, [(_, one, other)] = decode_argvs(notice)
+            self.notices.on_message(one, other)
 
 
 @pytest.mark.parametrize("counts", [False, True])
 def test_key_that_is_used_at_one_node_is_so_at_the_others(counts: bool) -> None:
-    """However often a key is used, few bytes tell it."""
-    here, there = Speaker(counts=counts), Speaker(counts=counts)
-    here.uses.note(0, [b"a"] * 200)
-    here.uses.note(3, [b"b"])
+    """However often a key is accessed, the message stays small."""
+    here, there = ClusterNode(counts=counts), ClusterNode(counts=counts)
+    here.uses.record(0, [b"a"] * 200)
+    here.uses.record(3, [b"b"])
     here.look()
 
-    there.hear(here.told)
+    there.receive(here.told)
 
     assert sum(map(len, here.told)) < 50
     places = ((0, b"a", 1), (3, b"b", 1), (0, b"b", 1))
-    assert [there.uses.worth(*place) for place in places] == [
-        here.uses.worth(*place) for place in places
+    assert [there.uses.eviction_rank(*place) for place in places] == [
+        here.uses.eviction_rank(*place) for place in places
     ]
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_node_that_has_missed_something_is_told_all(counts: bool) -> None:
+def test_node_that_has_missed_something_is_sent_everything(counts: bool) -> None:
     """As one that has just started. It then knows as much as if it had always been there."""
-    here = Speaker(counts=counts)
+    here = ClusterNode(counts=counts)
     here.use(*(b"%d" % number for number in range(12_000)))
     here.now_ms += DAY_MS
-    there, stranger = Speaker(counts=counts), Speaker(counts=not counts)
+    there, stranger = ClusterNode(counts=counts), ClusterNode(counts=not counts)
     for other in (there, stranger):
         other.now_ms = here.now_ms
-        other.uses.forget()
+        other.uses.invalidate()
         other.look()
 
-    here.node.peers.notice_gaps = {"b": 1}
+    here.node.peers.message_gaps = {"b": 1}
     here.look()
-    for _ in range(2):  # to hear it twice does no harm
-        there.hear(here.told)
-        stranger.hear(here.told)
+    for _ in range(2):  # receiving it twice does no harm
+        there.receive(here.told)
+        stranger.receive(here.told)
 
     assert max(map(len, here.told)) < 64 * 1024, "heartbeats pass between them"
-    marks = here.uses.marks()
-    assert {*there.uses.marks()} == {*marks}
-    assert there.uses.known(marks) == here.uses.known(marks)
+    marks = here.uses.all_fingerprints()
+    assert {*there.uses.all_fingerprints()} == {*marks}
+    assert there.uses.export_history(marks) == here.uses.export_history(marks)
     assert there.uses.since_ms == here.uses.since_ms < here.now_ms
-    assert there.uses.changes.points() == here.uses.changes.points()
-    assert not stranger.uses.marks(), "its policy asks for something else"
+    assert there.uses.revision_times.points() == here.uses.revision_times.points()
+    assert not stranger.uses.all_fingerprints(), "its policy asks for something else"
     assert stranger.uses.since_ms == here.now_ms
 
 
-def test_uses_while_a_member_is_older_then_nothing_is_told_and_no_key_looks_idle() -> None:
-    """A node of version 0.5.0, which is level 6, would end at such a notice, and tells nothing itself."""
-    node = Speaker(counts=False, level=6)
-    node.uses.note(0, [b"a"])
+def test_uses_while_a_member_is_older_then_nothing_is_sent_and_no_key_looks_idle() -> None:
+    """A node of version 0.5.0 (level 6) would exit on such an app message, and sends none itself."""
+    node = ClusterNode(counts=False, level=6)
+    node.uses.record(0, [b"a"])
     node.look()
     node.now_ms += DAY_MS
 

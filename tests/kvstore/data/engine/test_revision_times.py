@@ -1,4 +1,4 @@
-"""The time of a change, of which only the revision is known."""
+"""Estimating the time of a change from its revision."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from random import Random
 from kvstore.data.engine import revision_times
 from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
 
-LOOK_MS = 100
+CRON_INTERVAL_MS = 100
 
 
-def test_time_of_a_revision_is_that_of_the_next_note() -> None:
+def test_time_of_a_revision_is_that_of_the_next_sample() -> None:
     times = RevisionTimes()
     for revision, now_ms in ((10, 1000), (10, 2000), (20, 3000)):
-        times.note(revision, now_ms)
+        times.record(revision, now_ms)
 
-    assert [times.at(revision) for revision in (1, 10, 11, 20, 21)] == [
+    assert [times.time_of(revision) for revision in (1, 10, 11, 20, 21)] == [
         *(1000, 1000, 3000, 3000, JUST_NOW)
     ]
 
@@ -25,27 +25,27 @@ def test_time_of_an_old_revision_is_late_by_a_fiftieth_at_most() -> None:
     random, times, made_ms = Random(1), RevisionTimes(), dict[int, int]()
     now_ms = revision = 0
     for look in range(30_000):
-        now_ms += LOOK_MS if look % 1000 else 10**7  # sometimes nothing changes for hours
+        now_ms += CRON_INTERVAL_MS if look % 1000 else 10**7  # sometimes nothing changes for hours
         for _ in range(random.choice((0, 0, 1, 3))):
             revision += 1
-            made_ms[revision] = now_ms - random.randrange(LOOK_MS)
-        times.note(revision, now_ms)
+            made_ms[revision] = now_ms - random.randrange(CRON_INTERVAL_MS)
+        times.record(revision, now_ms)
 
     assert len(times.points()) <= revision_times._POINTS_MAX
     for revision, then_ms in made_ms.items():
-        assert 0 <= times.at(revision) - then_ms <= LOOK_MS + (now_ms - then_ms) / 50
+        assert 0 <= times.time_of(revision) - then_ms <= CRON_INTERVAL_MS + (now_ms - then_ms) / 50
 
 
 def test_node_that_has_just_started_learns_earlier_times() -> None:
-    """Where both know one, the earlier one is right: a node may hear of a change late."""
+    """If both know a time, the earlier one is right: a node may learn of a change late."""
     old, new = RevisionTimes(), RevisionTimes()
     for revision in range(1, 10):
-        old.note(revision, 1000 * revision)
-    new.note(8, 50_000)
-    new.note(11, 60_000)
+        old.record(revision, 1000 * revision)
+    new.record(8, 50_000)
+    new.record(11, 60_000)
 
-    new.learn(old.points())
+    new.merge(old.points())
 
-    assert [new.at(revision) for revision in (1, 8, 9, 10, 12)] == [
+    assert [new.time_of(revision) for revision in (1, 8, 9, 10, 12)] == [
         *(1000, 8000, 9000, 60_000, JUST_NOW)
     ]

@@ -7,16 +7,16 @@ from itertools import combinations
 
 import pytest
 
-from kvstore.data.engine.execution_context import Moment
-from kvstore.data.engine.rng import REPEATED_MAX, Chance
+from kvstore.data.engine.execution_context import ExecutionContext
+from kvstore.data.engine.rng import REPEATED_MAX, DeterministicRng
 from kvstore.errors import TooLargeError
 
 
 def test_numbers_are_the_same_in_every_version() -> None:
     """They decide what an entry of the log does. Source: SplitMix64 with the seed 1234567."""
-    chance = Chance(1234567)
+    rng = DeterministicRng(1234567)
 
-    assert [chance.below(2**64) for _ in range(3)] == [
+    assert [rng.below(2**64) for _ in range(3)] == [
         6457827717110365317,
         3203168211198807973,
         9817491932198370423,
@@ -25,29 +25,29 @@ def test_numbers_are_the_same_in_every_version() -> None:
 
 def test_ranks_are_fair() -> None:
     """Also between seeds that follow each other, as revisions do."""
-    moment = Moment()
+    moment = ExecutionContext()
     counts: Counter[tuple[int, ...]] = Counter()
     for moment.next_revision in range(10_000):
-        counts[tuple(sorted(Chance.of_write(moment, b"k", 5).ranks(5, 2)))] += 1
+        counts[tuple(sorted(DeterministicRng.for_write(moment, b"k", 5).sample_ranks(5, 2)))] += 1
 
     assert set(counts) == set(combinations(range(5), 2))
     assert all(850 < count < 1150 for count in counts.values())
 
 
 def test_ranks_when_count_is_negative_then_may_repeat() -> None:
-    moment = Moment()
-    one, other = (Chance.of_read(moment).ranks(3, -100) for _ in range(2))
+    moment = ExecutionContext()
+    one, other = (DeterministicRng.for_read(moment).sample_ranks(3, -100) for _ in range(2))
 
     assert set(one) == set(other) == {0, 1, 2}
     assert one != other
     assert len(one) == 100
-    assert Chance.of_read(moment).ranks(0, -5) == []
+    assert DeterministicRng.for_read(moment).sample_ranks(0, -5) == []
     with pytest.raises(TooLargeError):
-        Chance.of_read(moment).ranks(3, -REPEATED_MAX - 1)
+        DeterministicRng.for_read(moment).sample_ranks(3, -REPEATED_MAX - 1)
 
 
 @pytest.mark.parametrize("count", [0, 1, 9, 10, 11])
 def test_ranks_when_count_is_positive_then_are_different(count: int) -> None:
-    ranks = Chance(count).ranks(10, count)
+    ranks = DeterministicRng(count).sample_ranks(10, count)
 
     assert len(ranks) == len(set(ranks)) == min(count, 10)

@@ -7,9 +7,9 @@ from collections import Counter
 
 import pytest
 
-from kvstore.data.engine.scan_order import KeyOrder
+from kvstore.data.engine.scan_order import ScanOrder
 from kvstore.protocol.replies import Reply
-from kvstore.state.entry_payload import enclosed
+from kvstore.state.entry_payload import split_envelope
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from tests.support.states import NOW, read_one, write
@@ -31,25 +31,25 @@ def scan(store: KeyValueStore, cursor: bytes, *options: bytes) -> tuple[bytes, l
 
 
 @pytest.mark.parametrize("seed", range(10))
-def test_scan_when_keys_change_and_nodes_take_turns_then_misses_no_key_that_stays(
+def test_scan_when_keys_change_and_nodes_alternate_then_misses_no_key_that_stays(
     seed: int,
 ) -> None:
     """The guarantee of SCAN: what is there from the first call to the last is returned."""
-    chance = random.Random(seed)
-    staying = names("staying", chance.choice((1, 50, 3000)))
+    rng = random.Random(seed)
+    staying = names("staying", rng.choice((1, 50, 3000)))
     nodes = [KeyValueStore(), KeyValueStore()]
     for store in nodes:  # one of them got its keys in another order, from a snapshot
-        fill(store, chance.sample(staying, len(staying)))
+        fill(store, rng.sample(staying, len(staying)))
     seen: set[Reply] = set()
     cursor, calls = b"0", 0
     while not calls or cursor != b"0":
-        cursor, found = scan(chance.choice(nodes), cursor, b"COUNT", b"%d" % chance.choice((1, 99)))
+        cursor, found = scan(rng.choice(nodes), cursor, b"COUNT", b"%d" % rng.choice((1, 99)))
         seen.update(found)
         calls += 1
         assert calls < 10_000, "the scan does not end"
 
-        passing = names(f"passing{chance.randrange(3)}", chance.choice((1, 20, 2000)))
-        command = chance.choice((b"MSET", b"DEL", b"SET"))
+        passing = names(f"passing{rng.randrange(3)}", rng.choice((1, 20, 2000)))
+        command = rng.choice((b"MSET", b"DEL", b"SET"))
         if calls % 10 == 0 or len(passing) < 2000:
             for store in nodes:
                 if command == b"DEL":
@@ -90,7 +90,7 @@ def test_scan_within_a_transaction_then_deletes_no_expired_key() -> None:
     write(store, b"SET", b"a", b"1", b"PX", b"5")
     run = [[b"SCAN", b"0"], [b"RANDOMKEY"], [b"SET", b"b", b"1"]]
 
-    assert write(store, *encode_exec(map(enclosed, run)), stamp_ms=NOW + 5) == [
+    assert write(store, *encode_exec(map(split_envelope, run)), stamp_ms=NOW + 5) == [
         [b"0", []],
         None,
         "OK",
@@ -102,17 +102,17 @@ def test_order_when_many_keys_have_come_and_gone_then_is_given_up() -> None:
     """It keeps the names of deleted keys, and writes pay for it. A scan makes a new one."""
     store = KeyValueStore()
     fill(store, names("key", 4000))
-    order = store.keys.order()
+    order = store.keys.scan_order()
 
     fill(store, names("new", 1000))
-    assert store.keys.order() is order
+    assert store.keys.scan_order() is order
     write(store, b"DEL", *names("key", 1000))
-    assert store.keys.order() is not order
+    assert store.keys.scan_order() is not order
 
 
 def test_page_when_keys_are_long_then_has_fewer() -> None:
     """All of them are compared with a pattern while the store is held."""
-    order = KeyOrder([name.ljust(60_000) for name in names("key", 200)])
+    order = ScanOrder([name.ljust(60_000) for name in names("key", 200)])
     page, position = order.page(0, 1000)
 
     assert 10 < len(page) < 100
@@ -122,15 +122,15 @@ def test_page_when_keys_are_long_then_has_fewer() -> None:
     assert len(page) == 200
 
 
-def test_order_when_sorted_in_parts_then_says_when_it_is_done() -> None:
+def test_order_when_sorted_incrementally_then_says_when_it_is_done() -> None:
     """So that nobody holds the store for a second."""
-    order = KeyOrder(names("key", 25))
+    order = ScanOrder(names("key", 25))
 
-    assert [order.sort(10) for _ in range(4)] == [False, False, True, True]
+    assert [order.sort_pending(10) for _ in range(4)] == [False, False, True, True]
 
 
 def test_randomkey_when_called_often_then_gives_many_keys() -> None:
-    """Each key has its chance."""
+    """Every key can be drawn."""
     store = KeyValueStore()
     keys = names("key", 100)
     fill(store, keys)

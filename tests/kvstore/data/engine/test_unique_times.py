@@ -1,4 +1,4 @@
-"""Moments that programs make names of: none comes twice, and they go with the clock."""
+"""Timestamps that applications use as names: they are unique, and follow the clock."""
 
 from __future__ import annotations
 
@@ -6,7 +6,12 @@ from itertools import pairwise
 
 import pytest
 
-from kvstore.data.engine.unique_times import SET_BACK_US, UniqueTimes, digit_of_term, slot_of_node
+from kvstore.data.engine.unique_times import (
+    CLOCK_STEP_BACK_US,
+    UniqueTimestamps,
+    digit_of_term,
+    node_time_residue,
+)
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, agree_on, client_of
@@ -14,8 +19,8 @@ from tests.support.prompt_node import PromptNode, agree_on, client_of
 NOW_US = 1_700_000_000_000_000
 
 
-def test_moments_when_the_clock_stands_still_then_differ_all_the_same() -> None:
-    times = UniqueTimes()
+def test_timestamps_when_the_clock_is_frozen_then_still_differ() -> None:
+    times = UniqueTimestamps()
 
     found = [times.next(NOW_US, 4) for _ in range(1000)]
 
@@ -23,46 +28,52 @@ def test_moments_when_the_clock_stands_still_then_differ_all_the_same() -> None:
     assert found[-1] < NOW_US + 10_000
 
 
-def test_moments_of_two_primaries_when_the_next_ones_clock_is_behind_then_differ() -> None:
+def test_timestamps_of_two_primaries_when_the_next_ones_clock_is_behind_then_differ() -> None:
     """Also if the lead is lost again at once. Nodes that answer TIME are sources too."""
-    digits = [*map(digit_of_term, (7, 8, 9)), *(slot_of_node(node, 7)[0] for node in range(7))]
+    digits = [*map(digit_of_term, (7, 8, 9)), *(node_time_residue(node, 7)[0] for node in range(7))]
 
-    found = {UniqueTimes().next(NOW_US - delay_us, d) for d in digits for delay_us in (0, 10, 20)}
+    found = {
+        UniqueTimestamps().next(NOW_US - delay_us, d) for d in digits for delay_us in (0, 10, 20)
+    }
 
     assert len(found) == 3 * len(digits)
 
 
 @pytest.mark.parametrize("members_count", [1, 7, 8, 15, 300])
-def test_moments_of_any_number_of_members_when_clocks_agree_then_differ(members_count: int) -> None:
-    slots = [slot_of_node(node, members_count) for node in range(members_count)]
+def test_timestamps_of_any_number_of_members_when_clocks_agree_then_differ(
+    members_count: int,
+) -> None:
+    slots = [node_time_residue(node, members_count) for node in range(members_count)]
     slots += [(digit_of_term(term), 10) for term in range(3)]
-    sources = [(UniqueTimes(), slot) for slot in slots]
+    sources = [(UniqueTimestamps(), slot) for slot in slots]
 
     found = {times.next(NOW_US, *slot) for times, slot in sources for _ in range(50)}
 
     assert len(found) == 50 * len(sources)
 
 
-def test_moments_of_seven_members_when_some_run_0_6_then_keep_their_digits() -> None:
-    assert [slot_of_node(node, 7) for node in range(7)] == [(digit, 10) for digit in range(3, 10)]
+def test_timestamps_of_seven_members_when_some_run_0_6_then_keep_their_digits() -> None:
+    assert [node_time_residue(node, 7) for node in range(7)] == [
+        (digit, 10) for digit in range(3, 10)
+    ]
 
 
-def test_moments_when_they_run_far_ahead_of_the_clock_then_do_not_repeat() -> None:
-    times = UniqueTimes()
+def test_timestamps_when_they_run_far_ahead_of_the_clock_then_do_not_repeat() -> None:
+    times = UniqueTimestamps()
 
-    found = [times.next(NOW_US, 3, SET_BACK_US // 10) for _ in range(30)]
+    found = [times.next(NOW_US, 3, CLOCK_STEP_BACK_US // 10) for _ in range(30)]
 
     assert all(before < after for before, after in pairwise(found))
 
 
 @pytest.mark.parametrize(
-    ("set_back_us", "is_followed"), [(SET_BACK_US // 2, False), (3600 * 10**6, True)]
+    ("set_back_us", "is_followed"), [(CLOCK_STEP_BACK_US // 2, False), (3600 * 10**6, True)]
 )
-def test_moments_when_the_clock_is_set_back_by_much_then_follow_it(
+def test_timestamps_when_the_clock_is_set_back_by_much_then_follow_it(
     set_back_us: int, is_followed: bool
 ) -> None:
     """For an hour a rate limiter would let nobody pass."""
-    times = UniqueTimes()
+    times = UniqueTimestamps()
     first = times.next(NOW_US, 0)
 
     assert (times.next(NOW_US - set_back_us, 0) < first) is is_followed
@@ -73,8 +84,8 @@ def test_time_is_that_on_which_the_members_agree(node: PromptNode, server: TCPSe
     agree_on(node.store, PROGRAM.level)
     node.cluster_clock.agreed_offset_ms += 3_600_000
     with client_of(server) as client:
-        seconds, _ = client.time()
-        found = client.pipeline().time().time().execute()
+        seconds, _ = client.unique_clock()
+        found = client.pipeline().unique_clock().unique_clock().execute()
 
     assert seconds >= node.cluster_clock.now_ms() // 1000 + 3600 - 60
     assert found[0] < found[1]

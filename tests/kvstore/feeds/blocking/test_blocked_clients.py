@@ -1,4 +1,4 @@
-"""Clients that wait for an element, at one node. ``test_same_as_redis.py`` has what they get."""
+"""Blocked clients at one node. ``test_same_as_redis.py`` checks their replies."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ from weakref import ref
 import pytest
 
 from kvstore.client import KVStoreClient
-from kvstore.data.engine.dirty_rows import Changes, Table
+from kvstore.data.engine.dirty_rows import DirtyTracker, Table
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.server.listener import TCPServer
 from kvstore.state.state_machine import commands_in
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
 from raft.core.errors import AskAgainError, NoLeaderError
-from raft.requests.pending import Pending
-from tests.support.cluster import PATIENCE_S, eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of
+from raft.requests.pending import PendingRequest
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
 from tests.support.states import write
 
-Wait = Callable[[str], Talk]
+Wait = Callable[[str], RawClient]
 
 
 @pytest.fixture
@@ -33,9 +33,9 @@ def wait(server: TCPServer, node: PromptNode) -> Wait:
     """Lets another client say this, and returns when it waits."""
     agree_on(node.store, PROGRAM.level)
 
-    def wait(line: str) -> Talk:
-        count, talk = blocked(server), Talk(server)
-        talk.say(line)
+    def wait(line: str) -> RawClient:
+        count, talk = blocked(server), RawClient(server)
+        talk.send_lines(line)
         eventually(lambda: blocked(server) == count + 1, f"{line} waits")
         return talk
 
@@ -49,7 +49,7 @@ def say(server: TCPServer, line: str) -> object:
 def come_from_elsewhere(node: PromptNode, line: str) -> None:
     """Apply what a client of another node has written."""
     write(node.store, *line.encode().split())
-    node.machine.on_awaited()
+    node.machine.on_keys_ready()
 
 
 def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, wait: Wait) -> None:
@@ -59,7 +59,7 @@ def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, w
     client_of(server).rpush("q", 3)
 
     for talk, value in ((first, "1"), (second, "2"), (third, "3")):
-        talk.hears(f"*2 $1 q $1 {value}")
+        talk.expect(f"*2 $1 q $1 {value}")
 
 
 @pytest.mark.slow
@@ -85,7 +85,7 @@ def test_each_command_then_it_gets_what_comes(
 
     say(server, push)
 
-    talk.hears(reply)
+    talk.expect(reply)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ def test_each_command_then_it_gets_what_comes(
         ),
     ],
 )
-def test_consumer_of_a_group_then_it_hears_if_nothing_can_come(
+def test_consumer_of_a_group_then_it_is_notified_if_nothing_can_come(
     server: TCPServer, wait: Wait, change: str, reply: str
 ) -> None:
     client_of(server).xgroup_create("s", "g", mkstream=True)
@@ -121,7 +121,7 @@ def test_transaction_then_only_what_it_leaves_is_given(server: TCPServer, wait: 
 
     client_of(server).rpush("q", "there")
 
-    talk.hears("*2 $1 q $5 there")
+    talk.expect("*2 $1 q $5 there")
 
 
 def test_client_that_has_left_then_the_next_one_gets_the_element(
@@ -131,14 +131,14 @@ def test_client_that_has_left_then_the_next_one_gets_the_element(
     gone, busy, there = wait("BLPOP q 0"), wait("BLPOP q 0"), wait("BLPOP q 0")
     gone.sock.close()
     gone.file.close()
-    busy.say("SET k v")
+    busy.send_lines("SET k v")
     busy.sock.close()
     busy.file.close()
     eventually(lambda: blocked(server) == 1, "the others have left the queue")
 
     client_of(server).rpush("q", 1)
 
-    there.hears("*2 $1 q $1 1")
+    there.expect("*2 $1 q $1 1")
     assert client_of(server).get("k") is None
 
 
@@ -146,11 +146,11 @@ def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
     server: TCPServer, wait: Wait
 ) -> None:
     talk = wait("BLPOP q 0")
-    talk.say("PING", "BLPOP q 0")
+    talk.send_lines("PING", "BLPOP q 0")
 
     client_of(server).rpush("q", 1, 2)
 
-    talk.hears("*2 $1 q $1 1 +PONG *2 $1 q $1 2")
+    talk.expect("*2 $1 q $1 1 +PONG *2 $1 q $1 2")
 
 
 @pytest.mark.parametrize(
@@ -158,11 +158,11 @@ def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
 )
 def test_time_that_is_over_then_null(server: TCPServer, node: PromptNode, line: str) -> None:
     agree_on(node.store, PROGRAM.level)
-    talk = Talk(server)
+    talk = RawClient(server)
 
-    talk.say(line)
+    talk.send_lines(line)
 
-    talk.hears("*-1")
+    talk.expect("*-1")
     assert blocked(server) == 0
 
 
@@ -172,7 +172,7 @@ def test_time_without_end_then_the_node_goes_on(server: TCPServer, wait: Wait) -
 
     client_of(server).rpush("q", 1)
 
-    talk.hears("*2 $1 q $1 1")
+    talk.expect("*2 $1 q $1 1")
 
 
 def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
@@ -184,7 +184,7 @@ def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    talk.hears("*2 $1 q $1 1")
+    talk.expect("*2 $1 q $1 1")
 
 
 @pytest.mark.parametrize(("only_writes", "left"), [(True, 1), (False, 2)])
@@ -198,12 +198,12 @@ def test_pause_then_who_reads_waits_only_if_all_are_paused(
     come_from_elsewhere(node, "XADD s 1-1 f v")
     looked = threading.Event()
     node.call_soon(looked.set)
-    assert looked.wait(PATIENCE_S)
+    assert looked.wait(WAIT_TIMEOUT_S)
 
     assert blocked(server) == left
     server.service.pause_clients(None)
-    reader.hears("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
-    taker.hears("*2 $1 q $1 1")
+    reader.expect("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
+    taker.expect("*2 $1 q $1 1")
 
 
 def test_pause_of_writes_then_a_reader_that_comes_gets_what_is_there(
@@ -213,11 +213,11 @@ def test_pause_of_writes_then_a_reader_that_comes_gets_what_is_there(
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"XADD", b"s", b"1-1", b"f", b"v")
     server.service.pause_clients(60_000, only_writes=True)
-    talk = Talk(server)
+    talk = RawClient(server)
 
-    talk.say("XREAD BLOCK 0 STREAMS s 0")
+    talk.send_lines("XREAD BLOCK 0 STREAMS s 0")
 
-    talk.hears("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
+    talk.expect("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
 def test_time_that_is_over_while_writes_are_paused_then_null(
@@ -229,7 +229,7 @@ def test_time_that_is_over_while_writes_are_paused_then_null(
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    talk.hears("*-1")
+    talk.expect("*-1")
 
 
 def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
@@ -241,14 +241,14 @@ def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
     ends: SimpleQueue[Result | None] = SimpleQueue()
     server.service.pause_clients(100, only_writes=True)
 
-    server.service.blocked_clients.begin(
+    server.service.blocked_clients.block(
         BlockedClient(
             *([b"BLPOP", b"q", b"0.01"], 0, lambda: None, lambda: None),
             *(lambda result, _: ends.put(result), None),
         )
     )
 
-    result = ends.get(timeout=PATIENCE_S)
+    result = ends.get(timeout=WAIT_TIMEOUT_S)
     assert result is not None
     assert result[0] == [b"q", b"1"]
 
@@ -259,9 +259,9 @@ def test_first_one_may_not_take_it_any_more_then_the_next_one_gets_it(
     operator = client_of(server)
     operator.execute_command("ACL", "SETUSER", "worker", "on", "nopass", "~*", "+@all")  # type: ignore[no-untyped-call]
     agree_on(node.store, PROGRAM.level)
-    refused = Talk(server)
-    refused.say("AUTH worker x", "BLPOP q 0")
-    refused.hears("+OK")
+    refused = RawClient(server)
+    refused.send_lines("AUTH worker x", "BLPOP q 0")
+    refused.expect("+OK")
     eventually(lambda: blocked(server) == 1, "the first one waits")
     talk = wait("BLPOP q 0")
     operator.execute_command("ACL", "SETUSER", "worker", "-blpop")  # type: ignore[no-untyped-call]
@@ -269,7 +269,7 @@ def test_first_one_may_not_take_it_any_more_then_the_next_one_gets_it(
     come_from_elsewhere(node, "RPUSH q 1")
 
     assert refused.file.readline().startswith(b"-NOPERM")
-    talk.hears("*2 $1 q $1 1")
+    talk.expect("*2 $1 q $1 1")
 
 
 @pytest.mark.parametrize("wait_s", ["0", "0.001"])
@@ -280,19 +280,19 @@ def test_no_primary_then_a_new_request_gets_an_error(
     agree_on(node.store, PROGRAM.level)
     come_from_elsewhere(node, "RPUSH q 1")
     node.refusals = 10**9
-    talk = Talk(server)
+    talk = RawClient(server)
 
-    talk.say(f"BLPOP q {wait_s}")
+    talk.send_lines(f"BLPOP q {wait_s}")
 
     assert talk.file.readline().startswith(b"-LOADING")
 
 
-def test_node_that_hears_no_primary_then_its_clients_wait_elsewhere(
+def test_node_without_contact_to_a_primary_then_its_clients_wait_elsewhere(
     server: TCPServer, wait: Wait
 ) -> None:
     talk = wait("BLPOP q 0")
 
-    server.service.send_away()
+    server.service.disconnect_listeners()
 
     assert talk.file.readline() == b""
 
@@ -301,10 +301,10 @@ def test_primary_that_may_come_soon_then_clients_wait_on(server: TCPServer, wait
     """Here the first election has failed, so that it is repeated."""
     talk = wait("BLPOP q 0")
 
-    server.service.send_away(is_sure=False)
+    server.service.disconnect_listeners(is_sure=False)
     client_of(server).rpush("q", 1)
 
-    talk.hears("*2 $1 q $1 1")
+    talk.expect("*2 $1 q $1 1")
 
 
 def test_time_that_was_not_needed_then_nothing_is_kept_until_it_is_over(
@@ -316,7 +316,7 @@ def test_time_that_was_not_needed_then_nothing_is_kept_until_it_is_over(
 
     client_of(server).rpush("q", 1)
 
-    talk.hears("*2 $1 q $1 1")
+    talk.expect("*2 $1 q $1 1")
     eventually(lambda: waiter() is None, "the memory is free")
 
 
@@ -327,7 +327,7 @@ def test_wait_that_was_long_then_its_client_does_not_count_as_idle(
     """CONFIG SET timeout would end the connection while it works on what it got."""
     talk = wait(line)
     (client,) = (each for each in server.service.clients.values() if each.blocked)
-    client.last.at_s -= 3600
+    client.last_request.at_s -= 3600
 
     client_of(server).rpush("q", 1)
     client_of(server).xadd("s", {"f": "v"})
@@ -344,17 +344,17 @@ def test_memory_is_short_then_an_element_still_moves_to_another_list(
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    talk.hears("$1 1")
+    talk.expect("$1 1")
 
 
 def test_entry_that_is_deleted_at_once_then_a_reader_has_it_all_the_same(
     server: TCPServer, wait: Wait
 ) -> None:
-    talk, other = wait("XREAD COUNT 5 BLOCK 0 STREAMS a b $ $"), Talk(server)
+    talk, other = wait("XREAD COUNT 5 BLOCK 0 STREAMS a b $ $"), RawClient(server)
 
-    other.say("XADD b 1-1 f v", "XDEL b 1-1")
+    other.send_lines("XADD b 1-1 f v", "XDEL b 1-1")
 
-    talk.hears("*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v")
+    talk.expect("*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
 def test_clients_that_feed_each_other_then_one_entry_has_all_that_they_do(
@@ -366,8 +366,8 @@ def test_clients_that_feed_each_other_then_one_entry_has_all_that_they_do(
 
     client_of(server).rpush("a", "x")
 
-    first.hears("$1 x")
-    last.hears("$1 x")
+    first.expect("$1 x")
+    last.expect("$1 x")
     entries = [[argv[0] for argv in commands_in(data)] for data in node.entries[before:]]
     assert [b"DELIVER", b"DELIVER"] in entries
 
@@ -386,7 +386,7 @@ def test_element_on_its_way_to_a_client_then_others_do_not_see_it(
     server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch, look: str
 ) -> None:
     """Not even while the log takes long to give it to that client."""
-    talk, reader = wait("BLPOP q 0"), Talk(server)
+    talk, reader = wait("BLPOP q 0"), RawClient(server)
     propose_later, kept = node.propose_later, list[Callable[[], None]]()
 
     def keep(commands: Sequence[bytes], *args: Any, **options: Any) -> None:
@@ -398,35 +398,35 @@ def test_element_on_its_way_to_a_client_then_others_do_not_see_it(
     client_of(server).rpush("q", "x")
     eventually(lambda: kept, "it is asked for")
 
-    reader.say("GET other")
-    reader.hears("$-1")
-    reader.say(look)
+    reader.send_lines("GET other")
+    reader.expect("$-1")
+    reader.send_lines(look)
     client_of(server).ping()
     kept[0]()
 
-    talk.hears("*2 $1 q $1 x")
-    reader.hears("*0")
+    talk.expect("*2 $1 q $1 x")
+    reader.expect("*0")
 
 
 def test_no_reply_is_wanted_then_those_before_it_come_at_once(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    talk = Talk(server)
+    talk = RawClient(server)
 
-    talk.say("PING", "CLIENT REPLY SKIP", "BLPOP q 0", "LLEN q")
+    talk.send_lines("PING", "CLIENT REPLY SKIP", "BLPOP q 0", "LLEN q")
 
-    talk.hears("+PONG")
+    talk.expect("+PONG")
     client_of(server).rpush("q", 1, 2)
-    talk.hears(":1")
+    talk.expect(":1")
 
 
 def test_too_many_keys_then_an_error(server: TCPServer, node: PromptNode) -> None:
-    """To see to all of them would take too long for the thread that hears the other nodes."""
+    """Handling all of them would take too long for the thread that receives from other nodes."""
     agree_on(node.store, PROGRAM.level)
-    talk = Talk(server)
+    talk = RawClient(server)
 
-    talk.say("BLPOP" + " q" * 10_000 + " 0")
+    talk.send_lines("BLPOP" + " q" * 10_000 + " 0")
 
     assert b"10000 words at most" in talk.file.readline()
 
@@ -455,7 +455,7 @@ def test_many_who_wait_and_one_element_then_one_request_is_in_the_log(
 
     client_of(server).rpush("q", 1)
 
-    talks[0].hears("*2 $1 q $1 1")
+    talks[0].expect("*2 $1 q $1 1")
     commands = [argv[0] for data in node.entries[before:] for argv in commands_in(data)]
     assert commands.count(b"DELIVER") == 1
 
@@ -470,31 +470,31 @@ def test_no_primary_for_a_moment_then_nobody_notices(
     node.propose([])
     client_of(server).rpush("q", 1)
 
-    talk.hears("*2 $1 q $1 1")
+    talk.expect("*2 $1 q $1 1")
 
 
 def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The element was there before the client came, but this node has yet to hear of it."""
+    """The element existed before the client came, but this node has not applied it yet."""
     agree_on(node.store, PROGRAM.level)
     read_later = node.read_later
 
-    def catch_up(on_done: Callable[[Pending], None], **options: bool) -> None:
+    def catch_up(on_done: Callable[[PendingRequest], None], **options: bool) -> None:
         write(node.store, b"RPUSH", b"q", b"1")
         read_later(on_done, **options)
 
     monkeypatch.setattr(node, "read_later", catch_up)
-    talk = Talk(server)
+    talk = RawClient(server)
 
-    talk.say("BLPOP q 0.05")  # else a mistake would take until the end of patience
+    talk.send_lines("BLPOP q 0.05")  # otherwise a failure would take until the timeout
 
     assert talk.file.readline() == b"*2\r\n"
 
 
-def test_all_keys_go_while_a_client_leaves_then_the_others_are_still_looked_at() -> None:
+def test_all_keys_go_while_a_client_leaves_then_the_others_are_still_checked() -> None:
     """Entries may be applied by another thread than the one that lets clients leave."""
-    changes = Changes[bytes](Table.KEY)
+    changes = DirtyTracker[bytes](Table.KEY)
     awaited: dict[bytes, object] = {}
 
     class Key(bytes):
@@ -514,10 +514,10 @@ def test_stream_that_is_named_twice_then_each_id_counts(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    talk = Talk(server)
+    talk = RawClient(server)
     say(server, "XADD s 2-0 f v")
 
-    talk.say("XREAD BLOCK 1 STREAMS s s 1-0 3-0")
+    talk.send_lines("XREAD BLOCK 1 STREAMS s s 1-0 3-0")
 
     assert talk.file.readline() == b"*1\r\n"
 

@@ -1,4 +1,4 @@
-"""An element that its client has not read goes back; one that it has read does not."""
+"""Unacknowledged pops: an element is requeued only if its client has not read it."""
 
 from __future__ import annotations
 
@@ -16,20 +16,20 @@ from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client
-from kvstore.service.unacked_pops import UnreadElements
+from kvstore.service.unacked_pops import UnackedPops
 from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
-from raft.requests.pending import Pending
-from raft.transport.sockets import Receiver
+from raft.requests.pending import PendingRequest
+from raft.transport.sockets import SocketReader
 from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 from tests.support.states import write
 
 
 @pytest.fixture(autouse=True)
 def unread_s(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients have no time to read: what has arrived counts as read at once, until it is known better."""
-    monkeypatch.setattr(feeds_deliveries, "UNREAD_S", 0.0)
+    monkeypatch.setattr(feeds_deliveries, "ASSUME_READ_S", 0.0)
 
 
 @pytest.fixture
@@ -50,23 +50,23 @@ def has_settled(node: PromptNode) -> bool:
 
 # Another request in the same bytes: then the client's own thread does them.
 @pytest.fixture(params=[b"", encode_request([b"PING"])], ids=["alone", "in a pipeline"])
-def waiter(server: TCPServer, node: PromptNode, request: pytest.FixtureRequest) -> Talk:
+def waiter(server: TCPServer, node: PromptNode, request: pytest.FixtureRequest) -> RawClient:
     agree_on(node.store, PROGRAM.level)
-    talk = Talk(server)
+    talk = RawClient(server)
     talk.sock.sendall(request.param + encode_request([b"BLPOP", b"q", b"0"]))
     if request.param:
-        talk.hears("+PONG")
+        talk.expect("+PONG")
     eventually(lambda: server.service.blocked_clients._queues[0].by_key, "it waits")
     return talk
 
 
-def close(talk: Talk) -> None:
+def close(talk: RawClient) -> None:
     talk.file.close()
     talk.sock.close()
 
 
-def test_reply_that_is_not_read_then_the_element_goes_back(
-    server: TCPServer, node: PromptNode, waiter: Talk, push: Callable[[], None]
+def test_reply_that_is_not_read_then_the_element_is_requeued(
+    server: TCPServer, node: PromptNode, waiter: RawClient, push: Callable[[], None]
 ) -> None:
     push()
     eventually(lambda: has_settled(node), "the client's host has the reply")
@@ -80,13 +80,17 @@ def test_reply_that_is_not_read_then_the_element_goes_back(
 
 @pytest.mark.parametrize("says_more", [False, True])
 def test_reply_that_is_read_then_the_element_stays_with_its_client(
-    server: TCPServer, node: PromptNode, waiter: Talk, push: Callable[[], None], says_more: bool
+    server: TCPServer,
+    node: PromptNode,
+    waiter: RawClient,
+    push: Callable[[], None],
+    says_more: bool,
 ) -> None:
     push()
-    waiter.hears("*2 $1 q $7 element")
+    waiter.expect("*2 $1 q $7 element")
     if says_more:
-        waiter.say("PING")
-        waiter.hears("+PONG")
+        waiter.send_lines("PING")
+        waiter.expect("+PONG")
 
     close(waiter)
 
@@ -99,22 +103,22 @@ def test_reply_that_is_read_then_the_element_stays_with_its_client(
 def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_shows_what_it_has_read(
     server: TCPServer,
     node: PromptNode,
-    waiter: Talk,
+    waiter: RawClient,
     push: Callable[[], None],
     monkeypatch: pytest.MonkeyPatch,
     *,
     is_read: bool,
 ) -> None:
     """So if its node is killed just then, the others know of it."""
-    monkeypatch.setattr(feeds_deliveries, "UNREAD_S", 3600.0)
+    monkeypatch.setattr(feeds_deliveries, "ASSUME_READ_S", 3600.0)
     push()
     waiter.sock.recv(1, socket.MSG_PEEK)
-    server.service.deliveries.turn()
+    server.service.pop_acks.before_sleep()
     assert not has_settled(node)
 
     if is_read:
-        waiter.hears("*2 $1 q $7 element")
-        waiter.say("PING")
+        waiter.expect("*2 $1 q $7 element")
+        waiter.send_lines("PING")
     else:
         close(waiter)
 
@@ -124,16 +128,16 @@ def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_show
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [1, 20_000_000])
-def test_client_that_leaves_while_its_reply_is_on_the_way_then_the_element_goes_back(
-    server: TCPServer, waiter: Talk, monkeypatch: pytest.MonkeyPatch, size_bytes: int
+def test_client_that_leaves_while_its_reply_is_in_flight_then_the_element_is_requeued(
+    server: TCPServer, waiter: RawClient, monkeypatch: pytest.MonkeyPatch, size_bytes: int
 ) -> None:
-    """The end of the connection comes after the last look, and before the reply."""
+    """The connection closes after the last check, and before the reply."""
 
     def misses(client: Client, delivery: Delivery) -> bool:
         close(waiter)
         return False
 
-    monkeypatch.setattr(UnreadElements, "misses", misses)
+    monkeypatch.setattr(UnackedPops, "requeue_if_disconnected", misses)
 
     client_of(server).rpush("q", b"x" * size_bytes)
 
@@ -141,37 +145,37 @@ def test_client_that_leaves_while_its_reply_is_on_the_way_then_the_element_goes_
 
 
 def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
-    server: TCPServer, node: PromptNode, waiter: Talk, push: Callable[[], None]
+    server: TCPServer, node: PromptNode, waiter: RawClient, push: Callable[[], None]
 ) -> None:
     """A worker may need an hour for a task, and lose its network meanwhile."""
     push()
-    waiter.hears("*2 $1 q $7 element")
+    waiter.expect("*2 $1 q $7 element")
     eventually(lambda: has_settled(node), "the client's host has the reply")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Receiver, "receive", Mock(side_effect=TimeoutError))
+        patch.setattr(SocketReader, "receive", Mock(side_effect=TimeoutError))
         waiter.sock.sendall(b"*")
         eventually(lambda: len(server.service.clients) == 0, "the connection has ended")
 
-    eventually(lambda: not server.service.deliveries.turn(), "all is in the log")
+    eventually(lambda: not server.service.pop_acks.before_sleep(), "all is in the log")
     assert client_of(server).exists("q") == 0
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dies_first", [True, False])
-def test_node_that_stops_then_the_log_has_what_is_unread(
+def test_node_that_stops_then_the_log_has_its_unacknowledged_pops(
     server: TCPServer,
     node: PromptNode,
-    waiter: Talk,
+    waiter: RawClient,
     push: Callable[[], None],
     monkeypatch: pytest.MonkeyPatch,
     *,
     dies_first: bool,
 ) -> None:
-    """Also if its client dies a moment after it was sent away. Nobody else looks any more."""
+    """Even if the client dies just after being disconnected. Nobody else checks any more."""
     push()
     eventually(lambda: has_settled(node), "the client's host has the reply")
-    monkeypatch.setattr(server, "service_actions", lambda: None)
+    monkeypatch.setattr(server.cron, "tick", lambda: None)
 
     if dies_first:
         close(waiter)
@@ -180,7 +184,7 @@ def test_node_that_stops_then_the_log_has_what_is_unread(
         monkeypatch.setattr(sockets, "time", Mock(sleep=lambda _: close(waiter)))
         server.close_clients()
     server.await_clients()
-    server.service.deliveries.settle()
+    server.service.pop_acks.drain()
 
     assert node.store.databases[0].get(b"q") is not None
     assert has_settled(node)
@@ -188,21 +192,21 @@ def test_node_that_stops_then_the_log_has_what_is_unread(
 
 @pytest.mark.slow
 def test_node_that_stops_then_a_client_that_has_read_its_element_keeps_it(
-    server: TCPServer, node: PromptNode, waiter: Talk, push: Callable[[], None]
+    server: TCPServer, node: PromptNode, waiter: RawClient, push: Callable[[], None]
 ) -> None:
     push()
-    waiter.hears("*2 $1 q $7 element")
+    waiter.expect("*2 $1 q $7 element")
 
     server.close_clients()
     assert waiter.file.read() == b""
     server.await_clients()
-    server.service.deliveries.settle()
+    server.service.pop_acks.drain()
 
     assert node.store.databases[0].get(b"q") is None
     assert has_settled(node)
 
 
-def test_delivery_that_this_node_does_not_know_then_the_element_goes_back(
+def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
     server: TCPServer, node: PromptNode, push: Callable[[], None]
 ) -> None:
     """The outcome of its request was unknown, or it is from before a restart."""
@@ -211,7 +215,7 @@ def test_delivery_that_this_node_does_not_know_then_the_element_goes_back(
     for name in (own, b"m former 1"):
         write(node.store, b"DELIVER", name, b"BLPOP", b"q", b"0")
 
-    server.service.deliveries.look()
+    server.service.pop_acks.cron()
 
     assert has_settled(node)
     assert sorted(client_of(server).lrange("q", 0, -1)) == ["a", "b"]
@@ -222,42 +226,42 @@ def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
 ) -> None:
     """An entry in between would spoil what the script has seen, and it would run again."""
 
-    def is_told() -> bool:
+    def is_reported() -> bool:
         return any(b"DELIVERED" in data for data in node.entries)
 
     gate = server.service.scripts.gate
     gate.close()
-    server.service.deliveries.arrived(Delivery(b"m b 1", 0, []))
-    eventually(lambda: gate.has_kept, "it waits")
-    assert not is_told()
+    server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
+    eventually(lambda: gate.has_deferred, "it waits")
+    assert not is_reported()
 
     gate.open()
 
-    eventually(is_told, "the log has it")
+    eventually(is_reported, "the log has it")
 
 
 def test_node_that_is_silent_again_then_it_has_as_much_time_as_the_first_time(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In between nothing may have been on its way that would have shown that it was back."""
+    """There may have been no delivery in between to show that the node was back."""
     agree_on(node.store, PROGRAM.level)
     clock_s = 0.0
     monkeypatch.setattr(feeds_deliveries, "time", Mock(monotonic=lambda: clock_s))
-    monkeypatch.setattr(node.peers, "runs", lambda *_: None)
-    deliveries = server.service.deliveries
+    monkeypatch.setattr(node.peers, "is_process_running", lambda *_: None)
+    deliveries = server.service.pop_acks
 
     for number in (b"1", b"2"):
         write(node.store, b"RPUSH", b"q", b"element")
         write(node.store, b"DELIVER", b"other boot " + number, b"BLPOP", b"q", b"0")
-        deliveries.look()
+        deliveries.cron()
         assert len(node.store.deliveries) == 1
         write(node.store, b"DELIVERED", b"other boot " + number)
-        deliveries.look()
+        deliveries.cron()
         clock_s += 3600
 
 
 def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
-    server: TCPServer, node: PromptNode, waiter: Talk, monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, node: PromptNode, waiter: RawClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The primary took this node for gone, and so a client of another one has the element by now."""
     clock_s = 0.0
@@ -266,9 +270,9 @@ def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
     propose_later = node.propose_later
 
     def hear_late(
-        commands: Sequence[bytes], on_done: Callable[[Pending], None], **options: Any
+        commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
     ) -> None:
-        def end(pending: Pending) -> None:
+        def end(pending: PendingRequest) -> None:
             nonlocal clock_s
             if not clock_s and (names := [*node.store.deliveries]):
                 clock_s = 3600.0
@@ -283,13 +287,13 @@ def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
 
     client_of(server).rpush("q", "element")
 
-    waiter.hears("*2 $1 q $4 next")
+    waiter.expect("*2 $1 q $4 next")
 
 
-def test_unknown_outcome_of_the_way_back_then_the_element_is_there_once(
+def test_unknown_outcome_of_a_requeue_then_the_element_is_there_once(
     server: TCPServer,
     node: PromptNode,
-    waiter: Talk,
+    waiter: RawClient,
     push: Callable[[], None],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -300,7 +304,7 @@ def test_unknown_outcome_of_the_way_back_then_the_element_is_there_once(
     close(waiter)
 
     eventually(lambda: not unsure, "it was tried")
-    eventually(lambda: server.service.deliveries.turn() is None, "all is in the log")
+    eventually(lambda: server.service.pop_acks.before_sleep() is None, "all is in the log")
     eventually(lambda: client_of(server).exists("q") and has_settled(node), "the element is back")
     assert client_of(server).lrange("q", 0, -1) == ["element"]
 
@@ -308,14 +312,14 @@ def test_unknown_outcome_of_the_way_back_then_the_element_is_there_once(
 def lose_outcome(
     node: PromptNode, word: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> list[OutcomeUnknownError]:
-    """The first entry with this word is applied, and nobody is told. Then the result is empty."""
+    """Apply the first entry with this argument, but lose its outcome. Then the result is empty."""
     unsure = [OutcomeUnknownError("the connection to the primary broke")]
     propose_later = node.propose_later
 
     def lose_first(
-        commands: Sequence[bytes], on_done: Callable[[Pending], None], **options: Any
+        commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
     ) -> None:
-        def end(pending: Pending) -> None:
+        def end(pending: PendingRequest) -> None:
             pending.error = unsure.pop() if unsure and word in commands[0] else None
             on_done(pending)
 
@@ -326,11 +330,11 @@ def lose_outcome(
 
 
 def test_unknown_outcome_then_the_client_waits_on_and_gets_the_element(
-    server: TCPServer, node: PromptNode, waiter: Talk, monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, node: PromptNode, waiter: RawClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     unsure = lose_outcome(node, b"DELIVER", monkeypatch)
 
     client_of(server).rpush("q", "element")
 
-    waiter.hears("*2 $1 q $7 element")
+    waiter.expect("*2 $1 q $7 element")
     assert not unsure

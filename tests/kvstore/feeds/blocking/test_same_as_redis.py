@@ -1,7 +1,8 @@
-"""Clients that wait get what Redis 7.0.15 gives them, in its order: ``blocking_cases.txt`` has its replies.
+"""Clients that wait get what Redis 7.0.15 gives them, in its order: ``blocking_cases.txt`` has its
+replies.
 
-In each paragraph clients begin to wait, say something, and hear all that comes. Requests that a semicolon
-parts are sent together. In what comes, a blank stands for CR LF, and an underscore for a blank.
+In each paragraph clients block, send requests, and read all replies. Requests separated by a
+semicolon are sent together. In replies, a blank stands for CR LF, and an underscore for a blank.
 """
 
 from __future__ import annotations
@@ -15,20 +16,20 @@ import pytest
 
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.cluster import PATIENCE_S, eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked
 
 _TEXT = Path(__file__).with_name("blocking_cases.txt").read_text()
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("story", _TEXT.strip().split("\n\n"))
-def test_clients_wait_then_all_hear_what_they_would_hear_from_redis(
+def test_blocked_clients_get_the_same_replies_as_from_redis(
     server: TCPServer, node: PromptNode, story: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
     lines = [line.split(" ", 2) for line in story.splitlines()]
-    talks = {name: Talk(server) for name, _, _ in lines}
+    talks = {name: RawClient(server) for name, _, _ in lines}
 
     for does, steps in groupby(lines, key=lambda line: line[1]):
         for name, _, text in steps:
@@ -37,11 +38,11 @@ def test_clients_wait_then_all_hear_what_they_would_hear_from_redis(
                 assert talks[name].file.read(len(data)) == data
                 continue
             count = blocked(server)
-            talks[name].say(*text.split(" ; "))
+            talks[name].send_lines(*text.split(" ; "))
             if does == "waits":
                 eventually(partial(_is_above, server, count), text)
             else:  # the others come after it
-                select([talks[name].sock], [], [], PATIENCE_S)
+                select([talks[name].sock], [], [], WAIT_TIMEOUT_S)
 
 
 def _is_above(server: TCPServer, count: int) -> bool:

@@ -1,12 +1,12 @@
-"""Whose turn it is when something has come for clients that wait. Redis serves them in this order."""
+"""The order in which blocked clients are served, which is the same as in Redis."""
 
 from __future__ import annotations
 
 import pytest
 
-from kvstore.commands.blocking import places
+from kvstore.commands.blocking import wait_targets
 from kvstore.errors import KVError
-from kvstore.feeds.blocking.wait_queues import Pipeline, Queues, turns
+from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import agree_on
@@ -21,16 +21,16 @@ def new_store() -> KeyValueStore:
     return store
 
 
-def turns_of(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
+def serving_order(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
     """Let clients wait with these requests, do ``writes``, and say what is asked for then."""
     store = new_store()
-    queues = Queues[int]()
+    queues = WaitQueues[int]()
     for number, line in enumerate(lines):
-        queues.stand(number, places(store.databases[0], line.encode().split()))
+        queues.enqueue(number, wait_targets(store.databases[0], line.encode().split()))
     for line in writes:
         write(store, *line.encode().split())
     keys = [(0, key) for key in woken.encode().split()]
-    found = turns({0: queues}, store.databases, keys)
+    found = clients_to_serve({0: queues}, store.databases, keys)
     return [
         f"{lines[number]}: {request if isinstance(request, KVError) else b' '.join(request).decode()}"
         for number, request in found.items()
@@ -38,7 +38,7 @@ def turns_of(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
 
 
 def requests(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
-    return [line.partition(": ")[2] for line in turns_of(*lines, woken=woken, writes=writes)]
+    return [line.partition(": ")[2] for line in serving_order(*lines, woken=woken, writes=writes)]
 
 
 @pytest.mark.parametrize(
@@ -55,7 +55,7 @@ def requests(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
     ],
     ids=["chain", "circle", "itself", "long-chain", "first-in-the-queue"],
 )
-def test_element_that_clients_hand_on_then_all_of_them_have_their_turn_at_once(
+def test_element_that_clients_pass_on_then_all_of_them_are_served_at_once(
     lines: tuple[Line, ...], wanted: tuple[int, ...]
 ) -> None:
     assert requests(*lines, woken="a", writes=("RPUSH a x",)) == [lines[each] for each in wanted]
@@ -79,7 +79,7 @@ def test_element_that_goes_back_into_its_list_then_the_next_one_there_comes_befo
     assert asked == [lines[1], lines[2], lines[0]]
 
 
-def test_client_whose_turn_it_is_elsewhere_then_the_next_one_has_the_element() -> None:
+def test_client_that_is_served_from_another_key_then_the_next_one_gets_the_element() -> None:
     lines = ("BLPOP a b 0", "BLPOP b 0")
 
     asked = requests(*lines, woken="a b", writes=("RPUSH a x", "RPUSH b y"))
@@ -94,15 +94,15 @@ def test_key_that_holds_something_else_then_nobody_is_to_get_what_can_not_come()
     assert requests(*lines, woken="a", writes=("RPUSH a x", "SET b y")) == [lines[0]]
 
 
-def test_turn_that_has_not_ended_then_only_what_is_new_is_for_the_next_one() -> None:
-    store, queues = new_store(), Queues[int]()
+def test_round_in_flight_then_only_new_elements_go_to_the_next_client() -> None:
+    store, queues = new_store(), WaitQueues[int]()
     for number in range(3):
-        queues.stand(number, places(store.databases[0], [b"BLPOP", b"a", b"0"]))
+        queues.enqueue(number, wait_targets(store.databases[0], [b"BLPOP", b"a", b"0"]))
     write(store, b"RPUSH", b"a", b"x")
-    first = turns({0: queues}, store.databases, [(0, b"a")])
+    first = clients_to_serve({0: queues}, store.databases, [(0, b"a")])
     write(store, b"RPUSH", b"a", b"y")
 
-    second = turns({0: queues}, store.databases, [(0, b"a")])
+    second = clients_to_serve({0: queues}, store.databases, [(0, b"a")])
 
     assert ([*first], [*second]) == ([0], [1])
 
@@ -121,13 +121,13 @@ def test_turn_that_has_not_ended_then_only_what_is_new_is_for_the_next_one() -> 
 def test_requests_sent_together_then_a_client_that_waits_comes_before_those_that_could_see_it(
     line: Line, is_cut: bool
 ) -> None:
-    queues = Queues[int]()
-    queues.stand(0, places(new_store().databases[0], b"BLMOVE a b LEFT LEFT 0".split()))
-    pipeline = Pipeline(queues)
+    queues = WaitQueues[int]()
+    queues.enqueue(0, wait_targets(new_store().databases[0], b"BLMOVE a b LEFT LEFT 0".split()))
+    pipeline = PipelineSplitter(queues)
 
-    assert not pipeline.is_cut_before(b"RPUSH a x".split())
+    assert not pipeline.must_split_before(b"RPUSH a x".split())
 
-    assert pipeline.is_cut_before(line.encode().split()) == is_cut
+    assert pipeline.must_split_before(line.encode().split()) == is_cut
 
 
 @pytest.mark.parametrize(("line", "is_cut"), [("EVAL code 1 k", False), ("EVAL code 0", True)])
@@ -135,10 +135,10 @@ def test_script_that_names_no_keys_then_clients_that_wait_come_before_what_follo
     line: Line, is_cut: bool
 ) -> None:
     """It may have written anything."""
-    queues = Queues[int]()
-    queues.stand(0, places(new_store().databases[0], b"BLPOP a 0".split()))
-    pipeline = Pipeline(queues)
+    queues = WaitQueues[int]()
+    queues.enqueue(0, wait_targets(new_store().databases[0], b"BLPOP a 0".split()))
+    pipeline = PipelineSplitter(queues)
 
-    assert not pipeline.is_cut_before(line.encode().split())
+    assert not pipeline.must_split_before(line.encode().split())
 
-    assert pipeline.is_cut_before(b"LLEN a".split()) == is_cut
+    assert pipeline.must_split_before(b"LLEN a".split()) == is_cut

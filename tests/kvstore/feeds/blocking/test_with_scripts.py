@@ -9,7 +9,7 @@ import redis
 
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.cluster import PATIENCE_S, Cluster, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, eventually
 from tests.support.prompt_node import PromptNode, agree_on
 
 pytestmark = pytest.mark.slow
@@ -32,7 +32,7 @@ _KINDS = [
 
 def _last_reply(port: int, blocks: str, requests: list[list[str]]) -> Any:
     """The reply to the last of these pipelined requests, while another client is blocked."""
-    client: Any = redis.Redis(port=port, socket_timeout=PATIENCE_S)
+    client: Any = redis.Redis(port=port, socket_timeout=WAIT_TIMEOUT_S)
     client.flushall()
     client.function_load(_LIBRARY, replace=True)
     client.rpush("source", "x")
@@ -77,7 +77,7 @@ def test_script_that_feeds_an_undeclared_key(
         ],
     ],
 )
-def test_other_ways_to_an_undeclared_key(port: int, requests: list[list[str]]) -> None:
+def test_other_request_paths_to_an_undeclared_key(port: int, requests: list[list[str]]) -> None:
     assert _last_reply(port, "BLPOP q 0", requests) is None
 
 

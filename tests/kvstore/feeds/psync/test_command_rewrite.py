@@ -1,4 +1,4 @@
-"""What replicas of Redis have to do for a command of the log."""
+"""How commands of the log are rewritten for Redis replicas."""
 
 from __future__ import annotations
 
@@ -8,21 +8,21 @@ from benchmarks.blocks import new_store
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import ExpiringHashValue, HashValue, ListValue
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import PLAIN, encode_batch
+from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
-from tests.support.effects import HeardEffects
+from tests.support.effects import RecordedEffects
 from tests.support.states import NOW, apply_one, write, write_lines
 
 _LONG = "x" * 100_000
 
 
 def _effects(setup: str, command: str, *, after_ms: int = 0) -> list[Argv]:
-    """What a command comes to after those of ``setup``, which stand on lines."""
+    """The rewritten form of a command, after the commands of ``setup``, one per line."""
     store = new_store()
     write_lines(store, "CLOCK 5000", *filter(None, setup.split("\n")))
-    heard = HeardEffects(store)
+    heard = RecordedEffects(store)
     write(store, *command.encode().split(), stamp_ms=NOW + after_ms)
     return heard.take()
 
@@ -88,10 +88,10 @@ def test_keys_that_have_expired_are_deleted_before_the_command() -> None:
 def test_database_that_is_emptied_after_a_watched_key_has_expired_is_emptied_at_a_replica() -> None:
     store = new_store()
     write_lines(store, "SET a 1", "SET k 1 PX 10")
-    heard = HeardEffects(store)
-    transaction = encode_exec([(PLAIN, [b"FLUSHDB"])], {(0, b"k"): 0})
+    heard = RecordedEffects(store)
+    transaction = encode_exec([(NO_ENVELOPE, [b"FLUSHDB"])], {(0, b"k"): 0})
 
-    apply_one(store, encode_batch(NOW + 10, [(PLAIN, transaction)], PROGRAM.level))
+    apply_one(store, encode_batch(NOW + 10, [(NO_ENVELOPE, transaction)], PROGRAM.level))
 
     assert _spelled(heard.take()) == "DEL k\nFLUSHDB"
 
@@ -105,13 +105,13 @@ def test_fields_that_have_expired_are_deleted_when_they_are_purged() -> None:
 
 
 def test_range_of_names_that_is_removed_where_scores_differ_then_the_set_comes_whole() -> None:
-    """What Redis finds then depends on chance."""
+    """What Redis finds in that case is nondeterministic."""
     (restore,) = _effects("ZADD z 1 a 2 b 3 c", "ZREMRANGEBYLEX z [a [a")
 
     assert restore[0] == b"RESTORE"
 
 
-def test_collection_that_is_made_anew_comes_whole() -> None:
+def test_collection_that_is_recreated_is_sent_whole() -> None:
     dump = encode_dump(ListValue([b"1", b"2"]))
 
     assert _effects("RPUSH l 2 1", "SORT l STORE m") == [
@@ -122,7 +122,7 @@ def test_collection_that_is_made_anew_comes_whole() -> None:
 def test_dump_that_redis_7_would_refuse_is_replaced() -> None:
     """Here of a hash with a field that expires."""
     store = new_store()
-    heard = HeardEffects(store)
+    heard = RecordedEffects(store)
     newer = encode_dump(ExpiringHashValue([(b"f", b"1", NOW + 100)]))
 
     write(store, b"RESTORE", b"h", b"5", newer)
@@ -138,7 +138,7 @@ def test_expiry_of_fields_is_replicated_from_level_8_on(level: int) -> None:
     """Before, nodes of version 0.6.0 have to write the same bytes."""
     store = KeyValueStore()
     write_lines(store, f"LEVEL {level} test", "CLOCK 5000", "HSET h f 1 g 2")
-    heard = HeardEffects(store)
+    heard = RecordedEffects(store)
 
     write_lines(
         store, "HPEXPIRE h 100 FIELDS 2 f missing", "HINCRBY h f 1", "HPERSIST h FIELDS 1 f"
@@ -186,9 +186,9 @@ def test_deleted_entry_that_is_claimed_is_no_longer_pending_at_a_replica() -> No
 def test_level_that_keeps_values_in_another_way_changes_nothing_at_a_replica() -> None:
     store = KeyValueStore()
     write_lines(store, "LEVEL 4 x", f"SET a {_LONG}")
-    heard = HeardEffects(store)
+    heard = RecordedEffects(store)
 
     write_lines(store, f"LEVEL {PROGRAM.level} x")
 
-    assert isinstance(store.keys.held(b"a"), str)  # in blocks
+    assert isinstance(store.keys.peek(b"a"), str)  # in blocks
     assert heard.take() == []

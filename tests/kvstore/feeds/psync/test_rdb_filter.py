@@ -7,7 +7,7 @@ import pytest
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 
 LIBRARY = "#!lua name=mine\nredis.register_function('one', function() return 1 end)"
 
@@ -21,11 +21,11 @@ def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
     with client_of(server) as client:
         client.set("a-key", "v")
         client.function_load(LIBRARY)
-    talk = Talk(server)
+    talk = RawClient(server)
     talk.sock.sendall(encode_request([b"REPLCONF", b"rdb-filter-only", wanted.encode()]))
-    talk.say("SYNC")
+    talk.send_lines("SYNC")
 
-    talk.hears("+OK")
+    talk.expect("+OK")
     head = talk.file.readline()
     assert head.startswith(b"$")
     data = talk.file.read()
@@ -36,6 +36,6 @@ def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
 
 
 def test_filter_when_it_is_unknown_then_it_is_refused(server: TCPServer) -> None:
-    talk = Talk(server)
-    talk.say("REPLCONF rdb-filter-only keys")
+    talk = RawClient(server)
+    talk.send_lines("REPLCONF rdb-filter-only keys")
     assert talk.file.readline() == b"-ERR Unrecognized rdb-filter-only option: keys\r\n"

@@ -1,4 +1,4 @@
-"""A real redis-server as a replica: it keeps all data through failovers, and needs one copy."""
+"""A real redis-server as a replica: it keeps all data through failovers with one full sync."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import pytest
 import redis
 
 from tests.differential.servers import Address, redis_server
-from tests.support.cluster import PATIENCE_S, SHORT_TIMERS, Cluster, eventually
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
 
 pytestmark = [
     *(pytest.mark.cluster, pytest.mark.proof),
@@ -52,7 +52,12 @@ def connect(address: Address, database: int = 0) -> Any:
     host, port = address
     # Bytes that are no text may be a value: PFADD makes some.
     return redis.Redis(
-        host, port, database, encoding="latin-1", decode_responses=True, socket_timeout=PATIENCE_S
+        host,
+        port,
+        database,
+        encoding="latin-1",
+        decode_responses=True,
+        socket_timeout=WAIT_TIMEOUT_S,
     )
 
 
@@ -93,7 +98,7 @@ class Writer:
 
 
 def contents(address: Address) -> dict[tuple[int, str], tuple[str, int, Any]]:
-    """All keys of all databases, with their types, their ends and all that they hold. And all functions."""
+    """All keys of all databases, with their types, expiries and values, and all functions."""
     found = {}
     with closing(connect(address)) as client:
         codes = sorted(library[-1] for library in client.function_list(withcode=True))
@@ -119,7 +124,7 @@ def trio() -> Iterator[Cluster]:
         yield cluster
 
 
-def test_replica_keeps_all_data_with_one_copy_when_nodes_die_and_it_moves(
+def test_replica_keeps_all_data_with_one_full_sync_when_nodes_die_and_it_moves(
     trio: Cluster, tmp_path: Path
 ) -> None:
     primary = trio.primary()

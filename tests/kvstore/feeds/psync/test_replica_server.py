@@ -1,4 +1,4 @@
-"""Replicas of other makers at one node: what they are told, and what they can't do to it.
+"""Redis replicas of one node: what they are sent, and that they can't harm the node.
 
 ``tests/kvstore/feeds/psync/test_real_replica.py`` has a real one.
 """
@@ -18,15 +18,15 @@ import pytest
 import redis
 
 from kvstore.feeds.psync import full_sync, replica_server
-from kvstore.feeds.psync.full_sync import Pace
+from kvstore.feeds.psync.full_sync import SyncBackoff
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.state import rdb_snapshot, replica_stream
 from kvstore.state.replica_stream import PING, REPLICA_STREAM, ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
-from tests.support.cluster import PATIENCE_S, eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, client_of, connect, serving
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect, serving
 from tests.support.states import write
 
 Start = Callable[[SnapshotReader, Path], subprocess.Popen[bytes]]
@@ -55,12 +55,12 @@ def files(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
         path.write_bytes(b"FILE")
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start", start)
-    monkeypatch.setattr(full_sync, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
+    monkeypatch.setattr(full_sync, "BACKOFF_S_MAX", 0.0)
     return made
 
 
-class Copy:
+class FakeReplica:
     """A replica that compares what it gets."""
 
     def __init__(self, server: TCPServer, stream_id: bytes = b"?", offset: int = -2) -> None:
@@ -77,7 +77,7 @@ class Copy:
             self.stream_id, self.offset = words[0], int(words[1])
             self.file = self._file.read(int(self._file.readline()[1:]))
 
-    def hears(self, *argv: bytes) -> None:
+    def expect(self, *argv: bytes) -> None:
         """The next bytes are this command."""
         data = encode_request(argv)
         assert self._file.read(len(data)) == data
@@ -94,31 +94,31 @@ def stream_of(node: PromptNode) -> ReplicaStream:
 
 
 @pytest.mark.slow
-def test_replica_gets_a_copy_and_then_all_that_follows(
+def test_replica_gets_a_full_sync_and_then_all_that_follows(
     server: TCPServer, client: redis.Redis
 ) -> None:
     client.set("before", 1)
 
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         client.set("a", 1)
         client.incr("a")
 
         assert copy.file.startswith(b"REDIS0010\xfe\x00\x00\x06before")
-        copy.hears(b"SET", b"a", b"1")
-        copy.hears(b"INCRBY", b"a", b"1")
+        copy.expect(b"SET", b"a", b"1")
+        copy.expect(b"INCRBY", b"a", b"1")
 
 
-def test_replica_that_comes_back_gets_what_it_has_missed_and_no_copy(
+def test_replica_that_reconnects_gets_a_partial_resync(
     server: TCPServer, client: redis.Redis, files: list[Path]
 ) -> None:
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         client.set("a", 1)
-        copy.hears(b"SET", b"a", b"1")
+        copy.expect(b"SET", b"a", b"1")
     client.set("b", 2)
 
-    with closing(Copy(server, copy.stream_id, copy.offset)) as again:
+    with closing(FakeReplica(server, copy.stream_id, copy.offset)) as again:
         assert again.answer == b"+CONTINUE"
-        again.hears(b"SET", b"b", b"2")
+        again.expect(b"SET", b"b", b"2")
 
     assert len(files) == 1
     assert {k: v for k, v in client.info("stats").items() if k.startswith("sync")} == {
@@ -129,13 +129,13 @@ def test_replica_that_comes_back_gets_what_it_has_missed_and_no_copy(
 
 
 @pytest.mark.parametrize("change", ["id", "offset", "nonsense"])
-def test_replica_gets_another_copy_when_it_knows_what_this_stream_never_had(
+def test_replica_gets_another_full_sync_when_it_knows_what_this_stream_never_had(
     server: TCPServer, files: list[Path], change: str
 ) -> None:
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         known = {"id": (b"0" * 40, 0), "offset": (copy.stream_id, 10**6), "nonsense": (b"", 10**30)}
 
-        with closing(Copy(server, *known[change])) as other:
+        with closing(FakeReplica(server, *known[change])) as other:
             assert other.answer == b"+FULLRESYNC"
             assert other.file == b"FILE"
 
@@ -143,11 +143,11 @@ def test_replica_gets_another_copy_when_it_knows_what_this_stream_never_had(
 def test_one_file_serves_all_replicas_that_come_within_a_minute(
     server: TCPServer, client: redis.Redis, files: list[Path]
 ) -> None:
-    with closing(Copy(server)) as first:
+    with closing(FakeReplica(server)) as first:
         client.set("a", 1)
-        with closing(Copy(server)) as second:
+        with closing(FakeReplica(server)) as second:
             assert second.offset == first.offset
-            second.hears(b"SET", b"a", b"1")
+            second.expect(b"SET", b"a", b"1")
 
     assert len(files) == 1
 
@@ -166,8 +166,8 @@ def test_backup_by_redis_cli_has_all_that_was_answered_before_it_asked(
         path.write_bytes(b"%d keys" % snapshot.header.keys)
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start", start)
-    with closing(Copy(server)):
+    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
+    with closing(FakeReplica(server)):
         client.set("a", 1)
         assert saved_by_redis_cli(server, says_more=says_more) == b"1 keys"
         client.set("b", 1)
@@ -184,14 +184,14 @@ def test_backup_that_is_asked_for_while_another_file_is_made_gets_the_next_one(
         made.append(path)
         path.write_bytes(b"FILE %d" % len(made))
         began.set()
-        assert may_end.wait(PATIENCE_S)
+        assert may_end.wait(WAIT_TIMEOUT_S)
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start", start)
-    monkeypatch.setattr(full_sync, "PAUSE_S_MAX", 0.0)
+    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
+    monkeypatch.setattr(full_sync, "BACKOFF_S_MAX", 0.0)
     with ThreadPoolExecutor() as pool:
         first = pool.submit(saved_by_redis_cli, server)
-        assert began.wait(PATIENCE_S)
+        assert began.wait(WAIT_TIMEOUT_S)
         others = [pool.submit(saved_by_redis_cli, server) for _ in range(3)]
         eventually(lambda: client.info("replication")["attached_replicas"] == 4, "all have asked")
         may_end.set()
@@ -215,10 +215,10 @@ def saved_by_redis_cli(server: TCPServer, *, says_more: bool = True) -> bytes:
     raise AssertionError("no file has come")
 
 
-def test_stream_keeps_what_follows_a_copy_as_long_as_that_is_made(
+def test_stream_keeps_what_follows_a_full_sync_while_that_is_prepared(
     server: TCPServer, client: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica_stream, "KEPT_BYTES_MAX", 10)
+    monkeypatch.setattr(replica_stream, "BACKLOG_BYTES_MAX", 10)
     monkeypatch.setattr(replica_stream, "BLOCK_BYTES", 10)
 
     def start(snapshot: SnapshotReader, path: Path, _: object) -> subprocess.Popen[bytes]:
@@ -227,31 +227,31 @@ def test_stream_keeps_what_follows_a_copy_as_long_as_that_is_made(
         path.write_bytes(b"FILE")
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start", start)
+    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
 
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         for number in range(20):
-            copy.hears(b"SET", b"a", b"%d" % number)
+            copy.expect(b"SET", b"a", b"%d" % number)
 
 
-def test_replica_is_told_to_come_again_when_the_file_can_not_be_made(
+def test_replica_is_asked_to_retry_when_the_file_can_not_be_made(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any other error makes Redis try the old SYNC."""
     fail: Start = lambda *_: subprocess.Popen([sys.executable, "-c", "exit(1)"])  # noqa: E731
-    monkeypatch.setattr(rdb_snapshot, "start", fail)
+    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", fail)
 
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         assert copy.answer == b"-NOMASTERLINK"
 
 
-def test_no_copy_is_made_when_it_would_fill_the_disk(
+def test_full_sync_is_refused_when_it_would_fill_the_disk(
     server: TCPServer, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Then no client could write any more."""
     monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=10**6))
 
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         assert copy.answer == b"-NOMASTERLINK"
     assert not files
 
@@ -260,9 +260,9 @@ def test_no_copy_is_made_when_it_would_fill_the_disk(
 def test_replica_that_reads_nothing_is_cut_off_and_no_writer_waits(
     server: TCPServer, client: redis.Redis, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica_stream, "KEPT_BYTES_MAX", 1 << 20)
-    monkeypatch.setattr(replica_stream, "AWAITED_BYTES_MAX", 1 << 20)
-    with closing(Copy(server)) as copy:
+    monkeypatch.setattr(replica_stream, "BACKLOG_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(replica_stream, "PENDING_BYTES_MAX", 1 << 20)
+    with closing(FakeReplica(server)) as copy:
         for number in range(40):
             client.set("a", bytes([number]) * (1 << 20))
 
@@ -273,10 +273,10 @@ def test_replica_that_reads_nothing_is_cut_off_and_no_writer_waits(
 
 
 def test_replica_can_not_ask_within_a_transaction(server: TCPServer) -> None:
-    with (client := Talk(server)).sock:
-        client.say("MULTI", "PSYNC ? -1")
+    with (client := RawClient(server)).sock:
+        client.send_lines("MULTI", "PSYNC ? -1")
 
-        client.hears("+OK")
+        client.expect("+OK")
         assert client.file.readline().startswith(b"-ERR Command not allowed inside a transaction")
 
 
@@ -284,9 +284,9 @@ def test_replica_can_not_ask_within_a_transaction(server: TCPServer) -> None:
 def test_info_and_client_list_show_replicas(
     server: TCPServer, client: redis.Redis, files: list[Path]
 ) -> None:
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         client.set("a", 1)
-        copy.hears(b"SET", b"a", b"1")
+        copy.expect(b"SET", b"a", b"1")
         copy.sock.sendall(b"\n" + encode_request([b"REPLCONF", b"ACK", b"%d" % copy.offset]))
         wanted = {"ip": "127.0.0.1", "port": 0, "state": "online", "offset": copy.offset, "lag": 0}
 
@@ -299,19 +299,19 @@ def test_info_and_client_list_show_replicas(
 
 
 def test_user_who_may_not_read_all_gets_no_stream(server: TCPServer) -> None:
-    with (ann := Talk(server)).sock:
-        ann.say("ACL SETUSER ann on >pw +@all ~news:*", "AUTH ann pw", "PSYNC ? -1")
+    with (ann := RawClient(server)).sock:
+        ann.send_lines("ACL SETUSER ann on >pw +@all ~news:*", "AUTH ann pw", "PSYNC ? -1")
 
-        ann.hears("+OK +OK")
+        ann.expect("+OK +OK")
         assert ann.file.readline().startswith(b"-NOPERM ")
 
 
 def test_replica_is_cut_off_when_its_user_may_no_longer_read_all(
     server: TCPServer, files: list[Path]
 ) -> None:
-    with closing(Copy(server)) as copy, (admin := Talk(server)).sock:
-        admin.say("ACL SETUSER default resetkeys ~news:*")
-        admin.hears("+OK")
+    with closing(FakeReplica(server)) as copy, (admin := RawClient(server)).sock:
+        admin.send_lines("ACL SETUSER default resetkeys ~news:*")
+        admin.expect("+OK")
 
         assert copy.sock.recv(100) == b""
 
@@ -323,19 +323,19 @@ def test_replica_is_cut_off_when_its_user_may_no_longer_read_all(
 def test_heartbeat_comes_when_there_was_none_for_long(
     server: TCPServer, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(replica_server, "BEAT_S", 0.0)
+    monkeypatch.setattr(replica_server, "HEARTBEAT_S", 0.0)
     monkeypatch.setattr(replica_server, "PROPOSE_PAUSE_S", 0.0)
 
-    with closing(Copy(server)) as copy:
-        copy.hears(b"PING")
-        copy.hears(b"PING")
+    with closing(FakeReplica(server)) as copy:
+        copy.expect(b"PING")
+        copy.expect(b"PING")
 
 
 @pytest.mark.slow
 def test_stream_ends_when_no_replica_has_come_for_long(
     node: PromptNode, server: TCPServer, files: list[Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with closing(Copy(server)):
+    with closing(FakeReplica(server)):
         pass
     assert node.store.followers
 
@@ -345,11 +345,11 @@ def test_stream_ends_when_no_replica_has_come_for_long(
     assert not node.store.followers
 
 
-def test_replicas_get_another_copy_when_the_streams_of_two_nodes_differ(
+def test_replicas_get_another_full_sync_when_the_streams_of_two_nodes_differ(
     node: PromptNode, server: TCPServer, files: list[Path]
 ) -> None:
     """To go on would give them wrong data, which nobody would notice."""
-    with closing(Copy(server)) as copy:
+    with closing(FakeReplica(server)) as copy:
         version = b"%d" % node.store.system_version(REPLICA_STREAM)
         text = b"%b 5 77" % copy.stream_id  # another node says that it had come to 5 bytes
         with node.machine.lock:
@@ -357,7 +357,7 @@ def test_replicas_get_another_copy_when_the_streams_of_two_nodes_differ(
         rest = copy.sock.recv(100)
         assert rest in (b"", PING)
 
-        with closing(Copy(server, copy.stream_id, copy.offset)) as again:
+        with closing(FakeReplica(server, copy.stream_id, copy.offset)) as again:
             assert again.answer == b"+FULLRESYNC"
             assert again.stream_id != copy.stream_id
 
@@ -365,9 +365,9 @@ def test_replicas_get_another_copy_when_the_streams_of_two_nodes_differ(
 # ---- The pace ------------------------------------------------------------------------------------
 
 
-def test_replica_waits_longer_for_each_copy_when_it_comes_for_one_after_the_other() -> None:
+def test_replica_waits_longer_for_each_consecutive_full_sync() -> None:
     now_s = 0.0
-    pace = Pace(lambda: now_s)
+    pace = SyncBackoff(lambda: now_s)
     delays = []
     for _ in range(9):
         delays.append(pace.delay_s(("a", 1)))
@@ -382,7 +382,7 @@ def test_replica_waits_longer_for_each_copy_when_it_comes_for_one_after_the_othe
 def test_replica_waits_a_minute_at_most_when_it_comes_a_hundred_times_a_second() -> None:
     """It may be a tool that does not read the answer."""
     now_s = 0.0
-    pace = Pace(lambda: now_s)
+    pace = SyncBackoff(lambda: now_s)
     for _ in range(2000):
         assert pace.delay_s(("a", 0)) <= 60
         now_s += 0.01

@@ -7,20 +7,20 @@ from typing import cast
 
 import pytest
 
-from kvstore.feeds.psync.command_rewrite import Effects
+from kvstore.feeds.psync.command_rewrite import CommandRewriter
 from kvstore.feeds.psync.stream_writer import StreamWriter
-from kvstore.protocol.fast_path import plain_sets
+from kvstore.protocol.fast_path import parse_fast_path_sets
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.state.entry_payload import (
     IN_DATABASE,
-    PLAIN,
+    NO_ENVELOPE,
     Write,
     encode_batch,
     encode_payload,
     encode_sets,
 )
-from kvstore.state.function_libraries import Library, codes_in, encode_libraries
+from kvstore.state.function_libraries import Library, encode_libraries, library_codes_in_dump
 from kvstore.state.replica_stream import PING, REPLICA_STREAM
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
@@ -49,7 +49,7 @@ class Written:
 
     def _follow(self) -> None:
         store = self.machine.store
-        store.follow(
+        store.set_observers(
             [] if store.stream is None else [StreamWriter(store, store.stream, lambda: None)]
         )
 
@@ -66,14 +66,14 @@ class Written:
     def say(self, *lines: str) -> None:
         """A command in database 0 for each line."""
         for line in lines:
-            self.apply((PLAIN, line.encode().split()))
+            self.apply((NO_ENVELOPE, line.encode().split()))
 
     def save(self) -> None:
         self.machine.begin_save(Snapshot(self.index, 1, Membership(), 0))()
 
     @property
     def text(self) -> str:
-        """The stream, with a blank between words and a line for each command."""
+        """The stream, with a blank between arguments and a line for each command."""
         stream = self.machine.store.stream
         assert stream is not None
         data = stream.read(0, 10_000)
@@ -97,14 +97,14 @@ def test_stream_begins_with_the_entry_that_sets_its_id(tmp_path: Path) -> None:
     node.say("SET a 1")
     assert node.machine.store.stream is None
 
-    node.apply((PLAIN, BEGIN), (PLAIN, [b"SET", b"b", b"2"]))
+    node.apply((NO_ENVELOPE, BEGIN), (NO_ENVELOPE, [b"SET", b"b", b"2"]))
 
     assert node.text.split("\n") == ["", "*3 SET b 2 "]
 
 
-def test_plain_sets_are_written_as_their_clients_have_sent_them(node: Written) -> None:
+def test_fast_path_sets_are_written_as_their_clients_sent_them(node: Written) -> None:
     data = b"".join(encode_request([b"set", key, b"1"]) for key in (b"a", b"b"))
-    sets = plain_sets(data, data.split(b"\r\n"))
+    sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
 
     node.apply_entry(encode_sets(1, sets))
@@ -113,7 +113,7 @@ def test_plain_sets_are_written_as_their_clients_have_sent_them(node: Written) -
 
 
 def test_command_in_another_database_leaves_the_replica_in_the_first(node: Written) -> None:
-    """One that begins there after a whole copy has selected nothing."""
+    """A replica that starts there after a full sync has selected no database."""
     node.apply((IN_DATABASE[3], [b"INCR", b"n"]))
 
     assert node.text.split("\n")[1:-1] == [
@@ -125,15 +125,17 @@ def test_command_in_another_database_leaves_the_replica_in_the_first(node: Writt
 
 
 def test_transaction_is_written_between_multi_and_exec(node: Written) -> None:
-    words = encode_exec([(PLAIN, [b"INCR", b"a"]), (PLAIN, [b"INCR", b"b"])])
-    node.apply((PLAIN, words))
+    words = encode_exec([(NO_ENVELOPE, [b"INCR", b"a"]), (NO_ENVELOPE, [b"INCR", b"b"])])
+    node.apply((NO_ENVELOPE, words))
 
     assert node.text.split("\n")[1:] == ["*1 MULTI ", "*2 INCR a ", "*2 INCR b ", "*1 EXEC "]
 
 
 def test_transaction_that_changes_one_thing_or_nothing_needs_no_multi(node: Written) -> None:
-    node.apply((PLAIN, encode_exec([(PLAIN, [b"GET", b"a"])])))
-    node.apply((PLAIN, encode_exec([(PLAIN, [b"GET", b"a"]), (PLAIN, [b"INCR", b"a"])])))
+    node.apply((NO_ENVELOPE, encode_exec([(NO_ENVELOPE, [b"GET", b"a"])])))
+    node.apply(
+        (NO_ENVELOPE, encode_exec([(NO_ENVELOPE, [b"GET", b"a"]), (NO_ENVELOPE, [b"INCR", b"a"])]))
+    )
 
     assert node.text.split("\n")[1:] == ["*2 INCR a "]
 
@@ -144,15 +146,15 @@ def test_libraries_of_functions_come_whole_when_one_has_changed(node: Written) -
 
     for text in (encode_libraries([Library(b"a", code, ())]), b""):
         version = b"%d" % store.system_version(LIBRARIES)
-        node.apply((PLAIN, [b"SYSTEM", LIBRARIES, version, text]))
-        node.apply((PLAIN, [b"SYSTEM", LIBRARIES, b"99", b"lost a race"]))
+        node.apply((NO_ENVELOPE, [b"SYSTEM", LIBRARIES, version, text]))
+        node.apply((NO_ENVELOPE, [b"SYSTEM", LIBRARIES, b"99", b"lost a race"]))
 
     assert store.stream is not None
     parser = ReplyParser()
     parser.feed(store.stream.read(0, 1000) or b"")
     restore, flush = cast("list[list[bytes]]", parser.take())
     assert (restore[:2], restore[3:]) == ([b"FUNCTION", b"RESTORE"], [b"FLUSH"])
-    assert codes_in(restore[2]) == [code]
+    assert library_codes_in_dump(restore[2]) == [code]
     assert flush == [b"FUNCTION", b"FLUSH"]
 
 
@@ -199,12 +201,12 @@ def test_stream_ends_and_the_node_serves_on_when_a_command_can_not_be_written(
     def commands(*args: object) -> list[Argv]:
         raise ZeroDivisionError
 
-    monkeypatch.setattr(Effects, "commands", commands)
+    monkeypatch.setattr(CommandRewriter, "rewrite", commands)
     node.say("INCR a")
-    assert node.machine.store.keys.held(b"a") == b"1"
+    assert node.machine.store.keys.peek(b"a") == b"1"
     stream = node.machine.store.stream
     assert stream is not None
-    assert stream.has_fault, "all replicas have to get another copy"
+    assert stream.is_invalid, "all replicas have to get another copy"
 
     node.save()
     again = Written(copy_directory(node.directory, tmp_path / "again"))
@@ -230,7 +232,7 @@ def test_new_life_of_the_data_has_no_stream(node: Written) -> None:
     node.say("RENEW 100000")
 
     assert node.machine.store.stream is None
-    assert not node.machine.store.system_text(REPLICA_STREAM)
+    assert not node.machine.store.system_value(REPLICA_STREAM)
 
 
 def test_restored_backup_has_no_stream(node: Written, tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Clients that are told for those of another node: they hear of each change, or are cut off."""
+"""Invalidations redirected across nodes: the target gets each one, or is disconnected."""
 
 from __future__ import annotations
 
@@ -9,30 +9,30 @@ from typing import Any
 import pytest
 
 from kvstore.feeds.tracking.invalidation_messages import CHANNEL
-from kvstore.feeds.tracking.redirects import NOTICE_BYTES_MAX, Redirects
+from kvstore.feeds.tracking.redirects import MESSAGE_BYTES_MAX, Redirects
 from kvstore.protocol.resp import encode_push
-from kvstore.state.entry_payload import decode_words
+from kvstore.state.entry_payload import decode_argvs
 
-PATIENCE_S = 10.0  # two election timeouts
+TIMEOUT_S = 10.0  # two election timeouts
 TARGET = 7
 
 
 class Listener:
-    """The client that is told, at node2. It writes down what it hears."""
+    """The redirect target, at node2. It records what it receives."""
 
-    id, protocol, is_subscribed, takes_pushes = TARGET, 3, False, True
+    id, protocol, is_subscribed, receives_pushes = TARGET, 3, False, True
 
     def __init__(self) -> None:
         self.heard: list[bytes] = []
         self.is_cut_off = False
-        self.link = self
+        self.socket = self
 
-    def await_pushes(self) -> None: ...
+    def wake_for_pushes(self) -> None: ...
 
     def push(self, message: bytes) -> None:
         self.heard.append(message)
 
-    def cut_off(self) -> None:
+    def disconnect(self) -> None:
         self.is_cut_off = True
 
 
@@ -42,7 +42,7 @@ class Wire:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.is_up = True
-        self.said: list[tuple[str, bytes]] = []  # and not heard yet
+        self.said: list[tuple[str, bytes]] = []  # sent but not yet delivered
         self.lost: list[int] = []  # targets of node1
         self.listener = Listener()
         self.clients = {TARGET: self.listener}  # of node2
@@ -51,7 +51,7 @@ class Wire:
     def _make(self, name: str, clients: dict[int, Listener]) -> Redirects:
         node: Any = SimpleNamespace(
             identity=SimpleNamespace(member_id=name),
-            config=SimpleNamespace(election_timeout_max_s=PATIENCE_S / 2),
+            config=SimpleNamespace(election_timeout_max_s=TIMEOUT_S / 2),
             peers=SimpleNamespace(tell=self._tell),
         )
         lock = threading.Lock()
@@ -62,12 +62,12 @@ class Wire:
             self.said.append((to, notice))
         return self.is_up
 
-    def hear(self) -> None:
-        """Let all arrive that was said."""
+    def deliver(self) -> None:
+        """Deliver all messages that were sent."""
         while self.said:
             to, notice = self.said.pop(0)
-            _, [(kind, *words)] = decode_words(notice)
-            (self.one if to == "node1" else self.two).heard[kind](*words)
+            _, [(kind, *words)] = decode_argvs(notice)
+            (self.one if to == "node1" else self.two).message_handlers[kind](*words)
 
     def begin(self) -> bool:
         """A client of node1 names the target."""
@@ -75,15 +75,15 @@ class Wire:
         def ask(name: bytes) -> str | None:
             return "node2" if self.two.accept(name, "node1") else None
 
-        return self.one.begin(TARGET, ask)
+        return self.one.connect(TARGET, ask)
 
     def pass_time(self, duration_s: float, *sides: Redirects) -> None:
-        """Both nodes, or one, look around meanwhile as often as they do."""
+        """Advance time while both nodes, or one, run their cron at its usual interval."""
         for _ in range(round(duration_s / 0.5)):
             self.now_s += 0.5
             for side in sides or (self.one, self.two):
-                side.look()
-            self.hear()
+                side.cron()
+            self.deliver()
 
 
 @pytest.fixture
@@ -93,10 +93,10 @@ def wire() -> Wire:
     return wire
 
 
-def test_change_then_the_target_hears_it_in_its_own_protocol(wire: Wire) -> None:
-    wire.one.tell(TARGET, [[b"a"], [b"b", b"c"]])
-    wire.one.tell(TARGET, [None])
-    wire.hear()
+def test_change_then_the_target_gets_it_in_its_own_protocol(wire: Wire) -> None:
+    wire.one.send_invalidations(TARGET, [[b"a"], [b"b", b"c"]])
+    wire.one.send_invalidations(TARGET, [None])
+    wire.deliver()
 
     lists: list[Any] = [[b"a"], [b"b", b"c"], None]
     assert b"".join(wire.listener.heard) == b"".join(
@@ -105,40 +105,40 @@ def test_change_then_the_target_hears_it_in_its_own_protocol(wire: Wire) -> None
 
     wire.listener.heard.clear()
     wire.listener.protocol = 2
-    wire.one.tell(TARGET, [[b"a"]])
-    wire.hear()
+    wire.one.send_invalidations(TARGET, [[b"a"]])
+    wire.deliver()
     assert not wire.listener.heard, "as in Redis, it has to subscribe"
     wire.listener.is_subscribed = True
-    wire.one.tell(TARGET, [[b"a"]])
-    wire.hear()
+    wire.one.send_invalidations(TARGET, [[b"a"]])
+    wire.deliver()
     assert wire.listener.heard == [encode_push([b"message", CHANNEL, [b"a"]], 2)]
 
 
-def test_more_keys_than_a_notice_may_hold_then_everything_is_dropped(wire: Wire) -> None:
-    wire.one.tell(TARGET, [[b"x" * NOTICE_BYTES_MAX]])
-    wire.hear()
+def test_more_keys_than_an_app_message_may_hold_then_everything_is_dropped(wire: Wire) -> None:
+    wire.one.send_invalidations(TARGET, [[b"x" * MESSAGE_BYTES_MAX]])
+    wire.deliver()
 
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]
 
 
-def test_target_that_can_hear_nothing_yet_then_it_drops_everything_later(wire: Wire) -> None:
+def test_target_that_can_not_receive_yet_then_it_drops_everything_later(wire: Wire) -> None:
     """It may be in the middle of a request."""
-    wire.listener.takes_pushes = False
-    wire.one.tell(TARGET, [[b"a"]])
-    wire.hear()
+    wire.listener.receives_pushes = False
+    wire.one.send_invalidations(TARGET, [[b"a"]])
+    wire.deliver()
     assert not wire.listener.heard
 
-    wire.listener.takes_pushes = True
+    wire.listener.receives_pushes = True
     for _ in range(2):
-        wire.two.tell_what_waits(wire.listener)
+        wire.two.flush_pending(wire.listener)
 
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]
 
 
 def test_quiet_time_then_nobody_is_cut_off(wire: Wire) -> None:
     assert wire.begin(), "a second client names the same target"
-    wire.pass_time(10 * PATIENCE_S)
-    wire.one.tell(TARGET, [[b"a"]])
+    wire.pass_time(10 * TIMEOUT_S)
+    wire.one.send_invalidations(TARGET, [[b"a"]])
     wire.pass_time(1)
 
     assert len(wire.listener.heard) == 1
@@ -148,11 +148,11 @@ def test_quiet_time_then_nobody_is_cut_off(wire: Wire) -> None:
 @pytest.mark.parametrize("more", [0, 1])
 def test_message_that_is_lost_then_the_target_is_cut_off(wire: Wire, more: int) -> None:
     """With the next message, or when the other node says how many there were."""
-    wire.one.tell(TARGET, [[b"a"]])
+    wire.one.send_invalidations(TARGET, [[b"a"]])
     wire.said.clear()
     for _ in range(more):
-        wire.one.tell(TARGET, [[b"b"]])
-        wire.hear()
+        wire.one.send_invalidations(TARGET, [[b"b"]])
+        wire.deliver()
         assert wire.listener.is_cut_off
     wire.pass_time(1)
 
@@ -173,21 +173,21 @@ def test_other_node_that_is_silent_then_it_is_waited_for_no_longer_than_for_a_pr
     wire: Wire,
 ) -> None:
     """It may hang, or be cut off by a network that says nothing. The connection still looks well."""
-    wire.pass_time(PATIENCE_S - 1, wire.two)
+    wire.pass_time(TIMEOUT_S - 1, wire.two)
     assert not wire.listener.is_cut_off
     wire.pass_time(2, wire.two)
     assert wire.listener.is_cut_off
 
 
 def test_node_that_slept_then_it_blames_nobody(wire: Wire) -> None:
-    wire.now_s += 100 * PATIENCE_S
+    wire.now_s += 100 * TIMEOUT_S
     wire.pass_time(1)
 
     assert not (wire.listener.is_cut_off or wire.lost)
 
 
-def test_readers_node_that_starts_anew_then_the_target_is_cut_off(wire: Wire) -> None:
-    """The clients that it told the changes for are gone, and the new process notes no key for them."""
+def test_readers_node_that_restarts_then_the_target_is_disconnected(wire: Wire) -> None:
+    """The tracking clients are gone, and the new process tracks no keys for them."""
     wire.one = wire._make("node1", {})
     wire.pass_time(1)
 
@@ -196,9 +196,9 @@ def test_readers_node_that_starts_anew_then_the_target_is_cut_off(wire: Wire) ->
 
 def test_target_that_leaves_then_the_readers_node_knows_it_soon(wire: Wire) -> None:
     del wire.clients[TARGET]
-    wire.two.target_left(TARGET)
-    wire.hear()
-    assert not wire.one.has_away(TARGET)
+    wire.two.on_target_closed(TARGET)
+    wire.deliver()
+    assert not wire.one.has_remote_target(TARGET)
     wire.pass_time(0.5)
 
     assert wire.lost == [TARGET]

@@ -1,4 +1,4 @@
-"""Client-side caching: whoever keeps what it reads hears when that changes, and not before it has it."""
+"""Client-side caching: a client gets an invalidation for each change, never before the value."""
 
 from __future__ import annotations
 
@@ -7,15 +7,15 @@ from typing import Any
 
 import pytest
 
-from kvstore.data.engine.dirty_rows import Touched
-from kvstore.feeds.tracking.tracker import Tracking
-from kvstore.feeds.tracking.tracking_table import Cache, Mode
+from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.feeds.tracking.tracker import Tracker
+from kvstore.feeds.tracking.tracking_table import ClientCache, TrackingMode
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
-from kvstore.state.apply_observers import Follower
+from kvstore.state.apply_observers import ApplyObserver
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually
-from tests.support.prompt_node import PromptNode, Talk, agree_on, blocked, client_of
+from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
 from tests.support.states import write
 
 
@@ -25,12 +25,12 @@ def server(server: TCPServer, node: PromptNode) -> TCPServer:
     return server
 
 
-def id_of(talk: Talk) -> int:
-    talk.say("CLIENT ID")
+def id_of(talk: RawClient) -> int:
+    talk.send_lines("CLIENT ID")
     return int(talk.file.readline()[1:])
 
 
-def told(*keys: str) -> str:
+def invalidation(*keys: str) -> str:
     return " ".join(f">2 $10 invalidate *1 ${len(key)} {key}" for key in keys)
 
 
@@ -38,28 +38,35 @@ def told(*keys: str) -> str:
 SCENES = {
     "a key is told once": [
         ("GET a", "_"),
-        ("<SET a 1", told("a")),
+        ("<SET a 1", invalidation("a")),
         ("<SET a 2", ""),
         ("GET a", "$1 2"),
-        ("<DEL a", told("a")),
+        ("<DEL a", invalidation("a")),
     ],
-    "the reply to an own write comes first": [("GET a", "_"), ("SET a 1", "+OK " + told("a"))],
-    "each key has its message": [("MGET a b", "*2 _ _"), ("<MSET a 1 b 1", told("a", "b"))],
+    "the reply to an own write comes first": [
+        ("GET a", "_"),
+        ("SET a 1", "+OK " + invalidation("a")),
+    ],
+    "each key has its message": [("MGET a b", "*2 _ _"), ("<MSET a 1 b 1", invalidation("a", "b"))],
     "a transaction is one reply": [
         ("MULTI", "+OK"),
         ("GET a", "+QUEUED"),
         ("SET a 1", "+QUEUED"),
-        ("EXEC", "*2 _ +OK " + told("a")),
+        ("EXEC", "*2 _ +OK " + invalidation("a")),
     ],
     "a deadline is a change": [
         ("SET a 1", "+OK"),
         ("GET a", "$1 1"),
-        ("<EXPIRE a 100", told("a")),
+        ("<EXPIRE a 100", invalidation("a")),
         ("TTL a", ":100"),
-        ("<PERSIST a", told("a")),
+        ("<PERSIST a", invalidation("a")),
     ],
     "all is deleted": [("SET a 1", "+OK"), ("<FLUSHALL", ">2 $10 invalidate _")],
-    "databases do not matter": [("SELECT 3", "+OK"), ("GET a", "_"), ("<SET a 1", told("a"))],
+    "databases do not matter": [
+        ("SELECT 3", "+OK"),
+        ("GET a", "_"),
+        ("<SET a 1", invalidation("a")),
+    ],
     "it ends": [("GET a", "_"), ("CLIENT TRACKING OFF", "+OK"), ("<SET a 1", "")],
     "RESP2 has no pushes": [
         ("GET a", "_"),
@@ -76,7 +83,7 @@ SCENES = {
         ("CLIENT CACHING YES", "+OK"),
         ("PING", "+PONG"),
         ("GET d", "_"),
-        ("<MSET a 1 b 1 c 1 d 1", told("b")),
+        ("<MSET a 1 b 1 c 1 d 1", invalidation("b")),
     ],
     "OPTOUT": [
         ("CLIENT TRACKING ON OPTOUT", "+OK"),
@@ -84,7 +91,7 @@ SCENES = {
         ("CLIENT CACHING NO", "+OK"),
         ("GET b", "_"),
         ("GET c", "_"),
-        ("<MSET a 1 b 1 c 1", told("a", "c")),
+        ("<MSET a 1 b 1 c 1", invalidation("a", "c")),
     ],
     "NOLOOP": [
         ("CLIENT TRACKING ON NOLOOP", "+OK"),
@@ -92,91 +99,91 @@ SCENES = {
         ("SET a 1", "+OK"),
         ("<SET b 1", ""),
         ("GET a", "$1 1"),
-        ("<SET a 2", told("a")),
+        ("<SET a 2", invalidation("a")),
     ],
     "NOLOOP, by a request that may wait": [
         ("CLIENT TRACKING ON NOLOOP", "+OK"),
         ("<RPUSH a x", ""),
         ("MGET a b c", "*3 _ _ _"),
         ("BLMOVE a b LEFT LEFT 0", "$1 x"),
-        ("<SET c 1", told("c")),
+        ("<SET c 1", invalidation("c")),
     ],
     "BCAST": [
         ("CLIENT TRACKING OFF", "+OK"),
         ("CLIENT TRACKING ON BCAST PREFIX b PREFIX a", "+OK"),
         # A message for each prefix, in order.
-        ("<MSET b1 1 a2 1 c 1 a1 1", ">2 $10 invalidate *2 $2 a1 $2 a2 " + told("b1")),
-        ("<SET a1 2", told("a1")),
+        ("<MSET b1 1 a2 1 c 1 a1 1", ">2 $10 invalidate *2 $2 a1 $2 a2 " + invalidation("b1")),
+        ("<SET a1 2", invalidation("a1")),
     ],
 }
 
 
 @pytest.mark.parametrize("scene", SCENES)
-def test_reader_when_others_write_then_it_hears_what_redis_tells(
+def test_reader_when_others_write_then_gets_the_same_invalidations_as_from_redis(
     server: TCPServer, scene: str
 ) -> None:
-    reader, writer = Talk(server, 3), Talk(server)
-    reader.say("CLIENT TRACKING ON")
-    reader.hears("+OK")
+    reader, writer = RawClient(server, 3), RawClient(server)
+    reader.send_lines("CLIENT TRACKING ON")
+    reader.expect("+OK")
     for line, heard in SCENES[scene]:
         if line.startswith("<"):
-            writer.say(line[1:])
+            writer.send_lines(line[1:])
             assert writer.file.readline()[:1] in b"+:"
         else:
-            reader.say(line)
+            reader.send_lines(line)
         if heard:
-            reader.hears(heard)
-    reader.say("PING")
-    reader.hears("+PONG")
+            reader.expect(heard)
+    reader.send_lines("PING")
+    reader.expect("+PONG")
 
 
 def test_transaction_when_it_switches_tracking_on_then_its_reads_are_not_kept(
     server: TCPServer,
 ) -> None:
     """They are done before that."""
-    reader = Talk(server, 3)
-    reader.say("MULTI", "CLIENT TRACKING ON", "GET a", "EXEC")
-    reader.hears("+OK +QUEUED +QUEUED *2 +OK _ >2 $10 invalidate _")
+    reader = RawClient(server, 3)
+    reader.send_lines("MULTI", "CLIENT TRACKING ON", "GET a", "EXEC")
+    reader.expect("+OK +QUEUED +QUEUED *2 +OK _ >2 $10 invalidate _")
 
 
-def test_pipeline_when_its_keys_change_meanwhile_then_each_value_comes_before_its_end(
+def test_pipeline_when_its_keys_change_meanwhile_then_each_value_precedes_its_invalidation(
     server: TCPServer,
 ) -> None:
-    """Also a value so long that it is sent in parts, by another thread."""
-    reader = Talk(server, 3)
-    reader.say("CLIENT TRACKING ON", f"SETRANGE a 300000 {'x' * 50}")
-    reader.hears("+OK :300050")
+    """Even a value so long that another thread sends it in chunks."""
+    reader = RawClient(server, 3)
+    reader.send_lines("CLIENT TRACKING ON", f"SETRANGE a 300000 {'x' * 50}")
+    reader.expect("+OK :300050")
 
-    reader.say("GET a", "GET b", "SET b 1", "DEL a")
+    reader.send_lines("GET a", "GET b", "SET b 1", "DEL a")
 
     assert reader.file.readline() == b"$300050\r\n"
     assert len(reader.file.read(300052)) == 300052
-    reader.hears(f"_ +OK :1 {told('b', 'a')}")
+    reader.expect(f"_ +OK :1 {invalidation('b', 'a')}")
 
 
-def test_client_when_it_waits_for_an_element_then_it_still_hears_of_changes(
+def test_client_when_blocked_then_still_gets_invalidations(
     server: TCPServer,
 ) -> None:
-    reader, writer = Talk(server, 3), Talk(server)
-    reader.say("CLIENT TRACKING ON", "GET a", "BLPOP list 0")
-    reader.hears("+OK _")
+    reader, writer = RawClient(server, 3), RawClient(server)
+    reader.send_lines("CLIENT TRACKING ON", "GET a", "BLPOP list 0")
+    reader.expect("+OK _")
     with client_of(server) as client:
         eventually(lambda: client.info("clients")["blocked_clients"] == 1, "it waits")
 
-    writer.say("SET a 1")
-    reader.hears(told("a"))
-    writer.say("RPUSH list x")
-    reader.hears("*2 $4 list $1 x")
+    writer.send_lines("SET a 1")
+    reader.expect(invalidation("a"))
+    writer.send_lines("RPUSH list x")
+    reader.expect("*2 $4 list $1 x")
 
 
-def test_noloop_when_several_get_what_they_waited_for_then_each_hears_of_the_others_alone(
+def test_noloop_when_several_are_unblocked_then_each_is_notified_only_of_the_others(
     server: TCPServer,
 ) -> None:
     """What they ask for is proposed at the same time."""
-    one, two = Talk(server, 3), Talk(server, 3)
+    one, two = RawClient(server, 3), RawClient(server, 3)
     for talk, move in ((one, "a b"), (two, "c d")):
-        talk.say("CLIENT TRACKING ON NOLOOP", "MGET b d", f"BLMOVE {move} LEFT LEFT 0")
-        talk.hears("+OK *2 _ _")
+        talk.send_lines("CLIENT TRACKING ON NOLOOP", "MGET b d", f"BLMOVE {move} LEFT LEFT 0")
+        talk.expect("+OK *2 _ _")
     eventually(lambda: blocked(server) == 2, "both wait")
 
     with client_of(server).pipeline() as pipe:
@@ -184,18 +191,18 @@ def test_noloop_when_several_get_what_they_waited_for_then_each_hears_of_the_oth
         pipe.rpush("c", "y")
         pipe.execute()
 
-    one.hears("$1 x " + told("d"))
-    two.say("PING")
-    two.hears(told("b") + " $1 y +PONG")
+    one.expect("$1 x " + invalidation("d"))
+    two.send_lines("PING")
+    two.expect(invalidation("b") + " $1 y +PONG")
 
 
-def test_noloop_when_another_node_takes_the_element_then_the_client_still_hears_of_changes(
+def test_noloop_when_another_node_takes_the_element_then_the_client_still_gets_invalidations(
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It hears nothing while it is about to get something. But now it may wait for hours."""
-    talk = Talk(server, 3)
-    talk.say("CLIENT TRACKING ON NOLOOP", "GET k", "BLMOVE a b LEFT LEFT 0")
-    talk.hears("+OK _")
+    """Invalidations are held while it is about to get an element. But now it may wait for hours."""
+    talk = RawClient(server, 3)
+    talk.send_lines("CLIENT TRACKING ON NOLOOP", "GET k", "BLMOVE a b LEFT LEFT 0")
+    talk.expect("+OK _")
     eventually(lambda: blocked(server) == 1, "it waits")
     propose, taken = node.propose_later, []
 
@@ -206,72 +213,74 @@ def test_noloop_when_another_node_takes_the_element_then_the_client_still_hears_
 
     monkeypatch.setattr(node, "propose_later", take_first)
     write(node.store, b"RPUSH", b"a", b"x")
-    node.machine.on_awaited()
+    node.machine.on_keys_ready()
     eventually(lambda: taken == [b"x"], "another node was faster")
 
     with client_of(server) as client:
         client.set("k", "1")
 
-    talk.hears(told("k"))
+    talk.expect(invalidation("k"))
 
 
 @pytest.mark.parametrize(
     ("protocol", "first", "message"),
     [
         (2, "SUBSCRIBE __redis__:invalidate", "*3 $7 message $20 __redis__:invalidate *1 $1 a"),
-        (3, "PING", told("a")),
+        (3, "PING", invalidation("a")),
     ],
 )
-def test_redirection_when_a_key_changes_then_the_other_connection_hears_it(
+def test_redirection_when_a_key_changes_then_the_other_connection_is_notified(
     server: TCPServer, protocol: int, first: str, message: str
 ) -> None:
     """That is how clients in RESP2 keep what they read. If the other one leaves, RESP3 can say so.
 
     It does at once: the last message to the other one may not have arrived.
     """
-    target, reader = Talk(server, protocol), Talk(server, 3)
+    target, reader = RawClient(server, protocol), RawClient(server, 3)
     number = id_of(target)
-    target.say(first)
-    target.hears("+PONG" if first == "PING" else "*3 $9 subscribe $20 __redis__:invalidate :1")
+    target.send_lines(first)
+    target.expect("+PONG" if first == "PING" else "*3 $9 subscribe $20 __redis__:invalidate :1")
 
-    reader.say(f"CLIENT TRACKING ON REDIRECT {number}", "GET a", "SET a 1", "CLIENT GETREDIR")
-    reader.hears(f"+OK _ +OK :{number}")
-    target.hears(message)
+    reader.send_lines(
+        f"CLIENT TRACKING ON REDIRECT {number}", "GET a", "SET a 1", "CLIENT GETREDIR"
+    )
+    reader.expect(f"+OK _ +OK :{number}")
+    target.expect(message)
 
-    reader.say("GET a")
-    reader.hears("$1 1")
-    target.say("QUIT")
-    reader.hears(f">2 $21 tracking-redir-broken :{number}")
-    reader.say("DEL a", "GET a", "SET a 2")
-    reader.hears(f":1 _ +OK >2 $21 tracking-redir-broken :{number}")
+    reader.send_lines("GET a")
+    reader.expect("$1 1")
+    target.send_lines("QUIT")
+    reader.expect(f">2 $21 tracking-redir-broken :{number}")
+    reader.send_lines("DEL a", "GET a", "SET a 2")
+    reader.expect(f":1 _ +OK >2 $21 tracking-redir-broken :{number}")
     with client_of(server) as client:
         flags = {row["flags"]: row["redir"] for row in client.client_list()}
         assert flags == {"tR": str(number), "N": "-1"}
 
 
-def test_figures_when_clients_track_then_info_counts_what_is_noted(server: TCPServer) -> None:
+def test_info_when_clients_track_then_counts_what_is_tracked(server: TCPServer) -> None:
     """And nothing follows the state when the last one has left."""
-    one, two, all_keys = (Talk(server, 3) for _ in range(3))
+    one, two, all_keys = (RawClient(server, 3) for _ in range(3))
     for talk in (one, two):
-        talk.say("CLIENT TRACKING ON", "MGET a b")
-        talk.hears("+OK *2 _ _")
-    all_keys.say("CLIENT TRACKING ON BCAST NOLOOP", "CLIENT TRACKINGINFO")
-    all_keys.hears("+OK %3 $5 flags ~3 $2 on $5 bcast $6 noloop $8 redirect :0 $8 prefixes *1 $0 ")
+        talk.send_lines("CLIENT TRACKING ON", "MGET a b")
+        talk.expect("+OK *2 _ _")
+    all_keys.send_lines("CLIENT TRACKING ON BCAST NOLOOP", "CLIENT TRACKINGINFO")
+    all_keys.expect("+OK %3 $5 flags ~3 $2 on $5 bcast $6 noloop $8 redirect :0 $8 prefixes *1 $0 ")
     names = ("clients", "total_keys", "total_items", "total_prefixes")
     with client_of(server) as client:
         info = client.info()
         assert [info[f"tracking_{name}"] for name in names] == [3, 2, 4, 1]
         assert client.config_set("tracking-table-max-keys", 1)
-        one.hears(told("a"))
-        two.hears(told("a"))
-        one.say("GET c")
-        one.hears("_ " + told("b"))
-        two.hears(told("b"))
+        one.expect(invalidation("a"))
+        two.expect(invalidation("a"))
+        one.send_lines("GET c")
+        one.expect("_ " + invalidation("b"))
+        two.expect(invalidation("b"))
 
         for talk in (one, two, all_keys):
-            talk.say("QUIT")
+            talk.send_lines("QUIT")
         eventually(lambda: client.info()["tracking_clients"] == 0, "all have left")
-        eventually(lambda: not server.service.feeds.tracking.table.noted, "nothing is left")
+        eventually(lambda: not server.service.feeds.tracking.table.tracked, "nothing is left")
         assert not server.service.store.followers
 
 
@@ -279,15 +288,15 @@ def test_limit_when_very_many_keys_have_to_go_then_clients_drop_everything(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The log waits for that: key by key it would take seconds for a million."""
-    monkeypatch.setattr("kvstore.feeds.tracking.tracker.KEYS_TOGETHER_MAX", 2)
-    reader = Talk(server, 3)
-    reader.say("CLIENT TRACKING ON", "MGET a b c d")
-    reader.hears("+OK *4 _ _ _ _")
+    monkeypatch.setattr("kvstore.feeds.tracking.tracker.KEYS_PER_LOCK_MAX", 2)
+    reader = RawClient(server, 3)
+    reader.send_lines("CLIENT TRACKING ON", "MGET a b c d")
+    reader.expect("+OK *4 _ _ _ _")
 
     server.service.feeds.tracking.limit_keys(1)
 
-    reader.hears(">2 $10 invalidate _")
-    assert not server.service.feeds.tracking.table.noted
+    reader.expect(">2 $10 invalidate _")
+    assert not server.service.feeds.tracking.table.tracked
 
 
 ON = "CLIENT TRACKING ON"
@@ -315,52 +324,52 @@ ON = "CLIENT TRACKING ON"
         (ON, "CLIENT CACHING NO", "CLIENT CACHING NO is only valid when tracking is enabled in"),
     ],
 )
-def test_options_when_they_make_no_sense_then_refused_in_the_words_of_redis(
+def test_options_when_they_make_no_sense_then_refused_with_redis_errors(
     server: TCPServer, before: str, line: str, error: str
 ) -> None:
-    talk = Talk(server, 3)
+    talk = RawClient(server, 3)
     if before:
-        talk.say(before)
-        talk.hears("+OK")
-    talk.say(line)
+        talk.send_lines(before)
+        talk.expect("+OK")
+    talk.send_lines(line)
     assert talk.file.readline().startswith(f"-ERR {error}".encode())
 
 
-def test_node_when_it_hears_no_primary_then_its_clients_drop_everything_once(
+def test_node_when_it_loses_contact_to_the_primary_then_its_clients_drop_everything_once(
     server: TCPServer,
 ) -> None:
-    """Others may write what this node does not hear of. The connections stay."""
-    reader = Talk(server, 3)
-    reader.say("CLIENT TRACKING ON", "GET a")
-    reader.hears("+OK _")
+    """Others may write without this node knowing. The connections stay open."""
+    reader = RawClient(server, 3)
+    reader.send_lines("CLIENT TRACKING ON", "GET a")
+    reader.expect("+OK _")
 
-    server.service.send_away()
-    server.service.send_away()
+    server.service.disconnect_listeners()
+    server.service.disconnect_listeners()
 
-    reader.say("PING")
-    reader.hears(">2 $10 invalidate _ +PONG")
+    reader.send_lines("PING")
+    reader.expect(">2 $10 invalidate _ +PONG")
 
 
 # ---- Between a read and its reply ------------------------------------------------------------------
 
 
 class State:
-    """Counts its followers."""
+    """A state that counts its apply observers."""
 
-    followers: Sequence[Follower] = ()
+    followers: Sequence[ApplyObserver] = ()
 
-    def follow(self, follower: Follower) -> None:
-        self.followers = (*self.followers, follower)
+    def add_observer(self, observer: ApplyObserver) -> None:
+        self.followers = (*self.followers, observer)
 
-    def unfollow(self, follower: Follower) -> None:
+    def remove_observer(self, observer: ApplyObserver) -> None:
         self.followers = ()
 
 
 class Reader:
-    """A client that writes down what it is told."""
+    """A client that records what it is sent."""
 
     protocol, is_subscribed = 3, False
-    cache: Cache | None = None
+    cache: ClientCache | None = None
 
     def __init__(self) -> None:
         self.heard: list[bytes] = []
@@ -369,19 +378,19 @@ class Reader:
         self.heard.append(message)
 
 
-def test_change_when_a_reply_is_on_its_way_then_it_is_told_after_that() -> None:
-    """Before it, the client would keep the old value for good."""
-    tracking, reader = Tracking(State(), PromptNode(), lambda _: None), Reader()
-    tracking.start(reader, Mode())
+def test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it() -> None:
+    """In the other order, the client would keep the old value permanently."""
+    tracking, reader = Tracker(State(), PromptNode(), lambda _: None), Reader()
+    tracking.start(reader, TrackingMode())
     cache = reader.cache
     assert cache is not None
     tracking.end_reply(cache)
-    touched = Touched()
+    touched = ModifiedKeys()
     touched.keys[0, b"a"] = None
 
     tracking.begin_reply(cache, [b"a"])
     tracking.on_command(1, 0, [b"SET", b"a", b"1"], OK, touched)
-    tracking.applied(1)
+    tracking.on_applied(1)
 
     assert not reader.heard
     tracking.end_reply(cache)
@@ -390,11 +399,11 @@ def test_change_when_a_reply_is_on_its_way_then_it_is_told_after_that() -> None:
 
 def test_state_of_another_node_when_it_is_installed_then_everything_is_dropped() -> None:
     """Nobody knows what has changed."""
-    tracking, reader = Tracking(State(), PromptNode(), lambda _: None), Reader()
-    tracking.start(reader, Mode())
+    tracking, reader = Tracker(State(), PromptNode(), lambda _: None), Reader()
+    tracking.start(reader, TrackingMode())
     assert reader.cache is not None
     tracking.end_reply(reader.cache)
 
-    tracking.on_other_state()
+    tracking.on_state_replaced()
 
     assert reader.heard == [b">2\r\n$10\r\ninvalidate\r\n_\r\n"]

@@ -1,4 +1,4 @@
-"""Who is noted for which keys, and what each has to drop."""
+"""The tracking table: which clients track which keys, and what each has to drop."""
 
 from __future__ import annotations
 
@@ -7,88 +7,95 @@ from collections.abc import Iterator
 import pytest
 
 from kvstore.feeds.tracking import tracking_table
-from kvstore.feeds.tracking.tracking_table import NO_CLIENT, Cache, Mode, TrackingTable
+from kvstore.feeds.tracking.tracking_table import (
+    NO_CLIENT,
+    ClientCache,
+    TrackingMode,
+    TrackingTable,
+)
 
 
 @pytest.fixture
 def table() -> Iterator[TrackingTable]:
-    """Whatever a test has noted, nothing is left when it is forgotten."""
+    """A table that must be empty once all that a test has tracked is forgotten."""
     table = TrackingTable()
     yield table
-    for cache in {cache for caches in table.noted.values() for cache in caches}:
-        table.forget(cache, [*cache.keys])
-    assert (table.noted, table.items_count, table._bytes) == ({}, 0, 0)
+    for cache in {cache for caches in table.tracked.values() for cache in caches}:
+        table.untrack(cache, [*cache.keys])
+    assert (table.tracked, table.items_count, table._bytes) == ({}, 0, 0)
 
 
-def cache_in(table: TrackingTable, *keys: bytes, **options: object) -> Cache:
-    cache = Cache()
-    table.set_mode(cache, Mode(**options))  # type: ignore[arg-type]
-    table.note(cache, keys)
+def cache_in(table: TrackingTable, *keys: bytes, **options: object) -> ClientCache:
+    cache = ClientCache()
+    table.set_mode(cache, TrackingMode(**options))  # type: ignore[arg-type]
+    table.track(cache, keys)
     return cache
 
 
 def test_key_when_it_changes_then_all_who_have_it_drop_it_once(table: TrackingTable) -> None:
     one, two = cache_in(table, b"a", b"b"), cache_in(table, b"a")
 
-    assert set(table.change([b"a", b"c"], 1)) == {one, two}
-    assert not table.change([b"a"], 2)
+    assert set(table.invalidate_keys([b"a", b"c"], 1)) == {one, two}
+    assert not table.invalidate_keys([b"a"], 2)
 
-    assert [[*(table.take_ended(cache) or ())] for cache in (one, two)] == [[b"a"], [b"a"]]
+    assert [[*(table.take_invalidations(cache) or ())] for cache in (one, two)] == [[b"a"], [b"a"]]
     assert (one.keys, two.keys, table.items_count) == ({b"b"}, set(), 1)
 
 
-def test_prefix_when_a_key_begins_with_it_then_each_change_is_heard(table: TrackingTable) -> None:
+def test_prefix_when_a_key_begins_with_it_then_each_change_is_reported(
+    table: TrackingTable,
+) -> None:
     cache = cache_in(table, broadcasts=True, prefixes=(b"user:", b"x"))
 
     for index in (1, 2):
-        assert set(table.change([b"user:1", b"other"], index)) == {cache}
-        assert table.take_ended(cache) == {b"user:1": (index, index)}
+        assert set(table.invalidate_keys([b"user:1", b"other"], index)) == {cache}
+        assert table.take_invalidations(cache) == {b"user:1": (index, index)}
 
-    table.set_mode(cache, Mode())
-    assert not table.change([b"user:1"], 3)
+    table.set_mode(cache, TrackingMode())
+    assert not table.invalidate_keys([b"user:1"], 3)
     assert not table.prefixes
 
 
-def test_own_writes_when_they_are_spared_then_the_next_change_by_others_is_heard(
+def test_own_writes_when_they_are_spared_then_the_next_change_by_others_is_reported(
     table: TrackingTable,
 ) -> None:
-    """The client may keep what it has written, and has to hear when that is replaced."""
+    """The client may keep what it has written, and must be notified when that is replaced."""
     cache = cache_in(table, b"a", b"b", b"c", no_loop=True)
-    table.change([b"a", b"b"], 7)
-    table.change([b"b"], 8)  # by another client
-    table.change([b"c"], 7)
-    table.change([b"c"], NO_CLIENT)  # evicted by the entry that the client has brought
+    table.invalidate_keys([b"a", b"b"], 7)
+    table.invalidate_keys([b"b"], 8)  # by another client
+    table.invalidate_keys([b"c"], 7)
+    table.invalidate_keys([b"c"], NO_CLIENT)  # evicted by the entry that the client has brought
 
-    cache.spare(range(7, 8))
+    cache.skip_own_writes(range(7, 8))
 
-    assert {*(table.take_ended(cache) or ())} == {b"b", b"c"}
-    assert table.change([b"a", b"b"], 9) == [cache]
-    assert {*(table.take_ended(cache) or ())} == {b"a"}
+    assert {*(table.take_invalidations(cache) or ())} == {b"b", b"c"}
+    assert table.invalidate_keys([b"a", b"b"], 9) == [cache]
+    assert {*(table.take_invalidations(cache) or ())} == {b"a"}
 
 
-def test_table_when_it_is_full_then_the_oldest_key_makes_room(
+def test_table_when_it_is_full_then_the_oldest_key_is_evicted(
     table: TrackingTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Whoever has that key drops it. The length of the names counts too."""
     table.keys_max = 2
     old, new = cache_in(table, b"a", b"b"), cache_in(table)
 
-    assert table.note(new, [b"c"]) == [old]
-    assert {*(table.take_ended(old) or ())} == {b"a"}
+    assert table.track(new, [b"c"]) == [old]
+    assert {*(table.take_invalidations(old) or ())} == {b"a"}
 
     monkeypatch.setattr(tracking_table, "KEYS_BYTES_MAX", 100)
-    table.note(new, [b"d" * 99])
-    assert {*table.noted} == {b"c", b"d" * 99}
+    table.track(new, [b"d" * 99])
+    assert {*table.tracked} == {b"c", b"d" * 99}
 
 
 def test_client_when_it_has_to_drop_very_much_then_it_drops_everything(
     table: TrackingTable, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client may stay long without a reply while others write."""
-    monkeypatch.setattr(tracking_table, "ENDED_MAX", 2)
+    monkeypatch.setattr(tracking_table, "PENDING_MAX", 2)
     cache = cache_in(table, b"a", b"b", b"c", b"d")
-    table.change([b"a", b"b", b"c"], 1)
+    table.invalidate_keys([b"a", b"b", b"c"], 1)
 
-    assert cache.has_ended
-    assert table.take_ended(cache) is None
-    assert not cache.has_ended
+    assert cache.has_invalidations
+    assert table.take_invalidations(cache) is None
+    assert not cache.has_invalidations

@@ -15,12 +15,12 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.manager.ports import free_ports
-from kvstore.server.connection_limit import PLACES_MAX, Place
-from kvstore.server.http.port import HttpPort
+from kvstore.server.connection_limit import SLOTS_MAX, ConnectionSlot
+from kvstore.server.http.port import HttpServer
 from kvstore.service.client import Client
 from kvstore.settings.parsing import parse_settings
 from kvstore.shards import SLOTS, Shard, ShardNode
-from kvstore.state.migration import HANDOVER, Handover
+from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity
@@ -36,13 +36,13 @@ WRONG_LOGIN = "GET / HTTP/1.1\r\nAuthorization: Basic ZGVmYXVsdDp4\r\n\r\n"  # w
 
 
 @contextmanager
-def http_port(directory: Path, *flags: str) -> Iterator[HttpPort]:
+def http_port(directory: Path, *flags: str) -> Iterator[HttpServer]:
     """The port of a node that is started with ``flags``."""
     given = (*flags, f"--http-port={free_ports(1)[0]}")
     settings = parse_settings(["--port", "1", *given], {})
     certificates = None if settings.tls is None else Certificates(settings.tls)
     with serving(PromptNode(), directory, *given) as server:
-        port = HttpPort(settings, certificates)
+        port = HttpServer(settings, certificates)
         port.service = server.service
         port.start()
         yield port
@@ -51,14 +51,14 @@ def http_port(directory: Path, *flags: str) -> Iterator[HttpPort]:
 
 
 @pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpPort]:
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpServer]:
     """The port of a node that was started without a password."""
     with http_port(tmp_path_factory.mktemp("open")) as port:
         yield port
 
 
 @pytest.fixture
-def guarded(tmp_path: Path) -> Iterator[HttpPort]:
+def guarded(tmp_path: Path) -> Iterator[HttpServer]:
     """The port of a node with the password "open sesame"."""
     (tmp_path / "passwords").write_text("open sesame\n")
     with http_port(tmp_path, f"--password-file={tmp_path}/passwords") as port:
@@ -66,7 +66,7 @@ def guarded(tmp_path: Path) -> Iterator[HttpPort]:
 
 
 def ask(
-    port: HttpPort,
+    port: HttpServer,
     path: str,
     body: str | None = None,
     headers: Mapping[str, str] | None = None,
@@ -77,13 +77,13 @@ def ask(
 
 
 def answer(
-    port: HttpPort,
+    port: HttpServer,
     path: str,
     body: str | None = None,
     headers: Mapping[str, str] | None = None,
     tls: ssl.SSLContext | None = None,
 ) -> tuple[int, str]:
-    """The same, and the text."""
+    """The status of the answer, and its text."""
     kind = {} if body is None else {"Content-Type": "application/json"}
     host, number = port.socket.getsockname()
     if tls is None:
@@ -105,7 +105,7 @@ def login(password: str, user: str = "default") -> dict[str, str]:
 
 @pytest.mark.parametrize(("path", "body"), [("/", None), ("/command", '["GET", "k"]')])
 def test_name_of_another_site_when_it_leads_here_then_a_made_up_login_does_not_help(
-    port: HttpPort, path: str, body: str | None
+    port: HttpServer, path: str, body: str | None
 ) -> None:
     """A page may let its own name lead to this host, and send what it likes."""
     evil = {"Host": "evil.example"}
@@ -115,7 +115,7 @@ def test_name_of_another_site_when_it_leads_here_then_a_made_up_login_does_not_h
 
 
 @pytest.mark.slow
-def test_password_when_there_is_one_then_all_but_health_needs_it(guarded: HttpPort) -> None:
+def test_password_when_there_is_one_then_all_but_health_needs_it(guarded: HttpServer) -> None:
     name = {"Host": "kv.example"}  # any will do then
     assert ask(guarded, "/readyz", headers=name) == 200
     for path in ("/", "/metrics", "/status.json", "/backup", "/changes?keys=a"):
@@ -125,8 +125,8 @@ def test_password_when_there_is_one_then_all_but_health_needs_it(guarded: HttpPo
 
 
 @pytest.mark.slow
-def test_node_when_it_is_not_ready_then_strangers_are_not_told_which_others_there_are(
-    port: HttpPort, guarded: HttpPort, monkeypatch: pytest.MonkeyPatch
+def test_node_when_it_is_not_ready_then_unauthenticated_clients_see_no_other_members(
+    port: HttpServer, guarded: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     why = (503, "another node is the primary\n")
     for each in (port, guarded):
@@ -139,14 +139,14 @@ def test_node_when_it_is_not_ready_then_strangers_are_not_told_which_others_ther
     assert answer(guarded, "/readyz?primary", headers=login("open sesame")) == why
     for each in (port, guarded):
         monkeypatch.setattr(each, "service", None)
-        monkeypatch.setattr(each, "waits_for", lambda: "waiting for 10.0.0.1:6379")
+        monkeypatch.setattr(each, "startup_status", lambda: "waiting for 10.0.0.1:6379")
     for path in ("/readyz", "/", "/metrics", "/status.json"):
         assert answer(port, path) == (503, "waiting for 10.0.0.1:6379\n")
         assert answer(guarded, path) == (503, "not ready\n")
 
 
 @pytest.mark.slow
-def test_backup_when_a_user_may_not_read_all_keys_then_it_gets_none(guarded: HttpPort) -> None:
+def test_backup_when_a_user_may_not_read_all_keys_then_it_gets_none(guarded: HttpServer) -> None:
     assert guarded.service is not None
     bob = with_rules(new_user("bob"), b"on >pw ~a:* +@all".split())
     write(guarded.service.store, b"SYSTEM", USER + b"bob", b"0", bob.text.encode())
@@ -168,18 +168,18 @@ def test_backup_when_a_user_may_not_read_all_keys_then_it_gets_none(guarded: Htt
     ],
 )
 def test_command_when_the_browser_names_another_site_then_it_is_refused(
-    port: HttpPort, headers: dict[str, str], status: int
+    port: HttpServer, headers: dict[str, str], status: int
 ) -> None:
     assert ask(port, "/command", '["GET", "k"]', {"Host": OWN, **headers}) == status
 
 
 @pytest.mark.parametrize("code", ["é", "abc"])
-def test_login_when_it_is_no_base64_then_it_is_refused(port: HttpPort, code: str) -> None:
+def test_login_when_it_is_no_base64_then_it_is_refused(port: HttpServer, code: str) -> None:
     assert ask(port, "/", headers={"Authorization": f"Basic {code}"}) == 400
 
 
 def test_command_when_it_is_nested_without_end_then_it_is_refused(
-    port: HttpPort, monkeypatch: pytest.MonkeyPatch
+    port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Python's reader would end the process."""
     reader = Mock()
@@ -189,7 +189,7 @@ def test_command_when_it_is_nested_without_end_then_it_is_refused(
 
 
 @pytest.mark.slow
-def test_command_when_nobody_is_logged_in_then_it_is_not_even_read(guarded: HttpPort) -> None:
+def test_command_when_nobody_is_logged_in_then_it_is_not_even_read(guarded: HttpServer) -> None:
     assert ask(guarded, "/command", "no JSON") == 401
     assert ask(guarded, "/command", "no JSON", login("open sesame")) == 400
 
@@ -222,7 +222,7 @@ def test_certificate_when_clients_have_to_show_one_then_all_but_health_needs_it(
 
 
 @pytest.mark.slow
-def test_changes_when_followed_over_tls_then_a_user_hears_of_the_keys_that_it_may_read(
+def test_changes_when_followed_over_tls_then_a_user_gets_the_keys_that_it_may_read(
     tmp_path: Path,
 ) -> None:
     files = make_certificates(tmp_path)
@@ -250,7 +250,7 @@ def test_changes_when_followed_over_tls_then_a_user_hears_of_the_keys_that_it_ma
 
 
 @pytest.mark.slow
-def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_told(
+def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_sent(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Just before the node knows who it is that follows."""
@@ -262,10 +262,10 @@ def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_told
         user = with_rules(new_user("ann"), (b"on", b">secret", b"~*", b"+follow"))
         write(service.store, b"SYSTEM", USER + b"ann", b"0", user.text.encode())
 
-        def add_client(client: Client, place: Place) -> bool:
+        def add_client(client: Client, place: ConnectionSlot) -> bool:
             version = b"%d" % service.store.system_version(USER + b"ann")
             assert write(service.store, b"SYSTEM", USER + b"ann", version, b"")
-            service.users_changed()
+            service.on_acl_change()
             service.clients[client.id] = client
             return True
 
@@ -277,7 +277,7 @@ def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_told
             assert not there.getresponse().read(), "the connection ends"
 
 
-def test_changes_when_only_the_head_is_asked_for_then_it_ends(port: HttpPort) -> None:
+def test_changes_when_only_the_head_is_asked_for_then_it_ends(port: HttpServer) -> None:
     assert port.service is not None
     agree_on(port.service.store, PROGRAM.level)
     with socket.create_connection(port.socket.getsockname(), timeout=30.0) as there:
@@ -287,12 +287,12 @@ def test_changes_when_only_the_head_is_asked_for_then_it_ends(port: HttpPort) ->
 
 @pytest.mark.slow
 @pytest.mark.parametrize("said", ["GET /livez HTTP/1.1\r\n", WRONG_LOGIN])
-def test_health_when_a_crowd_keeps_all_places_then_it_is_told_nevertheless(
-    guarded: HttpPort, said: str
+def test_health_when_all_connection_slots_are_taken_then_is_still_answered(
+    guarded: HttpServer, said: str
 ) -> None:
     """Somebody would take the node for dead, and restart it."""
     with ExitStack() as stack:
-        for _ in range(PLACES_MAX + 10):
+        for _ in range(SLOTS_MAX + 10):
             sock = socket.create_connection(guarded.socket.getsockname(), timeout=30.0)
             stack.enter_context(sock).sendall(said.encode())
         assert ask(guarded, "/livez") == 200
@@ -300,11 +300,11 @@ def test_health_when_a_crowd_keeps_all_places_then_it_is_told_nevertheless(
 
 @pytest.mark.slow
 def test_changes_when_all_keys_have_moved_away_then_nobody_waits_for_them_here(
-    guarded: HttpPort,
+    guarded: HttpServer,
 ) -> None:
     assert guarded.service is not None
     agree_on(guarded.service.store, PROGRAM.level)
-    moved = Handover(shards=[Shard(0, SLOTS - 1, [ShardNode("10.0.0.1", 7001)])]).encode()
-    write(guarded.service.store, b"SYSTEM", HANDOVER, b"0", moved)
+    moved = MigrationState(shards=[Shard(0, SLOTS - 1, [ShardNode("10.0.0.1", 7001)])]).encode()
+    write(guarded.service.store, b"SYSTEM", MIGRATION_KEY, b"0", moved)
 
     assert ask(guarded, "/changes?keys=a", headers=login("open sesame")) == 503

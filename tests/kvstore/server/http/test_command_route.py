@@ -13,34 +13,34 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.feeds.blocking import pop_acks
-from kvstore.server.connection_limit import PLACES_MAX
-from kvstore.server.http.port import HttpPort
+from kvstore.server.connection_limit import SLOTS_MAX
+from kvstore.server.http.port import HttpServer
 from kvstore.service.service import Service
-from kvstore.sockets import lasts
+from kvstore.sockets import stays_connected
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from tests.kvstore.server.http.test_access import answer, ask, http_port, login
-from tests.support.cluster import PATIENCE_S, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import agree_on
 from tests.support.states import write
 
 
 @pytest.fixture(scope="module")
-def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpPort]:
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpServer]:
     with http_port(tmp_path_factory.mktemp("node")) as port:
         agree_on(service_of(port).store, PROGRAM.level)
         yield port
 
 
-def service_of(port: HttpPort) -> Service:
+def service_of(port: HttpServer) -> Service:
     assert port.service is not None
     return port.service
 
 
-def begin(port: HttpPort, *words: str, head: str = "") -> socket.socket:
+def begin(port: HttpServer, *words: str, head: str = "") -> socket.socket:
     """A connection that has asked this."""
     body = json.dumps(words)
-    sock = socket.create_connection(port.socket.getsockname(), timeout=PATIENCE_S)
+    sock = socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
     sock.sendall(
         f"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
         f"Content-Length: {len(body)}\r\n{head}\r\n{body}".encode()
@@ -48,15 +48,15 @@ def begin(port: HttpPort, *words: str, head: str = "") -> socket.socket:
     return sock
 
 
-def wait(port: HttpPort, *words: str, head: str = "") -> socket.socket:
-    """The same, when the request waits."""
+def wait(port: HttpServer, *words: str, head: str = "") -> socket.socket:
+    """A connection whose request is blocked."""
     clients = service_of(port).clients
     known = set(clients)
     sock = begin(port, *words, head=head)
 
     def waits() -> bool:
         new = [clients[each] for each in [*clients] if each not in known]
-        return any(each.blocked and each.blocked.places for each in new)
+        return any(each.blocked and each.blocked.wait_entries for each in new)
 
     eventually(waits, "it waits")
     return sock
@@ -72,13 +72,13 @@ def value(sock: socket.socket) -> object:
         return fields["value"]
 
 
-def do(port: HttpPort, *words: str) -> object:
+def do(port: HttpServer, *words: str) -> object:
     return value(begin(port, *words))
 
 
 @pytest.mark.slow
 def test_long_value_when_its_client_does_not_read_then_others_go_on_and_none_of_it_is_lost(
-    port: HttpPort,
+    port: HttpServer,
 ) -> None:
     """GETDEL has deleted it, so nobody else could get it."""
     text = "\udcff2345678" * 1_000_000  # more than the kernel takes
@@ -94,7 +94,7 @@ def test_long_value_when_its_client_does_not_read_then_others_go_on_and_none_of_
 
 
 def test_element_when_its_client_ends_before_it_has_read_it_then_the_next_one_gets_it(
-    port: HttpPort,
+    port: HttpServer,
 ) -> None:
     sock = wait(port, "BLPOP", "jobs1", "0")
     assert do(port, "RPUSH", "jobs1", "1") == 1
@@ -107,7 +107,7 @@ def test_element_when_its_client_ends_before_it_has_read_it_then_the_next_one_ge
     assert do(port, "BLPOP", "jobs1", "20") == ["jobs1", "1"]
 
 
-def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: HttpPort) -> None:
+def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: HttpServer) -> None:
     wait(port, "BLPOP", "jobs2", "0").close()
     eventually(lambda: not service_of(port).clients, "the wait has ended")
     assert do(port, "RPUSH", "jobs2", "1") == 1
@@ -115,15 +115,15 @@ def test_element_when_its_client_has_ended_while_it_waited_then_it_stays(port: H
 
 
 def test_element_when_it_was_read_then_it_does_not_come_back(
-    port: HttpPort, monkeypatch: pytest.MonkeyPatch
+    port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nor over a long way, on which the end of this side is not confirmed before the client's comes."""
-    monkeypatch.setattr(pop_acks, "UNREAD_S", 3600.0)
+    """Not even over a slow link, where the client closes before this side's close is confirmed."""
+    monkeypatch.setattr(pop_acks, "ASSUME_READ_S", 3600.0)
 
     def has_arrived(sock: socket.socket) -> bool:
-        return sock.fileno() >= 0 and lasts(sock, 0.0)
+        return sock.fileno() >= 0 and stays_connected(sock, 0.0)
 
-    monkeypatch.setattr("kvstore.service.client_socket.has_arrived", has_arrived)
+    monkeypatch.setattr("kvstore.service.client_socket.is_all_delivered", has_arrived)
     sock = wait(port, "BLPOP", "jobs3", "0")
     assert do(port, "RPUSH", "jobs3", "1") == 1
     assert value(sock) == ["jobs3", "1"]
@@ -132,7 +132,7 @@ def test_element_when_it_was_read_then_it_does_not_come_back(
 
 
 @pytest.mark.slow
-def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpPort) -> None:
+def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpServer) -> None:
     service = service_of(port)
     ann = with_rules(new_user("ann"), b"on >pw ~* +@all".split())
     write(service.store, b"SYSTEM", USER + b"ann", b"0", ann.text.encode())
@@ -141,7 +141,7 @@ def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpP
 
     version = b"%d" % service.store.system_version(USER + b"ann")
     assert write(service.store, b"SYSTEM", USER + b"ann", version, b"")
-    service.users_changed()
+    service.on_acl_change()
 
     assert not sock.recv(1), "the connection has ended"
     assert do(port, "RPUSH", "jobs4", "1") == 1
@@ -149,18 +149,18 @@ def test_user_when_it_is_deleted_while_it_waits_then_it_gets_nothing(port: HttpP
 
 
 @pytest.mark.slow
-def test_waits_when_there_are_many_then_health_is_told_until_there_are_too_many_clients(
-    port: HttpPort, monkeypatch: pytest.MonkeyPatch
+def test_waits_when_there_are_many_then_health_is_answered_until_there_are_too_many_clients(
+    port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each is one of --max-clients, and takes no place from those who ask for anything else."""
+    """Each counts towards --max-clients, and takes no connection slot from other HTTP requests."""
     with ExitStack() as stack:
-        for _ in range(PLACES_MAX + 1):
+        for _ in range(SLOTS_MAX + 1):
             stack.enter_context(begin(port, "BLPOP", "none", "0"))
         clients = service_of(port).clients
-        eventually(lambda: len(clients) == PLACES_MAX + 1, "all of them wait")
+        eventually(lambda: len(clients) == SLOTS_MAX + 1, "all of them wait")
         assert ask(port, "/livez") == 200
 
-        full = replace(port.settings, max_clients=PLACES_MAX + 1)
+        full = replace(port.settings, max_clients=SLOTS_MAX + 1)
         monkeypatch.setattr(service_of(port), "settings", full)
         assert answer(port, "/command", '["SET", "late", "1"]') == (
             503,
@@ -180,7 +180,7 @@ def test_waits_when_there_are_many_then_health_is_told_until_there_are_too_many_
     ],
 )
 def test_command_when_it_is_wrong_then_the_error_is_that_of_other_clients(
-    port: HttpPort, words: list[str], message: str
+    port: HttpServer, words: list[str], message: str
 ) -> None:
     status, text = answer(port, "/command", json.dumps(words))
     assert status == 200
@@ -188,7 +188,7 @@ def test_command_when_it_is_wrong_then_the_error_is_that_of_other_clients(
 
 
 def test_request_when_the_client_has_sent_more_than_is_read_then_it_gets_the_answer(
-    port: HttpPort,
+    port: HttpServer,
 ) -> None:
     """A connection that is closed on unread bytes is reset, and the answer lost."""
     assert ask(port, "/command", " " * 2_000_000) == 413
@@ -197,8 +197,8 @@ def test_request_when_the_client_has_sent_more_than_is_read_then_it_gets_the_ans
     assert value(sock) == "OK"
 
 
-def test_body_when_the_client_asks_whether_to_send_it_then_it_may(port: HttpPort) -> None:
-    with socket.create_connection(port.socket.getsockname(), timeout=PATIENCE_S) as sock:
+def test_body_when_the_client_asks_whether_to_send_it_then_it_may(port: HttpServer) -> None:
+    with socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S) as sock:
         sock.sendall(
             b"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
             b"Content-Length: 14\r\nExpect: 100-continue\r\n\r\n"

@@ -265,7 +265,7 @@ def test_page_of_a_secondary_when_a_key_is_chosen_then_it_links_to_the_primary(
     with trio.resp(primary) as client:
         client.ask("SET", "far", "v")
     secondary = trio.others(primary)[0]
-    trio.in_step()
+    trio.await_in_sync()
 
     choose(browser, url(trio, secondary, "/"), "far")
 

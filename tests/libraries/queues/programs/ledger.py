@@ -1,4 +1,4 @@
-"""What was done, in a file that no store can lose: a line for each time that a task ran."""
+"""A record of executed tasks, in a file that no store can lose: one line per execution."""
 
 from __future__ import annotations
 

@@ -1,0 +1,77 @@
+"""The server's periodic tasks, like Redis' ``serverCron``. They run on the thread ``server-cron``.
+
+A task must not block. Tasks that use the disk are in ``kvstore/node/health.py``, and Raft's own are in
+``raft/driver/cron.py``.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from kvstore.handlers.discovery_commands import SwitchMasterNotifier
+from kvstore.server.connection import Connection, ConnectionState
+from kvstore.service.service import Service
+from raft.util.fatal import FatalErrorGuard
+
+INTERVAL_S: Final = 0.1
+IDLE_CHECK_INTERVAL_S: Final = 1.0
+
+
+class ServerCron:
+    """Runs the periodic tasks ten times a second."""
+
+    def __init__(
+        self,
+        service: Service,
+        connections: Callable[[], Iterable[Connection]],
+        close_clients: Callable[[], None],
+    ) -> None:
+        self._service = service
+        self._connections = connections
+        self._close_clients = close_clients
+        self._switch_notifier = SwitchMasterNotifier(service)
+        self._was_halted = False  # at the last tick
+        self._idle_checked_s = 0.0  # when idle clients were last checked
+        self._stopped = threading.Event()
+        self._thread: threading.Thread | None = None
+
+    def start(self, on_fatal: Callable[[BaseException], None]) -> None:
+        """Start the thread. ``on_fatal`` is called if a task raises."""
+        run = FatalErrorGuard(on_fatal)(self._run)
+        self._thread = threading.Thread(target=run, name="server-cron", daemon=True)
+        self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread, and wait for the tick in progress."""
+        self._stopped.set()
+        if self._thread is not None:
+            self._thread.join()
+
+    def _run(self) -> None:
+        while not self._stopped.wait(INTERVAL_S):
+            self.tick()
+
+    def tick(self) -> None:
+        """Run every task once."""
+        service = self._service
+        service.replies.enforce_limit()
+        is_halted = bool(service.node.halt_reason)
+        if is_halted and not self._was_halted:
+            self._close_clients()  # another node can answer them
+        self._was_halted = is_halted
+        self._close_idle_clients()
+        service.cron()
+        self._switch_notifier.cron()
+
+    def _close_idle_clients(self) -> None:
+        limit_s, now_s = self._service.runtime_config.idle_s_max, time.monotonic()
+        if not limit_s or now_s < self._idle_checked_s + IDLE_CHECK_INTERVAL_S:
+            return
+        self._idle_checked_s = now_s
+        for connection in self._connections():
+            idle_s = now_s - connection.client.last_request.at_s
+            if connection.state is ConnectionState.IDLE and idle_s > limit_s:
+                connection.stop_reading()
