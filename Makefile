@@ -41,7 +41,7 @@ chaos-smoke:  ## the five most important classes of faults, ten seconds each
 	$(PYTHON) -m tests.chaos --class kill,pause,partition,snapshot,transfer --seconds 10
 
 crash-points:  ## a node dies, or loses power, between any two changes of its disk; full disks
-	KV_TEST_EVERY_POINT=1 $(PYTHON) -m pytest tests/crash_points/test_crash_points.py tests/crash_points/test_disk_trouble.py tests/crash_points/test_power_loss.py -v
+	KV_TEST_EVERY_POINT=1 $(PYTHON) -m pytest tests/crash_points/test_crash_points.py tests/crash_points/test_disk_faults.py tests/crash_points/test_power_loss.py -v
 
 ROUNDS ?= 100
 power-loss:  ## real nodes lose everything that was not synced, ROUNDS=100 times

@@ -38,7 +38,7 @@ from rich.live import Live
 from rich.text import Text
 
 from kvstore.client.login import parse_addresses
-from kvstore.client.screen import ArgumentParser, escaped, print_error, print_text, safe_printer
+from kvstore.client.terminal import ArgumentParser, escaped, print_error, print_text, safe_printer
 from kvstore.manager.backups import verify
 from kvstore.manager.local_nodes import NODES_DEFAULT, ClusterRecord
 from kvstore.manager.manager import BASE_PORT_DEFAULT, SERVER_SCRIPT, ClusterManager

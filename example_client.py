@@ -10,7 +10,7 @@ starts its own cluster.
 1. It uses keys of its own and removes them. Only the failover demonstration kills a node, and for
 that it starts a cluster of its own.
 
-The prompt is in ``kvstore/client/prompt.py``, the loader in ``kvstore/client/loader.py``, the
+The prompt is in ``kvstore/client/repl.py``, the loader in ``kvstore/client/loader.py``, the
 client library in
 ``kvstore/client/client.py``.
 """
@@ -36,8 +36,8 @@ sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves i
 from kvstore.client import DEFAULT_NODES, JSONValue, KVStoreClient
 from kvstore.client.loader import LoadError, load
 from kvstore.client.login import Login, parse_addresses
-from kvstore.client.prompt import interact
-from kvstore.client.screen import ArgumentParser, print_error, print_text
+from kvstore.client.repl import interact
+from kvstore.client.terminal import ArgumentParser, print_error, print_text
 from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.manual import MANUAL, HelpFormatter
 from kvstore.startup import explain_import_error

@@ -68,7 +68,7 @@ from kvstore.node.joining import (
     wrong_role_error,
 )
 from kvstore.server.executor import answer_admin_request
-from kvstore.server.http.port import HttpServer
+from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError
 from kvstore.service.service import Service

@@ -23,11 +23,11 @@ from prompt_toolkit.output import DummyOutput
 import example_client
 from cluster_manager import ClusterManager
 from example_client import ClaimError, KVStoreClient, main
-from kvstore.client import prompt
+from kvstore.client import repl
 from kvstore.client.loader import LoadPosition
 from kvstore.client.loader import load as load_file
 from kvstore.client.pool import NodeConnection
-from kvstore.client.prompt import (
+from kvstore.client.repl import (
     completions,
     format_reply,
     help_text,
@@ -296,7 +296,7 @@ def test_login_when_typed_then_counts_on_every_node(cluster: FakeCluster, capsys
         yield "GET k"
 
     with KVStoreClient(cluster.addresses) as client:
-        prompt.interact(client, typed())
+        repl.interact(client, typed())
 
     first, *others = re.split(r"\n  \[(.*), .*ms\]\n", capsys.readouterr().out)
     assert "AUTH [user] password" in first
@@ -317,11 +317,11 @@ def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
             prompts.append(text())
             yield line
 
-    monkeypatch.setattr(prompt, "lines_from_terminal", typed)
+    monkeypatch.setattr(repl, "lines_from_terminal", typed)
     with KVStoreClient(cluster.addresses) as client:
         with pytest.raises(BadRequestError, match="in_database"):
             client.execute("SELECT", 3)
-        prompt.interact(client, None, said.append)
+        repl.interact(client, None, said.append)
 
     assert prompts == ["kv> ", "kv[3]> ", "kv[3]> ", "kv> "]
     assert "not an integer" in said[1]
@@ -352,7 +352,7 @@ def test_prompt_when_a_request_is_mistyped_then_says_what_would_be_right(
 ) -> None:
     said: list[str] = []
     with KVStoreClient(cluster.addresses) as client:
-        prompt.interact(client, [line], said.append)
+        repl.interact(client, [line], said.append)
 
     assert advice in said[0]
 
@@ -535,7 +535,7 @@ def test_reply_when_shown_then_types_can_be_told_apart() -> None:
 @pytest.fixture
 def lines_of(tmp_path: Path, monkeypatch) -> Callable[[str], list[str]]:
     """The lines that the prompt takes from what somebody types. Its history is in ``tmp_path``."""
-    monkeypatch.setattr(prompt, "HISTORY_FILE", tmp_path / "history")
+    monkeypatch.setattr(repl, "HISTORY_FILE", tmp_path / "history")
 
     def lines_of(text: str) -> list[str]:
         with create_pipe_input() as keyboard, create_app_session(keyboard, DummyOutput()):
@@ -567,7 +567,7 @@ def test_prompt_when_no_history_file_can_be_used_then_works_without(
 ) -> None:
     """No such directory, a directory in its place, and no home at all."""
     path = Path(place) if place.startswith("~") else tmp_path / place
-    monkeypatch.setattr(prompt, "HISTORY_FILE", path)
+    monkeypatch.setattr(repl, "HISTORY_FILE", path)
 
     assert lines_of("GET k\nGET m\n\x04") == ["GET k", "GET m"]
     assert not caplog.records
@@ -973,7 +973,7 @@ def test_load_when_a_key_comes_twice_then_the_last_line_wins(cluster: FakeCluste
     ],
 )
 def test_key_that_the_prompt_prints_can_be_pasted(key: bytes) -> None:
-    printed = prompt._execute_and_format(
+    printed = repl._execute_and_format(
         Mock(execute=lambda _: [key], client=Mock(last_node="")), [b"keys", b"*"]
     )
     (quoted,) = re.findall(r'".*"', printed)

@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from tests.kvstore.server.http.test_access import http_port
-from tests.kvstore.server.http.test_port import fetch
+from tests.kvstore.server.http.test_server import fetch
 
 ROOT = Path(__file__).parents[1]
 RULES = ROOT / "deploy/alerts.yml"

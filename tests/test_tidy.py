@@ -48,7 +48,7 @@ SHARED: Final = (
         "kvstore.errors",
         "kvstore.manual",
         "kvstore.reporting",
-        "kvstore.shards",
+        "kvstore.slot_map",
         "kvstore.startup",
         "kvstore.version",
         "kvstore.node.host",

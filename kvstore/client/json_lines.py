@@ -4,7 +4,7 @@ Rule 1: a known field is applied, or the line is refused with the cause.
 Rule 2: any other field is left out, with a note. That includes names such as ``ttl`` and ``db``, which may
 be the user's own data: their note names the field that would count.
 
-``kvstore/manager/export.py`` writes such lines, and shows their forms.
+``kvstore/manager/import_export.py`` writes such lines, and shows their forms.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvstore.client import json_fields, json_values
+from kvstore.client import json_collections, json_fields
 from kvstore.client.json_fields import all_pairs, is_blank, preview
 from kvstore.data.rdb.serialization import RdbValue
 from kvstore.errors import BadRequestError
@@ -28,9 +28,9 @@ T = TypeVar("T")
 # The fields that can hold the value, and the type of Redis that each one stands for.
 _TYPES: Final[dict[str, str]] = {
     **dict.fromkeys(("value", "text", "base64"), "string"),
-    **{kind: kind.replace("sorted_set", "zset") for kind in json_values.COLLECTION_KINDS},
+    **{kind: kind.replace("sorted_set", "zset") for kind in json_collections.COLLECTION_KINDS},
 }
-_OPTIONS: Final = ("database", "expires_ms", json_values.FIELD_EXPIRIES_FIELD)
+_OPTIONS: Final = ("database", "expires_ms", json_collections.FIELD_EXPIRIES_FIELD)
 # Each field by its name in lower case and without separators, so expiresMs is expires_ms.
 _FIELDS: Final = {
     name.replace("_", ""): name for name in ("key", "key_base64", "type", *_TYPES, *_OPTIONS)
@@ -148,7 +148,7 @@ def _resolve_field_name(name: str) -> tuple[str | None, str]:
         return _FIELDS[normalized], ""
     close = difflib.get_close_matches(normalized, [o.replace("_", "") for o in _OPTIONS], 1, 0.82)
     field = _FIELDS[close[0]] if close else "database" if normalized == "db" else ""
-    if field in ("database", json_values.FIELD_EXPIRIES_FIELD):
+    if field in ("database", json_collections.FIELD_EXPIRIES_FIELD):
         return None, field
     if field == "expires_ms" or _OTHER_EXPIRY.fullmatch(normalized):
         return None, "expires_ms (Unix time in milliseconds)"
@@ -182,14 +182,14 @@ def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
 
 def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
     """Raises BadRequestError if other fields say that the key has another type than it would get."""
-    if kind != "hash" and not is_blank(fields.get(json_values.FIELD_EXPIRIES_FIELD)):
+    if kind != "hash" and not is_blank(fields.get(json_collections.FIELD_EXPIRIES_FIELD)):
         raise BadRequestError(
-            f"{json_values.FIELD_EXPIRIES_FIELD} belongs to a hash, not to {kind}"
+            f"{json_collections.FIELD_EXPIRIES_FIELD} belongs to a hash, not to {kind}"
         )
     if is_blank(fields.get("type")):
         return
     said = str(fields["type"]).strip().lower().replace("zset", "sorted_set")
-    if said != "string" and said not in json_values.COLLECTION_KINDS:
+    if said != "string" and said not in json_collections.COLLECTION_KINDS:
         notes.add(_ignored_field_note("type"))
     elif _TYPES.get(said, said) != _TYPES[kind]:
         wanted = "value" if said == "string" else said
@@ -221,8 +221,10 @@ def _parse_key(key: object) -> bytes:
 def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
     """The value in a field that an export writes. Raises BadRequestError or ValueError."""
     value = fields[kind]
-    if kind in json_values.COLLECTION_KINDS:
-        return json_values.from_json(kind, value, fields.get(json_values.FIELD_EXPIRIES_FIELD))
+    if kind in json_collections.COLLECTION_KINDS:
+        return json_collections.from_json(
+            kind, value, fields.get(json_collections.FIELD_EXPIRIES_FIELD)
+        )
     if not isinstance(value, str):
         raise BadRequestError(f"{kind} is not text: {preview(value)}")
     return (

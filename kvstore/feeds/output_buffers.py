@@ -25,8 +25,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
+from kvstore.client_sockets import send_large
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
-from kvstore.sockets import send_large
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 
 log = logging.getLogger(__name__)

@@ -34,7 +34,7 @@ from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import parse_node_id
-from kvstore.shards import Shard
+from kvstore.slot_map import Shard
 from kvstore.state.eviction import has_candidates
 from kvstore.state.memory_budget import data_bytes_max
 from kvstore.state.snapshots import SnapshotReader

@@ -11,7 +11,7 @@ master.
 Rule 3: the witness is only a Sentinel. It appears in no list of replicas or cluster nodes.
 
 The replies match Redis 7.0. Pure functions build them from a status in which the master is the
-leader, and the two tables at the end supply that status. ``kvstore/server/retry.py`` holds a
+leader, and the two tables at the end supply that status. ``kvstore/server/request_runner.py`` holds a
 request while no primary is known.
 """
 
@@ -33,7 +33,7 @@ from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET
-from kvstore.shards import SLOTS, Shard, ShardNode
+from kvstore.slot_map import SLOTS, Shard, ShardNode
 from raft.core.membership import Member, MemberId, Membership
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus

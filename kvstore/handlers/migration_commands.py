@@ -22,7 +22,7 @@ from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.shards import parse_shards
+from kvstore.slot_map import parse_shards
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.version import MIGRATION_LEVEL
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore import manual
-from kvstore.manager import backups, export, point_in_time
+from kvstore.manager import backups, import_export, point_in_time
 from kvstore.manager.aliases import OPERATOR_MEMBERS
 from kvstore.manager.local_nodes import LocalNode
 from kvstore.manager.migration import migrate
@@ -299,7 +299,7 @@ class ClusterOperator:
         """Write all data as lines of JSON."""
         status = self._require_primary()
         assert status.primary is not None
-        found = export.export_jsonl(status.node(status.primary).address, path, progress)
+        found = import_export.export_jsonl(status.node(status.primary).address, path, progress)
         report(f"{path} holds {found}.")
 
     @property
@@ -327,7 +327,7 @@ class ClusterOperator:
     ) -> None:
         """Import from a running Redis, which the URL ``source`` names, or from a file."""
         nodes = [row.address for row in self._require_primary().live_data_nodes]
-        export.import_data(source, nodes, current_login(), report, force=force)
+        import_export.import_data(source, nodes, current_login(), report, force=force)
 
     def move(self, target: str, report: Report = print, *, only_look: bool = False) -> None:
         """Migrate all keys to the store that the URL names, and redirect applications to it."""

@@ -41,7 +41,7 @@ from typing import Final
 
 from kvstore.access.users import User
 from kvstore.commands import registry
-from kvstore.data.engine.unique_times import ASK_FOR_TIME, digit_of_term
+from kvstore.data.engine.unique_timestamps import ASK_FOR_TIME, digit_of_term
 from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text

@@ -9,7 +9,7 @@ and runs no code. The server starts a script batch with
                                             drop all cached scripts, and which cached rows
                                             to drop: ALL, those that scripts CHANGED, or
                                             NONE; for TIME see
-                                            kvstore/data/engine/unique_times.py; and what
+                                            kvstore/data/engine/unique_timestamps.py; and what
                                             to report about the scripts' calls
       sha code                              each script that the worker lacks
       row                                   each row that has changed or is a declared key

@@ -25,7 +25,7 @@ from kvstore.server.connection import RECEIVE_BYTES, Connection, ConnectionState
 from kvstore.server.operations import ReadRetryReason
 from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.server.request import Request
-from kvstore.server.retry import BLOCKING_ARGS_MAX, PRIMARY_WAIT_S
+from kvstore.server.request_runner import BLOCKING_ARGS_MAX, PRIMARY_WAIT_S
 from kvstore.service.service import Service
 from raft.core.entries import DATA_BYTES_MAX
 from raft.core.errors import AskAgainError, OutdatedError, RaftError

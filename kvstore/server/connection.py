@@ -44,6 +44,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
+from kvstore.client_sockets import closes_with_unread_data, receive_some, wait_readable
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import AccessError
 from kvstore.feeds.blocking.pop_acks import Delivery
@@ -66,7 +67,6 @@ from kvstore.server.pipeline import open_transaction_length
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.service.service import Service
-from kvstore.sockets import closes_with_unread_data, receive_some, wait_readable
 from kvstore.state.store import Result
 from raft.transport.sockets import SocketReader, configure_socket, send_nonblocking, shutdown_socket
 from raft.transport.tls import TlsSocket

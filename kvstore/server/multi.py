@@ -18,7 +18,7 @@ from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, SimpleString
 from kvstore.protocol.resp import error_text
 from kvstore.server import accounting, admission
 from kvstore.server.request import Request, Transaction
-from kvstore.server.retry import RequestRunner
+from kvstore.server.request_runner import RequestRunner
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
 from kvstore.state.entry_payload import IN_DATABASE

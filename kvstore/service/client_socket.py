@@ -7,8 +7,8 @@ from collections.abc import Callable
 from functools import cached_property
 
 from kvstore.access.access_control import is_loopback
+from kvstore.client_sockets import is_all_delivered, stays_connected
 from kvstore.settings.address import Address
-from kvstore.sockets import is_all_delivered, stays_connected
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import has_hung_up, is_closed_by_peer, shutdown_socket

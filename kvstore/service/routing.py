@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.shards import Shard
+from kvstore.slot_map import Shard
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import ADVERTISED_MASTER
 from kvstore.state.migration import MIGRATION_KEY, MigrationState

@@ -36,7 +36,7 @@ from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, LazyReply, Reply, reply_size_bytes
-from kvstore.shards import Shard
+from kvstore.slot_map import Shard
 from kvstore.state.apply_observers import ApplyObserver, notify_observers
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,

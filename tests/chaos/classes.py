@@ -26,7 +26,7 @@ from tests.support.program import ROOT
 
 # A server that is patched: its disk can hang.
 FAILPOINT_SERVER: Final = ROOT / "tests/crash_points/failpoint_server.py"
-TROUBLED_SERVER: Final = ROOT / "tests/chaos/troubled_server.py"  # or be slow, or full
+TROUBLED_SERVER: Final = ROOT / "tests/chaos/faulty_disk_server.py"  # or be slow, or full
 SMALL_LOG: Final = ("--max-log", "1MiB")
 # A node lowers this by itself if the system allows it fewer open files.
 MANY_CLIENTS: Final = ("--max-clients", "11000")

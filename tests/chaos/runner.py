@@ -37,7 +37,7 @@ import psutil
 from kvstore.errors import BusyError, NoPrimaryError
 from tests.chaos.classes import CLASSES
 from tests.chaos.links import Network
-from tests.chaos.plain import PlainClients, node_programs
+from tests.chaos.redis_clients import PlainClients, node_programs
 from tests.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Rounds, Stage, repeat
 from tests.chaos.workers import Workers
 from tests.chaos.workloads import WORKLOADS, Load, Observations

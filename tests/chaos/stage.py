@@ -7,7 +7,7 @@ A round is a function that takes a ``Stage`` and makes something fail. The round
 Rule 1: a round begins with a healthy cluster, and ``repeat`` heals the cluster afterwards.
 Rule 2: faults come from outside, as in life: signals, limits of the system, bad links, hostile
 clients. Only for disks that hang, or are slow or full, the server is patched
-(``tests/crash_points/failpoint_server.py``, ``troubled_server.py``).
+(``tests/crash_points/failpoint_server.py``, ``faulty_disk_server.py``).
 Rule 3: a round never takes from a majority what Raft needs a majority to keep. Disks are wiped one
 at a time, once the other nodes have everything.
 Rule 4: a round that did not take effect raises ``NotDoneError``, and does not count.
@@ -129,7 +129,7 @@ class ChaosCluster(Cluster):
 
     @contextlib.contextmanager
     def disk_is(self, how: str, node_id: str) -> Iterator[None]:
-        """Meanwhile this node's disk is "slow" or "full", if it runs ``troubled_server.py``."""
+        """Meanwhile this node's disk is "slow" or "full", if it runs ``faulty_disk_server.py``."""
         process = self.process(node_id)
         assert process is not None
         mark = self.hangs(process).with_suffix(f".{how}")

@@ -28,7 +28,7 @@ from tests.chaos import runner, workloads
 from tests.chaos.classes import CLASSES
 from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, LinkConditions, Network
 from tests.chaos.members import transfer_unheard
-from tests.chaos.plain import CHANGED, MAJORITY_S, Call, PlainClients, wrong_counts
+from tests.chaos.redis_clients import CHANGED, MAJORITY_S, Call, PlainClients, wrong_counts
 from tests.chaos.runner import Result, run
 from tests.chaos.stage import CUT, ChaosCluster, FaultClass, Rounds, Stage
 from tests.chaos.workers import Workers

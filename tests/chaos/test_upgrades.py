@@ -17,7 +17,7 @@ from kvstore.manager.ports import free_ports
 from kvstore.reporting import silent
 from kvstore.version import PROGRAM
 from tests.chaos.links import INSIDE, Network
-from tests.chaos.plain import PlainClients
+from tests.chaos.redis_clients import PlainClients
 from tests.chaos.stage import ChaosCluster
 from tests.chaos.workloads import Load, Observations
 from tests.support.cluster import SHORT_TIMERS, Process, ask

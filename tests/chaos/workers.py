@@ -17,7 +17,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.client import KVStoreClient
-from tests.chaos.plain import ANSWER_S, PlainClients
+from tests.chaos.redis_clients import ANSWER_S, PlainClients
 from tests.chaos.stage import ChaosCluster
 from tests.chaos.workloads import Observations
 from tests.support.cluster import eventually

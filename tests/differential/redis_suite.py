@@ -8,7 +8,7 @@ Redis' test program leaves out what can't be asked from outside. ``_LEFT_OUT`` h
 
 from __future__ import annotations
 
-from tests.support import sentences  # noqa: F401  # first: it explains errors
+from tests.support import missing_dependencies
 
 # isort: split
 import argparse

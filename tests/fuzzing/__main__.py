@@ -1,6 +1,6 @@
 """``python -m tests.fuzzing``."""
 
-from tests.support import sentences  # noqa: F401  # first: it explains errors
+from tests.support import missing_dependencies
 
 # isort: split
 import logging

@@ -17,7 +17,7 @@ from kvstore.manager.migration.redis_import import SkippedKeys
 from kvstore.protocol.replies import Reply
 from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
-from kvstore.shards import SLOTS
+from kvstore.slot_map import SLOTS
 
 HALF = SLOTS // 2
 REPLICA = {

@@ -27,7 +27,7 @@ from kvstore.manager.migration.preflight import PreflightReport, unreachable_tar
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.manager.ports import free_ports
 from kvstore.reporting import ManagerError
-from kvstore.shards import SLOTS
+from kvstore.slot_map import SLOTS
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES
 

@@ -23,7 +23,7 @@ from kvstore.reporting import ManagerError, silent
 from kvstore.state.snapshots import load_copy
 from tests.kvstore.state.test_point_in_time import write_backup
 from tests.support.cluster import SHORT_TIMERS, Cluster
-from tests.support.left_members import AHEAD_MS, entries, second, write_member
+from tests.support.member_directories import AHEAD_MS, entries, second, write_member
 
 KEYS: Final = 3000
 VALUE: Final = "x" * 400

@@ -1432,7 +1432,7 @@ MUTANTS: Final = (
     Mutant(
         "simulated-life-not-forgotten",
         "a process knows the marks of the one before it, which had other writes",
-        "tests/simulation/callers.py",
+        "tests/simulation/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
         seed=10,

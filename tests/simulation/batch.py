@@ -11,7 +11,7 @@ Measuring coverage makes a history four times as long, so that only the first on
 
 from __future__ import annotations
 
-from tests.support import sentences  # noqa: F401  # first: it explains errors
+from tests.support import missing_dependencies
 
 # isort: split
 import argparse

@@ -36,8 +36,8 @@ from kvstore.state.entry_payload import decode_payload
 from raft.core.membership import MemberId
 from tests.simulation.clocks import STARTED_MS
 from tests.simulation.invariants import ViolationError
-from tests.simulation.programs import NEXT
 from tests.simulation.service import Request
+from tests.simulation.versions import NEXT
 from tests.simulation.world import TICK_MS
 from tests.support.linearizability import (
     Kind,

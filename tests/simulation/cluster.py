@@ -63,21 +63,21 @@ from raft.core.messages import (
 from raft.core.ready import EntriesOnDisk, RaftConfig, Ready, Role, SnapshotDue
 from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
-from tests.simulation.audit import HashChecks
-from tests.simulation.callers import NODE_TICKS, SimRequestTracker
 from tests.simulation.clients import Clients
 from tests.simulation.clocks import Clocks, SimClock, WallClock
 from tests.simulation.faults import Faults
+from tests.simulation.hash_check import HashChecks
 from tests.simulation.invariants import Invariants, ObservedServer
 from tests.simulation.ledger import Ledger
 from tests.simulation.members import Members
 from tests.simulation.network import Network
 from tests.simulation.pipelines import Pipelines
-from tests.simulation.programs import NEXT, program_of
+from tests.simulation.request_tracker import NODE_TICKS, SimRequestTracker
 from tests.simulation.service import PendingRequests, Service
 from tests.simulation.torn_writes import is_torn
 from tests.simulation.traces import describe
 from tests.simulation.transfers import Receiving, Sending
+from tests.simulation.versions import NEXT, program_of
 from tests.simulation.world import CALM, World
 from tests.support.stored_rows import StoredRows, rows_of
 

@@ -17,7 +17,7 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.reporting import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
-from kvstore.shards import Shard
+from kvstore.slot_map import Shard
 
 SCAN_PASSES_MAX: Final = 10
 # A server with at least this many keys whose SCAN shows less than half of them hides the others, as

@@ -21,7 +21,7 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Final, cast
 
-from kvstore.client.screen import safe_printer
+from kvstore.client.terminal import safe_printer
 from kvstore.errors import KVError, MismatchError
 from kvstore.manager.migration.key_copy import KeyCopy, format_key_names
 from kvstore.manager.migration.preflight import other_databases_problem, run_preflight

@@ -27,8 +27,8 @@ from rich.progress import Progress
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
-from kvstore.client.screen import escaped_line, safe_console, safe_printer
 from kvstore.client.set_requests import Request, dump_in_chunks
+from kvstore.client.terminal import escaped_line, safe_console, safe_printer
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import (
     ListValue,

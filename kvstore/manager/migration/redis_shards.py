@@ -19,7 +19,7 @@ from kvstore.manager.migration.redis_connection import RedisConnection
 from kvstore.protocol.replies import Reply
 from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
-from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards
+from kvstore.slot_map import SLOTS, Shard, ShardNode, parse_shards
 
 RETRY_TIMEOUT_S: Final = 60.0  # for a failover, or migrating slots
 RETRY_DELAY_S: Final = 0.1

@@ -7,7 +7,7 @@ verified password needs a ``Host`` that is an address, because of DNS rebinding.
 content type that no form sends, and must not be marked cross-site by the browser. Each connection
 closes after its first response, because a form's body could look like a second request.
 
-Each request has its own thread. The routes are in ``kvstore/server/http/port.py``.
+Each request has its own thread. The routes are in ``kvstore/server/http/server.py``.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import traceback
 import pytest
 
 from kvstore.client.login import Login, parse_nodes
-from kvstore.manager.export import import_data
+from kvstore.manager.import_export import import_data
 from kvstore.reporting import ManagerError
 from raft.transport.sockets import listen
 from tests.support.fake_cluster import closed_address

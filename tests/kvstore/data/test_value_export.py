@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvstore.client import set_requests
+from kvstore.client.json_collections import from_json, to_json
 from kvstore.client.json_lines import parse_entry
-from kvstore.client.json_values import from_json, to_json
 from kvstore.data.dump import decode_dump
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,

@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.node import task_limit
 from kvstore.node.task_limit import TaskLimit
-from kvstore.server.http.port import HttpServer
+from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import listen_at
 from raft.transport.sockets import listen

@@ -8,8 +8,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore import sockets
-from kvstore.sockets import closes_with_unread_data
+from kvstore import client_sockets
+from kvstore.client_sockets import closes_with_unread_data
 from raft.transport.sockets import listen
 
 
@@ -39,6 +39,6 @@ def test_client_that_is_disconnected_has_read_all_if_it_asks_for_more(
         if reads:
             assert other.recv(10) == b"reply"
         sock.shutdown(socket.SHUT_RD)
-        monkeypatch.setattr(sockets, "time", Mock(sleep=lambda _: ends(other)))
+        monkeypatch.setattr(client_sockets, "time", Mock(sleep=lambda _: ends(other)))
 
         assert closes_with_unread_data(sock, 1.0) == is_unread

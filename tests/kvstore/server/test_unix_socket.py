@@ -17,6 +17,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from kvstore.client_sockets import closes_with_unread_data
 from kvstore.feeds.blocking import pop_acks
 from kvstore.manager.local_nodes import LocalNodes
 from kvstore.protocol.resp import encode_request
@@ -25,7 +26,6 @@ from kvstore.server.unix_socket import SocketTakenError, UnixSocketListener, lis
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from kvstore.settings.validation import SOCKET_PATH_BYTES_MAX
-from kvstore.sockets import closes_with_unread_data
 from kvstore.version import PROGRAM
 from raft.transport.sockets import AddressError, is_closed_by_peer
 from raft.util.libc import IS_LINUX

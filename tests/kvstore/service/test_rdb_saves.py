@@ -127,7 +127,7 @@ def test_bgsave_when_there_is_no_majority_then_info_says_that_it_failed(
 ) -> None:
     """A script that looks at nothing else would copy the file from before."""
     client.save()
-    monkeypatch.setattr("kvstore.server.retry.PRIMARY_WAIT_S", 0.0)
+    monkeypatch.setattr("kvstore.server.request_runner.PRIMARY_WAIT_S", 0.0)
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError()))
 
     for save in (client.bgsave, client.save):

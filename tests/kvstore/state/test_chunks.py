@@ -18,7 +18,7 @@ from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core import chunks
 from raft.core.entries import Entry, EntryChunk, EntryKind, encode_entries
-from tests.support.left_members import entries, second, write_member
+from tests.support.member_directories import entries, second, write_member
 from tests.support.states import NOW, TERM, flush, load, open_db, snapshot
 
 VALUE = bytes(range(200))

@@ -16,7 +16,7 @@ from kvstore.errors import MovedAwayError
 from kvstore.feeds import migration_changes
 from kvstore.protocol.replies import Reply
 from kvstore.server.listener import TCPServer
-from kvstore.shards import SLOTS, Shard, ShardNode, parse_shards
+from kvstore.slot_map import SLOTS, Shard, ShardNode, parse_shards
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload
 from kvstore.state.migration import MIGRATION_KEY, MigrationState, WritesPausedError
 from kvstore.state.state_machine import StoreMachine

@@ -22,7 +22,7 @@ from kvstore.state.point_in_time import (
 from kvstore.state.snapshots import load_copy
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
-from tests.support.left_members import command, entries, second, write_member
+from tests.support.member_directories import command, entries, second, write_member
 from tests.support.states import NOW
 
 LATER_MS: Final = NOW + 10**9

@@ -18,7 +18,7 @@ from kvstore.state.state_file import StateDb
 from kvstore.state.state_machine import StoreMachine
 from raft.core.messages import SnapshotChunk, SnapshotOutcome
 from raft.requests.pending import PendingRequest
-from tests.raft.support.kept import SnapshotterHarness, no_space
+from tests.raft.support.snapshotter_harness import SnapshotterHarness, no_space
 from tests.support.prompt_node import PromptNode
 
 CHUNK = SnapshotChunk("leader", "me", 1, 5, 0, bytes(100), False)

@@ -17,8 +17,8 @@ from raft.core.messages import SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader
 from raft.driver import snapshots
 from raft.storage.wal import ReplicationLog
-from tests.raft.support.kept import SnapshotterHarness, no_space
 from tests.raft.support.keys import KeysMachine
+from tests.raft.support.snapshotter_harness import SnapshotterHarness, no_space
 from tests.raft.support.waits import eventually
 
 

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvstore import sockets
+from kvstore import client_sockets
 from kvstore.feeds.blocking import blocked_clients
 from kvstore.feeds.blocking import pop_acks as feeds_deliveries
 from kvstore.feeds.blocking.pop_acks import Delivery
@@ -181,7 +181,7 @@ def test_node_that_stops_then_the_log_has_its_unacknowledged_pops(
         close(waiter)
         server.close_clients()
     else:
-        monkeypatch.setattr(sockets, "time", Mock(sleep=lambda _: close(waiter)))
+        monkeypatch.setattr(client_sockets, "time", Mock(sleep=lambda _: close(waiter)))
         server.close_clients()
     server.await_clients()
     server.service.pop_acks.drain()

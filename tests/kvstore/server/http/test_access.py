@@ -16,10 +16,10 @@ import pytest
 from kvstore.access.users import new_user, with_rules
 from kvstore.manager.ports import free_ports
 from kvstore.server.connection_limit import SLOTS_MAX, ConnectionSlot
-from kvstore.server.http.port import HttpServer
+from kvstore.server.http.server import HttpServer
 from kvstore.service.client import Client
 from kvstore.settings.parsing import parse_settings
-from kvstore.shards import SLOTS, Shard, ShardNode
+from kvstore.slot_map import SLOTS, Shard, ShardNode
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM

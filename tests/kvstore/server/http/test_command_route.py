@@ -12,11 +12,11 @@ from http.client import HTTPResponse
 import pytest
 
 from kvstore.access.users import new_user, with_rules
+from kvstore.client_sockets import stays_connected
 from kvstore.feeds.blocking import pop_acks
 from kvstore.server.connection_limit import SLOTS_MAX
-from kvstore.server.http.port import HttpServer
+from kvstore.server.http.server import HttpServer
 from kvstore.service.service import Service
-from kvstore.sockets import stays_connected
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from tests.kvstore.server.http.test_access import answer, ask, http_port, login

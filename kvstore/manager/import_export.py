@@ -6,7 +6,7 @@ key:
     {"key": "user:1", "value": {"name": "Ann"}}         a JSON document, as it is spelled
     {"key": "greeting", "text": "hello"}                any other text
     {"key": "logo", "base64": "iVBORw0..."}             any other bytes; "key_base64" for such a key
-    {"key": "jobs", "list": ["a", "b"]}                 a collection, see ``kvstore/client/json_values.py``
+    {"key": "jobs", "list": ["a", "b"]}                 a collection, see ``kvstore/client/json_collections.py``
     {..., "database": 3, "expires_ms": 1797850757000}   if it is not 0; if it expires, in Unix time
 
 ``kvstore/client/json_lines.py`` reads these lines, for ``--action import`` and ``example_client.py
@@ -22,8 +22,8 @@ from io import TextIOWrapper
 from pathlib import Path
 
 from kvstore.client import KVStoreClient, rdb_file
-from kvstore.client.append_only import find_aof
-from kvstore.client.json_values import to_json
+from kvstore.client.aof_file import find_aof
+from kvstore.client.json_collections import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
 from kvstore.data.value_export import export_value

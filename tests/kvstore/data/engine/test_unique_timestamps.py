@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from kvstore.data.engine.unique_times import (
+from kvstore.data.engine.unique_timestamps import (
     CLOCK_STEP_BACK_US,
     UniqueTimestamps,
     digit_of_term,

@@ -6,7 +6,7 @@ import threading
 import time
 from typing import Final
 
-from kvstore.data.engine.unique_times import UniqueTimestamps, node_time_residue
+from kvstore.data.engine.unique_timestamps import UniqueTimestamps, node_time_residue
 from raft.node import RaftNode
 
 AHEAD_US_MAX: Final = 10_000

@@ -7,7 +7,7 @@
 Bytes that are not UTF-8 are written as ``{"base64": "..."}``. An object can't have such names, nor
 one name twice: it is then written as a list of pairs, ``[[name, value], ...]``.
 
-``kvstore/manager/export.py`` writes these fields, and ``kvstore/client/json_lines.py`` reads them.
+``kvstore/manager/import_export.py`` writes these fields, and ``kvstore/client/json_lines.py`` reads them.
 """
 
 from __future__ import annotations
