@@ -1,4 +1,4 @@
-// The clients of plain.py, with a library for Node.js:
+// The clients of redis_clients.py, with a library for Node.js:
 //
 //     node plain.mjs ioredis SCRIPT 127.0.0.1:6379 127.0.0.1:6380
 //

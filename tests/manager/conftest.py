@@ -30,5 +30,5 @@ def cluster(make: Callable[..., Cluster]) -> Cluster:
     """Three fake nodes that run. The reports of their start are dropped."""
     cluster = make()
     cluster.begin()
-    cluster.said.clear()
+    cluster.output_lines.clear()
     return cluster

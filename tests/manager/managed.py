@@ -54,7 +54,7 @@ class Cluster(ClusterManager):
     def __init__(self, data_dir: Path, nodes: int | None = 3, base_port: int | None = None, **more):
         more = {"server_script": FAKE_NODE, "start_timeout_s": WAIT_TIMEOUT_S, **more}
         super().__init__(nodes, base_port, data_dir, more.pop("server_args", None), **more)
-        self.said: list[str] = []
+        self.output_lines: list[str] = []
 
     @property
     def base_port(self) -> int:
@@ -70,14 +70,14 @@ class Cluster(ClusterManager):
 
     def begin(self) -> list[str]:
         """Start the nodes; the reports of this start."""
-        self.said.clear()
-        self.start(self.said.append)
-        return self.said
+        self.output_lines.clear()
+        self.start(self.output_lines.append)
+        return self.output_lines
 
     def end(self) -> list[str]:
-        self.said.clear()
-        self.stop(self.said.append)
-        return self.said
+        self.output_lines.clear()
+        self.stop(self.output_lines.append)
+        return self.output_lines
 
     def running(self) -> list[str]:
         return [node.node_id for node in self.nodes if self._processes.find(node)]

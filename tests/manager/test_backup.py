@@ -38,7 +38,7 @@ def stream(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 @pytest.fixture
 def cluster(make: Callable[..., Cluster]) -> Cluster:
     cluster = make(nodes=2)
-    cluster.connect()
+    cluster.begin()
     cluster.output_lines.clear()
     return cluster
 
@@ -78,7 +78,7 @@ def test_backup_when_it_fails_then_an_older_one_stays_as_it_was(
     """A backup gets its name only when it is complete and checked."""
     monkeypatch.setenv(variable, value)
     cluster = make(nodes=1)
-    cluster.connect()
+    cluster.begin()
     path = tmp_path / "backup.kv"
     path.write_text("an older one")
 
@@ -143,7 +143,7 @@ def test_restore_when_there_is_nothing_then_a_new_cluster_has_the_state(stream, 
     assert argv[-2:] == ["--primary", f"--restore-from={stream}"]
     assert not [word for word in cluster.argv("node2")[0] if word.startswith("--restore-from")]
     cluster.end()
-    cluster.connect()
+    cluster.begin()
     assert "--primary" not in cluster.argv("node1")[-1]
 
 
@@ -193,7 +193,7 @@ def test_restore_when_no_cluster_comes_of_it_then_the_old_one_is_as_before(
     told = "The interrupted restore had not created its cluster: the old data is back in its place."
     assert cluster.output_lines[-1] == told
     assert not list(cluster.data_dir.glob("before-restore-*"))
-    cluster.connect()
+    cluster.begin()
     assert cluster.cluster_id() == before
 
 
@@ -211,7 +211,7 @@ def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data
         manager.kill()
     monkeypatch.delenv("FAKE_FOUNDLESS")
 
-    said = cluster.connect()
+    said = cluster.begin()
 
     assert (
         said[0]

@@ -71,18 +71,18 @@ def test_start_when_another_python_is_given_then_the_nodes_run_with_it(make, tmp
     cluster = make(nodes=1, python=str(tmp_path / "missing"))
 
     with pytest.raises(FileNotFoundError, match="missing"):
-        cluster.connect()
+        cluster.begin()
 
 
 @pytest.mark.cluster
 def test_start_when_one_node_is_dead_then_starts_that_one(cluster: Cluster):
     """The nodes that run are left alone."""
-    cluster.connect()
+    cluster.begin()
     cluster.failover("node2", cluster.output_lines.append)
     pid = cluster.status().nodes[1].pid
     cluster.kill_node("node1")
 
-    said = cluster.connect()
+    said = cluster.begin()
 
     assert said == [
         "2 of 3 nodes run already.",
@@ -174,7 +174,7 @@ def test_start_when_a_port_is_in_use_then_names_who_uses_it(cluster: Cluster, of
         socket.create_server(("127.0.0.1", port)),
         pytest.raises(ManagerError, match=rf"port {port} \(node2.* is in use by pid {os.getpid()}"),
     ):
-        cluster.connect()
+        cluster.begin()
 
     assert not cluster.data_dir.exists()
 
@@ -187,7 +187,7 @@ def test_start_when_a_node_dies_then_shows_its_last_lines_and_stops_the_others(
     monkeypatch.setenv("FAKE_DIES", "node2")
 
     with pytest.raises(ManagerError) as caught:
-        cluster.connect()
+        cluster.begin()
 
     lines = str(caught.value).splitlines()
     assert lines[0].startswith("node2 exited with status 3 while it was starting.")
@@ -203,7 +203,7 @@ def test_start_when_a_cluster_is_brought_back_too_slowly_then_its_nodes_are_left
     cluster: Cluster, make, monkeypatch, is_interrupted: bool
 ):
     """To read a long log takes time. Stopping the nodes would make it longer."""
-    cluster.connect()
+    cluster.begin()
     cluster.end()
     monkeypatch.setenv("FAKE_BEHIND", "node3")
     patience = FakeTimeoutClock("node3 has applied", is_interrupted)
@@ -227,12 +227,12 @@ def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_runnin
     cluster: Cluster, monkeypatch, behaviour, said
 ):
     """One bad node is no reason to stop serving the data."""
-    cluster.connect()
+    cluster.begin()
     cluster.end()
     monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
 
     with pytest.raises(ManagerError, match=said):
-        cluster.connect()
+        cluster.begin()
 
     assert cluster.running() == ["node1", "node3"]
     assert cluster.status().healthy
@@ -266,15 +266,15 @@ def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster
 def test_start_when_more_nodes_are_asked_for_then_the_new_ones_join(make):
     """A higher --nodes makes the cluster larger. A lower one never makes it smaller."""
     two = make(nodes=2)
-    two.connect()
+    two.begin()
     three = make(nodes=3, base_port=two.base_port)
 
-    said = three.connect()
+    said = three.begin()
 
     assert said[0] == "2 of 3 nodes run already."
     assert three.status().failures_tolerated == 1
     with pytest.raises(ManagerError, match="has 3 nodes from port"):
-        two.connect()
+        two.begin()
     # To start a cluster twice is no error.
     again = run("--action", "start", "--data-dir", two.data_dir)
     assert again.stdout == "The cluster is already running (3 nodes, primary node1).\n"
@@ -310,20 +310,20 @@ def test_bootstrap_when_the_record_does_not_fit_then_says_what_to_do(
     (cluster.data_dir / "cluster.json").write_text(record.replace("PORT", port))
 
     with pytest.raises(ManagerError, match=said.replace("PORT", port)):
-        cluster.connect()
+        cluster.begin()
 
 
 @pytest.mark.cluster
 def test_bootstrap_when_started_again_then_is_not_repeated(cluster: Cluster):
     """Only the very first start passes --primary, and only to node1."""
-    cluster.connect()
+    cluster.begin()
     founded = cluster.cluster_id()
     cluster.end()
     # The manager may have died before it wrote the record.
     (cluster.data_dir / "cluster.json").unlink()
     shutil.rmtree(cluster.node("node1").directory)
 
-    cluster.connect()
+    cluster.begin()
 
     assert cluster.cluster_id() == founded
     starts = {node.node_id: cluster.argv(node.node_id) for node in cluster.nodes}
@@ -337,7 +337,7 @@ def test_bootstrap_when_started_again_then_is_not_repeated(cluster: Cluster):
 def test_in_memory_when_there_is_data_on_disk_then_is_refused(make):
     """The store would be empty, and the way back would look like a mix-up of two clusters."""
     cluster = make(nodes=1)
-    cluster.connect()
+    cluster.begin()
     in_memory = make(nodes=None, server_args=["--in-memory"])
 
     with pytest.raises(ManagerError, match=r"has its data on disk.* Leave out --in-memory, or"):
@@ -345,16 +345,16 @@ def test_in_memory_when_there_is_data_on_disk_then_is_refused(make):
     assert cluster.running() == ["node1"]
     cluster.end()
     with pytest.raises(ManagerError, match=r"has its data on disk.* Leave out --in-memory, or"):
-        in_memory.connect()
+        in_memory.begin()
 
-    assert cluster.connect()[-1] == "Cluster started successfully!"
+    assert cluster.begin()[-1] == "Cluster started successfully!"
 
 
 @pytest.mark.cluster
 def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(make):
     """If no node fits the record, the record is wrong, and not the data of all nodes."""
     cluster = make(nodes=2)
-    cluster.connect()
+    cluster.begin()
     cluster.end()
     founded = cluster.cluster_id()
     path = cluster.data_dir / "cluster.json"
@@ -363,11 +363,11 @@ def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(ma
     with pytest.raises(
         ManagerError, match=rf"names cluster elsewhere, but .* of {founded}\. Leave the"
     ):
-        cluster.connect()
+        cluster.begin()
 
     assert cluster.running() == []
     path.unlink()
-    assert cluster.connect()[-1] == "Cluster started successfully!"
+    assert cluster.begin()[-1] == "Cluster started successfully!"
 
 
 # ---- Stop ----------------------------------------------------------------------------------------
@@ -376,7 +376,7 @@ def test_start_when_the_record_is_of_another_cluster_then_no_data_has_to_move(ma
 @pytest.mark.cluster
 def test_stop_when_all_run_then_stops_the_primary_last(cluster: Cluster):
     """Otherwise nodes that are about to stop would hold an election."""
-    cluster.connect()
+    cluster.begin()
     pids = {node.node_id: node.pid for node in cluster.status().nodes}
 
     said = cluster.end()
@@ -402,7 +402,7 @@ def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make,
     """The output says that SIGKILL was needed."""
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster = make(nodes=2, stop_timeout_s=0.5)
-    cluster.connect()
+    cluster.begin()
 
     said = cluster.end()
 
@@ -414,7 +414,7 @@ def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make,
 def test_stop_when_the_kernel_frees_the_ports_late_then_waits_for_that(make, monkeypatch):
     """Otherwise a start right after the stop would find them in use."""
     cluster = make(nodes=1)
-    cluster.connect()
+    cluster.begin()
     answers = [True, True, False, False]
     monkeypatch.setattr(processes, "is_port_free", lambda host, port: answers.pop())
 
@@ -489,7 +489,7 @@ def test_lock_when_another_manager_holds_it_then_waits_and_gives_up(make):
     one, other = make(), make(clock=itertools.count().__next__)
 
     with one._local.locked(), pytest.raises(ClusterBusyError, match="another"):
-        other.connect()
+        other.begin()
 
 
 # ---- Status --------------------------------------------------------------------------------------
@@ -504,7 +504,7 @@ DESIGN_FIELDS = [
 def test_status_when_nodes_fail_then_reports_the_majority_by_its_exit_status(cluster: Cluster):
     """0 means that a majority is healthy. Scripts rely on the names of the fields in the JSON."""
     argv = ("--action", "status", "--data-dir", cluster.data_dir)
-    cluster.connect()
+    cluster.begin()
     # On a busy machine a node may answer late.
     eventually(lambda: cluster.status().failures_tolerated == 1)
 
@@ -535,7 +535,7 @@ def test_status_when_nodes_fail_then_reports_the_majority_by_its_exit_status(clu
 def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
     """A suspended process does not notice SIGTERM either, so the manager wakes it to stop it."""
     cluster = make(nodes=2)
-    cluster.connect()
+    cluster.begin()
     cluster.suspend("node2")
 
     status = cluster.status()
@@ -575,7 +575,7 @@ def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):
 def test_monitor_when_interrupted_then_the_nodes_that_it_restarted_keep_running(make):
     """A node that dies is back at once. Ctrl-C ends the monitor, not the nodes."""
     cluster = make(nodes=1)
-    cluster.connect()
+    cluster.begin()
     cluster.end()
     watching = subprocess.Popen(
         command("--action", "monitor", "--data-dir", cluster.data_dir),
@@ -775,7 +775,7 @@ def test_server_flags_when_given_once_then_are_given_to_every_later_start(make):
 def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
     """They would reach none of the nodes, or only those that were down."""
     cluster = make(server_args=["--fsync", "no"])
-    cluster.connect()
+    cluster.begin()
     other = make(nodes=None, server_args=["--backup-every", "6h"])
     hint = r"other flags \(--fsync=no\).* --action restart -- --backup-every 6h$"
 
@@ -784,11 +784,11 @@ def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
             act()
     cluster.kill_node("node2")
     with pytest.raises(ManagerError, match=hint):
-        make(nodes=4, server_args=["--backup-every", "6h"]).connect()
+        make(nodes=4, server_args=["--backup-every", "6h"]).begin()
 
     assert cluster.recorded()["server_args"] == ["--fsync=no"]
     assert list(cluster.recorded()["nodes"]) == ["node1", "node2", "node3"]
-    assert make(nodes=None, server_args=["--fsync=no"]).connect()[-2:] == [
+    assert make(nodes=None, server_args=["--fsync=no"]).begin()[-2:] == [
         "Cluster started successfully!",
         "Flags of all nodes: --fsync=no",
     ]
@@ -801,7 +801,7 @@ def test_server_flags_when_a_file_is_missing_then_nothing_is_stopped_or_started(
     cluster = make(nodes=1, server_args=["--password-file", "missing"])
 
     with pytest.raises(ConfigError, match=r"--password-file: can't read .*/missing: No such"):
-        cluster.connect()
+        cluster.begin()
 
     assert cluster.argv("node1") == []
 
@@ -819,7 +819,7 @@ def test_status_when_a_node_still_waits_for_a_cluster_then_names_none(make, monk
 def test_nodes_when_started_from_elsewhere_then_status_and_stop_say_so(make, tmp_path: Path):
     """With a mistyped directory, the ports of a running cluster look like its own."""
     cluster = make(nodes=1)
-    cluster.connect()
+    cluster.begin()
     other = tmp_path / "other"
     other.mkdir()
     shape = ("--nodes", 1, "--base-port", cluster.base_port, "--data-dir", other)

@@ -57,7 +57,7 @@ def test_change_when_it_does_not_fit_the_members_then_is_refused(cluster: Cluste
 def test_only_voter_is_neither_replaced_as_primary_nor_removed(make):
     """A learner can't lead. To end a cluster, stop it."""
     cluster = make(nodes=1)
-    cluster.connect()
+    cluster.begin()
     cluster.add("copy", True, cluster.output_lines.append)
 
     with pytest.raises(
@@ -113,7 +113,7 @@ def test_restart_when_a_node_does_not_come_back_then_touches_no_other(
 def test_restart_when_it_would_cost_the_majority_then_refuses_and_says_why(make):
     """Two nodes tolerate no failure. To restart them, stop both."""
     cluster = make(nodes=2)
-    cluster.connect()
+    cluster.begin()
     before = pids(cluster)
 
     with pytest.raises(ManagerError, match="node2 is not restarted now: it takes 2 of 2 voters"):
@@ -148,7 +148,7 @@ def test_restart_when_interrupted_then_the_node_is_not_left_down(cluster: Cluste
 def test_restart_when_nothing_runs_then_starts(make):
     """The same command helps after a reboot. A change of the members needs a majority."""
     cluster = make(nodes=1)
-    cluster.connect()
+    cluster.begin()
     cluster.end()
     cluster.output_lines.clear()
     with pytest.raises(ManagerError, match="no majority of the voters follows a primary"):
@@ -167,7 +167,7 @@ def test_failover_when_a_node_is_named_then_it_leads(make, monkeypatch):
     """Without a name any other node leads. To name the primary changes nothing."""
     monkeypatch.setenv("FAKE_BUSY", "node1")  # it is asked again
     cluster = make()
-    cluster.connect()
+    cluster.begin()
     cluster.output_lines.clear()
 
     cluster.failover("node3", cluster.output_lines.append)
@@ -198,7 +198,7 @@ def test_add_when_the_cluster_runs_then_returns_with_a_voter_more(cluster: Clust
     assert "--learner" not in cluster.argv("extra")[0]
     later = make(nodes=None)
     later.end()
-    assert f"Starting extra on port {free} (SECONDARY)..." in later.connect()
+    assert f"Starting extra on port {free} (SECONDARY)..." in later.begin()
     assert later.status().failures_tolerated == 1
 
 
@@ -211,7 +211,7 @@ def test_add_when_a_learner_is_asked_for_then_it_never_votes(cluster: Cluster):
         "copy has caught up, and stays a learner; 3 nodes tolerate 1 failure.",
     ]
     cluster.end()
-    assert f"Starting copy on port {cluster.base_port + 3} (LEARNER)..." in cluster.connect()
+    assert f"Starting copy on port {cluster.base_port + 3} (LEARNER)..." in cluster.begin()
     assert ["--learner" in argv for argv in cluster.argv("copy")] == [True, True]
     row = cluster.status().node("copy")
     assert (row.role, row.voter, row.learner, row.problem) == ("LEARNER", False, True, None)
@@ -232,7 +232,7 @@ def test_add_when_it_fails_then_everything_is_as_before(
     monkeypatch.setenv(f"FAKE_{behaviour}", "node4")
     patience = FakeTimeoutClock("node4 is not a voter yet", is_interrupted)
     cluster = make(clock=patience)
-    cluster.connect()
+    cluster.begin()
     before = cluster.recorded()
 
     with pytest.raises(patience.error, match=said):
@@ -329,7 +329,7 @@ def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(c
     assert "node3 was removed from the cluster." in table.stdout
     assert "2 nodes tolerate 0 failures." in table.stdout
 
-    said = cluster.connect()
+    said = cluster.begin()
 
     assert said[1] == f"Starting node3 on port {cluster.base_port + 2} (SECONDARY)..."
     assert said[2].startswith("node3 was removed from the cluster. node3 has ended; its data is k")
@@ -343,7 +343,7 @@ def test_status_when_nodes_report_alarms_or_progress_then_shows_them(make, monke
     monkeypatch.setenv("FAKE_INSTALLING", "node2")
     patience = FakeTimeoutClock("node2 is copying the data: 42%")
     cluster = make(nodes=1, clock=patience)
-    cluster.connect()
+    cluster.begin()
     with pytest.raises(ManagerError, match="node2 is copying the data: 42%"):
         cluster.add("node2", False, cluster.output_lines.append, patience.progress)
 
@@ -358,7 +358,7 @@ def test_start_when_nodes_were_removed_and_more_are_asked_for_then_uses_free_nam
     cluster.remove("node2", cluster.output_lines.append)
     four = make(nodes=4)
 
-    four.connect()
+    four.begin()
 
     ports = {node.node_id: node.port - four.base_port for node in four.nodes}
     assert ports == {"node1": 0, "node2": 1, "node3": 2, "node4": 3}

@@ -36,7 +36,7 @@ class Wire:
         for node in self.nodes.values():
             node.start()
 
-    def _make(self, name: str) -> ClusterQueries:
+    def _make(self, name: str) -> ClusterQueries[Any]:
         node: Any = SimpleNamespace(
             identity=SimpleNamespace(member_id=name),
             cluster_clock=SimpleNamespace(now_ms=lambda: self.now_ms),

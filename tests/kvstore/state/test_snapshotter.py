@@ -91,15 +91,15 @@ def test_backup_when_the_disk_is_full_or_too_many_are_in_flight_then_it_is_refus
     slots = threading.Semaphore(1)
     with monkeypatch.context() as patch:
         patch.setattr(kept.state, "open_snapshot", no_space)
-        (no_space,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
+        (refused,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
     first = stream_backup(
         KeptNode(kept), kept.store_machine, slots
     )  # what is refused takes no slot
     assert json.loads(next(first))["status"] == "OK"
     (busy,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
 
-    assert (no_space["code"], busy["code"]) == ("NO_SPACE", "BUSY")
-    assert "no room" in no_space["message"]
+    assert (refused["code"], busy["code"]) == ("NO_SPACE", "BUSY")
+    assert "no room" in refused["message"]
     first.close()  # its client has gone
     again = stream_backup(KeptNode(kept), kept.store_machine, slots)
     assert json.loads(next(again))["status"] == "OK"
