@@ -4,8 +4,7 @@
     python cluster_manager.py --action status
 
 This file is the command line. ``ClusterManager`` does the work (``kvstore/manager/manager.py``);
-with
-``--endpoints`` it is ``ClusterOperator``, which needs the nodes' client ports only.
+with ``--endpoints`` it is ``ClusterOperator``, which needs the nodes' client ports only.
 """
 
 from __future__ import annotations

@@ -10,9 +10,8 @@ starts its own cluster.
 1. It uses keys of its own and removes them. Only the failover demonstration kills a node, and for
 that it starts a cluster of its own.
 
-The prompt is in ``kvstore/client/repl.py``, the loader in ``kvstore/client/loader.py``, the
-client library in
-``kvstore/client/client.py``.
+The prompt is in ``kvstore/client/repl.py``, the loader in ``kvstore/client/loader.py``, the client
+library in ``kvstore/client/client.py``.
 """
 
 from __future__ import annotations

@@ -7,8 +7,7 @@ The applications are unmodified, from npm, PyPI and Debian. Each ``clients/appli
 runs the jobs of one application against an empty server, and prints how long each took.
 
 Redis has ``appendfsync always`` and two replicas. Applications send no ``WAIT``, so Redis promises
-less
-here than this store. The program measures what ``WAIT 1`` would add to each request.
+less here than this store. The program measures what ``WAIT 1`` would add to each request.
 """
 
 from __future__ import annotations

@@ -223,9 +223,8 @@ def measure_start(directory: Path, millions: int) -> dict[str, float]:
     return {"elements": count, "seconds": round(seconds, 1)}
 
 
-_SAVED: Final = [
-    kind for kind in COLLECTIONS if kind.elements_per_command > 1
-]  # the others take long to add
+# The others take long to add.
+_SAVED: Final = [kind for kind in COLLECTIONS if kind.elements_per_command > 1]
 
 
 def _save(directory: Path, millions: int) -> float:

@@ -1,8 +1,7 @@
 """Measures how long others wait while one client works on a collection of a million elements.
 
 For each command: how long Redis takes, and of our store the longest time in which no other thread
-can
-have the store, or Python's interpreter. All in processor time, so that other programs hardly
+can have the store, or Python's interpreter. All in processor time, so that other programs hardly
 matter.
 
     python -m benchmarks.pauses PORT [WORD ...]

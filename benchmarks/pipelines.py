@@ -4,8 +4,8 @@
     python -m benchmarks.pipelines ../before .
 
 For each tree it starts three nodes with default settings. The table shows the milliseconds from the
-first byte sent
-to the last reply, as medians over the rounds, and how many times as fast the new tree is.
+first byte sent to the last reply, as medians over the rounds, and how many times as fast the new
+tree is.
 """
 
 from __future__ import annotations

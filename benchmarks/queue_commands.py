@@ -14,8 +14,7 @@ connection. Here each
 write is on the disks of a majority before it is answered.
 
 The systems alternate in each round. A ratio is the median of the ratios of each round. The
-processor time is
-what a request costs each node of this store.
+processor time is what a request costs each node of this store.
 """
 
 from __future__ import annotations

@@ -8,8 +8,7 @@ these programs, set up as the documentation of the libraries says.
 
 A task adds a line to a file, of which no server under test knows. **Lost** is one whose call has
 returned without an error, and that was not done: all nodes ran again, the workers had nothing to
-do,
-and QUIET_S had passed. A worker that exits is started again, as process managers do.
+do, and QUIET_S had passed. A worker that exits is started again, as process managers do.
 
 The libraries come from PyPI and npm.
 """

@@ -1,10 +1,8 @@
 """Measures what forwarding costs a single connection: at a secondary, relative to the primary.
 
 It starts three nodes. Then redis-benchmark sends a few hundred requests to the primary, and as many
-to a
-secondary, round after round. A shared machine changes its speed within seconds, so the two runs of
-a round
-are short, and the table shows the median of their ratios. It takes two minutes.
+to a secondary, round after round. A shared machine changes its speed within seconds, so the two
+runs of a round are short, and the table shows the median of their ratios. It takes two minutes.
 """
 
 from __future__ import annotations

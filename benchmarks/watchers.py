@@ -5,12 +5,10 @@
     python -m benchmarks.watchers --replica
 
 Two clusters of three nodes get the same load alternately: 50 connections of redis-benchmark send
-SET. In one
-of them, each watcher follows a prefix of its own, to which nobody writes, and one key that all
-follow.
-The watchers are at the secondaries, as those of the client library. With --replica that cluster has
-a Redis
-server as a replica too, and it is measured how long after the answer to a write the replica has it.
+SET. In one of them, each watcher follows a prefix of its own, to which nobody writes, and one key
+that all follow. The watchers are at the secondaries, as those of the client library. With --replica
+that cluster has a Redis server as a replica too, and it is measured how long after the answer to a
+write the replica has it.
 
 A ratio is that of the medians of all rounds: with watchers to without. Finally all watchers are
 notified of one change, and the times until the first and the last gets it are measured.

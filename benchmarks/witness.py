@@ -3,8 +3,7 @@
     python -m benchmarks.witness [--cgroup DIRECTORY]
 
 Two clusters get SET on 50 connections alternately. In both, the third node is 10 ms away (there and
-back). In one
-it is a full node. In the other it is a witness, with a disk as slow as an SD card
+back). In one it is a full node. In the other it is a witness, with a disk as slow as an SD card
 (``tests/chaos/faulty_disk_server.py``). The ratio is the median of the ratios of each round.
 
 Then the witness gets the loads that take the most memory, one after the other.

@@ -8,8 +8,7 @@ rolling upgrades: nothing is proposed that a member does not understand.
 
 Rule: a new write command, option or frame needs a new level here, and a line in this table.
 Commands name their level in their declaration (``kvstore/data/engine/command_declaration.py``). One
-level for each
-release is enough: those that are missing here were never released.
+level for each release is enough: those that are missing here were never released.
 
 | level | version | added |
 |---|---|---|

@@ -98,8 +98,8 @@ class Replica:
         with their address.
 
         A ``witness`` votes and keeps the newest log, but takes no calls, and ``state`` is not used.
-        It is for a
-        small third machine. Give it at every start of that node, and a large ``log_bytes_max`` too.
+        It is for a small third machine. Give it at every start of that node, and a large
+        ``log_bytes_max`` too.
 
         With ``forward=False`` only the leader takes ``propose``, ``read``, ``add_member`` and
         ``remove_member``. A follower raises NotLeaderError, and no call waits for an election.
@@ -116,10 +116,8 @@ class Replica:
         where both ends can. ``transport`` is for tests: see ``raft.testing``.
 
         Raises DataDirError or StateError if the directory is damaged, in use or of the other kind
-        of node,
-        AddressError if the port is in use, CertificateError, ValueError, OSError, or what
-        ``State.load`` or
-        ``State.save`` does.
+        of node, AddressError if the port is in use, CertificateError, ValueError, OSError, or what
+        ``State.load`` or ``State.save`` does.
         """
         if found and witness:
             raise ValueError("a witness has no state, so it can't bootstrap a cluster")
@@ -259,7 +257,7 @@ class Replica:
             node.abort()
 
     def _fail(self, error: BaseException) -> None:
-        """Handle a thread's fatal error: abort, then close and call ``on_fatal`` on raft-failure."""
+        """Handle a thread's fatal error: abort, then close and call ``on_fatal`` on a new thread."""
         with self._lock:
             if self._fatal_error is not None:
                 return
@@ -335,9 +333,8 @@ class Replica:
         with self._running() as node:
             self._check_can_serve(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
-                node.read_barrier(
-                    forward_to_leader=True
-                )  # it may just not have applied the upgrade yet
+                # It may just not have applied the upgrade yet.
+                node.read_barrier(forward_to_leader=True)
             may_follow = self._forward and self._machine.protocol >= FORWARDING_PROTOCOL
             done = None
             while done is None:
@@ -399,10 +396,8 @@ class Replica:
         the new member replaces the old one.
 
         Raises BusyError if nobody answers there, or another RaftError; after any, this may be
-        called
-        again. ValueError: the cluster is full, has a witness already, or the node has a name that
-        is taken, too old a version,
-        another secret or another cluster.
+        called again. ValueError: the cluster is full, has a witness already, or the node has a name
+        that is taken, too old a version, another secret or another cluster.
         """
         with self._running():
             self._members.change("add", address)

@@ -21,7 +21,7 @@ import pytest
 from kvstore.version import VERSION
 from tests.support.program import ROOT, sources
 
-# Imports run downwards only: the programs, the rooms of ``kvstore`` in this order, its own modules,
+# Imports run downwards only: the programs, the packages of ``kvstore`` in this order, its own modules,
 # ``raft``.
 LAYERS: Final = (
     "programs",
@@ -40,11 +40,12 @@ LAYERS: Final = (
 # These hand on names of the client library, so they are above all.
 FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 
-# Tools reach nodes only by sockets and signals, as users do. These rooms and modules run in both.
+# Tools reach nodes only by sockets and signals, as users do. These packages and modules run in both.
 TOOLS: Final = ("kvstore.manager", "kvstore.django", "cluster_manager", "example_client")
 SHARED: Final = (
     *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
     *(
+        "kvstore.aliases",
         "kvstore.errors",
         "kvstore.manual",
         "kvstore.reporting",
@@ -71,7 +72,7 @@ SHARED: Final = (
     ),  # for exports of those, and imports from Redis
 )
 
-# Rooms and modules whose results depend on their input only.
+# Packages and modules whose results depend on their input only.
 PURE: Final = (
     *("kvstore.commands", "kvstore.data", "kvstore.protocol", "kvstore.errors"),
     *("kvstore.feeds.pubsub", "kvstore.scripts.prefetch"),
@@ -175,7 +176,7 @@ TEXTS = [*ALL_SOURCES, *PAGES, *SETTINGS]
 
 @pytest.mark.slow
 def test_imports_point_downwards() -> None:
-    """No module needs a room above its own."""
+    """No module needs a package above its own."""
     upwards = [
         f"{module} imports {name}"
         for module, path in MODULES.items()
@@ -306,6 +307,53 @@ def _lines_with(pattern: re.Pattern[str], texts: Sequence[Path]) -> list[str]:
         for path in texts
         for line in path.read_text().splitlines()
         if pattern.search(line)
+    ]
+
+
+# Terms of the past, with the standard term for each. Released names that use one are in RELEASED.
+RETIRED: Final = {
+    "basis": "read version",
+    "blind": "ack before apply",
+    "chance": "rng",
+    "courier": "pop acks",
+    "fitness": "eligibility",
+    "flaw": "error",
+    "founding": "bootstrap",
+    "heir": "transfer target",
+    "hurried": "urgent",
+    "intake": "buffer",
+    "lobby": "bootstrap listener",
+    "look": "check, poll or read",
+    "milestones": "latency trace",
+    "moment": "execution context or timestamp",
+    "parcel": "message",
+    "patience": "timeout",
+    "road": "request path",
+    "room": "disk space",
+    "shortage": "disk space alarm",
+    "signposts": "routing",
+    "stranger": "unauthenticated peer",
+    "upkeep": "cron",
+    "visitor": "client",
+    "words": "arguments",
+}
+RELEASED: Final = {"StrangerError", "stranger", "words"}
+
+
+def test_no_class_function_or_module_has_a_retired_term_in_its_name() -> None:
+    """The glossary in the architecture guide has the terms that remain our own."""
+    names = [(_name(path), path.stem) for path in SOURCES] + [
+        (f"{_name(path)}:{node.lineno}", node.name)
+        for path in SOURCES
+        for node in ast.walk(_tree(path))
+        if isinstance(node, ast.FunctionDef | ast.ClassDef) and node.name not in RELEASED
+    ]
+
+    assert not [
+        f"{where}: {name}: say '{RETIRED[term]}'"
+        for where, name in names
+        for term in re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().split("_")
+        if term in RETIRED
     ]
 
 
@@ -451,12 +499,12 @@ def test_threads_in_the_guide_are_the_threads_in_the_code() -> None:
     assert in_guide - {"main"} == in_code
 
 
-def test_rooms_in_the_guide_are_the_rooms_of_the_code() -> None:
+def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
     """In the order in which imports point."""
     guide = (ROOT / "docs" / "ARCHITECTURE_VISUAL_GUIDE.md").read_text()
-    rooms = re.findall(r"^ (?: {12}|kvstore/ {4})(\w+)/ ", guide, re.MULTILINE)
+    packages = re.findall(r"^ (?: {12}|kvstore/ {4})(\w+)/ ", guide, re.MULTILINE)
 
-    assert rooms == [
+    assert packages == [
         name.removeprefix("kvstore.") for name in LAYERS if name.startswith("kvstore.")
     ]
 

@@ -372,10 +372,8 @@ QUEUE_COLUMNS: Final[Mapping[str, Callable[[Figures], str]]] = {
     "worker exits": lambda run: f"{run['ended']:,}",
     "longest pause": lambda run: f"{run['pause_s']:.1f} s",
 }
-QUEUE_CHART_SYSTEMS: Final = {
-    "this store": "kv",
-    "Redis with Sentinel": "redis",
-}  # with their colours
+# With their colours.
+QUEUE_CHART_SYSTEMS: Final = {"this store": "kv", "Redis with Sentinel": "redis"}
 
 
 def queues_table(figures: Figures) -> str:

@@ -133,9 +133,8 @@ class DenialRecord:
 @dataclass
 class _AuthFailures:
     count: int = 0  # of wrong passwords
-    last: deque[str] = field(
-        default_factory=lambda: deque(maxlen=AUTH_FAILURES_FREE)
-    )  # hashes of these
+    # Hashes of these.
+    last: deque[str] = field(default_factory=lambda: deque(maxlen=AUTH_FAILURES_FREE))
     next_s: float = 0.0  # when the next password may be checked
 
 

@@ -1,10 +1,8 @@
 """Converts ACL command rules to and from their stored form, which has 0.6.0's categories.
 
 Some commands have changed their categories since. A stored user must keep its permissions, and
-nodes of both
-versions must agree on them. So wherever the two readings of a list of rules differ, a rule that
-names the
-command is added: on the way into the state, and on the way out.
+nodes of both versions must agree on them. So wherever the two readings of a list of rules differ, a
+rule that names the command is added: on the way into the state, and on the way out.
 
 Pure. ``kvstore/access/command_rules.py`` has today's categories.
 """

@@ -8,8 +8,7 @@ the state hold its ``stored_text``, which means the same to nodes of all version
 Rule 1: what no rule allows is forbidden.
 Rule 2: the last command rule that covers a command decides.
 Rule 3: a user may do what one of its *selectors* allows alone, as ``(%R~config:* +get)``, besides
-what it
-may do by its other rules.
+what it may do by its other rules.
 Rule 4: one key pattern must grant all that a command does with a key. Two patterns do not add up.
 
 Pure. ``kvstore/access/command_rules.py`` has the rules for commands,

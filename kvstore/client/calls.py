@@ -1,8 +1,7 @@
 """``Call``: the retry state of one request in the client library.
 
 The rules are those of ``kvstore/client/client.py``. No I/O and no lock: a ``Call`` belongs to the
-thread
-that makes it, and a ``SessionHandle`` is shared by all threads of a process.
+thread that makes it, and a ``SessionHandle`` is shared by all threads of a process.
 """
 
 from __future__ import annotations

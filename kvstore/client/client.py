@@ -276,7 +276,9 @@ class KVStoreClient:
         ttl_s: float | None = None,
         keep_ttl: bool = False,
     ) -> int:
-        """Store ``value`` if the key still has ``version`` (0: there is no such key); returns the new one.
+        """Store ``value`` if the key still has ``version`` (0: there is no such key).
+
+        Returns the new version.
 
         Raises ``MismatchError`` with the present version otherwise. By default the key never expires,
         even if it had a time to live. ``ttl_s`` and ``keep_ttl`` are those of ``set``.

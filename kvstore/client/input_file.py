@@ -1,10 +1,9 @@
 """Opens the loader's input file, and converts its compression, encoding and layout.
 
 The loader reads UTF-8 with one JSON object on each line, or a dump of Redis. A file that is
-compressed, is
-UTF-16, or has its objects in an array or over several lines is converted into a temporary file
-first. The
-same file always gives the same bytes, so an interrupted load resumes as in any other.
+compressed, is UTF-16, or has its objects in an array or over several lines is converted into a
+temporary file first. The same file always gives the same bytes, so an interrupted load resumes as
+in any other.
 """
 
 from __future__ import annotations

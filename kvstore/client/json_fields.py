@@ -1,8 +1,7 @@
 """Lenient parsers for JSON written by people and other tools: numbers, times, base64.
 
 A value that is clear is accepted: ``2``, ``2.0`` and ``"2"`` are the same number. For any other,
-the
-functions here raise ValueError with a text that begins with the value.
+the functions here raise ValueError with a text that begins with the value.
 """
 
 from __future__ import annotations

@@ -313,9 +313,8 @@ class ConnectionPool:
         self.process_id = os.getpid()
         self.directory = directory
         self.session: SessionHandle | None = None
-        self._idle: dict[
-            Address, list[NodeConnection]
-        ] = {}  # last used first; at most one a thread
+        # Last used first; at most one a thread.
+        self._idle: dict[Address, list[NodeConnection]] = {}
         self._in_use: dict[object, NodeConnection] = {}  # by caller
         # Avoids a warning, even at exit, if the client is never closed.
         weakref.finalize(self, _close_idle, self._idle)

@@ -6,8 +6,7 @@ Valkey uses the same format. From version 9 on its files begin with VALKEY080, a
 other things there.
 
 Files of this store have the format of Redis 7.0, in which hash fields can't expire. An auxiliary
-field before
-such a hash has their expiry. Redis and Valkey skip it.
+field before such a hash has their expiry. Redis and Valkey skip it.
 
     kvstore-field-expiry | the key, and for each field that expires: its name, 8 bytes of Unix time in ms
 

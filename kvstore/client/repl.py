@@ -281,9 +281,8 @@ def _split_set(rest: str) -> list[str]:
     """Split the rest of a SET line into the value and its options.
 
     There are options only if the value is one word, one text in quotes or one JSON value, and
-    nothing
-    but options follows it. Otherwise all of it is the value. Raises BadRequestError for a text of
-    several words whose end could be an option.
+    nothing but options follows it. Otherwise all of it is the value. Raises BadRequestError for a
+    text of several words whose end could be an option.
     """
     text = rest.strip()
     at = _token_end(text, 0)

@@ -29,8 +29,7 @@ def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[
     """The requests that replace a key. Each must be answered before the next is sent.
 
     There are more than one only for a collection that is larger than RESTORE takes. ``expires_ms``
-    is
-    Unix time; 0: the key does not expire. Raises TooLargeError.
+    is Unix time; 0: the key does not expire. Raises TooLargeError.
     """
     if isinstance(content, bytes):
         return [("SET", key, content, *(("PXAT", expires_ms) if expires_ms else ()))]

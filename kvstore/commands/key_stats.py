@@ -1,8 +1,8 @@
 """Keyspace statistics: ``keyspace_hits`` and ``keyspace_misses`` of INFO, and key access.
 
 As in Redis, a key counts each time that a command names it to read it. The functions of
-``kvstore/data/`` know
-nothing of this, but for the most frequent ones: GET, MGET and SET count for themselves.
+``kvstore/data/`` know nothing of this, but for the most frequent ones: GET, MGET and SET count for
+themselves.
 
 The keys that requests access are recorded in ``kvstore/data/engine/key_access.py``.
 """

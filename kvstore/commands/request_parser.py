@@ -11,9 +11,8 @@ Rule 3: a malformed request becomes a KVError at its position among the requests
 that makes it impossible to find the next request, ``broken`` is set: answer what there is, then
 close.
 Rule 4: an unauthenticated client has a small size limit, which ends with its login. The parser
-can't
-know whether a login succeeds. So it pauses at a request beyond that limit until the requests before
-it are answered.
+can't know whether a login succeeds. So it pauses at a request beyond that limit until the requests
+before it are answered.
 
 No I/O. Used by ``kvstore/server/connection.py``. Read on in ``kvstore/commands/registry.py``.
 """

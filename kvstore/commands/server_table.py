@@ -1,8 +1,7 @@
 """Specs of the connection, server and cluster commands, and of the internal log commands.
 
 Their functions are in ``kvstore/service/`` and ``kvstore/state/store.py``, which the client library
-does not
-import. Commands on keys are declared with their functions: see
+does not import. Commands on keys are declared with their functions: see
 ``kvstore/data/engine/command_declaration.py``.
 """
 

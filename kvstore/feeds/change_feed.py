@@ -126,9 +126,8 @@ class ChangeFeed:
         self._is_running = False
         # Watchers to add to the index, or to remove if closed. Any thread may append.
         self._index_updates: deque[Watcher] = deque()
-        self._final_progress: threading.Event | None = (
-            None  # see ``send_final_progress``; guarded by the lock
-        )
+        # See ``send_final_progress``; guarded by the lock.
+        self._final_progress: threading.Event | None = None
         self._wake = threading.Event()
         # ---- Thread that applies entries ----
         self._depth = 0  # of nested transactions
@@ -139,9 +138,8 @@ class ChangeFeed:
         self._watchers: dict[Watcher, None] = {}
         self._behind: dict[Watcher, None] = {}
         self._end = 0  # the revision that all other watchers have reached
-        self._progress_due: deque[tuple[float, Watcher]] = (
-            deque()
-        )  # when each watcher's next progress notification is due
+        # When each watcher's next progress notification is due.
+        self._progress_due: deque[tuple[float, Watcher]] = deque()
         with machine.lock:
             machine.store.set_change_keeper(self)
 

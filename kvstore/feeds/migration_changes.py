@@ -44,7 +44,7 @@ class ChangedKeys:
         self._last_poll_s = time.monotonic()
         with self._machine.lock:
             store = self._machine.store
-            if self not in store.followers:
+            if self not in store.observers:
                 store.add_observer(self)
                 self._reset()
             keys = []

@@ -36,9 +36,8 @@ REPLIES_WAITING_BYTES_MAX: Final = 256 * 1024 * 1024
 CHUNK_BYTES: Final = 64 * 1024
 # A client that accepts no chunk for this long counts as not reading.
 IDLE_S: Final = 5.0
-READ_AHEAD_POLL_S: Final = (
-    0.02  # how often to read from a client while its replies are slow to send
-)
+# How often to read from a client while its replies are slow to send.
+READ_AHEAD_POLL_S: Final = 0.02
 BUFFER_POLL_S: Final = 1.0  # how often to recheck whether more requests may be buffered
 # A client with this much unread is disconnected at the next push, as in Redis. CONFIG SET
 # client-output-buffer-limit changes it for subscribers.
@@ -132,9 +131,8 @@ class ByteCounter:
             sizes = self._sizes[:]
             del self._sizes[: len(sizes)]  # more may have been appended
             self._bytes += sum(sizes)
-            self._calls_count += len(sizes) - sizes.count(
-                0
-            )  # a send to a full socket moves 0 bytes
+            # A send to a full socket moves 0 bytes.
+            self._calls_count += len(sizes) - sizes.count(0)
             return self._bytes, self._calls_count
 
 
@@ -311,9 +309,8 @@ class DuplexSocket:
 
     def close(self) -> None:
         """Discard the buffered requests."""
-        self._may_receive = lambda: (
-            False
-        )  # break the cycle, so that the memory is freed with the connection
+        # Break the cycle, so that the memory is freed with the connection.
+        self._may_receive = lambda: False
         while self._received:
             self.pop_received()
 

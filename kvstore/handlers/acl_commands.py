@@ -76,7 +76,7 @@ def _update_user(client: Client, name: bytes, change: Callable[[User | None], Us
         )
         if new is None:
             return b"" if old else None
-        level = service.store.agreement.level
+        level = service.store.cluster_level.level
         if level < new.level:
             raise NotYetKnownError.at(level, new.level)
         return encode_arg(new.stored_text)

@@ -183,7 +183,7 @@ def _status_fields(
         "failures_tolerated": status.failures_tolerated,
         "serving": status.is_serving,
         "trouble": "; ".join(filter(None, problems)) or None,
-        "level": None if status.is_witness else store.agreement.level,
+        "level": None if status.is_witness else store.cluster_level.level,
         "program_level": PROGRAM.level,
         "memory_bytes": store.memory_bytes,
         "restorable_since_ms": restorable_since_ms,

@@ -103,9 +103,8 @@ class MasterAdvertiser:
     def __init__(self, service: Service, clock: Callable[[], float] = time.monotonic) -> None:
         self._service = service
         self._clock = clock
-        self._missing_since_s: float | None = (
-            None  # since when the advertised master is unreachable
-        )
+        # Since when the advertised master is unreachable.
+        self._missing_since_s: float | None = None
 
     def due_master(self) -> MemberId | None:
         """Return this node's id if it leads and should be advertised now. Called periodically."""

@@ -125,7 +125,7 @@ def _reset_local_stats(service: Service, args: Argv) -> Sequence[bytes]:
     service.rdb_saver.count = 0
     replicas.full_count = replicas.partial_count = replicas.partial_error_count = 0
     with service.machine.lock:
-        context = service.store.moment
+        context = service.store.context
         context.hits = context.misses = 0
         context.removed_counts.update(expired=0, evicted=0)
     return []

@@ -407,7 +407,11 @@ def _persistence_section(service: Service) -> Section:
 
 
 def _stats_section(service: Service) -> Section:
-    statistics, context, replicas = service.statistics, service.store.moment, service.redis_replicas
+    statistics, context, replicas = (
+        service.statistics,
+        service.store.context,
+        service.redis_replicas,
+    )
     pubsub, tracking = service.feeds.pubsub, service.feeds.tracking.table
     excess = statistics.memory_excess
     received_bytes, receives_count = statistics.traffic.received.totals()

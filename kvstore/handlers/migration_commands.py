@@ -38,8 +38,8 @@ def _show(client: Client, argv: Argv) -> Reply:
     service.proposer.catch_up()
     with service.machine.lock:
         store = service.store
-        if store.agreement.level < MIGRATION_LEVEL:  # fail now, not after hours of copying
-            raise NotYetKnownError.at(store.agreement.level, MIGRATION_LEVEL)
+        if store.cluster_level.level < MIGRATION_LEVEL:  # fail now, not after hours of copying
+            raise NotYetKnownError.at(store.cluster_level.level, MIGRATION_LEVEL)
         fields = {
             "keys": len(store.databases[0]),
             "other_databases": [
@@ -204,11 +204,11 @@ def _resume_writes(client: Client, argv: Argv) -> Reply:
 def _end_stop(service: Service) -> None:
     """Allow writes again, unless the keys have migrated."""
     service.proposer.update_system_key(
-        MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if _is_stop(old) else None
+        MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if _is_write_pause(old) else None
     )
 
 
-def _is_stop(text: bytes) -> bool:
+def _is_write_pause(text: bytes) -> bool:
     migration = MigrationState.decode(text)
     return migration is not None and not migration.is_done
 

@@ -94,7 +94,7 @@ def _compile(client: Client, code: bytes) -> None:
 
 def _scripts_are_replicated(service: Service) -> bool:
     """Whether the cluster level allows loaded scripts in the replicated state."""
-    return service.store.agreement.level >= LOADED_SCRIPTS_LEVEL
+    return service.store.cluster_level.level >= LOADED_SCRIPTS_LEVEL
 
 
 def _evict_oldest_scripts(store: KeyValueStore, size_bytes: int) -> Iterator[tuple[bytes, bytes]]:
@@ -167,11 +167,11 @@ def check_flush_args(text: str, argv: Argv) -> None:
 def kill(client: Client, argv: Argv) -> Reply:
     """SCRIPT KILL and FUNCTION KILL: stop the script that is running on the primary."""
     service = client.service
-    is_known = service.store.agreement.level >= KILL_LEVEL
+    is_known = service.store.cluster_level.level >= KILL_LEVEL
     if service.node.is_leader or not (service.serves_as_secondary and is_known):
         service.scripts.kill(registry.command_name(argv[0]))
         return OK
-    return run_in_worker(client, [argv], service.forwarded_scripts.post)[0]
+    return run_in_worker(client, [argv], service.forwarded_scripts.forward)[0]
 
 
 script = SubcommandTable(

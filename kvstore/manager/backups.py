@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.manager.node_client import ANSWER_BYTES_MAX, connect_node, parse_answer
+from kvstore.manager.node_client import REPLY_BYTES_MAX, connect_node, parse_reply
 from kvstore.reporting import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.log_replay import apply_log
@@ -85,7 +85,7 @@ def _download(source: Address, state: Path, log: Path | None, progress: Report) 
         connection.makefile("rb") as stream,
     ):
         connection.sendall(b"BACKUP WHOLE\n" if log else b"BACKUP\n")
-        size = parse_answer(stream.readline(ANSWER_BYTES_MAX)).get("bytes")
+        size = parse_reply(stream.readline(REPLY_BYTES_MAX)).get("bytes")
         while length := _read_length(stream):
             while length:
                 length -= file.write(_read_exactly(stream, min(length, COPY_BYTES)))

@@ -67,7 +67,7 @@ def export_jsonl(source: Address, path: Path, progress: Report) -> str:
 
 def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:
     _, store = load_copy(state)
-    offset_ms = store.agreement.clock_offset_ms
+    offset_ms = store.cluster_level.clock_offset_ms
     for keys in store.databases:
         for key in keys:
             row = keys.row(key)

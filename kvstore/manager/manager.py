@@ -28,8 +28,8 @@ from typing import Final
 
 import psutil
 
+from kvstore.aliases import MANAGER_MEMBERS
 from kvstore.manager import backups
-from kvstore.manager.aliases import MANAGER_MEMBERS
 from kvstore.manager.local_nodes import LocalNode, LocalNodes
 from kvstore.manager.node_client import query_node
 from kvstore.manager.point_in_time import PointInTimeRestore
@@ -429,7 +429,7 @@ class ClusterManager(ClusterOperator):
             return ran
 
     def running_elsewhere(self) -> list[str]:
-        """Processes that may be taken for this cluster while none of its nodes runs, described."""
+        """Describe other processes that use this cluster's ports, or look like its nodes."""
         taken = [node.port for node in self.nodes if not is_port_free(node.listen_host, node.port)]
         if taken or self.is_founded:
             return [f"port {port} is in use by {port_owner(port)}" for port in taken]
@@ -637,9 +637,8 @@ class ClusterManager(ClusterOperator):
             return
         first_node = self.nodes[0]
         if not self._restored_cluster_id():
-            self._processes.terminate(
-                [first_node], silent
-            )  # it may be about to bootstrap the cluster
+            # It may be about to bootstrap the cluster.
+            self._processes.terminate([first_node], silent)
         if not is_repeated:
             (self.data_dir / RESTORED_NAME).unlink(missing_ok=True)
         if cluster_id := self._restored_cluster_id():

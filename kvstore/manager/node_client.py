@@ -16,12 +16,10 @@ from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from raft.util.json_input import parse_json
 
-ANSWER_TIMEOUT_S: Final = 1.0
-ANSWER_BYTES_MAX: Final = 1024**2
-_HOSTNAME_MISMATCH_CODES: Final = (
-    62,
-    64,
-)  # OpenSSL's numbers: the certificate is for another name, or address
+REPLY_TIMEOUT_S: Final = 1.0
+REPLY_BYTES_MAX: Final = 1024**2
+# OpenSSL's numbers: the certificate is for another name, or address.
+_HOSTNAME_MISMATCH_CODES: Final = (62, 64)
 
 
 class RefusedError(ManagerError, ValueError):
@@ -54,7 +52,7 @@ def _login_hint(message: str) -> str:
 
 
 def query_node(
-    address: Address, command: str, timeout_s: float = ANSWER_TIMEOUT_S
+    address: Address, command: str, timeout_s: float = REPLY_TIMEOUT_S
 ) -> Mapping[str, object]:
     """Send one command and return the JSON object that the node answers.
 
@@ -62,7 +60,7 @@ def query_node(
     ValueError if whatever answers is not a node.
     """
     try:
-        return parse_answer(_request_line(command, address, time.monotonic() + timeout_s))
+        return parse_reply(_request_line(command, address, time.monotonic() + timeout_s))
     except ssl.SSLCertVerificationError as error:
         hint = None
         if error.verify_code in _HOSTNAME_MISMATCH_CODES:
@@ -77,7 +75,7 @@ def query_node(
 
 def _request_line(command: str, address: Address, deadline: float) -> bytes:
     line = b""
-    with connect_node(address, ANSWER_TIMEOUT_S) as connection:
+    with connect_node(address, REPLY_TIMEOUT_S) as connection:
         connection.sendall(command.encode() + b"\n")
         while not line.endswith(b"\n"):
             connection.settimeout(max(0.001, deadline - time.monotonic()))
@@ -85,7 +83,7 @@ def _request_line(command: str, address: Address, deadline: float) -> bytes:
             if not received:
                 raise ConnectionResetError("it closed the connection")
             line += received
-            if len(line) > ANSWER_BYTES_MAX:
+            if len(line) > REPLY_BYTES_MAX:
                 raise ValueError("its answer is too long")
     return line
 
@@ -126,7 +124,7 @@ def connect_node(address: Address, timeout_s: float) -> socket.socket:
     if auth:
         try:
             connection.sendall(auth + b"\n")
-            parse_answer(_first_line(connection))
+            parse_reply(_first_line(connection))
         except BaseException:
             connection.close()
             raise
@@ -140,7 +138,7 @@ def _first_line(connection: socket.socket) -> bytes:
     return line
 
 
-def parse_answer(line: bytes) -> Mapping[str, object]:
+def parse_reply(line: bytes) -> Mapping[str, object]:
     """The JSON object in a line. Raises RefusedError for an error, ValueError for anything else."""
     if not line:
         raise ValueError("it has closed the connection without an answer")

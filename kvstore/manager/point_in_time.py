@@ -88,20 +88,22 @@ class PointInTimeRestore:
             raise ManagerError("that moment is in the future. For another day, give the date too")
         progress("looking for backups and logs")
         self._progress = progress
-        self._past, self._base = _find_history(directories, endpoints, self.unix_ms, now_ms, report)
+        self._replayed, self._base = _find_history(
+            directories, endpoints, self.unix_ms, now_ms, report
+        )
         # Why the cluster has not confirmed the log. That matters only if the replay gets into doubt.
         self._unconfirmed = "Try again in a minute"
 
         def reread() -> ClusterHistory:
-            self._past, self._base = _find_history(
+            self._replayed, self._base = _find_history(
                 directories, endpoints, self.unix_ms, now_ms, silent
             )
-            return self._past
+            return self._replayed
 
         try:
-            if self._past.needs_confirmation(self.unix_ms):
+            if self._replayed.needs_confirmation(self.unix_ms):
                 progress("asking the cluster which writes are committed")
-                self._past = confirm_history(self._past, endpoints, reread)
+                self._replayed = confirm_history(self._replayed, endpoints, reread)
         except ManagerError as error:
             self._unconfirmed = f"The cluster can't confirm the log here: {error}"
         except _ERRORS as error:
@@ -141,13 +143,13 @@ class PointInTimeRestore:
         def on_progress(reached_ms: int) -> None:
             self._progress(f"the log is read up to {local_datetime(reached_ms):%Y-%m-%d %H:%M:%S}")
 
-        return Replay(self._past, self._base, self.unix_ms, on_progress)
+        return Replay(self._replayed, self._base, self.unix_ms, on_progress)
 
     def _to_manager_error(self, error: Exception, certain_ms: int = 0) -> ManagerError:
         if isinstance(error, UnconfirmedError):
             latest = "These files alone confirm no write since the last backup before that moment"
             with suppress(OSError):
-                if self._past.base_for(certain_ms):
+                if self._replayed.base_for(certain_ms):
                     latest = f"The latest moment that these files alone can restore: --at '{format_time(certain_ms)}'"
             return ManagerError(
                 f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
@@ -267,7 +269,7 @@ def restore_matching_keys(
     refused: list[str] = []
     addresses = [str(node) for node in nodes]
     matches = compile_glob(pattern.encode())
-    cluster_ms = past.unix_ms - store.agreement.clock_offset_ms
+    cluster_ms = past.unix_ms - store.cluster_level.clock_offset_ms
     try:
         with (
             KVStoreClient(addresses, timeout_s=LARGE_VALUE_TIMEOUT_S, login=login) as client,

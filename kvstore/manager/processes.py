@@ -54,9 +54,8 @@ class NodeProcesses:
         # All by node id. Children are the processes started here: only their exit status is known.
         self._children: dict[str, psutil.Popen] = {}
         self._log_offsets: dict[str, int] = {}  # where the output of the last start begins
-        self._watched: dict[
-            str, psutil.Process
-        ] = {}  # kept: CPU is measured between two calls of ``inspect``
+        # Kept: CPU is measured between two calls of ``inspect``.
+        self._watched: dict[str, psutil.Process] = {}
 
     def start(self, node: LocalNode, command: Sequence[str]) -> int:
         """Start the node's process; returns its pid."""
@@ -94,9 +93,8 @@ class NodeProcesses:
             return None
         if not is_node:
             return None
-        self._children.pop(
-            node.node_id, None
-        )  # ours has exited, and another manager started this one
+        # Ours has exited, and another manager started this one.
+        self._children.pop(node.node_id, None)
         return process
 
     def exit_status(self, node: LocalNode) -> int | None:

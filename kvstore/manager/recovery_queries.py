@@ -28,8 +28,7 @@ def confirm_history(
     """Reread the local history, with all writes up to now confirmed by the running cluster.
 
     The nodes are asked at ``endpoints``, or else at the addresses that the log has. Raises
-    ManagerError
-    with the reason if the cluster can't confirm it.
+    ManagerError with the reason if the cluster can't confirm it.
     """
     primary, term, index = _last_committed_entry(past.cluster_id, _addresses(past, endpoints))
     deadline = time.monotonic() + CATCH_UP_S

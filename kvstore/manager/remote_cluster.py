@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Final
 
 from kvstore import manual
+from kvstore.aliases import OPERATOR_MEMBERS
 from kvstore.manager import backups, import_export, point_in_time
-from kvstore.manager.aliases import OPERATOR_MEMBERS
 from kvstore.manager.local_nodes import LocalNode
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster

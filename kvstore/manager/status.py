@@ -2,8 +2,7 @@
 
 ``STATUS`` tells how a node is, ``CLUSTER`` which other members there are. The primary of the
 highest term decides who belongs to the cluster and who votes. ``kvstore/manager/status_table.py``
-shows the result
-to people.
+shows the result to people.
 """
 
 from __future__ import annotations

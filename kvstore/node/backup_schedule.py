@@ -2,10 +2,9 @@
 
 All nodes have the same settings, and one of them makes the backup: a secondary, so that the primary
 is left to its clients. Each file is checked from its first byte to its last before it gets its
-name.
-The name has the cluster's id, so that several clusters can share a folder.
+name. The name has the cluster's id, so that several clusters can share a folder.
 
-Rule: a clock that was once wrong stops no backups, and removes none that is newer. So dates in the
+Rule: a clock that was wrong earlier must not stop backups, or get the newest ones deleted. So dates in the
 future are ignored, and backups are ordered by their log index, which only grows.
 
 Between backups every node archives its log for point-in-time recovery

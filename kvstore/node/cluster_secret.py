@@ -129,17 +129,17 @@ class PeerAuthPolicy:
     """
 
     def __init__(self, data_dir: Path) -> None:
-        self._mark = data_dir / "proofs-needed"
+        self._flag_file = data_dir / "proofs-needed"
         self._is_required = False
 
     def require(self) -> None:
         """Require authentication from now on, also after restarts. Raises OSError."""
         if not self.is_required():
-            self._mark.touch()
+            self._flag_file.touch()
 
     def is_required(self) -> bool:
         """Whether peers must authenticate. Any thread may call this."""
-        self._is_required = self._is_required or self._mark.exists()
+        self._is_required = self._is_required or self._flag_file.exists()
         return self._is_required
 
 

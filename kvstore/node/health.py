@@ -140,7 +140,7 @@ class HealthChecks:
         message = ""
         if wanted < count:
             message = f"the cluster keeps its {count} databases: --databases {wanted} can't lower their number"
-        elif wanted > count and self._service.store.agreement.level < DATABASES_LEVEL:
+        elif wanted > count and self._service.store.cluster_level.level < DATABASES_LEVEL:
             message = (
                 f"--databases {wanted} takes effect once every node runs version 0.6.0 or later. Until "
                 f"then there are {count} databases"

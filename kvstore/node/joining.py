@@ -57,7 +57,7 @@ from raft.util.json_input import parse_json
 log = logging.getLogger(__name__)
 
 JOIN_TIMEOUT_S: Final = 5.0
-ANSWER_BYTES_MAX: Final = 64 * 1024
+REPLY_BYTES_MAX: Final = 64 * 1024
 # Limits for connections to a waiting node. A further connection evicts the oldest.
 CONNECTIONS_MAX: Final = 64
 REQUEST_BYTES_MAX: Final = 4096
@@ -153,7 +153,7 @@ def _request_as_client(address: Address, line: str) -> dict[str, object] | None:
         with socket.create_connection(address, timeout=JOIN_TIMEOUT_S) as sock:
             sock.sendall(line.encode() + b"\n")
             with sock.makefile("rb") as lines:
-                answer = parse_json(lines.readline(ANSWER_BYTES_MAX))
+                answer = parse_json(lines.readline(REPLY_BYTES_MAX))
     except (OSError, ValueError) as error:
         log.debug("no answer from=%s:%d error=%s", *address, error)
         return None
@@ -186,7 +186,7 @@ class UnjoinedNode:
 
     @classmethod
     def from_reply(cls, answer: Mapping[str, object]) -> UnjoinedNode | None:
-        """The node that gave this answer to MEMBER JOIN; None if it does not wait."""
+        """Parse a reply to MEMBER JOIN. None unless the node is still waiting to join a cluster."""
         match answer.get("waiter"):
             case {
                 "node_id": str(node_id),
@@ -413,8 +413,7 @@ def open_identity(disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = 
 
     A name can be given again to a node that has lost its disk. So votes and log entries belong to a
     member id, which is drawn once for each directory. Raises JoinError if the directory has another
-    name,
-    unless that ``may_be_renamed``.
+    name, unless that ``may_be_renamed``.
     """
     if disk.identity is None:
         disk.save_identity(Identity("", new_id(), node_id))

@@ -7,8 +7,7 @@ start. Its data then lies beside that directory, and no process uses it.
 Adding or dropping ``--data-dir data`` has the same effect, with the data one level below or above.
 
 An explicit ``--data-dir`` is checked only for data inside it: that is how to create a second
-cluster on
-purpose.
+cluster on purpose.
 
 Used by ``kvstore/node/joining.py`` on thread ``main``, and by the manager.
 """

@@ -73,9 +73,8 @@ def text_or_json_bytes(value: object) -> bytes:
         return data
     if isinstance(value, SpelledFloat) and not _DECIMAL.fullmatch(str(value)):
         value = float(value)  # alone, 1e3 would be text
-    holds_spelling = _contains_spelled_float(
-        value
-    )  # first: encoding too deep a value can crash the process
+    # First: encoding too deep a value can crash the process.
+    holds_spelling = _contains_spelled_float(value)
     try:
         text = _dump_with_spellings(value) if holds_spelling else _COMPACT_JSON.encode(value)
     except RecursionError as error:  # the caller itself stands deep in the stack

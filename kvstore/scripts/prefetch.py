@@ -68,9 +68,8 @@ class AccessPattern:
             self.step = distance or self.step
         elif 0 < distance / (self.step * (self.prefetched + 1)) < 2:
             self.window = self.next_window
-            self.step = (
-                round(distance / (self.used + 1)) or self.step
-            )  # the script may skip elements
+            # The script may skip elements.
+            self.step = round(distance / (self.used + 1)) or self.step
         else:  # far from the prefetched keys
             self.window = 0
         self.index, self.prefetched, self.used = index, 0, 0
@@ -140,9 +139,8 @@ class Prefetcher:
     def __init__(self) -> None:
         self._replies: list[_ReplyElements] = []  # of the running script, newest last
         self._numbers = _NumberSequence()
-        self._last_patterns: dict[
-            KeyTemplate, AccessPattern
-        ] = {}  # the latest pattern per template, across scripts
+        # The latest pattern per template, across scripts.
+        self._last_patterns: dict[KeyTemplate, AccessPattern] = {}
         self._miss_count = 0
 
     def observe_reply(self, reply: object) -> None:

@@ -154,7 +154,7 @@ class SentRows:
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store
-        self.level = store.agreement.level  # it determines how values are stored
+        self.level = store.cluster_level.level  # it determines how values are stored
         self._size_bytes = 0
         self._keys: dict[int, CachedRows] = {}  # by database
         self._databases: Sequence[int] = ()  # the last DATABASES row sent
@@ -174,7 +174,7 @@ class SentRows:
         trackers = (*self._keys.values(), self._blocks)
         return (
             store is self.store
-            and store.agreement.level == self.level
+            and store.cluster_level.level == self.level
             and self._size_bytes <= ROWS_BYTES_MAX
             and not any(tracker.is_invalidated for tracker in trackers)
         )
@@ -241,7 +241,7 @@ class SentRows:
 
     def _key_access_row(self, what: bytes, number: int, key: bytes, *numbers: int) -> Argv:
         """Return the answer for OBJECT IDLETIME or FREQ: a number, optionally followed by an error."""
-        key_access = self.store.moment.key_access
+        key_access = self.store.context.key_access
         try:
             if what == b"FREQ":
                 return (b"USES", b"%d" % key_access.frequency(number, key))

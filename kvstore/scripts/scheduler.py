@@ -54,7 +54,7 @@ from kvstore.scripts.speculative import SpeculativeRun
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
 from kvstore.scripts.write_gate import WriteGate
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch
-from kvstore.state.forwarded_scripts import encode_answer
+from kvstore.state.forwarded_scripts import encode_result
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import COMMANDS_BYTES_MAX, ReadVersion, encode_exec, exec_bytes
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
@@ -305,7 +305,7 @@ class ScriptScheduler:
         """Requeue a batch after a conflict, with a longer gate timeout."""
         for request in batch.requests:
             request.gate_timeout_s = max(GATE_TIMEOUT_S, 2 * (time.monotonic() - batch.began_s))
-        waiting = self._machine.store.jobs
+        waiting = self._machine.store.forwarded_scripts
         # Deduplicate, and drop forwarded requests that an earlier primary has completed.
         due = {
             request.name or id(request): request
@@ -468,7 +468,7 @@ class ScriptScheduler:
         forgets, codes = self._cache_sync.scripts_to_send(encoder.scripts)
         for code in encoder.eval_scripts:
             self.cache.add_local(code)
-        agreement = self._machine.store.agreement
+        agreement = self._machine.store.cluster_level
         head = [
             *(b"TURN", b"%d" % batch.read_version.revision, b"%d" % agreement.clock_offset_ms),
             *(
@@ -639,7 +639,7 @@ class ScriptScheduler:
             entry_commands = self._with_evictions(
                 [(NO_ENVELOPE, encode_exec(commands, read_version=batch.read_version))]
             )
-            level = self._machine.store.agreement.level
+            level = self._machine.store.cluster_level.level
             payload = encode_batch(batch.read_version.now_ms, entry_commands, level)
             self._machine.store.cache_decoded(payload, batch.read_version.now_ms, entry_commands)
             self._unsynced_bytes += len(payload) + _COMMAND_OVERHEAD_BYTES * sum(
@@ -710,6 +710,7 @@ class ScriptScheduler:
                     self._observer.feed_monitors(batch.calls.monitored[number])
                 took_s, count = now_s - request.began_s, len(batch.replies[number] or ())
                 self._observer.record_latency(took_s, count, has_written=bool(batch.writes[number]))
+            # Continues in the request's callback, such as ``_finish_script`` in ``batch.py``.
             request.on_done(batch.replies[number], pending.last_index)
 
 
@@ -718,7 +719,7 @@ def _answer_command(
 ) -> Write:
     """Return the command that answers a forwarded request, with its replies and its writes."""
     encoded = [reply.data for reply in replies or () if isinstance(reply, EncodedReply)]
-    return NO_ENVELOPE, encode_answer(request.name, encoded, writes)
+    return NO_ENVELOPE, encode_result(request.name, encoded, writes)
 
 
 def internal_error(error: Exception) -> KVError:

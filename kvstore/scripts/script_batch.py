@@ -114,9 +114,8 @@ def locate_step(requests: Sequence[ScriptRequest], number: int) -> tuple[int, in
         if number < len(request.steps):
             return index, number
         number -= len(request.steps)
-    return len(requests) - 1, len(
-        requests[-1].steps
-    ) - 1  # out of range, but some step must take the blame
+    # Out of range, but some step must take the blame.
+    return len(requests) - 1, len(requests[-1].steps) - 1
 
 
 class BatchEncoder:

@@ -108,9 +108,8 @@ class SpeculativeRunner:
         self._is_ready = False  # the local script worker is running
         self._is_starting = False  # the worker is starting
         self._disabled_until_s = 0.0  # no speculation before this time
-        self._forward_until_s: dict[
-            _ScriptNames, float
-        ] = {}  # scripts that skip speculation, and until when
+        # Scripts that skip speculation, and until when.
+        self._forward_until_s: dict[_ScriptNames, float] = {}
 
     # ---- Any thread ----
 

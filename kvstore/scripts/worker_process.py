@@ -133,6 +133,7 @@ class ScriptWorker:
                 with suppress(TimeoutError):
                     _, message = self._pipe.receive(_POLL_S)
                 if message and message[0][0] in (b"DONE", b"TORN"):
+                    # Continues in ``ScriptScheduler._on_results``.
                     on_results(message)
                     return
                 now_s = time.monotonic()
@@ -151,6 +152,7 @@ class ScriptWorker:
                     else:
                         on_wait(0.0 if step == _NO_STEP else took_s)
                 if message:
+                    # Continues in ``ScriptScheduler._answer_query``.
                     self._pipe.send(now_ms, on_fetch(message[0]), START_S_MAX)
         except (PipeError, *MALFORMED_MESSAGE_ERRORS) as error:
             raise self._close_after_error(error) from None

@@ -156,9 +156,8 @@ class WorkerBlocks(Blocks):
                     if not rows.blocks:  # the store may have given the id to another value
                         del self._rows[number]
             elif number in made:
-                self._rows.pop(
-                    number, None
-                )  # the store may have given the id to another collection
+                # The store may have given the id to another collection.
+                self._rows.pop(number, None)
             elif number in self._rows:
                 self._to_refetch.append(key)
 

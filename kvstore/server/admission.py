@@ -77,7 +77,7 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
     # A read that older members don't know can enter the log inside a transaction.
     if not (is_write or "script" in spec.flags or spec.level > 1):
         return None
-    level = store.agreement.level
+    level = store.cluster_level.level
     if level < PROGRAM.level:
         needed = max(registry.required_level(argv), USERS_LEVEL if client.database else 1)
         if needed > level:

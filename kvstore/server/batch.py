@@ -106,10 +106,8 @@ class Batch:
     def try_add(self, connection: Connection, commands: Sequence[list[bytes]]) -> bool:
         """Add ``commands`` or the connection's ``items``. Returns False if its own thread must run them."""
         machine = self._service.machine
-        self._acl_snapshot = (
-            machine.users_index,
-            machine.notified_users_revision,
-        )  # first: another thread may be applying
+        # First: another thread may be applying.
+        self._acl_snapshot = (machine.users_index, machine.notified_users_revision)
         client = connection.client
         # A closing client's last requests run in order on its own thread.
         may_join = client.queue is None and not (
@@ -265,6 +263,7 @@ class Batch:
                 time.monotonic(),
                 ack_before_apply,
             )
+            # Continues in ``_propose_writes``: now, or from ``WriteGate.open`` if it is deferred.
             if not (gate.is_closed and gate.defer_if_closed(propose)):
                 propose()
         while self._scripts:

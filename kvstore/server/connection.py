@@ -81,9 +81,8 @@ TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of
 # respond.
 STALL_S: Final = 60
 LINGER_S: Final = 10.0
-FINAL_ACK_WAIT_S: Final = (
-    0.2  # how long to watch for a reset from a closing client with an unacknowledged pop
-)
+# How long to watch for a reset from a closing client with an unacknowledged pop.
+FINAL_ACK_WAIT_S: Final = 0.2
 # Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
 # this, because it also reads from peers, and a peer that seems silent is presumed dead.
 TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
@@ -145,9 +144,8 @@ class Connection:
         # The client thread sleeps on this lock. Releasing it wakes the thread.
         self._asleep = threading.Lock()
         self._asleep.acquire()
-        self._failure: Exception | None = (
-            None  # a bug on the event loop, re-raised by the client thread
-        )
+        # A bug on the event loop, re-raised by the client thread.
+        self._failure: Exception | None = None
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
@@ -271,9 +269,8 @@ class Connection:
             elif self._reply_socket.has_received:
                 self._feed_parser(self._reply_socket.pop_received())
             elif self.items and not wait_readable(self._sock, TRANSACTION_HOLD_S):
-                self._execute_items(
-                    is_sending=False
-                )  # the client may be waiting for the reply to MULTI
+                # The client may be waiting for the reply to MULTI.
+                self._execute_items(is_sending=False)
                 continue
             elif self._parser.has_partial:
                 self._feed_parser(receive_some(self._sock, PIPELINE_BYTES))
@@ -343,6 +340,7 @@ class Connection:
         if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
             self.items += commands
             return False
+        # Continues in ``Batch.try_add``.
         return add_to_batch(self, commands)
 
     def reject_unauthorized(self) -> bool:

@@ -16,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvstore.aliases import SERVER_MEMBERS
 from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
 from kvstore.protocol import resp
@@ -27,6 +28,7 @@ from kvstore.server.unix_socket import UnixSocketListener
 from kvstore.service.service import Service
 from raft.transport.sockets import describe_error
 from raft.transport.tls import HELLO_BYTE
+from raft.util.aliases import alias_members
 from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
@@ -197,3 +199,6 @@ class TCPServer(LimitedTCPServer):
                 self._tls_warned_s = time.monotonic()
                 log.warning("no TLS with client=%s: %s", client, describe_error(error))
         return None
+
+
+alias_members(TCPServer, SERVER_MEMBERS)

@@ -59,9 +59,8 @@ class TransactionHandler:
         self._service = client.service
         self._node = client.service.node
         self._runner = runner
-        self._user_at_multi: User | None = (
-            None  # the user for whom the queued commands were admitted
-        )
+        # The user for whom the queued commands were admitted.
+        self._user_at_multi: User | None = None
 
     def execute(self, name: str, argv: Argv, caller: CommandCaller) -> Reply:
         """Execute one of TRANSACTION_COMMANDS. EXEC uses ``caller`` for queued local commands."""

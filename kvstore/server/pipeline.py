@@ -119,7 +119,7 @@ class _RequestBuilder:
         self._is_unrestricted = client.is_unrestricted
         self._may_mix_kinds = _may_mix_kinds(client)
         # During an upgrade, each command's level has to be checked.
-        level = client.service.store.agreement.level
+        level = client.service.store.cluster_level.level
         self._check = (
             check_request if self._may_mix_kinds and level >= registry.COMMANDS_LEVEL else admit
         )
@@ -136,9 +136,8 @@ class _RequestBuilder:
         # The commands since the last transaction.
         self._commands: list[Argv] = []
         self._kinds: list[RequestKind] = []
-        self._uniform_kind: RequestKind | None = (
-            None  # the kind that all commands share, unless they are scripts
-        )
+        # The kind that all commands share, unless they are scripts.
+        self._uniform_kind: RequestKind | None = None
         self._included_count = 0  # commands included for certain: up to the last write or script
         self._has_long = False  # a slow read was consumed
         self._has_script = self._excludes_scripts = False
@@ -158,9 +157,8 @@ class _RequestBuilder:
         ):  # only reads, possibly followed by local commands
             self._included_count = (*self._kinds, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
-            self._included_count = len(
-                self._commands
-            )  # include trailing reads, which saves them a round trip
+            # Include trailing reads, which saves them a round trip.
+            self._included_count = len(self._commands)
         self._close_segment()
         members = [
             each if isinstance(each, Request) else self._segment_request(*each)
@@ -318,7 +316,7 @@ def _may_mix_kinds(client: Client) -> bool:
     """
     service = client.service
     is_quiet = client.output_buffer is None and client.cache is None and not service.pause.is_active
-    is_known = service.store.agreement.level >= STEPS_LEVEL
+    is_known = service.store.cluster_level.level >= STEPS_LEVEL
     accepts_writes = service.write_rejection() is None and not service.store.migrated_error
     return is_quiet and is_known and accepts_writes and not client.is_readonly
 

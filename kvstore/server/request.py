@@ -27,10 +27,8 @@ from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
 RequestKind = Literal["write", "read", "script", "wait", "call"]
 
 _WRITING_KINDS: Final = ("write", "script")
-_MIGRATION_ERRORS: Final = (
-    MovedAwayError,
-    WritesPausedError,
-)  # reject any write during or after a migration
+# Reject any write during or after a migration.
+_MIGRATION_ERRORS: Final = (MovedAwayError, WritesPausedError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
@@ -81,9 +79,8 @@ class Request:
         self.reply_target = reply_target  # receives the results if no thread waits for them
         self.database = client.database
         self.size = len(argvs)  # the number of log commands, and of results
-        self.results: Sequence[
-            Result
-        ] = ()  # for a prefix of the commands; the rest have yet to run
+        # For a prefix of the commands; the rest have yet to run.
+        self.results: Sequence[Result] = ()
         self.error: KVError | None = None  # set if the whole request failed
         self.is_fast_path = False  # it is columnar, and every command succeeded
         # The values that fast-path GETs found. They have no ``results``.
@@ -147,9 +144,8 @@ class Request:
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         """Yield the executed commands that count as key access, by database. Scripts report their own."""
         if self.kind != "script":
-            is_whole = len(self.results) == len(
-                self.argvs
-            )  # avoid slicing, which would lose the columnar form
+            # Avoid slicing, which would lose the columnar form.
+            is_whole = len(self.results) == len(self.argvs)
             done = self.argvs if is_whole else self.argvs[: len(self.results)]
             yield self.database, done if self.client.touches_keys else _touch_commands(done)
 

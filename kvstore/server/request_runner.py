@@ -143,12 +143,12 @@ class RequestRunner:
 
     def check_level(self, needed: int) -> KVError | None:
         """Return an error if the cluster level is below ``needed``, even after catching up."""
-        if self._machine.store.agreement.level >= needed:
+        if self._machine.store.cluster_level.level >= needed:
             return None
         # A node that has just started may not have applied the level yet.
         if error := self.run_with_retry(self._service.proposer.catch_up):
             return error
-        level = self._machine.store.agreement.level
+        level = self._machine.store.cluster_level.level
         return None if level >= needed else NotYetKnownError.at(level, needed)
 
     # ---- Writes ----

@@ -51,7 +51,7 @@ class KeyAccessGossip:
         if not clock.is_synchronized:
             return
         used = key_access.flush(clock.now_ms(), store.revision, len(store))
-        if store.agreement.level < KEY_ACCESS_LEVEL:
+        if store.cluster_level.level < KEY_ACCESS_LEVEL:
             key_access.invalidate()  # older nodes send none, and would crash on this message
             return
         gaps = self._node.peers.message_gaps

@@ -57,9 +57,8 @@ class Client:
         # None until authenticated. See ``kvstore/access/access_control.py``.
         self.user: User | None = None
         self.began_s = time.monotonic()
-        self.language: ClientProtocol | None = (
-            None  # RESP or plain text; None before the first request
-        )
+        # RESP or plain text; None before the first request.
+        self.language: ClientProtocol | None = None
         self.name = b""
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # it has sent CLUSTER, as cluster clients do
@@ -71,10 +70,8 @@ class Client:
         self.close_after_reply = False  # as after QUIT: later commands are not answered
         self.is_draining = False  # the node has stopped reading, and answers what it has received
         self.last_write_index = 0  # in the log, for WAIT
-        self.async_write = (
-            0,
-            0,
-        )  # index and term of its last write that was acknowledged before the commit
+        # Index and term of its last write that was acknowledged before the commit.
+        self.async_write = (0, 0)
         self.is_in_exec = False  # its queued commands are being executed
         self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
@@ -90,12 +87,10 @@ class Client:
         # Opened when the client may get pushes. All output then goes through it.
         self.output_buffer: OutputBuffer | None = None
         self.receives_pushes = False  # at any time, so no reply may bypass the output buffer
-        self.wake_for_pushes: Callable[[], None] = lambda: (
-            None
-        )  # asks its thread to set that up; any thread
-        self.cache: ClientCache | None = (
-            None  # its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``
-        )
+        # Asks its thread to set that up; any thread.
+        self.wake_for_pushes: Callable[[], None] = lambda: None
+        # Its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``.
+        self.cache: ClientCache | None = None
 
     @property
     def is_unrestricted(self) -> bool:

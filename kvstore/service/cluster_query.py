@@ -270,9 +270,8 @@ class ClusterQueries(Generic[ContextT]):
                 if (query := self._queries.get()) is None:
                     return
                 queries.append(query)
-            shared: dict[
-                bytes, bytes
-            ] = {}  # safe to share: computed after all these queries arrived
+            # Safe to share: computed after all these queries arrived.
+            shared: dict[bytes, bytes] = {}
             for chunk, text in queries:
                 now_ms = self._node.cluster_clock.now_ms()
                 # An empty answer shows that this node is alive, but the query expired or is

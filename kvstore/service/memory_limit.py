@@ -73,7 +73,7 @@ class MemoryLimit:
         store = self._machine.store
         return (
             self.excess_bytes > 0
-            and store.agreement.level > 1
+            and store.cluster_level.level > 1
             and has_candidates(self.evictor.policy, store.databases)
         )
 
@@ -122,6 +122,6 @@ class MemoryLimit:
         """
         store = self._machine.store
         wanted_bytes = min(self.excess_bytes, max(bytes_max, EVICTED_BYTES_MIN))
-        if store.handover is not None or not self.may_evict:
+        if store.migration is not None or not self.may_evict:
             return []
         return list(self.evictor.choose(store.databases, wanted_bytes))

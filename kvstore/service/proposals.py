@@ -133,7 +133,7 @@ class Proposer:
         self, now_ms: int, writes: Sequence[Write], sets: Sequence[FastPathSets] = ()
     ) -> list[bytes]:
         store = self._machine.store
-        level = store.agreement.level
+        level = store.cluster_level.level
         if level == 1:  # a session's id is its log position
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         payloads, sets_bytes = [], 0
@@ -166,7 +166,7 @@ class Proposer:
             self.catch_up(forward_to_leader)  # raises a redirect if only the leader may do this
             with self._machine.lock:
                 store = self._machine.store
-                present = store.agreement.level
+                present = store.cluster_level.level
                 version, text = store.system_version(name), store.system_value(name)
             if present < level:
                 raise NotYetKnownError.at(present, level)

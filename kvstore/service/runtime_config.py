@@ -59,10 +59,8 @@ class RuntimeConfig:
         """Wait until other clients' earlier CONFIG SETs are answered, up to CONFIG_SET_WAIT_S_MAX.
 
         Redis answers in this order, and ioBroker needs it: it sends CONFIG SET, connects a second
-        time, and listens
-        for "ready" only after the first answer. If INFO, which ioredis sends to each new
-        connection, were faster than
-        the log, ioBroker would wait for ever.
+        time, and listens for "ready" only after the first answer. If INFO, which ioredis sends to
+        each new connection, were faster than the log, ioBroker would wait for ever.
         """
         end_s = time.monotonic() + CONFIG_SET_WAIT_S_MAX
         for each, done in self.pending_config_sets.copy().items():

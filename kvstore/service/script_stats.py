@@ -43,8 +43,8 @@ class ScriptStats:
         for code, count in calls.propagated:
             statistics.propagated_errors[code] += count
         store = self._machine.store
-        store.moment.hits += calls.hits
-        store.moment.misses += calls.misses
+        store.context.hits += calls.hits
+        store.context.misses += calls.misses
         for database, keys in calls.keys:
             self._machine.key_access.record(database, keys)
 

@@ -357,8 +357,7 @@ def _source_address_for(addresses: Iterable[Address]) -> str:
     """This machine's source address for reaching the first remote one of ``addresses``.
 
     "" if all are this machine's. Raises AddressNotHereError if that is not known yet, as while a
-    machine
-    boots: the node would take another name and directory.
+    machine boots: the node would take another name and directory.
     """
     error_text = ""
     for address in addresses:

@@ -82,7 +82,7 @@ def due_payloads(
         for some in _purge_batches(store.expired_keys(now_ms, keys_max, keys.number))
     )
     if evictions:
-        batches = encode_batches(now_ms, evictions, store.agreement.level)
+        batches = encode_batches(now_ms, evictions, store.cluster_level.level)
         payloads += (payload for payload, _ in batches)
     return payloads
 
@@ -108,10 +108,10 @@ def purge_request(pairs: Iterable[tuple[bytes, int]]) -> list[bytes]:
 
 def due_level_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """A LEVEL entry, if all members support a higher level than the cluster level."""
-    if store.agreement.level == PROGRAM.level:
+    if store.cluster_level.level == PROGRAM.level:
         return []
     lowest = min((PROGRAM, *node.peers.versions()))
-    if lowest.level <= store.agreement.level:
+    if lowest.level <= store.cluster_level.level:
         return []
     argv = [b"LEVEL", b"%d" % lowest.level, lowest.version.encode()]
     return [encode_payload(node.cluster_clock.now_ms(), argv)]
@@ -119,9 +119,9 @@ def due_level_entry(node: Node, store: KeyValueStore) -> list[bytes]:
 
 def due_clock_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """A CLOCK entry, if the members' wall clocks have moved away from what was agreed."""
-    if store.agreement.level == 1:
+    if store.cluster_level.level == 1:
         return []
-    offset_ms = node.due_clock_offset_ms(store.agreement.clock_offset_ms)
+    offset_ms = node.due_clock_offset_ms(store.cluster_level.clock_offset_ms)
     if offset_ms is None:
         return []
     return [encode_payload(node.cluster_clock.now_ms(), [b"CLOCK", b"%d" % offset_ms])]
@@ -129,7 +129,7 @@ def due_clock_entry(node: Node, store: KeyValueStore) -> list[bytes]:
 
 def due_peer_auth_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """The entry that makes peer authentication mandatory, once all members have authenticated."""
-    if store.agreement.level == 1 or store.system_value(PEER_AUTH_REQUIRED):
+    if store.cluster_level.level == 1 or store.system_value(PEER_AUTH_REQUIRED):
         return []
     if node.peers.unauthenticated_members():
         return []
@@ -141,7 +141,7 @@ _PEER_AUTH_REQUEST: Final = (b"SYSTEM", PEER_AUTH_REQUIRED, b"0", b"yes")
 
 def due_node_numbers_entry(node: Node, store: KeyValueStore) -> list[bytes]:
     """The entry that assigns a node number to each member that has none."""
-    if store.agreement.level < NODE_NUMBERS_LEVEL:
+    if store.cluster_level.level < NODE_NUMBERS_LEVEL:
         return []
     numbers = decode_node_numbers(store.system_value(NODE_NUMBERS))
     changed = assign_node_numbers(numbers, {each.member_id for each in node.membership.members})

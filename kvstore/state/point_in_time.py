@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from kvstore.commands.registry import INTERNAL
 from kvstore.state.entry_payload import decode_payload, payload_timestamp, with_timestamp
-from kvstore.state.forwarded_scripts import decode_answer
+from kvstore.state.forwarded_scripts import decode_result
 from kvstore.state.log_replay import apply_entry
 from kvstore.state.snapshots import find_header, load_copy, read_header
 from kvstore.state.state_schema import StateDbError, StateHeader
@@ -55,7 +55,7 @@ class BaseBackup(NamedTuple):
     @classmethod
     def of(cls, path: Path, header: StateHeader) -> BaseBackup:
         """The base for the backup at ``path`` with this header."""
-        unix_ms = header.last_stamp_ms + header.agreement.clock_offset_ms
+        unix_ms = header.last_stamp_ms + header.cluster_level.clock_offset_ms
         return cls(header.applied_index, unix_ms, path)
 
     def load(self) -> tuple[StateHeader, KeyValueStore]:
@@ -97,9 +97,8 @@ class ClusterHistory(NamedTuple):
     members: Collection[MemberId]  # that have these logs
     committed_index: int  # what the best log has up to there was committed for sure
     saved: StateHeader  # of the state that the member with the best log has saved
-    is_confirmed: bool = (
-        False  # the running cluster has confirmed that no committed write is missing
-    )
+    # The running cluster has confirmed that no committed write is missing.
+    is_confirmed: bool = False
 
     def last_membership(self) -> Membership:
         """The members at the end of the log. Raises DataDirError, ValueError or OSError."""
@@ -111,7 +110,7 @@ class ClusterHistory(NamedTuple):
 
     def needs_confirmation(self, unix_ms: int) -> bool:
         """Whether only the running cluster can tell which writes up to this time were committed."""
-        saved_ms = self.saved.last_stamp_ms + self.saved.agreement.clock_offset_ms
+        saved_ms = self.saved.last_stamp_ms + self.saved.cluster_level.clock_offset_ms
         return saved_ms <= unix_ms and not self.last_membership().has_quorum(self.members)
 
     def has_entry(self, term: int, index: int) -> bool:
@@ -213,7 +212,7 @@ class Replay:
 def _entry_unix_ms(entry: Entry, store: KeyValueStore) -> int:
     """The Unix time of ``entry``, which must be the next one for ``store``."""
     timestamp_ms = payload_timestamp(entry.data) if entry.kind is EntryKind.COMMAND else 0
-    return max(timestamp_ms, store.last_stamp_ms) + store.agreement.clock_offset_ms
+    return max(timestamp_ms, store.last_stamp_ms) + store.cluster_level.clock_offset_ms
 
 
 def _client_command_names(entry: Entry) -> str:
@@ -223,7 +222,7 @@ def _client_command_names(entry: Entry) -> str:
     names: dict[bytes, None] = {}
     for _, argv in decode_payload(entry.data)[1]:
         if argv[0] == b"ANSWER":
-            _, argv = decode_answer(argv)
+            _, argv = decode_result(argv)
         elif argv[0] == b"DELIVER":
             argv = argv[2:]
         commands = [argv]

@@ -122,7 +122,9 @@ class _RecordEncoder:
         self._connection = connection
         self._context = ExecutionContext()
         self._context.now_ms = header.last_stamp_ms
-        self._context.set_cluster_settings(header.agreement.level, header.agreement.clock_offset_ms)
+        self._context.set_cluster_settings(
+            header.cluster_level.level, header.cluster_level.clock_offset_ms
+        )
         self._keys = Databases(self._new_database)[0]
 
     def _new_database(self, number: int) -> Keyspace:
@@ -197,9 +199,8 @@ def main() -> None:
     except (OSError, state_schema.StateDbError) as error:
         sys.exit(f"the state was not written for replicas: {error}")
     finally:
-        signal.setitimer(
-            signal.ITIMER_REAL, 0
-        )  # during interpreter shutdown, the signal would kill it
+        # During interpreter shutdown, the signal would kill it.
+        signal.setitimer(signal.ITIMER_REAL, 0)
         state.unlink(missing_ok=True)
         partial.unlink(missing_ok=True)
 

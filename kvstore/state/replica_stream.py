@@ -64,9 +64,8 @@ class ReplicaStream:
         self._starts: list[int] = []
         self._open: list[bytes] = []
         self._open_start = 0
-        self._replica_offsets: dict[
-            object, int
-        ] = {}  # the next offset that each attached replica needs
+        # The next offset that each attached replica needs.
+        self._replica_offsets: dict[object, int] = {}
 
     @classmethod
     def load(cls, saved: SavedStream) -> ReplicaStream:

@@ -59,7 +59,7 @@ SERIALS_MAX: Final = 4096
 ANSWERS_BYTES_MAX: Final = 1024 * 1024
 # The memory that they take beside the bytes of answers. Calibrated against the resident memory.
 SESSION_OVERHEAD_BYTES: Final = 440
-ANSWER_OVERHEAD_BYTES: Final = 90
+REPLY_OVERHEAD_BYTES: Final = 90
 
 _NEVER_MS: Final = 2**63
 # An answer is kept as one byte string: session, serial, the first unanswered serial from then on,
@@ -67,9 +67,9 @@ _NEVER_MS: Final = 2**63
 # command; then the reply in RESP3, or nothing if it is too large to keep. The CRC of these bytes is
 # the answer's share of the state hash. It detects bugs and bad disks in a quarter of the time of a
 # cryptographic hash, and every write in a session needs one.
-_ANSWER_HEADER = struct.Struct(">QQQQQ")
+_REPLY_HEADER = struct.Struct(">QQQQQ")
 _REVISION_AND_DIGEST = struct.Struct(">QI")
-_pack_answer = _ANSWER_HEADER.pack
+_pack_reply = _REPLY_HEADER.pack
 _pack_revision_and_digest = _REVISION_AND_DIGEST.pack
 _pack_session = struct.Struct(">QQ").pack
 # A session as a row: the timestamp of the entry that opened it, from level 4 on also its log
@@ -127,7 +127,7 @@ class ClientSession:
             start += _LENGTH.size
             answer = data[start : start + size]
             start += size
-            _, serial, first_unanswered, _, timestamp_ms = _ANSWER_HEADER.unpack_from(answer)
+            _, serial, first_unanswered, _, timestamp_ms = _REPLY_HEADER.unpack_from(answer)
             session.add(serial, answer)
             session.first_unanswered, session.used_ms = first_unanswered, timestamp_ms
         if start != len(data):
@@ -149,13 +149,13 @@ class ClientSession:
         """The log position of the session's last write."""
         if not self.answers:
             return self.opened_position
-        log_position: int = _ANSWER_HEADER.unpack_from(next(reversed(self.answers.values())))[3]
+        log_position: int = _REPLY_HEADER.unpack_from(next(reversed(self.answers.values())))[3]
         return log_position
 
     def add(self, serial: int, answer: bytes) -> None:
         """Keep one more answer."""
         self.answers[serial] = answer
-        self.answers_bytes += ANSWER_OVERHEAD_BYTES + len(answer)
+        self.answers_bytes += REPLY_OVERHEAD_BYTES + len(answer)
         self.answers_hash += crc32(answer)
         if serial > self.last_serial:
             self.last_serial = serial
@@ -166,13 +166,11 @@ class ClientSession:
         for serial in range(self.first_unanswered, first_unanswered):
             answer = self.answers.pop(serial, None)
             if answer is not None:
-                self.answers_bytes -= ANSWER_OVERHEAD_BYTES + len(answer)
+                self.answers_bytes -= REPLY_OVERHEAD_BYTES + len(answer)
                 self.answers_hash -= crc32(answer)
         self.first_unanswered = first_unanswered
 
-    def cached_answer(
-        self, serial: int, first_unanswered: int, digest: int
-    ) -> RepeatedReply | None:
+    def cached_reply(self, serial: int, first_unanswered: int, digest: int) -> RepeatedReply | None:
         """The answer to ``serial`` if it was done before, else None.
 
         Raises AnswerForgottenError or SerialReusedError, or BusyError if it may be sent again
@@ -180,8 +178,8 @@ class ClientSession:
         """
         answer = self.answers.get(serial)
         if answer is not None:
-            start = _ANSWER_HEADER.size
-            revision: int = _ANSWER_HEADER.unpack_from(answer)[3]
+            start = _REPLY_HEADER.size
+            revision: int = _REPLY_HEADER.unpack_from(answer)[3]
             if self.keeps_digests:
                 revision, first_digest = _REVISION_AND_DIGEST.unpack_from(answer, start)
                 start += _REVISION_AND_DIGEST.size
@@ -275,18 +273,18 @@ class ClientSessions:
             self.close(oldest.id)
         self.expires_ms = _NEVER_MS
 
-    def cached_answer(self, session_tag: SessionTag, argv: Argv) -> RepeatedReply | None:
-        """The cached answer if this write is a duplicate; None: execute it, then ``cache_answer``.
+    def cached_reply(self, session_tag: SessionTag, argv: Argv) -> RepeatedReply | None:
+        """The cached answer if this write is a duplicate; None: execute it, then ``cache_reply``.
 
         Raises NoSessionError, AnswerForgottenError, SerialReusedError or BusyError: do not do it.
         """
         session_id, serial, first_unanswered = session_tag
         session = self._find(session_id)
         if serial in session.answers or not 0 <= serial - session.first_unanswered < SERIALS_MAX:
-            return session.cached_answer(serial, first_unanswered, _digest(argv))
+            return session.cached_reply(serial, first_unanswered, _digest(argv))
         return None
 
-    def cache_answer(
+    def cache_reply(
         self,
         session_tag: SessionTag,
         argv: Argv,
@@ -309,7 +307,7 @@ class ClientSessions:
             session.forget_before(first_unanswered)
         else:
             first_unanswered = session.first_unanswered
-        answer = _pack_answer(session_id, serial, first_unanswered, log_position, now_ms)
+        answer = _pack_reply(session_id, serial, first_unanswered, log_position, now_ms)
         if session.keeps_digests:
             answer += _pack_revision_and_digest(revision, _digest(argv))
         if reply is OK:  # the common case

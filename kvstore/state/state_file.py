@@ -14,7 +14,7 @@ The files in a member's data directory, beside the log:
                     chunks of long commands
     new.db          the same, while it is created or compacted
     incoming.db     a snapshot that is being received
-    outgoing.db     a copy that is being made; it loses its name when it is complete
+    outgoing.db     a snapshot in progress; it is unlinked once complete, and read while open
 
 One thread at a time works with the database, and the others wait. ``state-flusher`` saves; it also
 opens snapshots for followers and installs those that arrive. docs/adr/0003 explains the choice of
@@ -281,9 +281,8 @@ class StateDb:
             # NORMAL syncs the -wal before a checkpoint, and the database after it. Every save ends
             # with a checkpoint, so FULL would only sync the -wal twice.
             connection.execute(self._synchronous)
-            connection.execute(
-                "PRAGMA fullfsync = ON"
-            )  # on macOS, as ``sync`` of ``raft/storage/disk.py``
+            # On macOS, as ``sync`` of ``raft/storage/disk.py``.
+            connection.execute("PRAGMA fullfsync = ON")
             connection.execute("PRAGMA wal_autocheckpoint = 0")
             self._update_used_bytes(connection)
             self._compacted_bytes = self.used_bytes - state_schema.changes_bytes(connection)

@@ -93,21 +93,18 @@ class StoreMachine(state_machine.StateMachine):
         self.position = snapshot_position(header)
         self.slow_log = SlowLog()
         self.store.slow_log = self.slow_log
-        self.key_access = (
-            self.store.moment.key_access
-        )  # LRU/LFU data, from the clients of all nodes
+        # LRU/LFU data, from the clients of all nodes.
+        self.key_access = self.store.context.key_access
         self._in_progress: _EntryInProgress | None = None
         # Called with the keyspace events, after they are applied and before the writes are
         # answered. It must not block. None: nobody subscribes.
         self.on_events: Callable[[Sequence[KeyspaceEvent]], None] | None = None
         # Called in the same way when users have changed.
         self.on_users: Callable[[], None] | None = None
-        self.users_index = (
-            self.store.applied_index
-        )  # ``on_users`` has been called for all changes up to here
-        self.notified_users_revision = (
-            self.store.users_revision
-        )  # the last change that ``on_users`` was called for
+        # ``on_users`` has been called for all changes up to here.
+        self.users_index = self.store.applied_index
+        # The last change that ``on_users`` was called for.
+        self.notified_users_revision = self.store.users_revision
         # Called when the system key SETTINGS has changed, before another entry is applied.
         self.on_settings: Callable[[], None] = lambda: None
         # Called when keys have changed that clients are blocked on.
@@ -125,13 +122,13 @@ class StoreMachine(state_machine.StateMachine):
         on_events = self.on_events
         events: list[KeyspaceEvent] | None = None if on_events is None else []
         with self.lock:
-            self.store.moment.events = events
+            self.store.context.events = events
             users_revision = self.store.users_revision
             settings_revision = self.store.settings_revision
             applied = self._apply_locked(entries)
             script_results = self.store.take_script_results()
         notify_observers(
-            self.store.followers, lambda each: each.on_applied(self.store.applied_index)
+            self.store.observers, lambda each: each.on_applied(self.store.applied_index)
         )
         if self.store.databases[0].dirty.woken:  # all databases have the same
             self.on_keys_ready()
@@ -142,6 +139,7 @@ class StoreMachine(state_machine.StateMachine):
         self.notified_users_revision = self.store.users_revision
         self.users_index = self.store.applied_index
         if script_results is not None and self.on_script_requests is not None:
+            # Continues in ``ScriptForwarder.on_answers``.
             self.on_script_requests(script_results)
         if on_events is not None and events:
             on_events(events)
@@ -209,14 +207,14 @@ class StoreMachine(state_machine.StateMachine):
         with self.lock:
             for keys in self.store.databases:
                 keys.touch_all_watches()
-            store.set_observers(self.store.followers)
+            store.set_observers(self.store.observers)
             store.on_stream = self.store.on_stream
             store.slow_log = self.slow_log
-            store.moment.key_access = self.key_access
+            store.context.key_access = self.key_access
             if self.store.change_keeper is not None:
                 store.set_change_keeper(self.store.change_keeper)
             self.store = store
-            notify_observers(store.followers, lambda each: each.on_state_replaced())
+            notify_observers(store.observers, lambda each: each.on_state_replaced())
             store.on_stream()
         self.on_settings()
         self.on_keys_ready()
@@ -246,15 +244,15 @@ class StoreMachine(state_machine.StateMachine):
 
     @property
     def refuses(self) -> bool:
-        return self.store.handover is not None
+        return self.store.migration is not None
 
     @property
     def clock_offset_ms(self) -> int:
-        return self.store.agreement.clock_offset_ms
+        return self.store.cluster_level.clock_offset_ms
 
     @property
     def level(self) -> int:
-        return self.store.agreement.level
+        return self.store.cluster_level.level
 
     @property
     def protocol(self) -> int:
@@ -290,9 +288,8 @@ class StoreMachine(state_machine.StateMachine):
                 keys = self.store.databases[number]
                 keys.watches.setdefault(key, set()).add(watched)
                 if version == 0 and keys.is_alive(key):
-                    watched.is_touched = (
-                        True  # it was created after the client's read, and may be deleted again
-                    )
+                    # It was created after the client's read, and may be deleted again.
+                    watched.is_touched = True
 
     def unwatch(self, watched: WatchedKeys) -> None:
         """Unregister a client's WATCH."""
@@ -310,7 +307,7 @@ class StoreMachine(state_machine.StateMachine):
                 self.key_access = KeyAccessTracker(
                     is_lfu=counts, revision_times=self.key_access.revision_times
                 )
-                self.store.moment.key_access = self.key_access
+                self.store.context.key_access = self.key_access
 
     def sort_keys(self, database: int) -> None:
         """Build the key order that a scan needs, without holding the lock for long."""

@@ -171,7 +171,7 @@ class StateHeader(NamedTuple):
     state_hash: int = 0
     last_stamp_ms: int = 0
     keys: int = 0
-    agreement: ClusterLevel = LEVEL_1
+    cluster_level: ClusterLevel = LEVEL_1
     revision: int = 0
     stream: SavedStream | None = None  # see ``kvstore/state/replica_stream.py``
 
@@ -188,7 +188,7 @@ class StateHeader(NamedTuple):
             flush.state_hash,
             flush.last_stamp_ms,
             flush.key_count,
-            flush.agreement,
+            flush.cluster_level,
             flush.revision,
             flush.stream,
         )
@@ -223,12 +223,12 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
             *(*numbers, _checksum(header)),
         ),
     )
-    if header.agreement.level > 1:
+    if header.cluster_level.level > 1:
         connection.execute(
             "INSERT OR REPLACE INTO agreement VALUES (1, ?, ?, ?, ?, ?)",
             (
-                *(*header.agreement, header.revision),
-                _cluster_level_checksum(header.agreement, header.revision),
+                *(*header.cluster_level, header.revision),
+                _cluster_level_checksum(header.cluster_level, header.revision),
             ),
         )
     if format_of(header) >= 5:
@@ -241,7 +241,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
 
 def format_of(header: StateHeader) -> int:
     """The format that all members can read."""
-    level = header.agreement.level
+    level = header.cluster_level.level
     return 1 if level == 1 else 4 if level < BLOCKS_LEVEL else 5 if level < CHUNKS_LEVEL else 6
 
 
@@ -278,7 +278,7 @@ def read_header(connection: sqlite3.Connection, path: Path, advice: str) -> Stat
         if _format_version(connection) > 1:
             header = header._replace(**_read_cluster_level(connection))
         if _format_version(connection) >= 5:
-            header = header._replace(stream=_read_stream(connection))
+            header = header._replace(stream=_read_replication_stream(connection))
     except (ValueError, TypeError, struct.error) as error:
         raise StateDbError(path, f"the header is damaged ({error})", advice) from error
     return header
@@ -291,11 +291,11 @@ def _read_cluster_level(connection: sqlite3.Connection) -> dict[str, Any]:
     agreement = ClusterLevel(level, str(version, "utf-8"), clock_offset_ms)
     if checksum != _cluster_level_checksum(agreement, revision):
         raise ValueError("a wrong checksum")
-    return {"agreement": agreement, "revision": revision}
+    return {"cluster_level": agreement, "revision": revision}
 
 
-def _read_stream(connection: sqlite3.Connection) -> SavedStream | None:
-    """Raises ValueError if it is damaged."""
+def _read_replication_stream(connection: sqlite3.Connection) -> SavedStream | None:
+    """Read the state of the stream to Redis replicas. Raises ValueError if it is damaged."""
     found = connection.execute("SELECT * FROM stream").fetchall()
     if not found:
         return None
@@ -421,10 +421,8 @@ def _integrity_check(path: Path, cache_size: int) -> bytes:
     """Run sqlite's integrity check. Returns the first problem, or b"ok".
 
     The hash covers all rows, and this the rest, such as the index and the free pages. Damage there
-    would
-    only show at the next save, when the log behind this state may be gone. It takes as long as to
-    load the
-    rows, but without Python's interpreter lock.
+    would only show at the next save, when the log behind this state may be gone. It takes as long
+    as to load the rows, but without Python's interpreter lock.
     """
     with closing(connect(path, "mode=ro&immutable=1")) as connection:
         connection.execute(f"PRAGMA cache_size = {cache_size}")
@@ -444,7 +442,7 @@ def _load_rows(
     try:
         store = KeyValueStore.load(
             *(header.applied_index, header.last_stamp_ms, key_rows(connection), sessions),
-            agreement=header.agreement,
+            cluster_level=header.cluster_level,
             revision=header.revision,
             stream=header.stream,
             parts=_read_chunks(connection),
@@ -520,7 +518,7 @@ def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
             yield row_slice
         else:
             rows += row_slice.rows
-            gone += row_slice.gone
+            gone += row_slice.deleted
     yield RowBatch(table, rows, gone, database=database)
 
 
@@ -532,8 +530,8 @@ def write_slice(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
         connection.execute(f"DELETE FROM {row_slice.table}")
     for rows in _statement_batches(sorted(row_slice.rows, key=itemgetter(0))):
         connection.execute(_upsert(row_slice.table, len(rows)), list(chain.from_iterable(rows)))
-    for start in range(0, len(row_slice.gone), _STATEMENT_ROWS_MAX):
-        gone = row_slice.gone[start : start + _STATEMENT_ROWS_MAX]
+    for start in range(0, len(row_slice.deleted), _STATEMENT_ROWS_MAX):
+        gone = row_slice.deleted[start : start + _STATEMENT_ROWS_MAX]
         connection.execute(_delete(row_slice.table, len(gone)), gone)
 
 
@@ -541,7 +539,7 @@ def _append_changes(connection: sqlite3.Connection, row_slice: RowBatch) -> None
     if row_slice.clear:
         for table in ("key", "change"):
             connection.execute(f"DELETE FROM {table} WHERE database = ?", (row_slice.database,))
-    removals: list[Any] = [(key, _TOMBSTONE, 0, b"") for key in row_slice.gone]
+    removals: list[Any] = [(key, _TOMBSTONE, 0, b"") for key in row_slice.deleted]
     for changes in _statement_batches([*row_slice.rows, *removals]):
         values = [value for change in changes for value in (row_slice.database, *change)]
         connection.execute(_insert_changes(len(changes)), values)

@@ -23,6 +23,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
+from kvstore.aliases import STORE_FIELDS, STORE_MEMBERS
 from kvstore.commands.dispatch import ENTRY_HANDLERS, find_handler, require_known_command, validate
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.commands.requeue import requeue, undo_command
@@ -47,7 +48,7 @@ from kvstore.state.entry_payload import (
     decode_payload,
     decode_sets,
 )
-from kvstore.state.forwarded_scripts import ScriptResult, decode_answer
+from kvstore.state.forwarded_scripts import ScriptResult, decode_result
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, SavedStream, StreamMark
 from kvstore.state.sessions import ClientSessions
@@ -58,6 +59,7 @@ from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_ORDER_LE
 from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
 from raft.core.messages import FIRST_VERSION
+from raft.util.aliases import alias_fields, alias_members
 
 # The number of entries that are cached in decoded form: more than are ever in flight.
 DECODE_CACHE_MAX: Final = 256
@@ -140,9 +142,9 @@ class Flush:
         self.applied_index = store.applied_index
         self.last_stamp_ms = store.last_stamp_ms
         self.state_hash = store.state_hash
-        self.agreement = store.agreement
+        self.cluster_level = store.cluster_level
         # At level 1 a revision is a log index, and none is saved.
-        self.revision = store.revision if store.agreement.level > 1 else 0
+        self.revision = store.revision if store.cluster_level.level > 1 else 0
         self.key_count = len(store)
         stream = store.stream
         self.stream = None if stream is None or stream.is_invalid else stream.save()
@@ -163,10 +165,10 @@ class KeyValueStore:
     """The replicated state: databases, system keys, client sessions and the cluster level."""
 
     def __init__(self) -> None:
-        self.moment = ExecutionContext()
-        self.agreement = LEVEL_1
+        self.context = ExecutionContext()
+        self.cluster_level = LEVEL_1
         self._cluster_level_hash = LEVEL_1.hash
-        self.followers: Sequence[ApplyObserver] = ()
+        self.observers: Sequence[ApplyObserver] = ()
         self._touched = ModifiedKeys()  # by the current command, if there are observers
         self.databases = Databases(self._new_database)
         self._blocks = Blocks(BLOCK_TABLE)
@@ -176,19 +178,18 @@ class KeyValueStore:
         self._tables: Sequence[tuple[int, Keyspace | Blocks]] = ()
         self.keys = self.databases[0]
         # The system keys: cluster metadata. Clients can't select this keyspace.
-        self._system = SystemKeyspace(self.moment, self.databases, self._blocks)
+        self._system = SystemKeyspace(self.context, self.databases, self._blocks)
         self._tables = (*self._tables, _weighted(self._system), _weighted(self._blocks))
         self.users_revision = 0  # of the last change of what a user may do
         self.settings_revision = 0  # of the last change of SETTINGS
         self.scripts: dict[bytes, int] = {}  # the size of each loaded script, the oldest first
-        self.jobs: dict[
-            bytes, bytes
-        ] = {}  # forwarded script requests that wait for the primary, by name
-        self.job_answers: list[ScriptResult] = []  # since ``take_script_results``
+        # Forwarded script requests that wait for the primary, by name.
+        self.forwarded_scripts: dict[bytes, bytes] = {}
+        self.script_results: list[ScriptResult] = []  # since ``take_script_results``
         self._script_calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
         self._has_new_script_requests = False
         self.deliveries: dict[bytes, None] = {}  # the names of the unacknowledged pops
-        self.handover: MigrationState | None = None  # None: this cluster serves its keys
+        self.migration: MigrationState | None = None  # None: this cluster serves its keys
         self.sessions = ClientSessions()
         self.parts = ChunkAssembler()  # chunks of incomplete long commands: Raft updates them
         self.applied_index = 0
@@ -211,12 +212,12 @@ class KeyValueStore:
         self.change_keeper: ApplyObserver | None = None  # see ``set_change_keeper``
 
     def _new_database(self, number: int) -> Keyspace:
-        keys = Keyspace(self.moment, number, self.databases, self._blocks)
-        if self.agreement.level > 1:
+        keys = Keyspace(self.context, number, self.databases, self._blocks)
+        if self.cluster_level.level > 1:
             keys.enable_crc_hash()
-        if self.agreement.level >= BLOCKS_LEVEL:
+        if self.cluster_level.level >= BLOCKS_LEVEL:
             keys.enable_string_blocks()
-        keys.dirty.modified = self._touched if self.followers else None
+        keys.dirty.modified = self._touched if self.observers else None
         self._tables = (*self._tables, _weighted(keys))
         return keys
 
@@ -226,17 +227,17 @@ class KeyValueStore:
     @property
     def revision(self) -> int:
         """The number of the last write that changed something."""
-        return self.moment.revision
+        return self.context.revision
 
     @property
     def migrated_shards(self) -> Sequence[Shard]:
         """The shards of the store to which all keys were migrated; empty if they are here."""
-        return self.handover.shards if self.handover else ()
+        return self.migration.shards if self.migration else ()
 
     @property
     def migrated_error(self) -> KVError | None:
         """The error for any request about keys once they have been migrated; else None."""
-        return self.handover.error if self.handover and self.handover.is_done else None
+        return self.migration.error if self.migration and self.migration.is_done else None
 
     @property
     def has_blocked_clients(self) -> bool:
@@ -275,12 +276,12 @@ class KeyValueStore:
         if found is None:
             return []
         now_ms, sets = found
-        self.moment.now_ms = self._advance_time(now_ms)
-        if self.handover is not None:
+        self.context.now_ms = self._advance_time(now_ms)
+        if self.migration is not None:
             return []  # ``apply_steps`` refuses them one by one
         self.keys.put_all(sets.keys, sets.values)
-        if self.followers:
-            notify_observers(self.followers, lambda each: each.on_sets(index, sets, self.revision))
+        if self.observers:
+            notify_observers(self.observers, lambda each: each.on_sets(index, sets, self.revision))
             self._touched.clear()
         self.skip(index)
         return [(OK, self.revision)] * len(sets)
@@ -301,17 +302,17 @@ class KeyValueStore:
                 f"({error!s:.80}): start the version that the primary runs"
             ) from None
         now_ms = self._advance_time(now_ms)
-        keys, context = self.keys, self.moment
+        keys, context = self.keys, self.context
         # A command that changes the level is an entry of its own.
-        is_level_1 = self.agreement.level == 1
+        is_level_1 = self.cluster_level.level == 1
         self._log_position = index if is_level_1 else index << _POSITION_BITS
         for (envelope, argv), function in zip(writes, functions, strict=True):
             context.now_ms = now_ms  # a read may have come between two steps
             context.next_revision = index if is_level_1 else context.revision + 1
             reply: Reply
             try:
-                if self.handover is not None and _changes_keys(argv, function):
-                    reply = _reply_during_migration(argv, self.handover)
+                if self.migration is not None and _changes_keys(argv, function):
+                    reply = _reply_during_migration(argv, self.migration)
                 elif envelope is NO_ENVELOPE and function is not None:
                     reply = function(keys, argv)
                 else:
@@ -319,7 +320,7 @@ class KeyValueStore:
             except KVError as error:
                 require_known_command(argv, error)
                 reply = error
-            if self.followers and self._touched:
+            if self.observers and self._touched:
                 self._notify_command(envelope.database, argv, reply)
             yield reply, context.revision
             self._log_position += 1
@@ -328,41 +329,41 @@ class KeyValueStore:
 
     def set_observers(self, observers: Sequence[ApplyObserver]) -> None:
         """Replace the observers that are notified of applied commands."""
-        self.followers = observers
+        self.observers = observers
         self._touched.clear()
         for keys in self.databases:
             keys.dirty.modified = self._touched if observers else None
 
     def add_observer(self, observer: ApplyObserver) -> None:
-        self.set_observers([*self.followers, observer])
+        self.set_observers([*self.observers, observer])
 
     def remove_observer(self, observer: ApplyObserver) -> None:
-        self.set_observers([each for each in self.followers if each is not observer])
+        self.set_observers([each for each in self.observers if each is not observer])
 
     def set_change_keeper(self, keeper: ApplyObserver) -> None:
         """Make ``keeper`` an observer once CHANGES_KEPT is set, so all nodes start at one command."""
         self.change_keeper = keeper
-        if self.system_value(CHANGES_KEPT) and keeper not in self.followers:
+        if self.system_value(CHANGES_KEPT) and keeper not in self.observers:
             self.add_observer(keeper)
 
     def _notify_command(self, database: int, argv: Argv, reply: Reply) -> None:
         index, touched = self.applied_index + 1, self._touched
         notify_observers(
-            self.followers, lambda each: each.on_command(index, database, argv, reply, touched)
+            self.observers, lambda each: each.on_command(index, database, argv, reply, touched)
         )
         self._touched.clear()
 
     def _notify_transaction(self, *, begins: bool) -> None:
-        notify_observers(self.followers, lambda each: each.on_transaction(begins=begins))
+        notify_observers(self.observers, lambda each: each.on_transaction(begins=begins))
 
     def _advance_time(self, timestamp_ms: int) -> int:
         """Advance to an entry's timestamp, expire sessions and a write pause, and return the time."""
         now_ms = self.last_stamp_ms = max(self.last_stamp_ms, timestamp_ms)
         if now_ms >= self.sessions.expires_ms:
             self.sessions.expire(now_ms)
-        if self.handover is not None and self.handover.is_pause_over(now_ms):
+        if self.migration is not None and self.migration.is_pause_over(now_ms):
             self._set_system_keeping_revision(MIGRATION_KEY, b"")
-            self.handover = None
+            self.migration = None
         return now_ms
 
     def _execute_command(
@@ -381,11 +382,11 @@ class KeyValueStore:
 
         A command that fails does not abort the others (as in Redis).
         """
-        transaction, context = decode_exec(argv), self.moment
+        transaction, context = decode_exec(argv), self.context
         if transaction.read_version not in (None, (context.revision, context.now_ms)):
             return None
         answered = [argv[1] for _, argv in transaction.commands if argv[0] == b"ANSWER"]
-        if len(self.jobs.keys() & answered) < len(answered):
+        if len(self.forwarded_scripts.keys() & answered) < len(answered):
             return None  # one was executed before: the scripts after it have seen its effects twice
         # Each transaction within another one is a write of its own.
         context.next_revision = context.revision + 1
@@ -416,17 +417,17 @@ class KeyValueStore:
         self, keys: Keyspace, session_tag: SessionTag, argv: Argv, function: CommandFunction
     ) -> Reply:
         """Execute a session's write, or return its cached reply. Raises KVError if it must not run."""
-        cached_answer = self.sessions.cached_answer(session_tag, argv)
+        cached_answer = self.sessions.cached_reply(session_tag, argv)
         if cached_answer is not None:
             return cached_answer
-        context = self.moment
+        context = self.context
         reply: Reply
         try:
             reply = function(keys, argv)
         except KVError as error:  # cached too: a duplicate gets the same error
             require_known_command(argv, error)
             reply = error
-        self.sessions.cache_answer(
+        self.sessions.cache_reply(
             *(session_tag, argv, reply),
             log_position=self._next_session_position(),
             revision=context.next_revision,
@@ -441,7 +442,7 @@ class KeyValueStore:
         use several.
         """
         # The position is in the state hash, so it must match that of members with an older version.
-        if self.agreement.level >= SESSION_ORDER_LEVEL:
+        if self.cluster_level.level >= SESSION_ORDER_LEVEL:
             self._log_position += 1
         return self._log_position
 
@@ -457,7 +458,7 @@ class KeyValueStore:
         self, database: int, names: Sequence[bytes], now_ms: int
     ) -> Sequence[bytes | None] | None:
         """The fast path for GET: the value of each key. None: use ``read_commands`` instead."""
-        if self.handover is not None and self.handover.is_done:
+        if self.migration is not None and self.migration.is_done:
             return None
         return self.databases[database].get_strings(names, max(self.last_stamp_ms, now_ms))
 
@@ -477,7 +478,7 @@ class KeyValueStore:
         ExpiredKeysError at a read that meets an expired key. A ``stale`` read hides expired keys
         instead: a secondary can't purge them, and its reader accepts even a key that reappears.
         """
-        keys, context = self.databases[database], self.moment
+        keys, context = self.databases[database], self.context
         if error := self.migrated_error:
             results += ((error, 0) for _ in commands)
             return
@@ -515,7 +516,7 @@ class KeyValueStore:
     @contextmanager
     def viewed_at(self, now_ms: int) -> Iterator[None]:
         """A context in which ``databases`` appear as of ``now_ms``, with expired keys hidden."""
-        context = self.moment
+        context = self.context
         context.log_timestamp_ms = self.last_stamp_ms
         context.now_ms = max(context.log_timestamp_ms, now_ms)
         context.if_expired = "hide"
@@ -532,8 +533,8 @@ class KeyValueStore:
             try:
                 return read(frozen, argv)
             finally:
-                self.moment.hits += frozen.context.hits
-                self.moment.misses += frozen.context.misses
+                self.context.hits += frozen.context.hits
+                self.context.misses += frozen.context.misses
 
         return self._timed_lazy_reply(argv, make)
 
@@ -593,7 +594,7 @@ class KeyValueStore:
 
     def recompute_state_hash(self) -> int:
         """Recompute ``state_hash`` to verify it; takes about a second per million keys."""
-        total = self.sessions.recompute_hash() + self.agreement.hash
+        total = self.sessions.recompute_hash() + self.cluster_level.hash
         for weight, keys in self._tables:
             total += keys.recompute_hash() * weight
         return total & _HASH_MASK
@@ -628,7 +629,7 @@ class KeyValueStore:
         keys: Mapping[int, Iterable[KeyRow]],
         sessions: Iterable[SessionRow] = (),
         *,
-        agreement: ClusterLevel = LEVEL_1,
+        cluster_level: ClusterLevel = LEVEL_1,
         revision: int = 0,
         stream: SavedStream | None = None,
         parts: Iterable[bytes] = (),
@@ -641,7 +642,7 @@ class KeyValueStore:
         store = cls()
         store.applied_index = store._history_first = applied_index
         store.last_stamp_ms = last_stamp_ms
-        store._set_cluster_level(agreement)
+        store._set_cluster_level(cluster_level)
         store._system.load(keys.get(SYSTEM_TABLE, ()))
         store._blocks.load(keys.get(BLOCK_TABLE, ()))
         store._load_database_count()
@@ -654,19 +655,19 @@ class KeyValueStore:
                 if not 0 <= database < store.databases.count:
                     raise ValueError(f"there is no database {database}")
                 store.databases[database].load(rows)
-        store.jobs = {
+        store.forwarded_scripts = {
             name.removeprefix(SCRIPT_REQUEST): text
             for name in store._system
             if name.startswith(SCRIPT_REQUEST) and (text := store.system_value(name))
         }
-        store.handover = MigrationState.decode(store.system_value(MIGRATION_KEY))
+        store.migration = MigrationState.decode(store.system_value(MIGRATION_KEY))
         store.deliveries = {
             name.removeprefix(DELIVERY): None for name in store._system if name.startswith(DELIVERY)
         }
-        store.moment.revision = revision
+        store.context.revision = revision
         store.parts = ChunkAssembler(parts)
         store.stream = None if stream is None else ReplicaStream.load(stream)
-        store.sessions.keep_digests = agreement.level > 1
+        store.sessions.keep_digests = cluster_level.level > 1
         store.sessions.load(sessions)
         store._history[applied_index % HISTORY_ENTRIES] = store.state_hash
         return store
@@ -702,18 +703,18 @@ class KeyValueStore:
         elif version:
             self._system.delete(name)
         if name == MIGRATION_KEY:
-            self.handover = MigrationState.decode(text)
+            self.migration = MigrationState.decode(text)
         if name.startswith(USER) or name == MIGRATION_KEY:
-            self.users_revision = self.moment.revision
+            self.users_revision = self.context.revision
         if name == SETTINGS:
-            self.settings_revision = self.moment.revision
+            self.settings_revision = self.context.revision
         if name.startswith(SCRIPT):
             self._index_script(name.removeprefix(SCRIPT), text)
         if name == DATABASE_COUNT:
             self._load_database_count()
         if name == REPLICA_STREAM:
             self._update_replica_stream(text)
-        if name == LIBRARIES and self.followers:  # replicas have them too
+        if name == LIBRARIES and self.observers:  # replicas have them too
             self._notify_command(keys.number, argv, 1)
         if name == CHANGES_KEPT and self.change_keeper is not None:
             self.set_change_keeper(self.change_keeper)
@@ -741,9 +742,9 @@ class KeyValueStore:
 
     def take_script_results(self) -> Sequence[ScriptResult] | None:
         """The script results since the last call; None if there are no new results or requests."""
-        if not (self._has_new_script_requests or self.job_answers):
+        if not (self._has_new_script_requests or self.script_results):
             return None
-        answers, self.job_answers, self._has_new_script_requests = self.job_answers, [], False
+        answers, self.script_results, self._has_new_script_requests = self.script_results, [], False
         return answers
 
     def _apply_script_request(self, keys: Keyspace, argv: Argv) -> Reply:
@@ -755,39 +756,39 @@ class KeyValueStore:
         """Store a forwarded script request, or delete it if ``text`` is empty."""
         self._set_system_keeping_revision(SCRIPT_REQUEST + name, text)
         if text:
-            self.jobs[name] = text
+            self.forwarded_scripts[name] = text
             self._has_new_script_requests = True
         else:
-            del self.jobs[name]
+            del self.forwarded_scripts[name]
 
     def _set_system_keeping_revision(self, name: bytes, text: bytes) -> None:
         """Set a system key, or delete it if ``text`` is empty, without advancing the revision.
 
         A script that runs meanwhile has seen all keys as they still are, so it must not conflict.
         """
-        revision = self.moment.revision
+        revision = self.context.revision
         if text:
             self._system.put(name, text)
         else:
             self._system.delete(name)
-        self.moment.revision = revision
+        self.context.revision = revision
 
     def _apply_script_calls(self, keys: Keyspace, argv: Argv) -> Reply:
         """CALLED: record the calls of a script request whose ANSWER comes next."""
-        if argv[1] in self.jobs:
+        if argv[1] in self.forwarded_scripts:
             self._script_calls[argv[1]] = argv[2]
         return OK
 
-    def _apply_script_answer(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_script_result(self, keys: Keyspace, argv: Argv) -> Reply:
         """ANSWER: complete a script request and execute its writes. A duplicate does nothing."""
         name = argv[1]
-        if name not in self.jobs:
+        if name not in self.forwarded_scripts:
             return 0
-        replies, written = decode_answer(argv)
+        replies, written = decode_result(argv)
         calls = self._script_calls.pop(name, b"")
         self._set_script_request(name, b"")
         answer = ScriptResult(name, replies, self.applied_index + 1, bool(written), calls)
-        self.job_answers.append(answer)
+        self.script_results.append(answer)
         if written:
             self._execute_transaction(keys, written)
         return 1
@@ -836,56 +837,56 @@ class KeyValueStore:
 
         For a state that was loaded. Entries of the log are checked when they are applied.
         """
-        _check_level_supported(self.agreement.level, self.agreement.version)
+        _check_level_supported(self.cluster_level.level, self.cluster_level.version)
 
-    def _set_cluster_level(self, agreement: ClusterLevel) -> None:
-        before, self.agreement = self.agreement, agreement
-        self._cluster_level_hash = agreement.hash
-        self.moment.set_cluster_settings(agreement.level, agreement.clock_offset_ms)
-        self.sessions.keep_long_lists = agreement.level < BLOCKS_LEVEL
-        if agreement.level > before.level == 1:
+    def _set_cluster_level(self, cluster_level: ClusterLevel) -> None:
+        before, self.cluster_level = self.cluster_level, cluster_level
+        self._cluster_level_hash = cluster_level.hash
+        self.context.set_cluster_settings(cluster_level.level, cluster_level.clock_offset_ms)
+        self.sessions.keep_long_lists = cluster_level.level < BLOCKS_LEVEL
+        if cluster_level.level > before.level == 1:
             for keys in (*self.databases, self._system):
                 keys.enable_crc_hash()
-        if agreement.level >= BLOCKS_LEVEL > before.level:
+        if cluster_level.level >= BLOCKS_LEVEL > before.level:
             for keys in self.databases:
                 keys.enable_string_blocks()
 
     def _apply_clock(self, keys: Keyspace, argv: Argv) -> Reply:
         offset_ms = int(argv[1])
-        if offset_ms < self.agreement.clock_offset_ms:
+        if offset_ms < self.cluster_level.clock_offset_ms:
             for database in self.databases:
                 database.purge_unix_expiries()  # by the new time they could be alive again
-        self._set_cluster_level(self.agreement._replace(clock_offset_ms=offset_ms))
+        self._set_cluster_level(self.cluster_level._replace(clock_offset_ms=offset_ms))
         return OK
 
     def _apply_level(self, keys: Keyspace, argv: Argv) -> Reply:
         level, version = int(argv[1]), argv[2].decode()
         _check_level_supported(level, version)
-        if level > self.agreement.level:
-            if self.agreement.level == 1:
+        if level > self.cluster_level.level:
+            if self.cluster_level.level == 1:
                 # At level 1 log indexes served as revisions and as ids of sessions. Another cluster
                 # may have the same ones.
                 self._close_sessions()
-                self.moment.revision = self.moment.next_revision
+                self.context.revision = self.context.next_revision
             if level >= DRAWS_LEVEL:
                 # A script that ran at the old level has drawn other members: it must run again.
-                self.moment.revision = self.moment.next_revision
-            self._set_cluster_level(self.agreement._replace(level=level, version=version))
+                self.context.revision = self.context.next_revision
+            self._set_cluster_level(self.cluster_level._replace(level=level, version=version))
         return OK
 
     def _apply_renew(self, keys: Keyspace, argv: Argv) -> Reply:
         """RENEW: reset sessions, script requests and streams, as an earlier cluster's clients may live."""
         self._close_sessions()
-        for name in [*self.jobs]:
+        for name in [*self.forwarded_scripts]:
             self._set_script_request(name, b"")
-        if self.handover is not None:  # these keys are here, wherever others have gone
+        if self.migration is not None:  # these keys are here, wherever others have gone
             self._set_system_keeping_revision(MIGRATION_KEY, b"")
-            self.handover = None
+            self.migration = None
         if self.system_version(REPLICA_STREAM):
             self._system.delete(REPLICA_STREAM)
             self._update_replica_stream(b"")
-        self.moment.revision = max(self.moment.revision, int(argv[1]))
-        notify_observers(self.followers, lambda each: each.on_state_replaced())
+        self.context.revision = max(self.context.revision, int(argv[1]))
+        notify_observers(self.observers, lambda each: each.on_state_replaced())
         return OK
 
     def _close_sessions(self) -> None:
@@ -896,12 +897,12 @@ class KeyValueStore:
         if argv[1].upper() == b"OPEN":
             if len(argv) > 2:
                 session_id = parse_int(argv[2])
-            elif self.agreement.level == 1:
+            elif self.cluster_level.level == 1:
                 session_id = self._log_position
             else:
                 # The primary had just started, and did not know yet that the level is higher.
                 raise BusyError("the session has no id; try again")
-            self.sessions.open(session_id, self._next_session_position(), self.moment.now_ms)
+            self.sessions.open(session_id, self._next_session_position(), self.context.now_ms)
             return session_id
         validate(argv)
         try:
@@ -942,7 +943,7 @@ _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], 
     b"SYSTEM": KeyValueStore._apply_system,
     b"JOB": KeyValueStore._apply_script_request,
     b"CALLED": KeyValueStore._apply_script_calls,
-    b"ANSWER": KeyValueStore._apply_script_answer,
+    b"ANSWER": KeyValueStore._apply_script_result,
     b"DELIVER": KeyValueStore._apply_deliver,
     b"DELIVERED": KeyValueStore._apply_delivered,
     b"UNREAD": KeyValueStore._record_unacked_pop,
@@ -959,3 +960,7 @@ def _check_level_supported(level: int, version: str) -> None:
             f"the members have agreed on what version {version} knows, and this is version "
             f"{PROGRAM.version}: start version {version}, or a later one"
         )
+
+
+alias_members(KeyValueStore, STORE_MEMBERS)
+alias_fields(KeyValueStore, STORE_FIELDS)

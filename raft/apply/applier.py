@@ -139,6 +139,7 @@ class Applier:
                     self._cluster_clock.become_authoritative(self._core.membership.full.voters)
                 self.applied_index = entries[-1].index
                 self._core.applied_to(self.applied_index)
+                # Continues in ``RequestTracker.on_applied``.
                 self._on_applied(entries, results)
             if halt:
                 self._halt_locked(halt)

@@ -104,9 +104,8 @@ class StateFile(StateMachine):
             self.position = saved.position
             self._load(saved)
         else:
-            state.load(
-                self._serialize_state()
-            )  # or a bug in these methods would crash all nodes at their first save
+            # Or a bug in these methods would crash all nodes at their first save.
+            state.load(self._serialize_state())
 
     @contextmanager
     def locked(self) -> Iterator[None]:

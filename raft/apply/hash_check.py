@@ -26,9 +26,8 @@ class HashCheck:
         self.mismatch = ""  # on the leader: whose states differ
         self.request: HashReport | None = None  # the leader's latest, not answered yet
         self._own = (0, 0)  # (index, hash) of this node's last request or reply
-        self._answers: dict[
-            MemberId, int
-        ] = {}  # on the leader: hashes received for its last request
+        # On the leader: hashes received for its last request.
+        self._answers: dict[MemberId, int] = {}
 
     def start_check(
         self, term: int, peers: Iterable[MemberId], index: int, state_hash: int

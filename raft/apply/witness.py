@@ -1,10 +1,8 @@
 """Witness: a voter that stores the tail of the log, but no state.
 
 It is for two good machines and a small one. It stores, acknowledges and votes like any voter. So
-what
-one *full* server and the witness hold survives the death of that server. It applies nothing, so it
-needs
-little memory, and it can neither serve callers nor send a state.
+what one *full* server and the witness hold survives the death of that server. It applies nothing,
+so it needs little memory, and it can neither serve callers nor send a state.
 
 Rule 1: it may campaign and win, because it may have the longest log (paper 5.4.1). It leads only to
 bring the others up to date, and transfers leadership as soon as one is
@@ -13,17 +11,14 @@ Rule 2: leadership is never transferred to it, and it is never named as the lead
 (``RaftCore.leader``).
 Rule 3: it receives only the position of a snapshot, not its data, and sends neither.
 Rule 4: a cluster has at most one, and always a full voter with all that is committed
-Rule 4: a cluster has at most one, and always a full voter with all that is committed
 (``Membership.reason_not_to_add``, ``RaftCore.change_membership``).
 Rule 5: it keeps a long log, and drops none of it while no full server leads.
 Rule 6: it never sets the cluster's time: it has not applied how far Unix time is ahead. Nor does a
-leader guess
-that time by its clock, which on a small machine may have no battery.
+leader guess that time by its clock, which on a small machine may have no battery.
 Rule 7: its directory says that it is a witness. The membership can't: a change may leave it out.
 
 If a full server dies while the other one lacks more than the witness's log holds, nothing is served
-until
-the first one is back. Nothing is lost.
+until the first one is back. Nothing is lost.
 """
 
 from __future__ import annotations

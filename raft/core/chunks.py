@@ -121,9 +121,8 @@ class ChunkAssembler:
     def __init__(self, saved: Iterable[bytes] = ()) -> None:
         """Resume from the result of ``saved``. Raises ValueError if that is malformed."""
         self._incomplete: dict[int, _IncompleteWrite] = {}
-        self._joined: Entry | None = (
-            None  # cached while the state machine applies it in several calls
-        )
+        # Cached while the state machine applies it in several calls.
+        self._joined: Entry | None = None
         for data in saved:
             validate_chunk(data)
             if data[0] != _DATA or self._on_applied(data, None) is not ChunkOutcome.KEPT:

@@ -26,12 +26,10 @@ class NodeConfig:
     such writes.
 
     ``lease_reads``: reads need no message to the others, but may be stale if clocks run at
-    different
-    rates, or the leader's process is suspended.
+    different rates, or the leader's process is suspended.
 
     ``log_bytes_max``: the size of the log on disk. The state is saved, and the log compacted, at
-    half of
-    it at the latest.
+    half of it at the latest.
 
     ``program``: the entries that the state machine understands (see ``StateMachine.level``).
     """

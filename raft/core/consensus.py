@@ -13,8 +13,8 @@ Calls and messages go in, values come out:
 
 Parts of the core with a subject of their own have their own files: ``raft/core/leadership.py`` (the
 leader's side of replication), ``raft/core/log.py``, ``raft/core/election_timer.py``,
-``raft/core/learners.py``.
-``raft/apply/witness.py`` explains what is special about a witness; skip that at first.
+``raft/core/learners.py``. ``raft/apply/witness.py`` explains what is special about a witness; skip
+that at first.
 
 Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, and
 randomness comes from the ``random.Random`` passed in. So the core is deterministic.
@@ -121,9 +121,8 @@ class RaftCore:
             self.leader_id = None
             if not self._memberships.may_campaign(self.log.commit_index):
                 if not self.is_removed:
-                    self._request_votes(
-                        pre_vote=True
-                    )  # for a sign of life; the answer elects no one
+                    # For a sign of life; the answer elects no one.
+                    self._request_votes(pre_vote=True)
             elif self.may_campaign:
                 self._campaign(pre_vote=True)
         elif self._timer.tick_startup() and self.may_campaign and self._has_vote:

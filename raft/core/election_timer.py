@@ -41,9 +41,8 @@ class ElectionTimer:
         self.elapsed_ticks = 0
         self.timeout_ticks = 0
         self.restart()
-        self._start_ticks = (
-            config.election_ticks_min - 1
-        )  # left of the startup phase; 0: it is over
+        # Left of the startup phase; 0: it is over.
+        self._start_ticks = config.election_ticks_min - 1
         self._pause_ticks = self._draw_pause()  # then: until all voters are asked again
 
     def tick(self) -> bool:

@@ -15,8 +15,7 @@ states:
                 snapshot instead; meanwhile it gets heartbeats only.
 
 A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each
-heartbeat
-whether the logs meet by now.
+heartbeat whether the logs meet by now.
 
 After each change the driver calls ``append_for``. All entries accumulated by then are batched into
 one message, and into one write to the follower's disk.
@@ -24,8 +23,8 @@ one message, and into one write to the follower's disk.
 Heartbeats come in *rounds*: a number goes to every follower, and its answer repeats it. If a
 majority has answered round N, this server was still the leader when round N began. Reads rest on
 that (``raft/requests/read_index.py``). Every heartbeat interval all followers take part in a round.
-A round for
-reads asks no more of them than it needs, because there may be thousands of such rounds a second.
+A round for reads asks no more of them than it needs, because there may be thousands of such rounds
+a second.
 
 Only the core and its driver use this module. No I/O.
 """

@@ -9,9 +9,8 @@
 Rule 1: ``append`` only adds after the last entry. Only ``truncate_from`` removes entries, and never
 a committed one.
 Rule 2: an entry leaves memory only when it is durable, and mostly when it is applied too. The
-driver
-reads older ones from disk; ``entries`` returns None for them, so that the core never touches a
-file.
+driver reads older ones from disk; ``entries`` returns None for them, so that the core never touches
+a file.
 Rule 3: ``term_at`` knows the term of every entry in the log, in memory or not. Equal terms come in
 runs, so even a year of elections is a short list.
 Rule 4: entries that a durable state covers may be dropped at the front (``compact``). The index

@@ -33,8 +33,7 @@ def open_log(
     """Open the write-ahead log, sized to stay at about ``log_bytes_max``.
 
     A directory is a witness's from its first start on, or never. Raises DataDirError if it is
-    damaged, in
-    use, or of the other kind (RoleError); or OSError.
+    damaged, in use, or of the other kind (RoleError); or OSError.
     """
     segment_bytes, tail_bytes = log_bytes_max // 8, log_bytes_max // 4
     if is_witness:

@@ -1,4 +1,6 @@
-"""Periodic tasks, run ten times a second on the thread ``raft-applier``.
+"""Proposes periodic commands, such as expiry, and compares the nodes' state hashes.
+
+Both tasks run ten times a second on the thread ``raft-applier``.
 
 The leader proposes the state machine's own commands, such as expiring keys. There may be many, so
 they come in batches. The next batch is built once the previous one is applied: so batches stay

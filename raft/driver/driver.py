@@ -168,6 +168,7 @@ class Driver:
         if self._run_callbacks():  # which answer clients
             # Their next requests may be here by now, and can go with the others.
             self.loop.poll_now()
+        # Continues in the callback that the application gave to ``RaftNode.call_each_turn``.
         application_s = self.on_propose()
         self._run_callbacks()
         with self.lock:
@@ -214,6 +215,7 @@ class Driver:
         if not self.callbacks:
             return False
         while self.callbacks:
+            # Continues in ``PendingRequest.finish``, or in what ``call_soon`` has queued.
             self.callbacks.popleft()()
         return True
 

@@ -183,18 +183,18 @@ class Inbox:
     # ---- Reads of followers (see ``raft/requests/follower_reads.py``) -----------------------------------
 
     def _on_read_index_request_locked(self, request: ReadIndexRequest) -> None:
-        """Start a read for a follower. Continues in ``_post_read_index`` on raft-loop."""
+        """Start a read for a follower. Continues in ``_send_read_index_reply`` on raft-loop."""
         if request.term != self._core.term:
             return
         deadline_s = self._driver.tracker.deadline_s()
-        answer = partial(self._post_read_index, request)
+        answer = partial(self._send_read_index_reply, request)
         reader = PendingRequest(
             request.term, deadline_s, answer, needs_timestamp=request.needs_timestamp
         )
         with suppress(RaftError):  # the follower retries, here or elsewhere
             self._driver.tracker.read(reader, asked_by=request.sender)
 
-    def _post_read_index(self, request: ReadIndexRequest, reader: PendingRequest) -> None:
+    def _send_read_index_reply(self, request: ReadIndexRequest, reader: PendingRequest) -> None:
         if reader.error is None:
             now_ms = self._driver.cluster_clock.now_ms()
             self._driver.post(

@@ -48,9 +48,8 @@ class LegacyChunkBuffer:
 
     def __init__(self, bytes_max: int = HELD_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
-        self._held: dict[
-            bytes, _BufferedPayload
-        ] = {}  # by digest; the one that grew last is at the end
+        # By digest; the one that grew last is at the end.
+        self._held: dict[bytes, _BufferedPayload] = {}
 
     def add(self, chunk: LegacyChunk, now_s: float) -> int:
         """Buffer ``chunk`` if it is the next one. Returns the count of contiguous bytes buffered."""

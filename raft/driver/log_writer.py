@@ -97,6 +97,7 @@ class LogWriter:
     def _finish_ready(self, ready: Ready) -> Ready | None:
         """Advance the core and send the messages of a durable Ready. Returns the next, if any."""
         with self._lock:
+            # Continues in ``Driver._on_durable``.
             links = self._on_durable(ready)
             gathered = self._core.ready()
         for link in links:

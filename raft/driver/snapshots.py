@@ -10,8 +10,7 @@ log is emptied. A crash between any two steps leaves a state and a log that can 
 Rule 3: a transfer may be interrupted anywhere. A duplicate chunk is answered with the bytes
 received so far. If one is missing, both sides start over.
 Rule 4: each side gives a transfer up only when the other one is silent. To install a large state
-may
-take minutes, so the follower goes on answering meanwhile.
+may take minutes, so the follower goes on answering meanwhile.
 
 The driver (``raft/driver/driver.py``) calls this, and is called back through ``SnapshotHost``.
 """
@@ -137,8 +136,7 @@ class Snapshotter:
     """Saves this node's state, and sends and receives snapshots.
 
     The thread ``state-flusher`` saves, opens and installs. The thread ``state-mover`` reads and
-    writes
-    the chunks.
+    writes the chunks.
     """
 
     def __init__(

@@ -163,7 +163,7 @@ class ProposalReceiver:
         reject_reason = RejectReason.NONE
         if number == last_accepted + 1 and proposal.stream == stream:
             try:
-                propose(encode_mark(boot, number), proposal.commands)
+                propose(encode_origin_entry(boot, number), proposal.commands)
                 last_accepted = number
             except NoSpaceError:
                 reject_reason = RejectReason.NO_SPACE
@@ -176,6 +176,6 @@ class ProposalReceiver:
         return ProposalReply(*ids, boot, proposal.stream, last_accepted, reject_reason)
 
 
-def encode_mark(boot: int, number: int) -> bytes:
+def encode_origin_entry(boot: int, number: int) -> bytes:
     """The data of the MARK entry that precedes a forwarded batch."""
     return boot.to_bytes(8, "big") + number.to_bytes(8, "big")

@@ -75,9 +75,8 @@ class PendingRequest:
         # For a read on a follower: what time it is, as the leader said. None: this node leads, and
         # its own clock is right.
         self.cluster_ms: int | None = None
-        self.ack_before_apply = self.preserve_order = (
-            False  # of a write: see ``RaftNode.propose_later``
-        )
+        # Of a write: see ``RaftNode.propose_later``.
+        self.ack_before_apply = self.preserve_order = False
         self.was_held = False  # a write had to wait for a leader: its caller may be gone
         self.results: list[Any] = []
         self.error: RaftError | None = None

@@ -141,7 +141,7 @@ class PendingWrites:
                 self._requeue_lost(entry.term)
             elif entry.kind is EntryKind.MARK:
                 if entry.data.startswith(boot):
-                    self._on_own_mark(entry, int.from_bytes(entry.data[len(boot) :], "big"))
+                    self._on_own_origin_entry(entry, int.from_bytes(entry.data[len(boot) :], "big"))
             elif placed and (entry.term, entry.index) == (placed[0].term, placed[0].next_index):
                 pending = placed[0]
                 pending.results.append(result)
@@ -162,7 +162,7 @@ class PendingWrites:
             lost += self._forwarded.popleft().writes
         self.requeue(*lost)
 
-    def _on_own_mark(self, mark: Entry, number: int) -> None:
+    def _on_own_origin_entry(self, mark: Entry, number: int) -> None:
         """Record the log indexes of the forwarded batch that follows ``mark``."""
         if not self._forwarded or self._forwarded[0][:2] != (mark.term, number):
             return  # its callers have been told that the outcome is unknown
@@ -178,7 +178,9 @@ class PendingWrites:
         while self._forwarded and self._forwarded[0].term <= term:
             done += self._forwarded.popleft().writes
         for pending in done:
-            pending.error = OutcomeUnknownError("another node's state has it, if it was done")
+            pending.error = OutcomeUnknownError(
+                "a snapshot replaced the log here; the write may have been applied"
+            )
         self._requeue_lost(term)
         return done
 
@@ -249,9 +251,8 @@ class PendingWrites:
                 p for p in self._appended if p.forward_to_leader or p.last_index <= committed_index
             )
         for pending in self._appended:
-            pending.ack_before_apply = (
-                False  # another leader may replace what is on this node's disk
-            )
+            # Another leader may replace what is on this node's disk.
+            pending.ack_before_apply = False
         return with_error(failed, error)
 
     def fail_all(self, error: RaftError, unsent_error: RaftError) -> list[PendingRequest]:

@@ -103,9 +103,8 @@ class RequestTracker:
         )
         self.min_acl_index = 0  # see ``RaftNode.reject_older_than``
         self._refusing_index = 0  # up to here the log may have commands that refuse later ones
-        self._held_for_lease: list[
-            PendingRequest
-        ] = []  # writes that are applied, but may not be acknowledged yet
+        # Writes that are applied, but may not be acknowledged yet.
+        self._held_for_lease: list[PendingRequest] = []
         self.forwarder = Forwarder(core, self.writes, int(boot_id, 16))
         self._boot = bytes.fromhex(boot_id)  # begins the marks of this node's writes
         self._proposal_receiver = ProposalReceiver(core)

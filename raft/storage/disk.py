@@ -131,8 +131,7 @@ def create_private(path: Path) -> BinaryIO:
     """Create a file that only its owner may read, replacing whatever is there.
 
     Somebody else may have put a link there, if others can write to the directory. It is removed,
-    and
-    not followed. Raises OSError.
+    and not followed. Raises OSError.
     """
     path.unlink(missing_ok=True)
     return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))

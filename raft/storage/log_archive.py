@@ -1,16 +1,15 @@
 """Reads the members' archived and live log segments, for point-in-time recovery.
 
 A log drops its oldest segments when a saved state covers them. With ``keep_dropped`` they stay in
-the
-directory under another name. Any process may read all of them, while the member goes on writing.
+the directory under another name. Any process may read all of them, while the member goes on
+writing.
 
 Rule 1: the name of an archived segment says which of its entries are valid. Others in it were
 replaced, and their replacements may be gone: resetting a log (``ReplicationLog.reset``) leaves a
 gap.
 Rule 2: members may differ at the end of their logs, where entries are not committed. Of two entries
 with one index the one of the higher term counts (paper 5.4.3). So the log that would win an
-election
-comes first, and the others only fill its gaps, with what was committed for sure.
+election comes first, and the others only fill its gaps, with what was committed for sure.
 """
 
 from __future__ import annotations

@@ -2,8 +2,7 @@
 
 Rule 1: a link carries messages one way, over the connection that this server dialled. A peer's
 messages come over the connection that the peer dialled (``raft/transport/listener.py``). So no
-thread ever
-has to read from a connection while it writes to it.
+thread ever has to read from a connection while it writes to it.
 Rule 2: a link may lose, delay or reorder messages. It never changes one
 (``raft/transport/frames.py``).
 Rule 3: silence is no evidence of death. A peer's process counts as dead only if, after its link
@@ -53,9 +52,8 @@ from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
-REFUSED_PREFIX: Final = (
-    "refused by the peer: "  # of ``last_error``, if the peer refused the handshake
-)
+# Of ``last_error``, if the peer refused the handshake.
+REFUSED_PREFIX: Final = "refused by the peer: "
 QUEUE_MESSAGES_MAX: Final = 256
 APP_MESSAGES_BYTES_MAX: Final = 16 << 20  # queued for a slow peer; more are dropped
 BACKOFF_S_MIN: Final = 0.05
@@ -157,9 +155,8 @@ class PeerLink:
         self._app_messages_lock = threading.Lock()  # guards the next two
         self._app_messages: deque[AppMessage] = deque()
         self._app_messages_bytes = 0
-        self.gaps_count = (
-            0  # how often the peer may have missed app messages; any thread may read it
-        )
+        # How often the peer may have missed app messages; any thread may read it.
+        self.gaps_count = 0
         self._connection: _Connection | None = None  # while the link is up
         # Held by the one thread that takes frames and sends them, so that they leave in order, and
         # to begin or end a connection.
@@ -469,9 +466,8 @@ class PeerLinks(dict[MemberId, PeerLink]):
     def __init__(self, make: Callable[[Member], PeerLink]) -> None:
         super().__init__()
         self._make = make
-        self.connected: dict[
-            MemberId, str
-        ] = {}  # peers with a connection to us, and their boot ids
+        # Peers with a connection to us, and their boot ids.
+        self.connected: dict[MemberId, str] = {}
         self.dead: set[MemberId] = set()  # peers whose port refuses, or is another process's
         self.versions: dict[MemberId, PeerVersion] = {}  # each peer's last known version
         self._due: list[PeerLink] = []

@@ -115,9 +115,8 @@ class PeerListener:
         self._own_version = own_version
         self._on_fatal = on_fatal
         self._handshake_timeout_s = handshake_timeout_s
-        self.loop = EventLoop(
-            on_fatal
-        )  # reads all peer sockets, and any that the handler registers
+        # Reads all peer sockets, and any that the handler registers.
+        self.loop = EventLoop(on_fatal)
         self._receiver = SocketReader(RECEIVE_BYTES)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
         self._me = Identity("", "", "")  # these two are set before the acceptor starts
@@ -415,6 +414,7 @@ class PeerListener:
                 messages.extend(decoder.messages())
             finally:
                 if messages:
+                    # Continues in ``Inbox.on_messages``.
                     handler.on_messages(messages)
         except FrameError as error:
             log.warning("peer connection closed node=%s: %s", hello.node_id, error)

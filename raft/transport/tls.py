@@ -1,9 +1,8 @@
 """TLS sockets that two threads can read and write at once, and certificate loading.
 
 Python's own ``ssl.SSLSocket`` can't be read and written by two threads at a time, and here they
-are.
-So the TLS engine works in memory, under a lock that no one holds while the network is slow, and the
-bytes go through the socket as always.
+are. So the TLS engine works in memory, under a lock that no one holds while the network is slow,
+and the bytes go through the socket as always.
 
 Rule 1: a receiver gets all that has been decrypted. No poll reports bytes that are buffered here.
 Rule 2: ``send`` returns how many bytes have left, as always. The engine can't give back what it has
@@ -242,10 +241,8 @@ class Certificates:
         """The context for accepting clients, with ``mode`` for their certificates, or else nodes.
 
         Clients get session tickets. Each context has its own keys for these, so a session can be
-        resumed
-        only with the same ``mode``, and only until a file changes. Nodes have to show a
-        certificate, and
-        get no tickets: a node never reads from a connection that it has dialled.
+        resumed only with the same ``mode``, and only until a file changes. Nodes have to show a
+        certificate, and get no tickets: a node never reads from a connection that it has dialled.
         """
         if mode is None:
             return self._context((ssl.PROTOCOL_TLS_SERVER, ssl.CERT_REQUIRED, False))

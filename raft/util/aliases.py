@@ -140,6 +140,16 @@ def alias_members(cls: type, renamed: Mapping[str, str]) -> None:
         setattr(cls, old, alias)
 
 
+def alias_fields(cls: type, renamed: Mapping[str, str]) -> None:
+    """Give instance attributes their old names too, for reading and writing."""
+    for old, new in renamed.items():
+        setattr(cls, old, property(attrgetter(new), partial(_set_field, new)))
+
+
+def _set_field(name: str, instance: object, value: object) -> None:
+    setattr(instance, name, value)
+
+
 def _delegate(method: Callable[..., object]) -> Callable[..., object]:
     @wraps(method)
     def call(self: object, *args: object, **keywords: object) -> object:

@@ -1,7 +1,5 @@
 """``python -m tests.chaos``."""
 
-from tests.support import missing_dependencies
-
 # isort: split
 import sys
 

@@ -88,7 +88,6 @@ def transfer_unheard(stage: Stage) -> None:
                 return
             stage.network.heal()
             with contextlib.suppress(OSError):
-                stage.record_event(
-                    f"{primary} answers {connection.answer()}"
-                )  # until then it is busy
+                # Until then it is busy.
+                stage.record_event(f"{primary} answers {connection.answer()}")
     raise NotDoneError("each time the old leader heard of it, or the new one led too late")

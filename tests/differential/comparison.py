@@ -37,10 +37,8 @@ _FIGURES: Final = re.compile(
     rb":\d+(?=\r\n:\d+\r\n)|(?<=\nidle\r\n):\d+|(?<=\nseen-time\r\n):\d+"
     rb"|(?<=\nradix-tree-keys\r\n):\d+|(?<=\nradix-tree-nodes\r\n):\d+"
 )
-_MOVES: Final = {
-    "BLMOVE",
-    "BRPOPLPUSH",
-}  # they have another null after a wait than in a transaction
+# They have another null after a wait than in a transaction.
+_MOVES: Final = {"BLMOVE", "BRPOPLPUSH"}
 _NULLS: Final = {b"*-1\r\n", b"_\r\n"}
 _ERROR: Final = b"-"
 _STATE_ERRORS: Final = (

@@ -8,8 +8,6 @@ Redis' test program leaves out what can't be asked from outside. ``_LEFT_OUT`` h
 
 from __future__ import annotations
 
-from tests.support import missing_dependencies
-
 # isort: split
 import argparse
 import re

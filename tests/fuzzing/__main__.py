@@ -1,7 +1,5 @@
 """``python -m tests.fuzzing``."""
 
-from tests.support import missing_dependencies
-
 # isort: split
 import logging
 import sys

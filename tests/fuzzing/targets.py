@@ -221,9 +221,8 @@ def _client_bytes(rng: random.Random) -> bytes:
                 (rng.choice(_CLIENT_TOKENS), rng.choice(rng.choice(_REQUESTS).split()))
             )
             place = rng.randint(1, len(argv))
-            argv[place : place + rng.randint(0, 1)] = [
-                word
-            ]  # before the one there, or in its place
+            # Before the one there, or in its place.
+            argv[place : place + rng.randint(0, 1)] = [word]
         return _joined(rng, corpus) + encode_request(argv)
     return mutated(rng, _joined(rng, corpus), _CLIENT_TOKENS)
 

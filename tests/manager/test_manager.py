@@ -20,7 +20,7 @@ import pytest
 
 from cluster_manager import ClusterBusyError, ManagerError, main
 from kvstore.manager import processes
-from kvstore.manager.node_client import parse_answer
+from kvstore.manager.node_client import parse_reply
 from kvstore.manager.ports import free_ports
 from kvstore.manager.processes import process_start_time
 from kvstore.manager.status import summarize
@@ -550,7 +550,7 @@ def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
 
 def test_answer_when_a_node_closes_the_connection_instead_then_the_error_says_so():
     with pytest.raises(ValueError, match="closed the connection without an answer"):
-        parse_answer(b"")
+        parse_reply(b"")
 
 
 def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):

@@ -619,9 +619,8 @@ def test_messages_of_an_old_term_are_not_believed(
     )
 
     moved = threading.Event()
-    secondary.driver.snapshotter.transfer_tasks.put(
-        moved.set
-    )  # behind the chunk, if that was taken
+    # Behind the chunk, if that was taken.
+    secondary.driver.snapshotter.transfer_tasks.put(moved.set)
     assert moved.wait(WAIT_TIMEOUT_S)
     assert chunks == []
     assert not secondary.status.trouble

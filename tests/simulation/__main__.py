@@ -1,7 +1,5 @@
 """``python -m tests.simulation``."""
 
-from tests.support import missing_dependencies
-
 # isort: split
 import sys
 

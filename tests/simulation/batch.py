@@ -11,8 +11,6 @@ Measuring coverage makes a history four times as long, so that only the first on
 
 from __future__ import annotations
 
-from tests.support import missing_dependencies
-
 # isort: split
 import argparse
 import multiprocessing

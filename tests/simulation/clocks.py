@@ -120,7 +120,7 @@ class Clocks:
         error.
         """
         if self._ahead_ms is not None and not server.core.is_witness:
-            missed_ms = abs(self._ahead_ms + server.store.agreement.clock_offset_ms)
+            missed_ms = abs(self._ahead_ms + server.store.cluster_level.clock_offset_ms)
             self._missed_ms = max(self._missed_ms, missed_ms)
 
     # ---- What servers tell each other ----

@@ -158,7 +158,7 @@ class SimServer(ObservedServer):
         self.cluster_clock = (ClusterClock if machine.level > 1 else WallClock)(
             name,
             self.store.last_stamp_ms,
-            self.store.agreement.clock_offset_ms,
+            self.store.cluster_level.clock_offset_ms,
             steady=clock.steady_ms,
             wall=clock.wall_ms,
         )
@@ -453,7 +453,7 @@ class SimCluster(World):
             self.counts["a witness leads, and alone has all that is committed"] += is_needed
         elif core.role is Role.LEADER:
             self.invariants.require(
-                server.store.agreement.level <= server.program.level,
+                server.store.cluster_level.level <= server.program.level,
                 f"{server.name} leads members that have agreed on more than it knows",
             )
 
@@ -574,9 +574,8 @@ class SimCluster(World):
                 break
             results = server.results
             self.invariants.after_apply(server, entry)
-            self._follow_time(
-                server
-            )  # before anybody is answered, as ``raft/apply/applier.py`` does
+            # Before anybody is answered, as ``raft/apply/applier.py`` does.
+            self._follow_time(server)
             self.service.on_applied(server, entry, results)
             server.callers.on_applied(entry, *applied)
         server.core.applied_to(server.applied_index)
@@ -626,7 +625,7 @@ class SimCluster(World):
         """Tell the clock what the applied entries say. A leader is sure once it has applied all."""
         core, clock = server.core, server.cluster_clock
         clock.advance_to(server.store.last_stamp_ms)
-        clock.agreed_offset_ms = server.store.agreement.clock_offset_ms
+        clock.agreed_offset_ms = server.store.cluster_level.clock_offset_ms
         if core.role is Role.LEADER and core.log.term_at(server.applied_index) == core.term:
             clock.become_authoritative(core.membership.voters)
             self.clocks.check_leader_time(server)
@@ -804,9 +803,8 @@ class SimCluster(World):
 
     def _on_chunk(self, server: SimServer, chunk: SnapshotChunk) -> None:
         if chunk.term != server.core.term:
-            server.core.reply_to_snapshot_chunk(
-                chunk, 0, SnapshotOutcome.REFUSED
-            )  # the core sends no such answer
+            # The core sends no such answer.
+            server.core.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.REFUSED)
             return
         if server.installing:
             # A chunk of another transfer gets no answer.
@@ -965,9 +963,8 @@ class SimCluster(World):
         hard_state, entries = ready.hard_state, ready.entries
         if ready.log_base is not None:
             self.counts["crash with a log to empty"] += 1
-            done = self.rng.randrange(
-                3
-            )  # steps: first the hard state, then the reset, then entries
+            # Steps: first the hard state, then the reset, then entries.
+            done = self.rng.randrange(3)
             if done > 0:
                 disk.append(hard_state, ())
             if done > 1:

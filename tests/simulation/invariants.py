@@ -450,7 +450,7 @@ class Invariants:
     def on_proposed(self, server: ObservedServer, payload: bytes) -> None:
         """A leader has appended commands of clients."""
         # It has applied this level, so that the log tells it before this entry.
-        level = server.store.agreement.level
+        level = server.store.cluster_level.level
         self.require(
             payload[0] <= (2 if level == 1 else 3 if level < ENVELOPES_LEVEL else 4),
             f"{server.name} proposes an entry of format {payload[0]} at level {level}",
@@ -484,7 +484,7 @@ class Invariants:
         # What consumers do to a stream shows in no version, and may show in its blocks alone.
         is_of_consumers = argv[0] in {b"XGROUP", b"XREADGROUP"}
         due = place[0]
-        if store.agreement.level > 1:
+        if store.cluster_level.level > 1:
             known = self._revisions.setdefault(place, store.revision)
             text = f"{server.name} makes revision {store.revision} of {place}"
             self.require(known == store.revision, f"{text}, another {known}")

@@ -93,7 +93,7 @@ class Ledger:
         self._next_place = place[0], place[1] + 1
         args = argv
         if not isinstance(reply, NOT_DONE):
-            self.commands.setdefault(server.store.moment.next_revision, []).append(args)
+            self.commands.setdefault(server.store.context.next_revision, []).append(args)
             self._check_once(argv)
             self._cluster.pipelines.on_command(argv)
         if isinstance(reply, KVError | RepeatedReply):

@@ -32,9 +32,8 @@ class Members:
         self._cluster = cluster
         self._admitted: set[MemberId] = set()  # newcomers that have heard that they are members
         self.count = 0  # of the servers that came after the initial members
-        self.lost: set[MemberId] = (
-            set()
-        )  # members that have lost their disks, and are not removed yet
+        # Members that have lost their disks, and are not removed yet.
+        self.lost: set[MemberId] = set()
 
     # ---- Joining ----
 
@@ -71,9 +70,8 @@ class Members:
         cluster, name = self._cluster, newcomer.member_id
         server = cluster.servers.get(name)
         if server is not None and name in cluster.invariants.removed:
-            cluster.retire(
-                server
-            )  # dropped before it heard that it was added; an id never comes back
+            # Dropped before it heard that it was added; an id never comes back.
+            cluster.retire(server)
             return
         if server is not None and cluster.now >= server.asleep_until:
             for leader in cluster.leaders():

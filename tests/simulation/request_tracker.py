@@ -77,7 +77,7 @@ class SimMachine:
 
     @property
     def protocol(self) -> int:
-        return min(self._server.store.agreement.level, CHUNKS_LEVEL)
+        return min(self._server.store.cluster_level.level, CHUNKS_LEVEL)
 
     @property
     def parts(self) -> ChunkAssembler:
@@ -120,13 +120,13 @@ class SimRequestTracker:
     def may_write(self) -> bool:
         """Whether this server takes writes though another leads: all members have to know marks."""
         server = self._server
-        return bool(FORWARDING_LEVEL <= server.store.agreement.level == server.program.level)
+        return bool(FORWARDING_LEVEL <= server.store.cluster_level.level == server.program.level)
 
     def write(self, commands: Sequence[Argv], on_done: Callable[[PendingRequest], None]) -> None:
         """Have these done, each as an entry. Raises RaftError: then none was, or will be."""
         server, clock = self._server, self._server.cluster_clock
         knows_time = server.core.role is Role.LEADER and clock.is_synchronized
-        now_ms, level = clock.now_ms() if knows_time else 0, server.store.agreement.level
+        now_ms, level = clock.now_ms() if knows_time else 0, server.store.cluster_level.level
         payloads = [encode_batch(now_ms, [(NO_ENVELOPE, argv)], level) for argv in commands]
         self._cluster.ledger.on_written(payloads)
         pending = self._pending(on_done, payloads, needs_timestamp=not knows_time)

@@ -168,7 +168,7 @@ class Service:
         commands, check = server.program.commands, server.program.functions.check
         try:
             check(argv)
-            return bool(commands.required_level(argv) <= server.store.agreement.level)
+            return bool(commands.required_level(argv) <= server.store.cluster_level.level)
         except BadRequestError:
             return False
 
@@ -192,7 +192,7 @@ class Service:
         self._cluster.after_step(server)
 
     def _propose(self, server: SimServer, requests: Sequence[Request]) -> None:
-        level = server.store.agreement.level
+        level = server.store.cluster_level.level
         writes = [split_envelope(self._with_id(request.argv, level)) for request in requests]
         batches = encode_batches(server.cluster_clock.now_ms(), writes, level)
         payloads = [payload for payload, _ in batches]

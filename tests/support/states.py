@@ -115,7 +115,7 @@ def state(store: KeyValueStore) -> State:
 
 def header_of(store: KeyValueStore) -> StateHeader:
     index, stamp_ms, state_hash, rows, _ = state(store)
-    agreed = store.agreement, store.revision if store.agreement.level > 1 else 0
+    agreed = store.cluster_level, store.revision if store.cluster_level.level > 1 else 0
     return StateHeader(
         index, TERM, MEMBERSHIP, index // 2, state_hash, stamp_ms, len(rows), *agreed
     )
@@ -174,7 +174,7 @@ def write_slice(part: RowBatch, table: dict[Any, Any]) -> None:
         for key in [key for key in table if part.table != Table.KEY or key[0] == part.database]:
             del table[key]
     table.update((place(row[0]), row) for row in part.rows)
-    for key in part.gone:
+    for key in part.deleted:
         table.pop(place(key), None)
 
 
@@ -197,7 +197,7 @@ class Rows:
         is_key = part.table == Table.KEY
         for row in part.rows:
             assert len(row) == (4 if is_key else 2)
-        for key in part.gone:
+        for key in part.deleted:
             assert isinstance(key, bytes if is_key else int)
         write_slice(part, self.keys if is_key else self.sessions)
 

@@ -29,7 +29,7 @@ class StoredRows(NamedTuple):
         keys, sessions = dict(self.keys), dict(self.sessions)
         for part in slices:
             write_slice(part, keys if part.table == Table.KEY else sessions)
-        agreed = flush.agreement, flush.revision
+        agreed = flush.cluster_level, flush.revision
         return StoredRows(
             flush.last_stamp_ms, flush.state_hash, keys, sessions, *agreed, flush.chunks
         )
@@ -43,7 +43,7 @@ class StoredRows(NamedTuple):
             self.last_stamp_ms,
             by_database(self.keys),
             self.sessions.values(),
-            agreement=self.agreement,
+            cluster_level=self.agreement,
             revision=self.revision,
             parts=self.parts,
         )

@@ -158,7 +158,7 @@ _OPERATIONS: Final[Mapping[bytes, Callable[[int, int], int]]] = {
 
 
 def parse_bitop(argv: Argv) -> bytes:
-    """The operation, if the number of keys fits it. Raises BadRequestError."""
+    """Parse BITOP's operation, and check its number of keys. Raises BadRequestError."""
     name = argv[1].upper()
     if name == b"NOT" and len(argv) != 4:
         raise BadRequestError("BITOP NOT must be called with a single source key.")

@@ -234,9 +234,8 @@ class BlockMap(BlockCollection):
             if len(indexes) == 1:  # take only the beginning apart
                 block, index = self._block(at), 1 + indexes[0]
                 found.append(block.split(ELEMENT_MARK, index + 1)[index])
-                block = block.replace(
-                    ELEMENT_MARK + found[-1], b"", 1
-                )  # no other one has this name
+                # No other one has this name.
+                block = block.replace(ELEMENT_MARK + found[-1], b"", 1)
                 written[at] = block, self._count(at) - 1
                 continue
             elements = self._block(at).split(ELEMENT_MARK)

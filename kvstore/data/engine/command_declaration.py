@@ -48,15 +48,15 @@ ArgumentParser = Callable[[Argv], object]
 _F = TypeVar("_F", bound=Callable[..., Reply])
 _R = TypeVar("_R", bound=Reply)
 _T = TypeVar("_T")
-_Words = TypeVarTuple("_Words")
+_Args = TypeVarTuple("_Words")
 
 
 class _ParsedDecorator(Protocol[_T]):
     """Takes a function whose last parameter is of the type that the parser returns."""
 
     def __call__(
-        self, function: Callable[[Keyspace, *_Words, _T], _R], /
-    ) -> Callable[[Keyspace, *_Words, _T], _R]: ...
+        self, function: Callable[[Keyspace, *_Args, _T], _R], /
+    ) -> Callable[[Keyspace, *_Args, _T], _R]: ...
 
 
 class _DeclareMethod(Protocol):

@@ -36,7 +36,7 @@ class RowBatch(NamedTuple):
 
     table: Table
     rows: Sequence[KeyRow | SessionRow]
-    gone: Sequence[bytes | int]
+    deleted: Sequence[bytes | int]
     clear: bool = False  # delete all rows of the table first
     database: int = 0  # the on-disk table number
 

@@ -207,8 +207,7 @@ class KeyAccessTracker:
                 + _OTHER_POLICY
             )
         # Redis' counter goes up with a chance of 1 / (10 * steps + 1). So n steps take 5n² - 4n uses.
-        uses = max(
-            0, self.eviction_rank(database, key, 0)[0] // 2 - 1
-        )  # the first one has made the key
+        # The first one has made the key.
+        uses = max(0, self.eviction_rank(database, key, 0)[0] // 2 - 1)
         steps = (4 + isqrt(16 + 2 * _LFU_LOG_FACTOR * uses)) // _LFU_LOG_FACTOR
         return min(_FREQUENCY_MIN + steps, _FREQUENCY_MAX)

@@ -1,8 +1,7 @@
 """Unique timestamps for TIME, because applications build ids from them.
 
 Redis runs one command after the other, so there two of them hardly ever see the same microsecond.
-Here
-several nodes answer TIME, and many scripts run at the time of one entry.
+Here several nodes answer TIME, and many scripts run at the time of one entry.
 
 Rule 1: each source counts on from its last timestamp if its clock has not passed that yet.
 Rule 2: timestamps of different sources end with different digits. So sources need no coordination,

@@ -1,8 +1,7 @@
 """CRC-64 with the Jones polynomial: the checksum of Redis' dumps.
 
 An integer stands for a polynomial: bit n is the factor of x**n, and ^ adds. So Python's long
-integers do
-the work, which byte by byte would take thirty times as long.
+integers do the work, which byte by byte would take thirty times as long.
 """
 
 from __future__ import annotations

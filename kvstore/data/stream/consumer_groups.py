@@ -8,12 +8,9 @@
     t, group, time, sequence        the id of the same entry, in the order of deliveries
 
 The ``t`` rows are the *idle index*, in which XREADGROUP CLAIM finds idle entries without a scan. A
-group
-gets it with its first CLAIM or XNACK, so other groups do not pay for it. From then on its ``g`` row
-also
-has the last sequence number, and each ``p`` row its own. An entry that XNACK has released belongs
-to
-NO_CONSUMER, and was delivered at time 0.
+group gets it with its first CLAIM or XNACK, so other groups do not pay for it. From then on its
+``g`` row also has the last sequence number, and each ``p`` row its own. An entry that XNACK has
+released belongs to NO_CONSUMER, and was delivered at time 0.
 
 Groups and consumers have numbers, because a million pending entries may refer to them. All counts
 follow from ranks, so no counters are stored. ``kvstore/data/stream/group_commands.py`` has the

@@ -297,9 +297,8 @@ def _deliver_new(
     group.save()
     if not options.no_ack:
         delivered = [PendingEntry(number, consumer, stream.now_ms, 1) for number in entry_ids]
-        group.deliver(
-            delivered, group.find_all_pending(entry_ids)
-        )  # XGROUP SETID may have gone back
+        # XGROUP SETID may have gone back.
+        group.deliver(delivered, group.find_all_pending(entry_ids))
     stream.save(event)
 
 

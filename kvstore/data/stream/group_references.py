@@ -1,10 +1,8 @@
 """The policies for deleting stream entries that consumer groups still refer to.
 
 A group refers to an entry that is pending there, or that it has not read yet. The policies are
-Redis':
-KEEPREF deletes the entry and leaves it pending, DELREF removes it from all groups too, and ACKED
-deletes
-it only if no group refers to it.
+Redis': KEEPREF deletes the entry and leaves it pending, DELREF removes it from all groups too, and
+ACKED deletes it only if no group refers to it.
 """
 
 from __future__ import annotations

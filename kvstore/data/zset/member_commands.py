@@ -1,8 +1,7 @@
 """Sorted set commands on single members.
 
 The commands on ranges are in ``kvstore/data/zset/range_commands.py``, those on several sorted sets
-in
-``kvstore/data/zset/union_commands.py``.
+in ``kvstore/data/zset/union_commands.py``.
 """
 
 from __future__ import annotations

@@ -120,9 +120,8 @@ class InFlightPops:
             for client, request in pops
             for key in keys_of(lookup(request), request)
         }
-        self.deferred_reads: list[
-            Callable[[], None]
-        ] = []  # callbacks that start the reads waiting for these pops
+        # Callbacks that start the reads waiting for these pops.
+        self.deferred_reads: list[Callable[[], None]] = []
 
     def conflicts_with(self, reads: Iterable[tuple[int, Argv]]) -> bool:
         """Whether any of these (database, argv) reads could see the effect of the pops."""
@@ -172,9 +171,8 @@ class BlockedClients:
         self._tracking = tracking
         self._inbox: deque[Callable[[], None]] = deque()  # for the next iteration, from any thread
         self.count = 0  # unfinished blocking commands
-        self._queues: defaultdict[int, WaitQueues[BlockedClient]] = defaultdict(
-            WaitQueues
-        )  # by database
+        # By database.
+        self._queues: defaultdict[int, WaitQueues[BlockedClient]] = defaultdict(WaitQueues)
         self._queues[0] = WaitQueues()
         # The (database, key) pairs that have changed since the last check.
         self._ready_keys: dict[tuple[int, bytes], None] = {}
@@ -192,9 +190,8 @@ class BlockedClients:
         # In log order. Read without the lock, so reads cost nothing while no pop is in flight.
         self._in_flight: list[InFlightPops] = []
         self._done: list[InFlightPops] = []  # those of ``_in_flight`` whose outcome is known
-        self._in_flight_lock = (
-            threading.Lock()
-        )  # guards ``_in_flight`` and each item's deferred reads
+        # Guards ``_in_flight`` and each item's deferred reads.
+        self._in_flight_lock = threading.Lock()
         machine.on_keys_ready = partial(node.call_soon, self.before_sleep)
 
     # ---- Any thread ----

@@ -86,9 +86,8 @@ class PopAcks:
         self._acked: deque[Delivery] = deque()
         self._lost: deque[Delivery] = deque()
         self._next_poll_s = 0.0  # when to check again which sent replies have arrived
-        self._silent_since_s: dict[
-            DeliveryOwner, float
-        ] = {}  # owned by the thread that calls ``cron``
+        # Owned by the thread that calls ``cron``.
+        self._silent_since_s: dict[DeliveryOwner, float] = {}
 
     # ---- Any thread ----
 
@@ -167,7 +166,7 @@ class PopAcks:
         if self._sent and now_s >= self._next_poll_s:
             self._next_poll_s = now_s + POLL_S
             # A migration holds all writes until deliveries finish, so skip the grace period.
-            grace_s = ASSUME_READ_S if self._machine.store.handover is None else 0.0
+            grace_s = ASSUME_READ_S if self._machine.store.migration is None else 0.0
             for delivery, has_arrived in _drain_queue(self._sent):
                 if now_s >= delivery.sent_s + grace_s and has_arrived():
                     self.ack(delivery)

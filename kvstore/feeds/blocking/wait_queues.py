@@ -34,9 +34,8 @@ class WaitQueues(Generic[W]):
     def __init__(self) -> None:
         # Invariant: no queue is empty, and each key has at least one.
         self.by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]] = {}
-        self._reservations: dict[
-            W, bytes
-        ] = {}  # the key reserved for a client, until ``release_reservation``
+        # The key reserved for a client, until ``release_reservation``.
+        self._reservations: dict[W, bytes] = {}
         self._reservation_counts = Counter[bytes]()
         self.targets = Counter[bytes]()  # the destination lists of blocked moves
         # The keys that clients wait on, with the list end that they pop from.
@@ -111,9 +110,8 @@ class PipelineSplitter:
 
     def __init__(self, queues: WaitQueues[W]) -> None:
         self._queues = queues
-        self._fed_keys: dict[
-            bytes, str
-        ] = {}  # awaited keys used so far, each with the command's name
+        # Awaited keys used so far, each with the command's name.
+        self._fed_keys: dict[bytes, str] = {}
         self._may_feed_all = False  # after SWAPDB, or a script that declares no keys
 
     def must_split_before(self, argv: Argv) -> bool:

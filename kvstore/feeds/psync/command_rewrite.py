@@ -90,9 +90,8 @@ class CommandRewriter:
         if isinstance(reply, KVError):
             return self._recreate_keys(database, touched)
         if (touched.expired or not reply) and self._are_all_deleted(touched):
-            return self._recreate_keys(
-                database, touched
-            )  # the command itself may have been a no-op
+            # The command itself may have been a no-op.
+            return self._recreate_keys(database, touched)
         if name in _VERBATIM_COMMANDS:
             found = [argv]
         elif name in _REWRITERS:

@@ -155,7 +155,7 @@ class ReplicaServer:
     def _attach_writer(self) -> None:
         """Attach a ``StreamWriter`` to the current store, if it has a stream."""
         store = self._machine.store
-        observers = [each for each in store.followers if each is not self._writer]
+        observers = [each for each in store.observers if each is not self._writer]
         self._writer = None
         if store.stream is not None:
             store.stream.limit_memory(self._memory_bytes_max)
@@ -219,7 +219,7 @@ class ReplicaServer:
             self._node.read_barrier(forward_to_leader=True)
             if reason := self._node.halt_reason:
                 raise FullSyncError(reason)
-            if (level := self._machine.store.agreement.level) < REPLICAS_LEVEL:
+            if (level := self._machine.store.cluster_level.level) < REPLICAS_LEVEL:
                 text = f"the members have agreed on level {level}: upgrade all nodes first"
                 raise FullSyncError(text)
             stream = self.stream

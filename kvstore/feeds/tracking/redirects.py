@@ -211,9 +211,8 @@ class Redirects:
     # ---- Thread raft-loop ----
 
     def _on_invalidation(self, name: bytes, count: bytes, text: bytes) -> None:
-        invalidations = (
-            decode_argvs(text)[1] if text else [None]
-        )  # if decoding fails, the message counts as missing
+        # If decoding fails, the message counts as missing.
+        invalidations = decode_argvs(text)[1] if text else [None]
         with self._lock:
             redirection = self._find(name)
             if redirection is None:

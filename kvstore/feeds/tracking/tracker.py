@@ -77,9 +77,8 @@ class Tracker:
         self.table = TrackingTable()
         self._clients: dict[ClientCache, TrackingClient] = {}
         self._targets: Counter[int] = Counter()  # by target id: how many clients redirect to it
-        self._changed: dict[
-            ClientCache, None
-        ] = {}  # clients to notify of the entries being applied
+        # Clients to notify of the entries being applied.
+        self._changed: dict[ClientCache, None] = {}
         self._is_all_invalidated = False  # nothing can have been read since ``invalidate_all``
         # Redirections to and from other nodes.
         self.redirects = Redirects(node, find, self._on_target_lost, lock=self.lock)

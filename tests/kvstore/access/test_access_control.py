@@ -451,9 +451,8 @@ def test_monitor_when_passwords_are_sent_then_it_does_not_show_them(server: TCPS
 
 def test_password_file_when_given_then_clients_need_a_password_of_it(tmp_path: Path):
     passwords = tmp_path / "passwords"
-    passwords.write_bytes(
-        b"\xef\xbb\xbfnew \r\nold\r\n  \r\n"
-    )  # as an editor on Windows may save it
+    # As an editor on Windows may save it.
+    passwords.write_bytes(b"\xef\xbb\xbfnew \r\nold\r\n  \r\n")
     with serving(PromptNode(), tmp_path, "--password-file", str(passwords)) as server:
         with pytest.raises(redis.AuthenticationError, match="Authentication required"):
             client(server).get("k")
@@ -741,9 +740,8 @@ def test_password_guesses_when_repeated_then_are_rate_limited() -> None:
     assert turns == [0, 1, 2, 3, 4, 5]
     with pytest.raises(WrongPasswordError, match="too many"):
         guesses.reserve_attempt(whose, "one more")
-    assert (
-        guesses.reserve_attempt(whose, "wrong 4") == 0
-    )  # an old password that an application still uses
+    # An old password that an application still uses.
+    assert guesses.reserve_attempt(whose, "wrong 4") == 0
     assert guesses.reserve_attempt(("10.0.0.2", "ann"), "right") == 0
     assert guesses.reserve_attempt(("10.0.0.1", "bob"), "right") == 0
     now_s += 60

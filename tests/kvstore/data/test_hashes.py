@@ -25,7 +25,7 @@ def purge(store: KeyValueStore, now_ms: int) -> Reply:
 def events_of(store: KeyValueStore, *lines: str, stamp_ms: int = NOW) -> list[str]:
     """What happens to keys while these commands are applied."""
     events: list[KeyspaceEvent] = []
-    store.moment.events = events
+    store.context.events = events
     for line in lines:
         write(store, *line.encode().split(), stamp_ms=stamp_ms)
     return [event.name for event in events]
@@ -188,7 +188,7 @@ def test_events_are_those_of_redis() -> None:
     assert events_of(store, "HGETEX h PX 20 FIELDS 1 a", "HGETEX h FIELDS 1 a") == ["hexpire"]
     assert events_of(store, "HGETDEL h FIELDS 1 c", "HGETDEL h FIELDS 1 c") == ["hdel"]
     events: list[KeyspaceEvent] = []
-    store.moment.events = events
+    store.context.events = events
     for now_ms in (NOW + 9, NOW + 10, NOW + 20):
         purge(store, now_ms)
     assert [event.name for event in events] == ["hexpired", "hexpired", "del"]

@@ -132,11 +132,11 @@ def test_redis_replica_gets_commands_of_redis_7(
 
 
 def test_deletion_causes_the_event_xdel_and_a_release_none(store: KeyValueStore) -> None:
-    store.moment.events = []
+    store.context.events = []
 
     write_lines(store, "XNACK s g FAIL IDS 1 1", "XACKDEL s g IDS 1 2", "XDELEX s IDS 1 3")
 
-    assert [event.name for event in store.moment.events] == ["xdel", "xdel"]
+    assert [event.name for event in store.context.events] == ["xdel", "xdel"]
 
 
 def test_blocked_claim_knows_when_the_next_entry_is_idle_enough(store: KeyValueStore) -> None:

@@ -106,7 +106,7 @@ def make_due(store: redis.Redis) -> None:
 
 def test_task_is_done_then_its_result_shows_it(backend: TaskBackend) -> None:
     result = add.enqueue(1, 2)
-    assert (result.status, result.speculative_runner, result.args) == ("READY", 0, [1, 2])
+    assert (result.status, result.attempts, result.args) == ("READY", 0, [1, 2])
     assert result.task == add
 
     work(backend)
@@ -134,7 +134,7 @@ def test_task_fails_then_its_result_has_the_error(backend: TaskBackend) -> None:
     errors = []
     for result in results:
         result.refresh()
-        assert (result.status, result.speculative_runner) == ("FAILED", 1)
+        assert (result.status, result.attempts) == ("FAILED", 1)
         errors += result.errors
     assert [error.exception_class for error in errors] == [ZeroDivisionError, TypeError]
     assert "1 / number" in errors[0].traceback

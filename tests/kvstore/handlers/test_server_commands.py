@@ -37,7 +37,7 @@ def test_bgrewriteaof_when_nothing_waits_for_the_disk_then_this_does(
     with serving(node, tmp_path, "--fsync", "no") as server, client_of(server) as client:
         assert client.bgrewriteaof()
 
-    assert sync.eval_scripts
+    assert sync.called
 
 
 def test_secondaries_when_one_is_gone_then_it_is_not_counted(

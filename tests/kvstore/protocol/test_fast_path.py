@@ -134,7 +134,7 @@ class Node:
 
     def __init__(self, *, has_events: bool, is_copied: bool) -> None:
         self.store = new_store()
-        self.store.moment.events = [] if has_events else None
+        self.store.context.events = [] if has_events else None
         self.copied = self.store.keys.dirty.cached_rows = CachedRows() if is_copied else None
         self.watch = WatchedKeys()
         self.saved: list[RowBatch] = []
@@ -165,7 +165,7 @@ class Node:
             state(store),
             *(store.revision, store.memory_bytes, store.hash_at(store.applied_index)),
             *(
-                store.moment.events,
+                store.context.events,
                 store.expired_keys(NOW * 2, 1000),
                 store.keys.scan_order().page(0, 1000),
             ),
@@ -180,7 +180,7 @@ def gets_of(names: Sequence[bytes], database: int = 0) -> Request:
 
 
 def counts(store: KeyValueStore) -> Counter[str]:
-    return Counter(hits=store.moment.hits, misses=store.moment.misses)
+    return Counter(hits=store.context.hits, misses=store.context.misses)
 
 
 @pytest.mark.parametrize("seed", range(16))

@@ -176,7 +176,7 @@ def test_json_when_nested_too_deep_then_the_recursive_reader_never_sees_it(
     monkeypatch.setattr("kvstore.protocol.json_values._JSON_WITHOUT_LOSS", reader)
 
     assert json_or_text(text.encode()) == text
-    assert not reader.decode.eval_scripts
+    assert not reader.decode.called
 
 
 @pytest.mark.parametrize("tail", [(b'"', b'\\"'), (b"[ " * 200, b" "), (b'"\\', b"")])
@@ -202,7 +202,7 @@ def test_value_when_nested_too_deep_then_the_recursive_writer_never_sees_it(
     for value in (nested(20_000, []), endless):
         with pytest.raises(ValueError, match="nested more than 256 deep"):
             text_or_json_bytes(value)
-    assert not writer.encode.eval_scripts
+    assert not writer.encode.called
 
 
 def test_json_when_value_cannot_be_json_then_refused() -> None:

@@ -17,7 +17,7 @@ from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
-from kvstore.state.forwarded_scripts import ScriptResult, decode_answer, encode_answer
+from kvstore.state.forwarded_scripts import ScriptResult, decode_result, encode_result
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM
@@ -67,13 +67,13 @@ def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_n
 def test_answer_when_it_comes_again_then_nothing_is_done(store: KeyValueStore) -> None:
     """Two primaries may run the same script request."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
-    assert store.jobs == {b"name": b"text"}
-    answer = encode_answer(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
+    assert store.forwarded_scripts == {b"name": b"text"}
+    answer = encode_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
 
     assert [write(store, *answer, stamp_ms=0) for _ in range(2)] == [1, 0]
 
     assert read_one(store, [b"GET", b"n"], 0) == b"1"
-    assert not store.jobs
+    assert not store.forwarded_scripts
     assert store.take_script_results() == [
         ScriptResult(b"name", [b":1\r\n"], store.applied_index - 1, True)
     ]
@@ -83,7 +83,7 @@ def test_answer_when_it_lists_the_calls_then_they_reach_the_node_that_has_asked(
     store: KeyValueStore,
 ) -> None:
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
-    answer = encode_answer(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
+    answer = encode_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
 
     write(store, b"CALLED", b"name", b"the calls", stamp_ms=0)
     write(store, *answer, stamp_ms=0)
@@ -100,7 +100,7 @@ def test_requests_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyV
 
     write(store, b"RENEW", b"%d" % (store.revision + 1), stamp_ms=0)
 
-    assert not store.jobs
+    assert not store.forwarded_scripts
 
 
 def encode_script_request(deadline_ms: int, *request: bytes) -> bytes:
@@ -170,7 +170,7 @@ def test_request_when_no_primary_has_begun_it_in_time_then_its_client_learns_tha
     for _ in range(3):
         forwarded.cron()
 
-    (replies, written), again = map(decode_answer, answers)
+    (replies, written), again = map(decode_result, answers)
     assert again == (replies, written)
     assert replies[0] == b""
     assert replies[1].startswith(b"BUSY ")
@@ -187,7 +187,7 @@ def test_request_when_no_primary_can_read_it_then_it_is_refused() -> None:
         propose=lambda writes, _: answers.extend(argv for _, argv in writes),
     ).cron()
 
-    replies, *_ = decode_answer(answers[0])
+    replies, *_ = decode_result(answers[0])
     assert b"Nothing of it was done" in replies[1]
 
 
@@ -210,7 +210,7 @@ def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> N
         kill=kill,
     ).cron()
 
-    assert [decode_answer(each)[0] for each in answers] == [
+    assert [decode_result(each)[0] for each in answers] == [
         [b"", b"NOTBUSY nothing runs"],
         [b"+OK\r\n"],
     ]
@@ -238,7 +238,7 @@ def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_
     sha = jobs._cache.add_local(b"return 1 -- " + b"x" * 1000)
     run = [(NO_ENVELOPE, [b"EVALSHA", sha, b"0"])] * 100
 
-    jobs.post([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"")])
+    jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"")])
 
     ((_, _, text),) = posted
     assert text.count(b"xxx" * 300) == 1
@@ -255,7 +255,7 @@ def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(le
         propose=lambda writes, _: posted.extend(argv for _, argv in writes),
         level=level,
         wants_words=True,
-    ).post(
+    ).forward(
         [ScriptRequest([(NO_ENVELOPE, INCREMENT)], default_user(), 2, {}, lambda *_: None, "", b"")]
     )
     ((_, name, text),) = posted
@@ -276,8 +276,8 @@ def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at
     monkeypatch.setattr(jobs, "_submit", lambda _: None)
     ends: SimpleQueue[Outcome] = SimpleQueue()
     run = [(NO_ENVELOPE, INCREMENT)]
-    jobs.post([ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")])
-    assert node.store.jobs
+    jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")])
+    assert node.store.forwarded_scripts
     assert ends.empty()
 
     node.machine.replace_store(KeyValueStore())

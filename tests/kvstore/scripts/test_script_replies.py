@@ -1,8 +1,7 @@
 """The replies that a script sees match what is applied from the log.
 
 A script runs before its writes get into the log. So what SPOP took there, and which id XADD gave,
-has to
-come out again on every node that applies them.
+has to come out again on every node that applies them.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Scripts, transactions and other pipelined requests are grouped, with no visible difference.
 
 The node is a stand-in that applies each entry at once. ``tests/differential`` compares random
-pipelines with the same
-requests one by one.
+pipelines with the same requests one by one.
 """
 
 from __future__ import annotations

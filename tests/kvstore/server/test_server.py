@@ -118,7 +118,7 @@ def test_redis_py_when_it_asks_about_the_server_then_it_understands_the_answers(
         assert any(row["name"] == "tests" for row in client.client_list())
         assert client.command_count() == len(client.command())
         assert client.role()[0] == "master"
-        assert len(client.unique_clock()) == 2
+        assert len(client.time()) == 2
 
 
 # What some commands answer without a value, or while the same is being done. The request is right all the same.

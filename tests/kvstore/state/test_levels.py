@@ -328,7 +328,7 @@ def test_level_when_it_rises_from_1_then_versions_go_on_from_the_index() -> None
 
     assert len(store.sessions) == 0
     assert version(store, b"k") == 4
-    assert (store.agreement.level, store.agreement.version) == (2, "0.2.0")
+    assert (store.cluster_level.level, store.cluster_level.version) == (2, "0.2.0")
 
 
 def test_level_when_it_rises_then_the_hash_covers_the_older_keys_too(tmp_path: Path) -> None:
@@ -456,7 +456,7 @@ def test_session_when_opened_before_there_is_a_primary_then_has_an_id(
     """Meanwhile the node learns what was agreed on: another id is due then than at level 1."""
 
     def stamp_ms() -> int:
-        if node.store.agreement.level == 1:
+        if node.store.cluster_level.level == 1:
             raise NoLeaderError
         return 1
 

@@ -143,7 +143,7 @@ def test_state_is_loaded_after_the_keys_have_moved_then_they_have_still(log: Log
         if part.table == Table.KEY
     }
 
-    loaded = KeyValueStore.load(1, 1, rows, agreement=flush.agreement)  # type: ignore[arg-type]
+    loaded = KeyValueStore.load(1, 1, rows, cluster_level=flush.cluster_level)  # type: ignore[arg-type]
 
     assert isinstance(loaded.migrated_error, MovedAwayError)
 
@@ -195,7 +195,7 @@ def test_keys_have_moved_then_no_other_node_is_needed_to_say_so(
         read.side_effect = NoLeaderError("the others are gone")
         client.execute_command(name, "k1")
 
-    assert not read.eval_scripts
+    assert not read.called
 
 
 def test_keys_have_moved_then_exec_fails_whole(client: Any) -> None:

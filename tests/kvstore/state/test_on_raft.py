@@ -239,7 +239,7 @@ def test_add_member_when_it_is_of_version_0_1_0_then_it_is_let_in_if_all_work_at
     with socket.create_server(("127.0.0.1", newcomer.peer_port)):
         with monkeypatch.context() as patch:
             store = leader.machine.store
-            patch.setattr(store, "agreement", store.agreement._replace(level=2))
+            patch.setattr(store, "cluster_level", store.cluster_level._replace(level=2))
             with pytest.raises(NotNowError, match="agreed on level 2: start a newer program"):
                 change_members(leader.node, joining(newcomer))
         change_members(leader.node, joining(newcomer))

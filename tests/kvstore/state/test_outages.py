@@ -36,7 +36,7 @@ class Member:
     def start(self) -> None:
         store = self.world.store
         self.cluster_clock = ClusterClock(
-            *(self.name, store.last_stamp_ms, store.agreement.clock_offset_ms),
+            *(self.name, store.last_stamp_ms, store.cluster_level.clock_offset_ms),
             steady=lambda: self.world.true_ms,
             wall=lambda: self.world.true_ms - self.behind_ms,
         )
@@ -77,7 +77,7 @@ class World:
             self.store.apply(self.store.applied_index + 1, payload)
         for member in self.members:
             member.cluster_clock.advance_to(self.store.last_stamp_ms)
-            member.cluster_clock.agreed_offset_ms = self.store.agreement.clock_offset_ms
+            member.cluster_clock.agreed_offset_ms = self.store.cluster_level.clock_offset_ms
 
     def lose_power(self, ms: int) -> None:
         """Time passes while nobody runs, and no clock."""

@@ -92,9 +92,8 @@ def test_backup_when_the_disk_is_full_or_too_many_are_in_flight_then_it_is_refus
     with monkeypatch.context() as patch:
         patch.setattr(kept.state, "open_snapshot", no_space)
         (refused,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
-    first = stream_backup(
-        KeptNode(kept), kept.store_machine, slots
-    )  # what is refused takes no slot
+    # What is refused takes no slot.
+    first = stream_backup(KeptNode(kept), kept.store_machine, slots)
     assert json.loads(next(first))["status"] == "OK"
     (busy,) = map(json.loads, stream_backup(KeptNode(kept), kept.store_machine, slots))
 

@@ -210,7 +210,7 @@ def test_save_when_given_any_history_keeps_the_state_at_the_begin_of_the_flush(
     commands = [step for step in history if not isinstance(step, str)]
 
     def do(argv: list[bytes], stamp_ms: int) -> None:
-        write(store, *_possible(argv, store.agreement.level), stamp_ms=stamp_ms)
+        write(store, *_possible(argv, store.cluster_level.level), stamp_ms=stamp_ms)
 
     def slices(is_to_fail: bool) -> Iterator[RowBatch]:
         for part in store.begin_flush().slices(UNLOCKED, rows_max=1):
@@ -430,9 +430,8 @@ def test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory
         calls.clear()
         writer = db.receive_snapshot()
         writer.write(snapshot(db))
-        assert calls == [
-            ("fsync", "incoming.db")
-        ]  # each chunk, as syncing all at once would take long
+        # Each chunk, as syncing all at once would take long.
+        assert calls == [("fsync", "incoming.db")]
         calls.clear()
         writer.finish()
         writer.install()

@@ -75,10 +75,10 @@ def node() -> Node:
 
 # ---- Replies ------------------------------------------------------------------------------------
 
-# Request -> reply: +simple string, !error, or JSON (its strings are bulk strings).
-# Each block has a store of its own. NOW is 1700000000 s.
-# These are the rules that tests/differential can't ask Redis 7.0.15 about, for it has no exact times,
-# no IFEQ, DELEX, CAS or GETS; and a few others, so that a gross mistake shows at once.
+# Request -> reply: +simple string, !error, or JSON (its strings are bulk strings). Each block has a
+# store of its own. NOW is 1700000000 s. These are the rules that tests/differential can't ask Redis
+# 7.0.15 about, for it has no exact times, no IFEQ, DELEX, CAS or GETS; and a few others, so that a
+# gross mistake shows at once.
 CONVERSATIONS = """
 # set nx
 SET a 1 NX -> +OK
@@ -376,9 +376,8 @@ def test_mget_when_the_values_are_more_than_512_mb_is_refused(node: Node) -> Non
 
     assert node.read(b"MGET", *[b"a"] * count, b"none") == [value] * count + [None]
     reply = read_one(node.store, [b"MGET", *[b"a"] * count, b"b"], NOW)
-    assert isinstance(
-        reply, TooLargeError
-    )  # as a reply: a thread that reads for many clients must not fail
+    # As a reply: a thread that reads for many clients must not fail.
+    assert isinstance(reply, TooLargeError)
     assert str(reply) == "the values of one MGET may have 536870912 bytes at most"
 
 
@@ -503,7 +502,7 @@ def store_of(*rows: tuple[bytes, bytes, int, int], level: int = 1) -> KeyValueSt
     if level > 1:
         store.keys.enable_crc_hash()
     for row in rows:
-        key, value, store.moment.next_revision, deadline_ms = row
+        key, value, store.context.next_revision, deadline_ms = row
         store.keys.put(key, value, ExpiryTime(deadline_ms) if deadline_ms else None)
     return store
 

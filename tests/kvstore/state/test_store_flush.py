@@ -82,7 +82,7 @@ def test_flush_holds_the_lock_for_one_slice_at_a_time(store: KeyValueStore) -> N
     for count, part in enumerate(store.begin_flush().slices(lock), 1):
         assert not lock.is_held
         assert lock.count == count
-        assert len(part.rows) + len(part.gone) == FLUSH_ROWS_MAX
+        assert len(part.rows) + len(part.deleted) == FLUSH_ROWS_MAX
     assert count == 3
 
 

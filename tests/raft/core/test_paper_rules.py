@@ -425,9 +425,8 @@ def test_follower_that_lacks_what_it_acknowledged_is_named_and_counted_on_no_mor
     match_index = core.leadership.progress["b"].match_index
     refusal = AppendReply("b", "a", core.term, False, 0, core.leadership.round, match_index, 0, 0)
     core.step(refusal)
-    assert (
-        core.take_log_events() == core.leadership.alarms == []
-    )  # sent before "b" acknowledged, perhaps
+    # Sent before "b" acknowledged, perhaps.
+    assert core.take_log_events() == core.leadership.alarms == []
 
     for _ in range(core.config.heartbeat_ticks):
         core.tick()

@@ -266,9 +266,8 @@ def test_entries_that_left_memory_are_read_from_disk_by_the_driver() -> None:
     assert core.leadership.append_with("b", []) is None
     assert core.leadership.append_with("z", entries[:1]) is None
     assert core.leadership.append_with("b", entries[1:2]) is None  # not what comes next
-    assert (
-        core.leadership.append_with("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
-    )  # another log's
+    # Another log's.
+    assert core.leadership.append_with("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
     message = core.leadership.append_with("b", entries[:2])
     assert message is not None
     assert (message.prev_index, message.entries) == (0, tuple(entries[:2]))

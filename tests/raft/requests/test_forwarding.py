@@ -14,7 +14,7 @@ from raft.requests.forwarding import (
     RESYNC_TICKS,
     Forwarder,
     ProposalReceiver,
-    encode_mark,
+    encode_origin_entry,
 )
 from raft.requests.pending import PendingRequest
 from raft.requests.pending_writes import PendingWrites
@@ -247,7 +247,7 @@ def test_leader_takes_each_number_once_and_in_order() -> None:
 
     assert [leader.get(number) for number in (2, 1, 1, 3, 2, 1, 3)] == [None] * 7
 
-    assert leader.taken == [(encode_mark(BOOT, n), (b"%d" % n,)) for n in (1, 2, 3)]
+    assert leader.taken == [(encode_origin_entry(BOOT, n), (b"%d" % n,)) for n in (1, 2, 3)]
 
 
 def test_leader_that_is_asked_says_how_far_it_has_come_and_takes_nothing_of_before() -> None:
@@ -316,8 +316,8 @@ def test_leader_counts_for_each_process_from_1() -> None:
     leader.get(1, boot=BOOT + 1)
 
     assert [mark for mark, _ in leader.taken] == [
-        *(encode_mark(BOOT, 1), encode_mark(BOOT, 2)),
-        encode_mark(BOOT + 1, 1),
+        *(encode_origin_entry(BOOT, 1), encode_origin_entry(BOOT, 2)),
+        encode_origin_entry(BOOT + 1, 1),
     ]
 
 

@@ -14,7 +14,7 @@ from raft.core.errors import (
     OutdatedError,
     RaftError,
 )
-from raft.requests.forwarding import encode_mark
+from raft.requests.forwarding import encode_origin_entry
 from raft.requests.pending import PendingRequest
 from raft.requests.pending_writes import BATCH_BYTES_MAX, ForwardedBatch, PendingWrites
 
@@ -70,7 +70,7 @@ def noop(index: int, term: int) -> Entry:
 
 
 def mark(index: int, term: int, number: int, boot: int = BOOT) -> Entry:
-    return Entry(index, term, EntryKind.MARK, encode_mark(boot, number))
+    return Entry(index, term, EntryKind.MARK, encode_origin_entry(boot, number))
 
 
 def applied(writes: PendingWrites, *entries: Entry) -> list[PendingRequest]:

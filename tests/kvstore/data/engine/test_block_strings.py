@@ -107,7 +107,7 @@ def test_strings_in_blocks_are_as_those_that_are_kept_whole(
     for number, step in enumerate([*history, "save", "load"]):
         if number == upgrade_at:
             write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
-            other.moment.revision = store.revision
+            other.context.revision = store.revision
         if isinstance(step, str):
             with open_db(directory) as db:
                 flush(store, db)

@@ -257,7 +257,7 @@ def test_flush_has_the_blocks_as_of_its_start(seed: int) -> None:
         flush = blocks.begin_flush()
         for part in flush.batches(nullcontext(), rows_max=3):
             found.update((row[0], row) for row in part.rows)  # type: ignore[misc]
-            for key in part.gone:
+            for key in part.deleted:
                 found.pop(key, None)  # type: ignore[arg-type]
             if rng.random() < 0.1:
                 change()

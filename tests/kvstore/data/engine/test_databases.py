@@ -92,7 +92,7 @@ def test_select_then_the_databases_come_that_this_node_was_given(server: TCPServ
 def test_select_when_not_all_members_know_how_then_the_error_says_so(
     server: TCPServer, node: PromptNode
 ) -> None:
-    node.store._set_cluster_level(node.store.agreement._replace(level=DATABASES_LEVEL - 1))
+    node.store._set_cluster_level(node.store.cluster_level._replace(level=DATABASES_LEVEL - 1))
 
     with pytest.raises(redis.ResponseError, match="not all members know"):
         selecting(server, 16)

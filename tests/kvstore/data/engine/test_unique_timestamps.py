@@ -84,8 +84,8 @@ def test_time_is_that_on_which_the_members_agree(node: PromptNode, server: TCPSe
     agree_on(node.store, PROGRAM.level)
     node.cluster_clock.agreed_offset_ms += 3_600_000
     with client_of(server) as client:
-        seconds, _ = client.unique_clock()
-        found = client.pipeline().unique_clock().unique_clock().execute()
+        seconds, _ = client.time()
+        found = client.pipeline().time().time().execute()
 
     assert seconds >= node.cluster_clock.now_ms() // 1000 + 3600 - 60
     assert found[0] < found[1]

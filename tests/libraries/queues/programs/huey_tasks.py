@@ -20,9 +20,7 @@ def add(a: int, b: int) -> int:
 def show() -> None:
     assert add(1, 2)(blocking=True) == 3
     assert add.schedule((3, 4), delay=1)(blocking=True) == 7
-    assert huey.enqueue(add.s(1, 2).deferred_reads(add, 3).deferred_reads(add, 4)).get(
-        blocking=True
-    ) == [3, 6, 10]
+    assert huey.enqueue(add.s(1, 2).then(add, 3).then(add, 4)).get(blocking=True) == [3, 6, 10]
 
 
 def send(numbers: Iterable[int]) -> None:

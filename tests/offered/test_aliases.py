@@ -1,0 +1,60 @@
+"""Released names that were renamed or moved work as before."""
+
+import importlib
+import subprocess
+import sys
+
+import pytest
+
+from cluster_manager import ClusterManager
+from kv_store_server import KeyValueStore
+from kvstore.aliases import STORE_FIELDS
+from raft.util.aliases import MOVED_MODULES, RENAMED, old_keywords
+from tests.support.program import ROOT
+
+
+@pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
+def test_old_module_path_has_the_objects_of_the_new_module(old, new):
+    old_module, new_module = map(importlib.import_module, (old, new))
+    names = [name for name, value in vars(new_module).items() if isinstance(value, type)]
+
+    assert names
+    assert [n for n in names if getattr(old_module, n) is not getattr(new_module, n)] == []
+
+
+@pytest.mark.parametrize("name", RENAMED)
+def test_renamed_name_is_found_in_an_old_module(name):
+    assert any(hasattr(importlib.import_module(old), name) for old in MOVED_MODULES)
+
+
+def test_old_module_path_works_as_the_first_import_of_a_program():
+    code = "from raft.errors import BusyError; import raft; assert raft.BusyError is BusyError"
+
+    subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
+
+
+def test_old_keyword_reaches_the_new_parameter():
+    @old_keywords
+    def propose(*, forward_to_leader=False, ack_before_apply=False):
+        return forward_to_leader, ack_before_apply
+
+    assert propose(may_follow=True) == (True, False)
+    assert propose(blind=True, forward_to_leader=True) == (True, True)
+
+
+def test_old_method_name_calls_the_override_of_a_subclass():
+    class Manager(ClusterManager):
+        def health(self):
+            return "overridden"
+
+    assert Manager.__new__(Manager).judged_status() == "overridden"
+
+
+@pytest.mark.parametrize(("old", "new"), STORE_FIELDS.items())
+def test_old_field_of_the_store_reads_and_writes_the_new_one(old, new):
+    store, value = KeyValueStore(), object()
+    assert getattr(store, old) is getattr(store, new)
+
+    setattr(store, old, value)
+
+    assert getattr(store, new) is value
