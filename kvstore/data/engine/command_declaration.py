@@ -48,7 +48,7 @@ ArgumentParser = Callable[[Argv], object]
 _F = TypeVar("_F", bound=Callable[..., Reply])
 _R = TypeVar("_R", bound=Reply)
 _T = TypeVar("_T")
-_Args = TypeVarTuple("_Words")
+_Args = TypeVarTuple("_Args")
 
 
 class _ParsedDecorator(Protocol[_T]):
