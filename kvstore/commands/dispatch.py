@@ -118,7 +118,8 @@ def can_ack_before_apply(argv: Argv) -> bool:
 
 def _simple_argc(spec: CommandSpec) -> int:
     """The argument count with which a request is simple; 0 if it never is."""
-    if "write" not in spec.flags and not spec.is_brief_read:
+    # A newer read must pass admission, which checks the cluster level. Writes wait for that level.
+    if "write" not in spec.flags and (not spec.is_brief_read or spec.level > 1):
         return 0
     is_simple = spec.check is None or not spec.flags.isdisjoint({"plain", "numbers"})
     return abs(spec.arity) if is_simple else 0

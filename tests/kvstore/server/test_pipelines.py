@@ -497,7 +497,7 @@ def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
     agree_on(node.store, PROGRAM.level)
     service, batch = server.service, Batch(server.service)
     (early, _), (late, _) = clients
-    waiting = Mock(is_serving=True)
+    waiting = Mock(has_pops_in_flight=True)
     with monkeypatch.context() as patch:
         patch.setattr(service, "blocked_clients", waiting)
         assert batch.try_add(early, [[b"GET", b"a"]])
@@ -585,6 +585,12 @@ def test_group_is_read_by_the_fast_path_unless_the_client_may_block() -> None:
 
     assert dispatch.simple_request_kind([(request % b"COUNT").split()]) == "write"
     assert dispatch.simple_request_kind([(request % b"BLOCK").split()]) == ""
+
+
+def test_read_that_needs_a_level_goes_through_admission() -> None:
+    """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
+    assert dispatch.simple_request_kind([[b"STRLEN", b"k"]]) == "read"
+    assert dispatch.simple_request_kind([[b"DIGEST", b"k"]]) == ""
 
 
 @pytest.mark.slow
