@@ -1010,8 +1010,8 @@ MUTANTS: Final = (
         "session-error-not-kept",
         "a repeated write that failed is tried again, not answered with the same error",
         "kvstore/state/store.py",
-        "            reply = error\n        self.sessions.cache_answer(",
-        "            raise\n        self.sessions.cache_answer(",
+        "            reply = error\n        self.sessions.cache_reply(",
+        "            raise\n        self.sessions.cache_reply(",
         "tests/kvstore/state/test_sessions.py::test_serial_when_it_comes_again_then_the_first_answer_and_nothing_else",
     ),
     Mutant(
@@ -1035,7 +1035,7 @@ MUTANTS: Final = (
         "revisions-repeat",
         "a restored cluster goes on with the revisions of its backup",
         "kvstore/state/store.py",
-        "        self.moment.revision = max(self.moment.revision, int(argv[1]))\n",
+        "        self.context.revision = max(self.context.revision, int(argv[1]))\n",
         "",
         "tests/kvstore/state/test_levels.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
         seed=2,
@@ -1177,10 +1177,10 @@ MUTANTS: Final = (
         "failure-spreads",
         "after a command that fails, the other ones of its entry fail too",
         "kvstore/state/store.py",
-        "                if self.handover is not None and _changes_keys",
+        "                if self.migration is not None and _changes_keys",
         '                if isinstance(locals().get("reply"), KVError):\n'
         '                    raise locals()["reply"]\n'
-        "                if self.handover is not None and _changes_keys",
+        "                if self.migration is not None and _changes_keys",
         "tests/kvstore/state/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
         seed=1,
     ),
@@ -1393,7 +1393,7 @@ MUTANTS: Final = (
         "raft/requests/forwarding.py",
         "            self._term, self._number, self._stream = core.term, 0, 0\n",
         "            self._term, self._number, self._stream = core.term, 0, 0\n"
-        "            writes._lose(core.term)\n",
+        "            writes._requeue_lost(core.term)\n",
         "tests/raft/requests/test_forwarding.py::test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard",
         seed=2,
     ),
@@ -1462,7 +1462,9 @@ MUTANTS: Final = (
         "received-state-says-not-done",
         "a node whose state was replaced says of its writes that they were not done",
         "raft/requests/pending_writes.py",
-        '            pending.error = OutcomeUnknownError("another node\'s state has it, if it was done")\n',
+        "            pending.error = OutcomeUnknownError(\n"
+        '                "a snapshot replaced the log here; the write may have been applied"\n'
+        "            )\n",
         "            pending.error = RaftError()\n",
         "tests/raft/requests/test_pending_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
         seed=1,
@@ -1668,7 +1670,7 @@ MUTANTS: Final = (
         "level-of-a-state-not-checked",
         "a program leads with a state that it does not understand",
         "kvstore/state/store.py",
-        "        _check_level_supported(self.agreement.level, self.agreement.version)\n",
+        "        _check_level_supported(self.cluster_level.level, self.cluster_level.version)\n",
         "",
         "tests/kvstore/state/test_on_raft.py::test_restart_with_a_version_below_the_level_of_the_state_then_it_says_so_and_does_not_lead",
     ),
