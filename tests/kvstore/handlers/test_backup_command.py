@@ -20,7 +20,7 @@ def test_backup_when_a_secondary_is_asked_then_it_first_gets_all_that_was_answer
 
     open_backup(node, machine)
 
-    read = call.read_barrier(may_follow=True)
+    read = call.read_barrier(forward_to_leader=True)
     assert node.mock_calls == [read, call.save_state(), call.machine.open_snapshot()]
 
 

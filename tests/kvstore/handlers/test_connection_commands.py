@@ -89,6 +89,8 @@ def test_kill_when_by_user_age_or_own_address_then_only_those_end(server: TCPSer
 
         assert client.execute_command("CLIENT KILL", "LADDR", f"{host}:{port}") == 1
         assert victim.recv(1) == b""
+        # Its own thread removes a killed client. Until then, another KILL would count it again.
+        eventually(lambda: len(client.client_list()) == 1, "it is gone from the list")
         victim = connect(server)
         assert client.execute_command("CLIENT KILL", "USER", "default") == 1
         assert victim.recv(1) == b""

@@ -66,6 +66,6 @@ def test_publish_when_a_client_claims_to_know_the_primary_then_refused(tmp_path:
     with (
         serving(PromptNode(), tmp_path) as server,
         client_of(server) as client,
-        pytest.raises(redis.ResponseError, match="only the nodes themselves"),
+        pytest.raises(redis.ResponseError, match="reserved for failover announcements"),
     ):
         client.publish(*claim)

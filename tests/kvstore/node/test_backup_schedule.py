@@ -104,11 +104,11 @@ def test_schedule_when_its_folder_fails_then_says_so_until_all_is_well(tmp_path:
     service.node.identity = Identity("c", "a", "a")
     schedule = BackupSchedule(service)
     schedule.back_up_if_due()
-    assert "the host is down" in service.alarms.record.call_args.args[1]
+    assert "the host is down" in service.alarms.set_alarm.call_args.args[1]
     (tmp_path / "kv-1-c.backup").touch()
     folder.glob = tmp_path.glob
     schedule.back_up_if_due()
-    service.alarms.record.assert_called_with("backups", "")
+    service.alarms.set_alarm.assert_called_with("backups", "")
 
 
 def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_the_rest(
@@ -168,7 +168,7 @@ def test_schedule_when_the_log_goes_back_to_a_backup_then_reports_the_earliest_r
         (tmp_path / "kv-1-c.backup").write_bytes(snapshot(db))
     (tmp_path / "kv-2-c.backup").write_bytes(b"damaged")
     settings = Mock(data_dir=tmp_path, backup_to=tmp_path, backup_log_s=None)
-    node = Mock(identity=Identity("c", "a", "a"), cluster_clock=Mock(is_sure=False))
+    node = Mock(identity=Identity("c", "a", "a"), cluster_clock=Mock(is_synchronized=False))
     service = Mock(settings=settings, node=node)
     schedule = BackupSchedule(service)
 

@@ -70,7 +70,7 @@ def test_files_when_deleted_under_a_node_then_it_says_so_and_exits(
             path.unlink()
 
     assert node.exit_status() == EXIT_FAULT
-    assert "the process ends: data/node1" in node.output
+    assert "the process exits: data/node1" in node.output
     assert "was deleted or replaced while this node was using it" in node.output
     assert "Traceback" not in node.output
 

@@ -167,7 +167,7 @@ def test_join_request_when_a_member_runs_the_first_version_then_the_refusal_says
 
 def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> None:
     """Else one only sees that they do not answer."""
-    trust = PeerAuth(certificates=Mock(trouble=lambda now_s: "its certificate is for servers only"))
+    trust = PeerAuth(certificates=Mock(alarm=lambda now_s: "its certificate is for servers only"))
     settings = parse_settings(["--join", "127.0.0.1:1"], {})
     me = Member("m", "node1", "127.0.0.1", 6379, 1, voter=False)
     lobby = BootstrapListener(me, AdminClient(Identity("", "m", "node1"), "boot", trust), settings)

@@ -214,7 +214,7 @@ def test_server_when_a_fault_stops_it_then_its_last_message_is_written_if_possib
     shutil.rmtree(tmp_path / "data")
 
     assert process.wait(WAIT_TIMEOUT_S) == 1
-    assert is_full or "the process ends" in pipe.read()
+    assert is_full or "the process exits" in pipe.read()
 
 
 def _says_ok(port: int, line: str) -> bool:

@@ -26,7 +26,9 @@ class RetainingNode:
             path.write_bytes(bytes(SIZE_BYTES))
             os.utime(path, (NOW_S - 3600 * (5 - hour),) * 2)
         (directory / f"log-{6:08x}-{6:016x}.seg").touch()
-        self.clock = Mock(now_ms=lambda: NOW_S * 1000 - 500, agreed_offset_ms=500, is_sure=True)
+        self.clock = Mock(
+            now_ms=lambda: NOW_S * 1000 - 500, agreed_offset_ms=500, is_synchronized=True
+        )
         settings = Mock(data_dir=directory, backup_every_s=3600.0, backup_keep=8, backup_log_s=None)
         self.service = Mock(settings=settings, node=Mock(cluster_clock=self.clock))
         self.free_bytes = 10**12
@@ -85,7 +87,7 @@ def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_noth
 ) -> None:
     """That clock may be a year ahead."""
     keeper.service.settings.backup_log_s = 1.0
-    keeper.clock.is_sure = False
+    keeper.clock.is_synchronized = False
     assert keeper.remove_old() == [1, 2, 3, 4, 5]
 
 
@@ -102,12 +104,12 @@ def test_kept_log_when_the_disk_gets_full_then_leaves_as_much_as_it_takes(
     keeper.free_bytes = FREE_BYTES_MIN + 2 * SIZE_BYTES
     LogRetention(keeper.service).cron()
     assert keeper.left() == [3, 4, 5]
-    keeper.service.alarms.record.assert_called_with("kept log", "")
+    keeper.service.alarms.set_alarm.assert_called_with("kept log", "")
     keeper.service.settings.backup_log_s = 86400.0
     keeper.free_bytes = FREE_BYTES_MIN
     LogRetention(keeper.service).cron()
     assert keeper.left() == [5]
-    assert "--backup-log" in keeper.service.alarms.record.call_args.args[1]
+    assert "--backup-log" in keeper.service.alarms.set_alarm.call_args.args[1]
 
 
 def test_kept_log_when_a_segment_goes_during_the_check_then_there_is_no_alarm(
@@ -118,4 +120,4 @@ def test_kept_log_when_a_segment_goes_during_the_check_then_there_is_no_alarm(
     monkeypatch.setattr("kvstore.node.log_retention.archived_ranges", lambda _: stretches)
     stretches[0].path.unlink()
     LogRetention(keeper.service).cron()
-    assert not [call for call in keeper.service.alarms.record.mock_calls if call.args[1]]
+    assert not [call for call in keeper.service.alarms.set_alarm.mock_calls if call.args[1]]

@@ -260,7 +260,7 @@ def test_own_address_is_found_where_any_address_can_be_bound(
     shell = "unshare", "--net", "sh", "-c"
     if sys.platform != "linux" or subprocess.run([*shell, setup], capture_output=True).returncode:
         pytest.skip("a test may not make a network namespace here")
-    program = "import sys; from kvstore.settings.validation import is_here; print(*filter(is_here, sys.argv[1:]))"
+    program = "import sys; from kvstore.settings.validation import is_local_address; print(*filter(is_local_address, sys.argv[1:]))"
 
     found = subprocess.check_output(
         [*shell, f'{setup} && exec "$@"', "sh", sys.executable, "-c", program, own, *others],

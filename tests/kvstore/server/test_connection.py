@@ -106,9 +106,9 @@ def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answere
     """It has just started, and does not know yet on which level the members have agreed."""
     asked = []
 
-    def read_barrier(*, may_follow: bool, needs_stamp: bool) -> PendingRequest:
-        asked.append(may_follow)
-        if not may_follow:
+    def read_barrier(*, forward_to_leader: bool, needs_timestamp: bool) -> PendingRequest:
+        asked.append(forward_to_leader)
+        if not forward_to_leader:
             agree_on(node.store, PROGRAM.level)
             raise NoLeaderError
         return PendingRequest(0, 0.0, lambda _: None)

@@ -386,7 +386,7 @@ def test_max_clients_when_reached_then_the_next_is_refused_and_others_continue()
                 assert receive_all(sixth) == b"-ERR max number of clients reached\r\n"
             assert all(client.ask("PING") == "PONG" for client in clients)
 
-        cluster.eventually(lambda: _welcome(address), "there is room again").close()
+        cluster.eventually(lambda: _welcome(address), "disk space is available again").close()
 
 
 def _welcome(address: tuple[str, int]) -> RespConnection | None:
@@ -553,7 +553,7 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
     primary = {"node_id": "c", "host": "127.0.0.1", "port": 3}
     common = {"cluster_id": "x", "primary": primary, "members": members}
     nodes = {2: {**common, "role": "SECONDARY"}, 3: {**common, "role": "PRIMARY"}}
-    caller = Mock(ask=lambda address, line: nodes.get(address[1]))
+    caller = Mock(request=lambda address, line: nodes.get(address[1]))
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, identity=Identity("x", "00000000000000aa", "a"))
     watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
@@ -577,7 +577,7 @@ def test_moved_node_says_why_its_address_is_not_known_yet(
 ) -> None:
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, is_leader=False, identity=Identity("x", "aa", "a"))
-    caller = Mock(ask=lambda *_: {"cluster_id": "x"}, ask_to_join=lambda *_: answer)
+    caller = Mock(request=lambda *_: {"cluster_id": "x"}, request_join=lambda *_: answer)
     watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
     watch._settings = Mock(join=())
 
@@ -594,8 +594,8 @@ def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_aft
     monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
 
     watch._check_address(None)
-    service.alarms.record.assert_called_with("address", "")
+    service.alarms.set_alarm.assert_called_with("address", "")
 
     watch._heard_s -= FIRST_CONTACT_S
     watch._check_address(None)
-    assert "has not received anything" in service.alarms.record.call_args.args[1]
+    assert "has not received anything" in service.alarms.set_alarm.call_args.args[1]

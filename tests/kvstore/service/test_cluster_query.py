@@ -41,14 +41,16 @@ class Wire:
             identity=SimpleNamespace(member_id=name),
             cluster_clock=SimpleNamespace(now_ms=lambda: self.now_ms),
             peers=SimpleNamespace(
-                others=lambda: {each: each for each in NAMES if each not in {name, *self.dead}},
-                tell=self._tell,
+                other_nodes=lambda: {
+                    each: each for each in NAMES if each not in {name, *self.dead}
+                },
+                send=self._send,
             ),
         )
         service: Any = self.services[name]
         return ClusterQueries(service, node)
 
-    def _tell(self, to: str, notice: bytes, *, level: int) -> bool:
+    def _send(self, to: str, notice: bytes, *, level: int) -> bool:
         if to in self.old:
             return False
         if to in self.hung:
@@ -146,7 +148,7 @@ def test_node_that_hangs_then_it_is_named_and_waited_for_once(
         for _ in range(3):
             answers = wire.nodes["node1"].query_all(name)
             assert (len(answers.found), answers.missing) == (2, ["node3"])
-    assert caplog.messages == ["no answer to a client's question nodes=node3"]
+    assert caplog.messages == ["cluster query timed out nodes=node3"]
 
     wire.resume()  # and says so
 
@@ -241,7 +243,7 @@ def test_whoever_answers_then_it_asks_nobody(
         return []
 
     assert len(wire.nodes["node1"].query_all(question("AGAIN", ask_again)).missing) == 2
-    assert "whoever answers asks nobody" in caplog.text
+    assert "a query handler must not send queries" in caplog.text
 
 
 def test_many_who_ask_the_same_then_one_answer_is_for_all(
@@ -312,5 +314,5 @@ def test_app_message_that_this_version_can_not_read_then_it_counts_as_lost(
     for notice in (encode_payload(0, [QUERY_MESSAGE, b"a newer form"]), b"\xff"):
         server.service.on_app_message(notice)
 
-    assert "counts as lost kind=ASK" in caplog.messages[0]
+    assert "dropped an app message from a peer kind=ASK" in caplog.messages[0]
     assert len(caplog.messages) == 2

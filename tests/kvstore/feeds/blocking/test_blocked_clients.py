@@ -428,7 +428,7 @@ def test_too_many_keys_then_an_error(server: TCPServer, node: PromptNode) -> Non
 
     talk.send_lines("BLPOP" + " q" * 10_000 + " 0")
 
-    assert b"10000 words at most" in talk.file.readline()
+    assert b"10000 arguments at most" in talk.file.readline()
 
 
 @pytest.mark.parametrize(

@@ -52,12 +52,12 @@ class Wire:
         node: Any = SimpleNamespace(
             identity=SimpleNamespace(member_id=name),
             config=SimpleNamespace(election_timeout_max_s=TIMEOUT_S / 2),
-            peers=SimpleNamespace(tell=self._tell),
+            peers=SimpleNamespace(send=self._send),
         )
         lock = threading.Lock()
         return Redirects(node, clients.get, self.lost.append, lock=lock, clock=lambda: self.now_s)
 
-    def _tell(self, to: str, notice: bytes, *, level: int) -> bool:
+    def _send(self, to: str, notice: bytes, *, level: int) -> bool:
         if self.is_up:
             self.said.append((to, notice))
         return self.is_up
