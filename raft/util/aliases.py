@@ -47,8 +47,6 @@ RENAMED: Final[Mapping[str, str]] = {
     "AUTHORITY_RENEWED_BEFORE_S": "CA_RENEWAL_S_MAX",
     "BEGUN_BYTES_MAX": "INCOMPLETE_BYTES_MAX",
     "BROUGHT_BY": "MESSAGES_BY_PROTOCOL",
-    "COMMIT_NEWS_S": "COMMIT_NOTIFY_DELAY_S",
-    "Changing": "CoreLock",
     "FIRST_PROGRAM": "FIRST_VERSION",
     "Listening": "ListeningSocket",
     "NAME_BYTES": "CHUNK_KEY_BYTES",

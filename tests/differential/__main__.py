@@ -1,5 +1,7 @@
 """``python -m tests.differential``."""
 
+from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
+
 # isort: split
 import sys
 

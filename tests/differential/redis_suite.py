@@ -8,6 +8,8 @@ Redis' test program leaves out what can't be asked from outside. ``_LEFT_OUT`` h
 
 from __future__ import annotations
 
+from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
+
 # isort: split
 import argparse
 import re

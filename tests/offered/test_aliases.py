@@ -13,10 +13,14 @@ from raft.util.aliases import MOVED_MODULES, RENAMED, old_keywords
 from tests.support.program import ROOT
 
 
+# These modules are packages now, and keep only their main class.
+PACKAGES = {"raft.core": "RaftCore", "raft.driver": "Driver"}
+
+
 @pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
 def test_old_module_path_has_the_objects_of_the_new_module(old, new):
     old_module, new_module = map(importlib.import_module, (old, new))
-    names = [name for name, value in vars(new_module).items() if isinstance(value, type)]
+    names = [PACKAGES[old]] if old in PACKAGES else [n for n in vars(new_module) if n[0] != "_"]
 
     assert names
     assert [n for n in names if getattr(old_module, n) is not getattr(new_module, n)] == []

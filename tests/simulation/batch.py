@@ -11,6 +11,8 @@ Measuring coverage makes a history four times as long, so that only the first on
 
 from __future__ import annotations
 
+from tests.support import missing_dependencies  # noqa: F401  # first: it explains errors
+
 # isort: split
 import argparse
 import multiprocessing
@@ -41,17 +43,17 @@ UNREACHABLE = [
     "if not self.first_index - 1 <= index <= self.last_index:",
     # Only a disk that forgets what it synced gets here; tests/raft/core/test_paper_rules.py simulates one.
     r"if reply.round > progress.matched_round:",
-    "def _note_loss|def troubles|def _loss",
+    "def _record_lost_entries|def alarms|def _lost_entries_message",
     # Messages that no server sends which keeps to the protocol; tests/raft/core/test_paper_rules.py makes them
     # up.
     "if self.leader_id not in .None, sender.:|if message.prev_index >= base and",
     "if entry.index <= self.log.commit_index:|if reply.match_index > self.log.last_index or",
     # The simulation has no signs of life but whole messages, and no disk that runs full.
-    "def may_answer_at_once|def hear_bytes|def heir_with_room",
+    "def is_term_durable|def on_partial_message|def transferee_with_disk_space",
     # A leader's removal is committed by voters that have just answered, so it has a successor.
-    r"if \(heir := self.leadership.able_heir",
+    r"if \(transferee := self.leadership.pick_transferee",
     # Questions that only a real node asks, and bytes that are no membership.
-    "def new_id|def silent_ticks|def found_anew|def objection_to|def just_ended|except .TypeError, AttributeError",
+    "def new_id|def silent_ticks|def added_or_moved|def reason_not_to_add|def just_ended|except .TypeError, AttributeError",
 ]
 
 
