@@ -44,11 +44,11 @@ def with_disk_faults(write: Write, directory: Path) -> Write:
 def main() -> int:
     directory = Path(os.environ[DISK])
     inject_disk_faults(directory)
-    disk = vars(wal)["system_disk"](directory)
+    disk = vars(wal)["disk_ops_for"](directory)
     disk = replace(disk, pwrite=with_disk_faults(disk.pwrite, directory))
     if disk.pwrite_durably is not None:
         disk = replace(disk, pwrite_durably=with_disk_faults(disk.pwrite_durably, directory))
-    vars(wal)["system_disk"] = lambda _directory: disk
+    vars(wal)["disk_ops_for"] = lambda _directory: disk
     return kv_store_server.main()
 
 

@@ -220,7 +220,7 @@ def test_write_of_a_plain_client_when_done_too_often_or_not_then_it_is_noticed(
 
 
 @pytest.mark.parametrize(
-    ("error", "after_s", "was_there", "is_wrong"),
+    ("error", "after_s", "was_reachable", "is_wrong"),
     [
         ("UNKNOWN this node lost the leadership", 0.1, True, True),
         ("UNKNOWN this node lost the leadership", 0.1, False, False),
@@ -232,10 +232,10 @@ def test_write_of_a_plain_client_when_done_too_often_or_not_then_it_is_noticed(
     ],
 )
 def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
-    error: str, after_s: float, was_there: bool, is_wrong: bool
+    error: str, after_s: float, was_reachable: bool, is_wrong: bool
 ) -> None:
     """The call itself took a tenth of a second: others had waited before it, or none."""
-    cluster = SimpleNamespace(full_addresses=[NOBODY], was_there=lambda *_: was_there)
+    cluster = SimpleNamespace(full_addresses=[NOBODY], was_reachable=lambda *_: was_reachable)
     plain = PlainClients(cast("ChaosCluster", cluster), Observations(), SEED, {})
     ended_s = 1.0 + after_s
     call = Call(str(NOBODY), "increment", "key", 1.0, ended_s - 0.1, ended_s, error, True)
@@ -243,17 +243,17 @@ def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
     assert bool(plain.wrong_errors([call])) is is_wrong
 
 
-@pytest.mark.parametrize("was_there", [True, False])
-def test_task_when_lost_or_done_twice_then_it_is_noticed(was_there: bool) -> None:
+@pytest.mark.parametrize("was_reachable", [True, False])
+def test_task_when_lost_or_done_twice_then_it_is_noticed(was_reachable: bool) -> None:
     """A second delivery is justified if the first node exited."""
-    cluster = SimpleNamespace(full_addresses=[NOBODY], was_there=lambda *_: was_there)
+    cluster = SimpleNamespace(full_addresses=[NOBODY], was_reachable=lambda *_: was_reachable)
     workers = Workers(cast("ChaosCluster", cluster), Observations(), SEED)
     workers.pushed |= {"done", "waits", "lost", "twice"}
     workers.got |= {"done": [(1, 0.0)], "twice": [(1, 0.0), (2, 5.0)]}
     final = cast("KVStoreClient", SimpleNamespace(execute=lambda *_: [b"waits"]))
 
     assert workers.lost(final) == {"lost"}
-    assert len(workers.repeated()) == was_there
+    assert len(workers.repeated()) == was_reachable
 
 
 def nothing(stage: Stage) -> None:

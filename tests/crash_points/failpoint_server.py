@@ -64,8 +64,8 @@ METHODS: dict[str, type] = {
     "Driver._on_durable": Driver,
     "LogWriter._write": LogWriter,
     "Applier._apply": Applier,
-    "StateKeeper.on_chunk": snapshots.Snapshotter,
-    "Writes.applied": PendingWrites,
+    "Snapshotter.on_chunk": snapshots.Snapshotter,
+    "PendingWrites.on_applied": PendingWrites,
 }
 
 
@@ -139,7 +139,7 @@ class Failpoint:
         calls = {call: self._watched(call, getattr(disk, call)) for call in DISK_CALLS}
         assert calls.keys() <= {field.name for field in fields(disk)}
         faulty = replace(disk, **calls)
-        vars(wal)["system_disk"] = lambda _directory: faulty
+        vars(wal)["disk_ops_for"] = lambda _directory: faulty
         log = wal.ReplicationLog
         for name in OPERATIONS:
             if name != "vote":
@@ -223,7 +223,7 @@ def inject_disk_faults(directory: Path) -> None:
     troubled = replace(disk, pwrite=pwrite, fdatasync=fdatasync)
     if disk.pwrite_durably is not None:
         troubled = replace(troubled, pwrite_durably=pwrite_durably)
-    vars(wal)["system_disk"] = lambda _directory: troubled
+    vars(wal)["disk_ops_for"] = lambda _directory: troubled
 
 
 if __name__ == "__main__":

@@ -68,7 +68,7 @@ INSTALL = select_points(
     *("install-renamed", "_create_segment before fdatasync", "reset before unlink"),
     *("snapshot-received", "snapshot-synced", "install-closed", "install-synced"),
     *("before ReplicationLog.reset", "_create_segment before pwrite"),
-    *("before StateKeeper.on_chunk 2", "after StateKeeper.on_chunk 3"),
+    *("before Snapshotter.on_chunk 2", "after Snapshotter.on_chunk 3"),
     *("_create_segment before fsync", "reset before fsync", "after ReplicationLog.reset"),
 )
 FOLLOW = select_points(
@@ -78,7 +78,7 @@ FOLLOW = select_points(
     "after RaftCore._commit_to as secondary 3",
 )
 LEAD = select_points(
-    *("before Writes.applied 20", "after PeerLink.post entries 20"),
+    *("before PendingWrites.on_applied 20", "after PeerLink.post entries 20"),
     *("before PeerLink.post entries 20", "before Applier._apply 20", "after Applier._apply 20"),
     *("append before fdatasync 20", "after ReplicationLog.append 20"),
     *("before RaftCore._commit_to as primary 20", "after RaftCore._commit_to as primary 20"),

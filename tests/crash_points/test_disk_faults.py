@@ -149,7 +149,7 @@ def test_disk_when_a_sync_fails_then_the_node_exits_and_names_the_disk(
 
         process.wait(WAIT_TIMEOUT_S)
         log = log_of(cluster, "node1")
-        assert f"the process ends: the disk has failed ({cluster.node('node1').directory})" in log
+        assert f"the process exits: the disk has failed ({cluster.node('node1').directory})" in log
         assert "Traceback" not in log
         cluster.start("node1")
         cluster.primary()

@@ -207,7 +207,7 @@ class FakeNode(socketserver.ThreadingTCPServer):
                 return self.cluster()
             case ["MEMBER" | "FAILOVER", *_] if self.refusals_left:
                 self.refusals_left -= 1
-                return error("BUSY", "a change is under way")
+                return error("BUSY", "a change is in progress")
             case ["MEMBER" | "FAILOVER", *_] if self.status()["role"] != "PRIMARY":
                 return error("NOT_PRIMARY", "This node is not primary.")
             case ["MEMBER", "REMOVE", node_id]:

@@ -374,7 +374,9 @@ def test_import_when_it_was_interrupted_then_the_next_one_goes_on(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch:
-        patch.setattr(ImportRecord, "put" if is_written else "expect", interrupted)
+        patch.setattr(
+            ImportRecord, "record_imported" if is_written else "record_pending", interrupted
+        )
         with pytest.raises(KeyboardInterrupt):
             run_import(single, source)
     assert (here.dbsize() > 0) is is_written

@@ -35,7 +35,7 @@ class FakeRedis:
         self.slots = first, last
         self.address = Address("127.0.0.1", port)
         self.scans = scans
-        self.run_id = str(port)
+        self.current_run_id = str(port)
         self.keyspace = sum(map(len, scans))
         self.replication: dict[str, str] = {"role": "master"}
         self.is_cluster = True
@@ -50,21 +50,21 @@ class FakeRedis:
         assert args == ("CLUSTER", "NODES")
         return b"id 127.0.0.1:1@2 myself,master - 0 0 1 connected 0-1"
 
-    def about(self, section: str) -> dict[str, str]:
+    def info(self, section: str) -> dict[str, str]:
         return {"replication": self.replication, "cluster": {"cluster_enabled": "0"}}[section]
 
-    def process(self) -> str:
-        return self.run_id
+    def run_id(self) -> str:
+        return self.current_run_id
 
     def databases(self) -> dict[int, int]:
         return {0: self.keyspace}
 
-    def pages(self) -> Iterator[list[bytes]]:
+    def scan_pages(self) -> Iterator[list[bytes]]:
         for page in self.scans:
             yield page
             next(self.on_scan, None)
 
-    def ask_all(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
+    def pipeline(self, requests: Sequence[Sequence[bytes]]) -> Iterator[Reply]:
         assert requests == [[b"CLUSTER", b"SLOTS"]]
         if not self.is_cluster:
             return iter([BadRequestError("This instance has cluster support disabled")])
@@ -74,7 +74,7 @@ class FakeRedis:
 
 
 def _told(server: FakeRedis) -> Sequence[Reply]:
-    return server.address.host.encode(), server.address.port, server.run_id.encode()
+    return server.address.host.encode(), server.address.port, server.current_run_id.encode()
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ def test_source_when_a_shard_gets_another_master_then_all_keys_are_scanned_again
     servers: list[FakeRedis],
 ) -> None:
     def die() -> Iterator[None]:
-        servers[1].run_id = "promoted"
+        servers[1].current_run_id = "promoted"
         yield
         raise ConnectionResetError
 

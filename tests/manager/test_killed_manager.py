@@ -184,7 +184,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     # Other tests may use these ports meanwhile.
     monkeypatch.setattr(processes, "query_node", Mock(side_effect=ConnectionRefusedError))
     for module in (manager, processes):
-        monkeypatch.setattr(module, "is_free", lambda host, port: True)
+        monkeypatch.setattr(module, "is_port_free", lambda host, port: True)
     directory, store = tmp_path / "state", KeyValueStore()
     directory.mkdir()
     write_lines(store, "SET k v")

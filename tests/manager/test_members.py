@@ -258,7 +258,7 @@ def test_remove_when_done_then_the_node_is_gone_and_its_data_kept(cluster: Clust
         "node2 is the primary now, in place of node1.",
         "node1 is no longer a member.",
     ]
-    assert said[2].startswith(f"node1 has ended; its data is kept in {cluster.data_dir}/node1.rem")
+    assert said[2].startswith(f"node1 has exited; its data is kept in {cluster.data_dir}/node1.rem")
     assert said[3:] == ["2 nodes tolerate 0 failures."]
     assert [node.node_id for node in cluster.status().nodes] == ["node2", "node3"]
     assert aside(cluster) == ["node1.removed"]
@@ -332,7 +332,7 @@ def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(c
     said = cluster.begin()
 
     assert said[1] == f"Starting node3 on port {cluster.base_port + 2} (SECONDARY)..."
-    assert said[2].startswith("node3 was removed from the cluster. node3 has ended; its data is k")
+    assert said[2].startswith("node3 was removed from the cluster. node3 has exited; its data is k")
     assert said[3:] == ["Cluster started successfully!"]
     assert [node.node_id for node in cluster.nodes] == ["node1", "node2"]
 
@@ -391,7 +391,7 @@ def test_replace_when_a_directory_is_lost_then_a_new_member_has_the_name(cluster
     assert cluster.status().node("node2").member_id != old
     assert cluster.output_lines == [
         "node2 is no longer a member.",
-        "node2 has ended; it had no data on disk.",
+        "node2 has exited; it had no data on disk.",
         f"Starting node2 on port {cluster.base_port + 1} (SECONDARY)...",
         "node2 is a voter; 3 nodes tolerate 1 failure.",
     ]

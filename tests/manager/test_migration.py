@@ -71,7 +71,7 @@ def test_migration_when_changes_never_fit_into_a_stop_then_writes_do_not_stop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     source = mock.Mock()
-    source.changed.return_value = {b"large"}
+    source.take_changed_keys.return_value = {b"large"}
     source.read.return_value = []
     monkeypatch.setattr(migrate, "CATCH_UP_ROUND_S_MAX", 0.0)  # nothing is as short
 
@@ -83,7 +83,7 @@ def test_migration_when_changes_never_fit_into_a_stop_then_writes_do_not_stop(
 
 @pytest.fixture
 def steps() -> list[object]:
-    """What ``_switch`` of ``settled_move`` has done: how many keys it wrote, and what it asked for."""
+    """What ``_cut_over`` of ``settled_move`` has done: how many keys it wrote, and what it asked for."""
     return []
 
 
@@ -91,13 +91,13 @@ def steps() -> list[object]:
 def settled_move(steps: list[object]) -> migrate._Migration:
     """Two keys have changed since the comparison."""
     source, target = mock.Mock(), mock.Mock(shards=[])
-    source.changed.side_effect = chain([{b"a", b"b"}], repeat(set()))
+    source.take_changed_keys.side_effect = chain([{b"a", b"b"}], repeat(set()))
     source.read.side_effect = lambda keys: [dict.fromkeys(keys, NO_KEY)] if keys else []
-    source.about.return_value = {"other_databases": []}
+    source.migration_info.return_value = {"other_databases": []}
     source.ask.side_effect = lambda _, step, *words: steps.append(step)
     target.write.side_effect = lambda keys: steps.append(len(keys))
     target.differing_keys.return_value = set()
-    target.processes.return_value = []
+    target.run_ids.return_value = []
     return migrate._Migration(source, target, 2, mock.Mock())
 
 
@@ -390,7 +390,7 @@ def test_migration_when_another_one_is_in_progress_then_it_is_refused(
 
     monkeypatch.setattr(migrate._Migration, "run", begin_again_and_copy)
     assert "Writes stopped for" in run(nodes, target)
-    assert "another move to" in said[0] and "is under way, from 127.0.0.1:" in said[0]
+    assert "another move to" in said[0] and "is in progress, from 127.0.0.1:" in said[0]
 
 
 @pytest.mark.slow

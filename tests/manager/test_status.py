@@ -348,7 +348,9 @@ def test_table_when_config_set_holds_at_all_nodes_then_shows_the_values():
 
     text = " ".join(shown(status_of(primary, healthy("node2"), healthy("node3"))))
 
-    assert "CONFIG SET holds at all nodes, and wins over flags: maxmemory=2gb, timeout=60." in text
+    assert (
+        "CONFIG SET applies to all nodes, and overrides flags: maxmemory=2gb, timeout=60." in text
+    )
 
 
 def test_table_when_a_node_receives_a_snapshot_then_shows_its_progress():

@@ -348,7 +348,7 @@ def test_node_of_another_cluster_is_not_let_in(place: ReplicaFactory) -> None:
     first, _ = place.bootstrapped()
     place.start(1, found=True)
 
-    with pytest.raises(ValueError, match="founded a cluster by mistake"):
+    with pytest.raises(ValueError, match="bootstrapped a cluster by mistake"):
         first.add_member(place.addresses[1])
 
     assert len(first.status().members) == 1

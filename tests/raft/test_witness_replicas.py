@@ -125,5 +125,5 @@ def test_second_witness_is_refused(hosts: Hosts) -> None:
 
 
 def test_witness_bootstraps_no_cluster(tmp_path: Path) -> None:
-    with pytest.raises(ValueError, match="can't found"):
+    with pytest.raises(ValueError, match="can't bootstrap"):
         Replica(tmp_path, Keys(), "w:1", found=True, witness=True)

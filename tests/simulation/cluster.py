@@ -164,7 +164,7 @@ class SimServer(ObservedServer):
         )
         self.clock_ticks = 0  # since this server last told the others the time
         self.met: dict[MemberId, SimServer] = {}  # the servers that have a connection to this one
-        self.halt = ""  # why it applies no more entries; "" if it does
+        self.halt_reason = ""  # why it applies no more entries; "" if it does
         self.tick_length = tick_length  # not 1 if its clock is fast or slow
         self.lease = lease
         self.follows = (core.role, core.term, core.leader_id)
@@ -294,7 +294,7 @@ class SimCluster(World):
         if founder.level == 1:
             return []
         now_ns = founder.clock.wall_ms() * 1_000_000
-        payloads: list[bytes] = program_of(founder.level).upkeep.first_payloads(
+        payloads: list[bytes] = program_of(founder.level).upkeep.bootstrap_payloads(
             now_ns, is_restored=is_restored
         )
         return payloads
@@ -399,7 +399,7 @@ class SimCluster(World):
         core = server.core
         server.writing_ticks = server.writing_ticks + 1 if core.is_writing else 0
         hangs = server.writing_ticks > self.config.election_ticks_min
-        core.may_campaign = not (hangs or server.halt or server.audit.halt_reason)
+        core.may_campaign = not (hangs or server.halt_reason or server.audit.halt_reason)
         if hangs:
             self.counts["way given for a disk"] += core.role is Role.LEADER
             core.step_down_temporarily()
@@ -552,7 +552,7 @@ class SimCluster(World):
         if server.core.is_witness:
             self._skip(server)
             return
-        if server.halt or (server.begun and server.applying):
+        if server.halt_reason or (server.begun and server.applying):
             return
         first = server.applied_index + 1
         entries = server.core.entries_to_apply(first, self.apply_bytes)
@@ -650,7 +650,7 @@ class SimCluster(World):
             machine.level < machine.level_max or server.name in self.invariants.removed,
             f"{server.name} was never downgraded, but does not understand this: {why}",
         )
-        server.halt = why
+        server.halt_reason = why
         server.core.step_down_permanently()
         server.callers.node.fail_all(why)
 

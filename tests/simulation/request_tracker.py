@@ -57,7 +57,7 @@ class SimLinks:
             self._cluster.counts[f"sent: {type(message).__name__}"] += 1
             self._cluster.send(self._server, message)
 
-    def program_of(self, member_id: MemberId) -> PeerVersion:
+    def version_of(self, member_id: MemberId) -> PeerVersion:
         """The first version for one that has not said."""
         peer = self._server.met.get(member_id)
         return peer.program.program if peer else FIRST_VERSION
@@ -100,7 +100,7 @@ class SimRequestTracker:
             "machine": SimMachine(server),
             "links": SimLinks(cluster, server),
             "applier": server,
-            "disk_health": SimpleNamespace(room_trouble=_disk_alarm),
+            "disk_health": SimpleNamespace(write_rejection=_disk_alarm),
         }
         self.node = RequestTracker(
             core=server.core,

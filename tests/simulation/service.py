@@ -165,7 +165,7 @@ class Service:
 
     @staticmethod
     def _is_understood_by_all(server: SimServer, argv: Sequence[bytes]) -> bool:
-        commands, check = server.program.commands, server.program.functions.check
+        commands, check = server.program.commands, server.program.functions.validate
         try:
             check(argv)
             return bool(commands.required_level(argv) <= server.store.cluster_level.level)
@@ -386,7 +386,7 @@ class Service:
         )
         if not core.is_serving_leader:
             return
-        if payloads := server.program.upkeep.cron_payloads(server, server.store):
+        if payloads := server.program.upkeep.due_payloads(server, server.store):
             try:
                 core.propose(payloads)
                 for payload in payloads:

@@ -83,8 +83,11 @@ def _add_prepend_command(commands: Any, functions: Any) -> None:
     row = CommandSpec(
         "string", "PREPEND key value", 3, "write", ONE_KEY, "next", "", level=NEXT.level
     )
-    commands.REQUESTS[b"PREPEND"] = row
-    functions.ENTRIES[b"PREPEND"] = functions.PARTS[b"PREPEND"] = row.arity, _prepend
+    commands.SPECS_BY_NAME[b"PREPEND"] = row
+    functions.ENTRY_HANDLERS[b"PREPEND"] = functions.NESTED_HANDLERS[b"PREPEND"] = (
+        row.arity,
+        _prepend,
+    )
 
 
 def _prepend(keys: Keyspace, argv: Argv) -> Reply:

@@ -174,7 +174,7 @@ def test_bytes_that_are_no_chunk_are_refused() -> None:
         chunks.drop_marker(1) + b"x",
         b"\3" + end[1:],
     ):
-        with pytest.raises(ValueError, match="a part"):
+        with pytest.raises(ValueError, match="a chunk"):
             chunks.validate_chunk(bad)
     for saved in ([second], [first, end]):
         with pytest.raises(ValueError, match="does not follow"):

@@ -20,8 +20,8 @@ class Leader(SimpleNamespace):
     def __init__(self) -> None:
         self.log: list[bytes] = []
         self.applied_index = 0
-        self.changing = nullcontext()
-        self.callers = SimpleNamespace(room=DiskSpace.PLENTY)
+        self.core_lock = nullcontext()
+        self.tracker = SimpleNamespace(disk_space=DiskSpace.PLENTY)
         self.core = SimpleNamespace(role=Role.LEADER, term=1, propose=self.propose)
 
     def propose(self, commands: Sequence[bytes]) -> int:

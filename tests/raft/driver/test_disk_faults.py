@@ -75,7 +75,7 @@ def test_disk_when_only_the_leaders_is_full_then_one_with_free_space_takes_over(
     name = new.member.node_id
     assert f"the leadership goes to node={name}, whose disk has room" in caplog.text
     assert "all but deletions are refused until there is room" in caplog.text
-    assert "there is room again: writes are taken" in caplog.text
+    assert "disk space is available again: writes are accepted" in caplog.text
 
 
 def test_disks_when_a_majority_is_full_then_writes_are_refused_though_the_leader_has_space(

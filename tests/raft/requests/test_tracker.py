@@ -29,9 +29,9 @@ class Leader:
             propose=self._propose,
             config=NodeConfig().in_ticks(),
         )
-        self.applier = SimpleNamespace(applied_index=0, halt="")
+        self.applier = SimpleNamespace(applied_index=0, halt_reason="")
         self.machine = SimpleNamespace(may_refuse_others=STOP.__eq__, refuses=False)
-        self.callers = RequestTracker(
+        self.tracker = RequestTracker(
             NodeConfig(0.2, 0.8, 1.2, async_replication=True),
             self.core,
             self.machine,
@@ -39,7 +39,7 @@ class Leader:
             self.applier,  # type: ignore[arg-type]
             mock.Mock(),
             mock.Mock(must_wait=lambda: False),
-            mock.Mock(trouble=""),
+            mock.Mock(halt_reason=""),
             mock.Mock(),
             boot_id="07",
             callbacks=deque(),
@@ -54,8 +54,8 @@ class Leader:
         """Whether an ``ack_before_apply`` write that comes now is answered before it is applied."""
         pending = PendingRequest(1, 100.0, lambda _: None, [command])
         pending.ack_before_apply = True
-        self.callers.write(pending)
-        return pending in self.callers.writes.on_durable(self.log.last_index)
+        self.tracker.write(pending)
+        return pending in self.tracker.writes.on_durable(self.log.last_index)
 
 
 @pytest.fixture
@@ -68,7 +68,7 @@ def test_early_ack_write_when_an_earlier_one_may_refuse_it_then_it_waits_for_its
 ) -> None:
     """Else a client would have OK for a write that is then refused."""
     assert leader.is_done_by_its_disk()
-    leader.callers.write(PendingRequest(1, 100.0, lambda _: None, [STOP]))
+    leader.tracker.write(PendingRequest(1, 100.0, lambda _: None, [STOP]))
     assert not leader.is_done_by_its_disk(), "the stop is in the log"
     leader.machine.refuses, leader.applier.applied_index = True, leader.log.last_index
     assert not leader.is_done_by_its_disk(), "the stop holds"
@@ -80,7 +80,7 @@ def test_early_ack_write_when_another_node_has_led_then_its_entries_are_applied_
     leader: Leader,
 ) -> None:
     leader.log.last_index = 5
-    leader.callers.on_leader_change(has_stepped_down=False)
+    leader.tracker.on_leader_change(has_stepped_down=False)
     assert not leader.is_done_by_its_disk()
     leader.applier.applied_index = 5
     assert leader.is_done_by_its_disk()

@@ -67,5 +67,5 @@ def test_free_space_when_it_shrinks_and_grows_then_each_step_is_logged(
         "the disk is almost full",
         "the disk is almost full",
         "the disk has 80 MiB left",
-        "the disk has room again",
+        "the disk has free space again",
     ]

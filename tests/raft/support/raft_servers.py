@@ -167,7 +167,7 @@ class SimDisk:
     def reset(self, index: int, term: int) -> None:
         """Empty the log. It goes on after that entry."""
         assert index <= self.state.snapshot.index, "the log goes before the state has it"
-        assert term <= self.hard_state.term, "a log of a term that nobody has heard of"
+        assert term <= self.hard_state.term, "the log's term is ahead of the hard state"
         self.base, self.entries = (index, term), []
 
     def start(

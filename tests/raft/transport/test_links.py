@@ -137,7 +137,7 @@ class Peers:
         port: int = 0,
         boot_id: str = B,
         handshake_timeout_s: float = DEADLINE_S,
-        trust: PeerAuth | None = None,
+        auth: PeerAuth | None = None,
         program: PeerVersion = FIRST_VERSION,
     ) -> PeerListener:
         listener = PeerListener(
@@ -147,7 +147,7 @@ class Peers:
             lease_reads=False,
             on_fatal=handler.on_fatal,
             handshake_timeout_s=handshake_timeout_s,
-            auth=trust,
+            auth=auth,
             own_version=program,
         )
         self._stack.callback(listener.close)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from collections.abc import Callable
@@ -47,6 +48,28 @@ for line in sys.stdin:
     except FrameError:
         print()
 """
+# Names of types, fields and values in the released versions, and what they are called now.
+RENAMED: Final = {
+    "PART": "CHUNK",
+    "Room": "DiskSpace",
+    "RoomReport": "DiskSpaceReport",
+    "room": "disk_space",
+    "SHORT": "LOW",
+    "needs_stamp": "needs_timestamp",
+    "basis": "acl_index",
+    "Refusal": "RejectReason",
+    "refusal": "reject_reason",
+    "taken": "last_accepted",
+    "is_sure": "is_synchronized",
+    "PayloadPiece": "LegacyChunk",
+    "PayloadReply": "LegacyChunkReply",
+    "Notice": "AppMessage",
+}
+
+
+def with_current_names(text: str) -> str:
+    """Messages as a released version prints them, with the names of this version."""
+    return re.sub(r"\w+(?=[=(.:])", lambda name: RENAMED.get(name[0], name[0]), text)
 
 
 def since(message: Message) -> int:
@@ -84,7 +107,8 @@ def test_released_version_reads_the_messages_of_its_level(tmp_path: Path, versio
     )
 
     program = PeerVersion(1, version, protocol=RELEASED[version].level)
-    assert read.stdout.splitlines() == [str(m) if program.supports(m) else "" for m in messages]
+    lines = with_current_names(read.stdout).splitlines()
+    assert lines == [str(m) if program.supports(m) else "" for m in messages]
 
 
 @pytest.mark.slow

@@ -63,8 +63,8 @@ def test_link_when_both_know_a_secret_then_it_is_up(
     peers: Peers, listener: Sequence[bytes], caller: Sequence[bytes], is_up: bool
 ) -> None:
     here, there = Recorder(NODE_A), Recorder(NODE_B)
-    port = peers.listener(there, trust=peer_auth(*listener)).address[1]
-    link = peers.link(port, here, trust=peer_auth(*caller))
+    port = peers.listener(there, auth=peer_auth(*listener)).address[1]
+    link = peers.link(port, here, auth=peer_auth(*caller))
     if is_up:
         here.wait_for_event("up", NODE_B.member_id)
         assert wait_until(lambda: link.is_up)
@@ -76,8 +76,8 @@ def test_link_when_both_know_a_secret_then_it_is_up(
 def test_caller_when_it_does_not_authenticate_then_it_is_refused(peers: Peers) -> None:
     """A caller that requires no authentication still has to authenticate itself."""
     here, there = Recorder(NODE_A), Recorder(NODE_B)
-    port = peers.listener(there, trust=peer_auth(ONE)).address[1]
-    link = peers.link(port, here, trust=peer_auth(required=False))
+    port = peers.listener(there, auth=peer_auth(ONE)).address[1]
+    link = peers.link(port, here, auth=peer_auth(required=False))
     assert wait_until(lambda: "does not prove" in link.last_error)
 
 
@@ -102,7 +102,7 @@ def test_greeting_when_the_secrets_differ_then_it_fails_if_authentication_is_req
 
 
 def test_listener_when_a_caller_does_not_authenticate_then_it_objects(peers: Peers) -> None:
-    listener = peers.listener(Recorder(NODE_B), trust=peer_auth(ONE))
+    listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
     hello = Hello(CLUSTER, A, NODE_B.member_id, A, False, "a")
     assert "does not prove" in str(listener._rejection_reason(hello, NODE_B))
 
@@ -113,8 +113,8 @@ def test_link_when_authentication_is_not_required_yet_then_it_is_up_but_unauthen
 ) -> None:
     """So it is while the nodes of a cluster from before are upgraded."""
     here, there = Recorder(NODE_A), Recorder(NODE_B)
-    port = peers.listener(there, trust=peer_auth(ONE, required=False)).address[1]
-    link = peers.link(port, here, trust=peer_auth(*secrets, required=False))
+    port = peers.listener(there, auth=peer_auth(ONE, required=False)).address[1]
+    link = peers.link(port, here, auth=peer_auth(*secrets, required=False))
     here.wait_for_event("up", NODE_B.member_id)
     assert not link.is_authenticated
 
@@ -123,15 +123,15 @@ def test_link_when_both_speak_tls_then_it_is_up(peers: Peers, tmp_path: Path) ->
     certificates = Certificates(make_certificates(tmp_path))
     both = PeerAuth(lambda: (ONE,), lambda: True, certificates)
     here, there = Recorder(NODE_A), Recorder(NODE_B)
-    port = peers.listener(there, trust=both).address[1]
-    peers.link(port, here, trust=both)
+    port = peers.listener(there, auth=both).address[1]
+    peers.link(port, here, auth=both)
     here.wait_for_event("up", NODE_B.member_id)
-    plain = peers.link(port, here, trust=peer_auth(ONE))
+    plain = peers.link(port, here, auth=peer_auth(ONE))
     assert wait_until(lambda: bool(plain.last_error))
 
 
 def test_query_when_the_sender_knows_the_secret_then_it_is_answered(peers: Peers) -> None:
-    listener = peers.listener(Recorder(NODE_B), trust=peer_auth(ONE))
+    listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
     asked = []
 
     def answer(question: bytes) -> bytes:
@@ -157,7 +157,7 @@ def test_query_after_a_handshake_that_only_asked_who_listens_is_not_answered(
     peers: Peers,
 ) -> None:
     """A member makes such a handshake with whoever is at a new address. That one could pass it on."""
-    listener = peers.listener(Recorder(NODE_B), trust=peer_auth(ONE))
+    listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
     listener.on_admin_request = lambda question: b"done"
     hello = Hello(NO_CLUSTER, NODE_A.member_id, UNKNOWN_ID, A, False, "a")
     with socket.create_connection(listener.address) as sock:
