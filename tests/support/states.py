@@ -25,12 +25,12 @@ TERM = 7
 
 # See ``small_blocks``.
 _SMALL: Final = {
-    "WHOLE_BYTES_MAX": 40,
+    "INLINE_BYTES_MAX": 40,
     "STRING_BYTES_MAX": 40,
     "BLOCK_BYTES_MAX": 24,
     "LONG_BLOCK_BYTES_MAX": 48,
     "MERGED_BYTES_MAX": 12,
-    "PIECE_BYTES": 16,
+    "STRING_CHUNK_BYTES": 16,
 }
 _SIZED: Final = (
     *(block_list, block_map, blocks, collection, keyspace, block_strings),
