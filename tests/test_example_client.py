@@ -807,7 +807,7 @@ def test_load_when_a_dump_has_a_type_that_nobody_knows_then_the_keys_before_it_a
     for _ in range(2):
         assert run(cluster, "--load", str(dump)) == 1
         said = capsys.readouterr().err
-        assert 'can\'t be read on at "new"' in said and "Keys stored so far: 1." in said
+        assert 'reading stopped at "new"' in said and "Keys stored so far: 1." in said
 
     assert value(cluster, "k") == "v"
     assert cluster.done["SET"] == 1

@@ -178,10 +178,10 @@ class _RdbParser:
         except IndexError as error:
             raise RdbError("it is cut off") from error
         except UnknownTypeError as error:
-            position = "at" if code < _FIRST_OPCODE else "behind"
+            position = "at" if code < _FIRST_OPCODE else "after"
             raise RdbError(
-                f'it can\'t be read on {position} "{escaped_line(printable(key))}": {error}, so there is no way to find where the next '
-                "key begins. Import from the running server, where each key comes by itself"
+                f'reading stopped {position} "{escaped_line(printable(key))}": {error}, so there is no way to find where the next '
+                "key begins. Import from the running server, which sends each key separately"
             ) from error
         except ValueError as error:
             raise RdbError(f"it is damaged before byte {reader.at:,}: {error}") from error

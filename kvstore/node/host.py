@@ -232,7 +232,7 @@ def _fit_disk(settings: Settings) -> Settings:
     )
     if fitting != settings:
         log.warning(
-            "%s has room for only %d MiB (%s): --max-log is %d KiB, --max-request-bytes %d KiB",
+            "%s has only %d MiB of space (%s): --max-log is %d KiB, --max-request-bytes %d KiB",
             MEMORY_DIR if settings.in_memory else settings.data_dir,
             total_bytes >> 20,
             "in a container, --shm-size gives more" if settings.in_memory else "see df, ulimit -f",

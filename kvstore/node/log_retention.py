@@ -71,7 +71,7 @@ class LogRetention:
             if self._free_disk_space():
                 if now_s - self._cut_s > LOG_AGAIN_S:
                     log.info(
-                        "no room to keep the whole log for point-in-time recovery: its oldest part is deleted"
+                        "not enough disk space to keep the whole log for point-in-time recovery: its oldest part is deleted"
                     )
                 self._cut_s = now_s
         except FileNotFoundError:
@@ -80,7 +80,7 @@ class LogRetention:
             alarm = f"the log for point-in-time recovery can't be shortened: {error}"
         promised_s = self._settings.backup_log_s or 0.0
         if now_s - self._cut_s < promised_s:  # after that time it is whole again
-            alarm = "the disk has no room to keep the log for as long as --backup-log says"
+            alarm = "the disk has too little space to keep the log for as long as --backup-log says"
         self._service.alarms.set_alarm("kept log", alarm)
 
     def _free_disk_space(self) -> bool:

@@ -419,7 +419,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "TIME|no",
             "How long to keep the log between backups, for point-in-time recovery "
             "(cluster_manager.py --action restore --at TIME).",
-            derived="as long as the backups, if the disk has room",
+            derived="as long as the backups, if disk space allows",
         ),
     ),
     "Logging, notifications and the settings file": (

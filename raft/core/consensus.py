@@ -636,7 +636,7 @@ class RaftCore:
         if not self.is_serving_leader:
             raise self.not_leader_error()
         if not self.committed_in_own_term or self.leadership.transferee is not None:
-            raise BusyError("a change of leadership is under way; try again")
+            raise BusyError("a leadership transfer is in progress; try again")
         transferee = self.leadership.pick_transferee(target, unfit)
         if transferee is None:
             raise BusyError("no other voter can take over now, or not the one that is named")

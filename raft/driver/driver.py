@@ -298,7 +298,7 @@ class Driver:
         return self.links.take_due()
 
     def _on_halt(self, why: str) -> None:
-        """Step down for good: this version can't apply the log any further.
+        """Step down permanently: this version can't apply the log any further.
 
         The node still stores and acknowledges entries, which needs no understanding of them.
         """

@@ -99,5 +99,5 @@ class LeaderEligibility:
         self._next_transfer_s = time.monotonic() + TRANSFER_RETRY_S
         member = core.membership.get(transferee)
         name = member.node_id if member else transferee
-        text = f"the disk is almost full: the leadership goes to node={name}, whose disk has room"
+        text = f"the disk is almost full: the leadership goes to node={name}, whose disk has space"
         self._log_later(logging.WARNING, text)

@@ -65,7 +65,7 @@ class DiskHealth:
         if not what:
             return ""
         where = "a majority's disks are" if self.disk_space < disk_space else "the disk is"
-        return f"{where} almost full: {what} are refused until there is room"
+        return f"{where} almost full: {what} are refused until space is freed"
 
     # ---- Thread raft-log-writer, without the lock ----------------------------------------------
 

@@ -231,7 +231,7 @@ def test_memory_when_it_has_64_mib_as_in_a_container_then_writes_are_taken(
     node.serves()
 
     assert (
-        "/dev/shm has room for only 64 MiB (in a container, --shm-size gives more)" in node.output
+        "/dev/shm has only 64 MiB of space (in a container, --shm-size gives more)" in node.output
     )
     assert ask(node.address, "STATUS")["trouble"] is None
 

@@ -73,8 +73,8 @@ def test_disk_when_only_the_leaders_is_full_then_one_with_free_space_takes_over(
     eventually(lambda: not old.status.trouble, "both have room again")
     new.set("k", "w")
     name = new.member.node_id
-    assert f"the leadership goes to node={name}, whose disk has room" in caplog.text
-    assert "all but deletions are refused until there is room" in caplog.text
+    assert f"the leadership goes to node={name}, whose disk has space" in caplog.text
+    assert "all but deletions are refused until space is freed" in caplog.text
     assert "disk space is available again: writes are accepted" in caplog.text
 
 
