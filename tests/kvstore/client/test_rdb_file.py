@@ -116,7 +116,7 @@ def test_dump_when_a_type_is_unknown_then_the_key_is_named_behind_all_others(
         found = read_records(data, 0, 0)
 
         assert next(found).key == b"k"
-        with pytest.raises(RdbError, match=f'(at "new"|behind "k"): the type {kind}'):
+        with pytest.raises(RdbError, match=f'(at "new"|after "k"): the type {kind}'):
             next(found)
 
 

@@ -240,7 +240,7 @@ def test_add_member_when_it_is_of_version_0_1_0_then_it_is_let_in_if_all_work_at
         with monkeypatch.context() as patch:
             store = leader.machine.store
             patch.setattr(store, "cluster_level", store.cluster_level._replace(level=2))
-            with pytest.raises(NotNowError, match="agreed on level 2: start a newer program"):
+            with pytest.raises(NotNowError, match="agreed on level 2: start a newer version"):
                 change_members(leader.node, joining(newcomer))
         change_members(leader.node, joining(newcomer))
 
@@ -260,7 +260,7 @@ def test_add_member_when_its_change_is_not_committed_then_it_is_not_said_to_be_i
     first = in_thread(lambda: change_members(leader.node, newcomer))
     eventually(lambda: len(leader.status.members) == 4, "it is proposed")
 
-    with pytest.raises(BusyError, match="under way"):
+    with pytest.raises(BusyError, match="in progress"):
         change_members(leader.node, newcomer)
 
     assert isinstance(first.exception(timeout=WAIT_TIMEOUT_S), OutcomeUnknownError)
