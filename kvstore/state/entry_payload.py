@@ -64,12 +64,13 @@ _BATCH_HEADER = struct.Struct(">BQII")
 # In format 4 a byte follows that says which columns are there, and then these.
 _DATABASES, _SESSIONS = 1, 2  # a byte for each command; a SessionTag for each, 0 0 0 for none
 # Instead of columns: all commands are SETs without an envelope, and the rest is RESP.
-_SETS: Final = 4
+_SETS: Final = b"\x04"
+_ENVELOPES_BYTE: Final = bytes([_FORMAT_ENVELOPES])
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
 
 
-# ---- Envelopes as args - ------------------------------------------------------------------------
+# ---- Envelopes as args --------------------------------------------------------------------------
 
 
 def split_envelope(argv: Argv, database: int = 0) -> Write:
@@ -190,7 +191,7 @@ def encode_sets(now_ms: int, sets: FastPathSets) -> bytes:
     """Encode a group of fast-path SETs as ``Entry.data``."""
     count = len(sets.keys)
     return (
-        _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count) + b"\x04" + sets.data
+        _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count) + _SETS + sets.data
     )
 
 
@@ -220,7 +221,7 @@ def decode_sets(
     it.
     """
     at = _BATCH_HEADER.size
-    if data[:1] != b"\x04" or data[at : at + 1] != b"\x04":
+    if data[:1] != _ENVELOPES_BYTE or data[at : at + 1] != _SETS:
         return None
     now_ms, count, args_count = _batch_header(data)
     body = data[at + 1 :]
@@ -239,7 +240,7 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
     """
     if sets := decode_sets(data):
         return sets[0], [*zip(repeat(NO_ENVELOPE), sets[1])]
-    if data[:1] == b"\x04":
+    if data[:1] == _ENVELOPES_BYTE:
         return _decode_envelopes(data)
     now_ms, commands = decode_argvs(data)
     return now_ms, [*map(split_envelope, commands)]
