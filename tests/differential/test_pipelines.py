@@ -45,7 +45,11 @@ def test_many_pipelines_are_answered_as_their_requests_one_by_one(ours: Address)
 def test_pipelines_when_they_are_cut_often_are_answered_as_their_requests_one_by_one(
     ours: Address, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name, limit in (("RUN_REQUESTS_MAX", 9), ("BETWEEN_MAX", 1), ("BESIDE_SCRIPTS_MAX", 3)):
+    for name, limit in (
+        ("REQUEST_COMMANDS_MAX", 9),
+        ("READS_BETWEEN_WRITES_MAX", 1),
+        ("COMMANDS_BETWEEN_SCRIPTS_MAX", 3),
+    ):
         monkeypatch.setattr(pipeline, name, limit)
     monkeypatch.setattr(batch, "REQUEST_COMMANDS_MAX", 9)
     for seed in range(300, 320):

@@ -117,14 +117,16 @@ def at_a_primary(
     run: Callable[[Sequence[ScriptRequest]], None] = lambda _: None,
     kill: Callable[[str], None] = lambda _: None,
     level: int = PROGRAM.level,
-    wants_words: bool = False,
+    wants_argv: bool = False,
 ) -> ScriptForwarder:
     """A primary that finds these script requests in the state."""
     clock, agreement = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
     machine = cast(
         Any,
         SimpleNamespace(
-            store=SimpleNamespace(jobs=jobs, agreement=agreement, system_text=lambda _: None)
+            store=SimpleNamespace(
+                forwarded_scripts=jobs, cluster_level=agreement, system_value=lambda _: None
+            )
         ),
     )
     return ScriptForwarder(
@@ -136,7 +138,7 @@ def at_a_primary(
         kill=kill,
         script_s_max=lambda: 5.0,
         find_user=cast(Any, lambda _: None),
-        observer=cast(Any, SimpleNamespace(wants_words=wants_words)),
+        observer=cast(Any, SimpleNamespace(wants_argv=wants_argv)),
     )
 
 
@@ -254,7 +256,7 @@ def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(le
         *({}, lambda: 0),
         propose=lambda writes, _: posted.extend(argv for _, argv in writes),
         level=level,
-        wants_words=True,
+        wants_argv=True,
     ).forward(
         [ScriptRequest([(NO_ENVELOPE, INCREMENT)], default_user(), 2, {}, lambda *_: None, "", b"")]
     )

@@ -623,7 +623,7 @@ def test_script_when_its_process_can_not_begin_then_the_error_does_not_blame_it(
     """The cause is on the node's stderr."""
     monkeypatch.setattr(script_process, "_ROOT", "/")  # where Python finds no kvstore
 
-    with pytest.raises(redis.ResponseError, match="ended before it ran any"):
+    with pytest.raises(redis.ResponseError, match="exited before it ran a script"):
         connect().eval("return 1", 0)
 
 
@@ -959,7 +959,7 @@ def test_script_when_every_node_serves_then_the_next_primary_may_take_what_it_wr
 
     assert connect().eval(INCREMENT, 1, "n") == 1
 
-    assert propose.call_args.kwargs["may_follow"] is serves
+    assert propose.call_args.kwargs["forward_to_leader"] is serves
 
 
 @pytest.mark.usefixtures("connect")

@@ -76,8 +76,10 @@ class SpeculativeRuns:
         assert len(self.forwarded) == 1
         self.forwarded.clear()
 
-    def read_later(self, on_done: Callable[[PendingRequest], None], *, may_follow: bool) -> None:
-        assert may_follow
+    def read_later(
+        self, on_done: Callable[[PendingRequest], None], *, forward_to_leader: bool
+    ) -> None:
+        assert forward_to_leader
         pending = PendingRequest(1, 0.0, on_done)
         pending.error = self.error
         pending.finish()

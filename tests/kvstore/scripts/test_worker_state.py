@@ -119,7 +119,7 @@ class StoreAndWorker:
             for key, block in rows.blocks.items():
                 assert block == blocks.get(key)
             if isinstance(rows, BlockDirectory):
-                for part in ("firsts", "keys", "counts", "count", "by_age"):
+                for part in ("boundaries", "keys", "counts", "count", "by_age"):
                     assert getattr(rows, part) == getattr(blocks._rows[number], part)
 
     def run(self, commands: Sequence[Argv]) -> list[bytes]:

@@ -166,7 +166,7 @@ def test_learner_when_there_is_no_route_to_the_cluster_yet_then_may_start_again(
     ways: dict[str, str], first: str
 ):
     """So it is while a machine boots. Its own voter is there already, and says nothing about the others."""
-    with pytest.raises(AddressNotHereError, match=r"no way to 10\.0\.0\.3:1 yet: Net"):
+    with pytest.raises(AddressNotHereError, match=r"no route to 10\.0\.0\.3:1 yet: Net"):
         settings("--learner", f"--join={first},10.0.0.3:1")
 
 

@@ -168,7 +168,7 @@ def test_process_exits_when_its_node_was_killed(tmp_path: Path) -> None:
         from pathlib import Path
         from kvstore.state import rdb_snapshot
         with open("{tmp_path}/state") as state:
-            rdb_snapshot.start(state, Path("{tmp_path}/dump.rdb"))
+            rdb_snapshot.start_rdb_writer(state, Path("{tmp_path}/dump.rdb"))
     """
     subprocess.run([sys.executable, "-c", node], cwd=ROOT, check=True)
 

@@ -381,11 +381,11 @@ def test_memory_bytes_when_all_sessions_are_gone_is_zero_again(node: Node) -> No
 MEMORY_PROGRAM = """
 import json
 import psutil
-from kvstore.state import exactly_once
+from kvstore.state import sessions
 from kvstore.state import store as kv_store
-from kvstore.state.entry_payload import enclosed, encode_payload
+from kvstore.state.entry_payload import encode_payload
 
-exactly_once.SESSIONS_BYTES_MAX = 1 << 40
+sessions.SESSIONS_BYTES_MAX = 1 << 40
 store, process = kv_store.KeyValueStore(), psutil.Process()
 before = process.memory_info().rss
 index = 0

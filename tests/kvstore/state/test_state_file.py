@@ -592,14 +592,14 @@ def test_open_when_another_process_has_the_state_then_it_says_so(
 SAVING_PROGRAM = """
 import pathlib, random, sys
 import psutil
-from kvstore.data.engine.dirty_rows import Slice, Table
+from kvstore.data.engine.dirty_rows import RowBatch, Table
 from kvstore.state.state_file import StateDb
 from kvstore.state.state_schema import StateHeader
 
 file, process = StateDb(pathlib.Path(sys.argv[1]), fsync=False), psutil.Process()
 rows = [(b"%d" % n, 1, 0, bytes(200)) for n in random.sample(range(100_000), 100_000)]
 before = process.memory_info().rss
-file.save(StateHeader(), [Slice(Table.KEY, rows, ())])
+file.save(StateHeader(), [RowBatch(Table.KEY, rows, ())])
 print(process.memory_info().rss - before)
 """
 

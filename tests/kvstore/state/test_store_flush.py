@@ -90,7 +90,7 @@ def test_flush_when_one_is_in_flight_is_refused(store: KeyValueStore) -> None:
     """Two at once would each miss what the other one hands out."""
     store.begin_flush()
 
-    with pytest.raises(AssertionError, match="under way"):
+    with pytest.raises(AssertionError, match="in progress"):
         store.begin_flush()
 
 

@@ -26,7 +26,7 @@ def tiny_blocks() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
         for module in (blocks, block_strings):
-            patch.setattr(module, "PIECE_BYTES", 16)
+            patch.setattr(module, "STRING_CHUNK_BYTES", 16)
         yield
 
 

@@ -51,7 +51,7 @@ def _loaded(blocks: Blocks) -> Blocks:
 
 
 def _columns(blocks: Blocks) -> dict[int, list[object]]:
-    names = ("firsts", "keys", "counts", "count", "by_age")
+    names = ("boundaries", "keys", "counts", "count", "by_age")
     return {
         number: [getattr(directory, name) for name in names]
         for number, directory in blocks._rows.items()

@@ -215,7 +215,7 @@ def test_command_of_the_guide_when_added_to_one_file_then_is_everywhere(tmp_path
         assert "permissions" in str(ask("ACL DRYRUN ann HSWAP h a b"))
         cluster.await_in_sync()
     (tmp_path / "tables.py").write_bytes((ROOT / "docs" / "tables.py").read_bytes())
-    show = "import tables; print(tables._commands())"
+    show = "import tables; print(tables._commands_tables())"
     assert "`HSWAP key field other` | Swaps" in run_program(
         [sys.executable, "-c", show], tmp_path, os.environ
     )

@@ -251,16 +251,16 @@ class ClusterNode(Node):
     def __init__(self, *, counts: bool, level: int = PROGRAM.level) -> None:
         super().__init__(counts=counts)
         self.told: list[bytes] = []
-        clock = SimpleNamespace(is_sure=True, now_ms=lambda: self.now_ms)
+        clock = SimpleNamespace(is_synchronized=True, now_ms=lambda: self.now_ms)
         self.node = SimpleNamespace(
             cluster_clock=clock,
             peers=SimpleNamespace(
-                tell_others=lambda notice, level: self.told.append(notice), notice_gaps={"b": 0}
+                broadcast=lambda notice, level: self.told.append(notice), message_gaps={"b": 0}
             ),
         )
         store = KeyValueStore()
         agree_on(store, level)
-        parts: Any = self.node, SimpleNamespace(uses=self.uses, store=store)
+        parts: Any = self.node, SimpleNamespace(key_access=self.uses, store=store)
         self.notices = KeyAccessGossip(*parts)
         self.look()
         self.told.clear()
