@@ -124,7 +124,7 @@ def test_reads_when_the_leader_hands_over_and_one_needs_a_timestamp_then_each_en
     with leader.driver.core_lock:
         core.transfer_to(target.member.member_id)
         in_round, waiting = read(), read()
-        stamped = read(needs_stamp=True)
+        stamped = read(needs_timestamp=True)
         callers.tick(1, 0.0)
     eventually(lambda: leader.fatal or {in_round, waiting} <= {*ended}, "both have ended")
     with leader.driver.core_lock:
