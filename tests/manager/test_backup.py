@@ -295,4 +295,4 @@ def test_restore_when_the_cluster_had_a_layout_then_keeps_it(stream, cluster, ma
     restored.restore(stream, True, restored.output_lines.append)
 
     assert {node.node_id: node.port for node in restored.nodes} == ports
-    assert restored.status().row("copy").learner
+    assert restored.status().node("copy").learner

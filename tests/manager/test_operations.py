@@ -156,7 +156,7 @@ def test_learner_when_it_was_added_then_it_has_the_data_and_never_a_vote(cluster
         assert connection.ask("READONLY") == "OK"
         assert connection.ask("GET", "shared") == b"value"
     status = cluster.manager.status()
-    assert (status.row("copy").role, status.row("copy").voter) == ("LEARNER", False)
+    assert (status.node("copy").role, status.node("copy").voter) == ("LEARNER", False)
     assert status.tolerance_text == "3 nodes tolerate 1 failure"
     cluster.manager.remove("copy", silent)
 
@@ -197,7 +197,7 @@ def test_node_when_a_client_removes_it_then_it_exits_with_79_and_is_not_restarte
     )
     assert event.startswith(f"{victim} exited with status {EXIT_REMOVED}: it was removed")
     assert monitor.watch() == cluster.manager.watch() == []
-    assert cluster.manager.status().row(victim).removed
+    assert cluster.manager.status().node(victim).removed
 
 
 def test_stop_when_a_client_holds_a_connection_then_all_nodes_exit_cleanly(cluster):

@@ -57,9 +57,9 @@ def test_status_when_one_endpoint_is_given_then_shows_all_members(cluster: Clust
 @pytest.mark.cluster
 def test_status_when_some_nodes_are_of_another_host_then_the_manager_counts_them(cluster, make):
     """The nodes of a majority may run on several hosts, each with a manager."""
-    far = psutil.Process(cluster.status().row("node3").pid)
+    far = psutil.Process(cluster.status().node("node3").pid)
     here = make(nodes=None)
-    here._local.forget(here.node("node3"), "elsewhere")  # its process keeps running
+    here._local.unrecord_node(here.node("node3"), "elsewhere")  # its process keeps running
     assert [node.node_id for node in here.nodes] == ["node1", "node2"]
 
     status = here.status()
