@@ -883,7 +883,8 @@ def test_scripts_that_overlap_see_what_those_before_them_have_written(
             elif trouble == "no leader":
                 node.refusals = 1
             elif trouble == "another copy":
-                turn.end.left = turn.end.left[0], b"1"  # it has counted other ids
+                # it has counted other ids
+                turn.commit.worker_version = turn.commit.worker_version[0], b"1"
         finish(self, turn)
 
     def count_and_repeat(self: scripts.ScriptScheduler, turn: Any) -> None:
