@@ -83,7 +83,7 @@ from kvstore.settings.parsing import parse_settings, service_links
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.settings.validation import check_file, check_files
 from kvstore.state.memory_budget import cache_bytes
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError
 from kvstore.state.store import KeyValueStore

@@ -46,7 +46,7 @@ from benchmarks.harness.systems import (
     scratch_directory,
     wait_until,
 )
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 
 

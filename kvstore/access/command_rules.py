@@ -21,7 +21,11 @@ from kvstore.commands import registry
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import decode_arg
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.redis_command_names import MISSING_COMMANDS, MODULE_CATEGORIES, NEWER_COMMANDS
+from kvstore.protocol.unsupported_commands import (
+    MISSING_COMMANDS,
+    MODULE_CATEGORIES,
+    NEWER_COMMANDS,
+)
 
 # What ACL CAT lists.
 CATEGORIES: Final[Sequence[str]] = [

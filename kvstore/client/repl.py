@@ -36,7 +36,6 @@ from kvstore.errors import (
 from kvstore.protocol.arguments import parse_int
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
-from kvstore.protocol.redis_command_names import MISSING_TOP_LEVEL_COMMANDS, module_hint
 from kvstore.protocol.replies import (
     OK,
     Argv,
@@ -47,6 +46,7 @@ from kvstore.protocol.replies import (
     RepeatedReply,
     Reply,
 )
+from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS, module_hint
 from raft.util.text_file import strip_bom
 
 HELP_WIDTH: Final = 100

@@ -18,20 +18,20 @@ from typing import Final, Literal
 from kvstore.commands import server_table
 from kvstore.data import dump, gets, keys, sort
 from kvstore.data.basic_types import bitmaps, hashes, hyperloglog, increx, lcs, lists, sets, strings
-from kvstore.data.stream import ack_commands, group_commands, stream_commands, xinfo
+from kvstore.data.stream import delete_and_nack, group_commands, stream_commands, xinfo
 from kvstore.data.zset import geo, member_commands, range_commands, union_commands
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import matches_arity, printable, wrong_arity
 from kvstore.protocol.command_spec import CommandSpec
-from kvstore.protocol.redis_command_names import module_hint
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS, check_eval
+from kvstore.protocol.unsupported_commands import module_hint
 
 # The modules that declare commands on keys, in the order of HELP and the docs.
 _MODULES: Final = (
     *(strings, gets, increx, lcs, bitmaps, keys, dump, sort, hashes, lists, sets),
     *(member_commands, range_commands, union_commands, geo, hyperloglog),
-    *(stream_commands, group_commands, ack_commands, xinfo),
+    *(stream_commands, group_commands, delete_and_nack, xinfo),
 )
 DECLARED: Final = tuple(each for module in _MODULES for each in module.commands.declared)
 TABLE: Final = (*(row for row, _ in DECLARED), *server_table.TABLE)

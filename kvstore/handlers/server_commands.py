@@ -35,7 +35,7 @@ from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
 from kvstore.service.client import Client
 from kvstore.service.rdb_saves import FILE_NAME
-from kvstore.state.rdb_snapshot import Dialect
+from kvstore.state.rdb_writer import Dialect
 from raft.core.errors import AskAgainError, NoLeaderError, RaftError
 
 # ---- The server ----------------------------------------------------------------------------------

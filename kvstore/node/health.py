@@ -36,7 +36,7 @@ from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.store import PEER_AUTH_REQUIRED
 from kvstore.version import DATABASES_LEVEL
 from raft.core.errors import RaftError

@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Final
 
-from kvstore.node.task_limit import TaskLimit, reserved_tasks
+from kvstore.node.thread_limit import TaskLimit, reserved_tasks
 from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
 from kvstore.settings.open_files import clients_allowed, files_max
 from kvstore.state.memory_budget import memory_of_host, memory_warnings

@@ -42,7 +42,7 @@ from kvstore.protocol.resp import encode_reply
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
 from kvstore.state.internal_entries import bootstrap_payloads
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import restore_backup
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, new_id

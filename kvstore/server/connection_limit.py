@@ -2,7 +2,7 @@
 
 When all slots are taken, the oldest unauthenticated connection is evicted. So a port never uses
 more files and threads than it has slots, and a flood of unauthenticated clients can't lock users
-out. The same applies near the system's task limit (``kvstore/node/task_limit.py``).
+out. The same applies near the system's task limit (``kvstore/node/thread_limit.py``).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import threading
 import time
 from typing import Final
 
-from kvstore.node.task_limit import TaskLimit
+from kvstore.node.thread_limit import TaskLimit
 from kvstore.service.client import Client
 from kvstore.settings.open_files import is_reserved_fd
 from raft.transport.sockets import LISTEN_BACKLOG, bind, shutdown_socket

@@ -23,7 +23,7 @@ from kvstore.protocol.resp import encode_request
 from kvstore.service.client_socket import ClientSocket
 from kvstore.service.service import Service
 from kvstore.service.unacked_pops import UnackedPops
-from kvstore.state.rdb_snapshot import Dialect
+from kvstore.state.rdb_writer import Dialect
 from kvstore.state.transactions import CommandQueue
 
 

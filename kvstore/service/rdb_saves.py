@@ -18,7 +18,7 @@ from typing import Final
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.psync.full_sync import FullSyncError, temporary_rdb
-from kvstore.state.rdb_snapshot import Dialect
+from kvstore.state.rdb_writer import Dialect
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import StateError

@@ -6,7 +6,7 @@ acknowledged, so that backup applies them all. Point-in-time recovery
 (``kvstore/state/point_in_time.py``) stops earlier.
 
 The manager does this on its own machine, to a file. The nodes are not changed.
-``kvstore/state/state_file.py`` reads and writes the file.
+``kvstore/state/state_db.py`` reads and writes the file.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from kvstore.state.entry_payload import with_timestamp
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import Entry, EntryKind, decode_entries

@@ -29,7 +29,7 @@ from kvstore.state.internal_entries import purge_request
 from kvstore.state.migration import MIGRATION_KEY, WritesPausedError
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
 from kvstore.version import CHUNKS_LEVEL

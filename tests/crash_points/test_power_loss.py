@@ -22,7 +22,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.protocol.replies import Reply
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import snapshot_position
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import EntryKind

@@ -19,7 +19,7 @@ from kvstore.data.value_export import export_value
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
-from kvstore.state import rdb_snapshot
+from kvstore.state import rdb_writer
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, encode_batch
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.store import KeyValueStore
@@ -137,7 +137,7 @@ def test_redis_that_gets_a_snapshot_and_then_the_effects_holds_the_same(
         flush(store, db)
         (tmp_path / "state").write_bytes(snapshot(db))
     with (tmp_path / "dump.rdb").open("wb") as file:
-        rdb_snapshot.write_rdb(tmp_path / "state", file)
+        rdb_writer.write_rdb(tmp_path / "state", file)
     effects = RecordedEffects(store)
 
     with redis_server(tmp_path) as address, Connection(address, 2) as redis:

@@ -817,7 +817,7 @@ MUTANTS: Final = (
         "kvstore/state/snapshots.py",
         "            self._sync(file.fileno())\n",
         "",
-        "tests/kvstore/state/test_state_file.py::test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory",
+        "tests/kvstore/state/test_state_db.py::test_install_and_create_sync_the_file_then_rename_it_then_sync_the_directory",
     ),
     Mutant(
         "state-with-later-members",
@@ -897,7 +897,7 @@ MUTANTS: Final = (
         "kvstore/state/snapshots.py",
         "    if sealed_bytes != size_bytes or digest != _digest(fd, size_bytes):\n",
         "    if sealed_bytes != size_bytes:\n",
-        "tests/kvstore/state/test_state_file_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
+        "tests/kvstore/state/test_state_db_damage.py::test_stream_when_any_byte_is_flipped_or_the_end_is_cut_then_refused",
     ),
     Mutant(
         "chunks-mixed",
@@ -946,7 +946,7 @@ MUTANTS: Final = (
         "kvstore/state/store.py",
         "        yield from self.sessions.batches(lock, min(rows_max, FLUSH_SESSIONS_MAX))\n",
         "",
-        "tests/kvstore/state/test_state_file.py::test_load_when_states_were_saved_then_the_last_one_is_back",
+        "tests/kvstore/state/test_state_db.py::test_load_when_states_were_saved_then_the_last_one_is_back",
         seed=2,
     ),
     Mutant(

@@ -12,7 +12,6 @@ from kvstore.aliases import STORE_FIELDS
 from raft.util.aliases import MOVED_MODULES, RENAMED, old_keywords
 from tests.support.program import ROOT
 
-
 # These modules are packages now, and keep only their main class.
 PACKAGES = {"raft.core": "RaftCore", "raft.driver": "Driver"}
 

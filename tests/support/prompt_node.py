@@ -21,7 +21,7 @@ from kvstore.service.service import Service
 from kvstore.settings.parsing import parse_settings
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import purge_request
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM

@@ -15,7 +15,7 @@ from kvstore.data.stream import entries
 from kvstore.protocol.replies import LazyReply, Reply
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.snapshots import SnapshotReader
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore, Result
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from kvstore.protocol.replies import Reply
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from tests.raft.support.trio import BaseServer, BaseTrio
 from tests.support.states import read_one

@@ -35,8 +35,8 @@ from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expir
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import EXPIRING_HASH, LONG_STRING, type_of
 from kvstore.data.rdb.serialization import for_redis_7
-from kvstore.data.stream.ack_commands import parse_xackdel, parse_xdelex, parse_xnack
 from kvstore.data.stream.consumer_groups import all_groups, find_group
+from kvstore.data.stream.delete_and_nack import parse_xackdel, parse_xdelex, parse_xnack
 from kvstore.data.stream.group_commands import parse_xclaim, parse_xreadgroup
 from kvstore.data.stream.ids import format_id, parse_id
 from kvstore.data.stream.stream_commands import parse_xadd

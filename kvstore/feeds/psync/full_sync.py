@@ -23,9 +23,9 @@ from typing import BinaryIO, Final
 
 from kvstore.client.rdb_file import END, MAGIC
 from kvstore.data.dump import VERSION
-from kvstore.state import rdb_snapshot
+from kvstore.state import rdb_writer
 from kvstore.state.function_libraries import decode_libraries, rdb_records
-from kvstore.state.rdb_snapshot import Dialect
+from kvstore.state.rdb_writer import Dialect
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from raft.core.errors import StateError
@@ -60,7 +60,7 @@ def temporary_rdb(reader: SnapshotReader, directory: Path, dialect: Dialect) -> 
         raise FullSyncError("this node has too little free disk space for an RDB snapshot")
     with TemporaryDirectory(dir=directory, prefix=FOLDER) as folder:
         path = Path(folder) / "dump.rdb"
-        if rdb_snapshot.start_rdb_writer(reader, path, dialect).wait():
+        if rdb_writer.start_rdb_writer(reader, path, dialect).wait():
             raise FullSyncError("the copy could not be written; the node's log says why")
         yield path
 

@@ -32,7 +32,7 @@ from kvstore.feeds.psync.full_sync import (
 from kvstore.feeds.psync.stream_writer import StreamWriter
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import NO_ENVELOPE, Write
-from kvstore.state.rdb_snapshot import Dialect
+from kvstore.state.rdb_writer import Dialect
 from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamMark
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES

@@ -15,7 +15,7 @@ from kvstore.handlers.handler_table import FUNCTIONS
 from kvstore.handlers.subcommands import SubcommandTable
 from kvstore.protocol import glob_patterns
 from kvstore.protocol.glob_patterns import Matcher
-from kvstore.protocol.redis_command_names import MISSING_TOP_LEVEL_COMMANDS
+from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS
 
 HASH = "30c952fab122c3f9759f02a6d95c3758b246b4fee239957b2d4fee46e26170c4"  # of "pw"
 

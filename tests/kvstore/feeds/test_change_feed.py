@@ -22,7 +22,7 @@ from kvstore.protocol.replies import Reply
 from kvstore.server.listener import TCPServer
 from kvstore.settings.address import Address
 from kvstore.state.memory_budget import RECENT_BYTES_MAX
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import CHANGES_KEPT
 from kvstore.version import PROGRAM

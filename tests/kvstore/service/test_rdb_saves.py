@@ -15,7 +15,7 @@ import redis
 from kvstore.client.rdb_file import read_records
 from kvstore.server.listener import TCPServer
 from kvstore.service.rdb_saves import parse_save_points
-from kvstore.state import rdb_snapshot
+from kvstore.state import rdb_writer
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
@@ -54,7 +54,7 @@ class Writer:
 @pytest.fixture
 def writer(monkeypatch: pytest.MonkeyPatch) -> Writer:
     writer = Writer()
-    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", writer.start)
+    monkeypatch.setattr(rdb_writer, "start_rdb_writer", writer.start)
     return writer
 
 

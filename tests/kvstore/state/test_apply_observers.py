@@ -11,7 +11,7 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.fast_path import FastPathSets, parse_fast_path_sets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload, encode_sets
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import encode_exec
 from kvstore.state.unacked_pops import DeliveryOwner, delivery_name

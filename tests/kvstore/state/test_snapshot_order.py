@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.data.engine.dirty_rows import RowBatch
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore

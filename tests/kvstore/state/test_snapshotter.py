@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.handlers.admin_commands import stream_backup
 from kvstore.state import snapshots as state_snapshots
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from raft.core.messages import SnapshotChunk, SnapshotOutcome
 from raft.requests.pending import PendingRequest

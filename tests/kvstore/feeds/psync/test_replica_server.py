@@ -21,7 +21,7 @@ from kvstore.feeds.psync import full_sync, replica_server
 from kvstore.feeds.psync.full_sync import SyncBackoff
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
-from kvstore.state import rdb_snapshot, replica_stream
+from kvstore.state import rdb_writer, replica_stream
 from kvstore.state.replica_stream import PING, REPLICA_STREAM, ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
@@ -55,7 +55,7 @@ def files(monkeypatch: pytest.MonkeyPatch) -> list[Path]:
         path.write_bytes(b"FILE")
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
+    monkeypatch.setattr(rdb_writer, "start_rdb_writer", start)
     monkeypatch.setattr(full_sync, "BACKOFF_S_MAX", 0.0)
     return made
 
@@ -166,7 +166,7 @@ def test_backup_by_redis_cli_has_all_that_was_answered_before_it_asked(
         path.write_bytes(b"%d keys" % snapshot.header.keys)
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
+    monkeypatch.setattr(rdb_writer, "start_rdb_writer", start)
     with closing(FakeReplica(server)):
         client.set("a", 1)
         assert saved_by_redis_cli(server, says_more=says_more) == b"1 keys"
@@ -187,7 +187,7 @@ def test_backup_that_is_asked_for_while_another_file_is_made_gets_the_next_one(
         assert may_end.wait(WAIT_TIMEOUT_S)
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
+    monkeypatch.setattr(rdb_writer, "start_rdb_writer", start)
     monkeypatch.setattr(full_sync, "BACKOFF_S_MAX", 0.0)
     with ThreadPoolExecutor() as pool:
         first = pool.submit(saved_by_redis_cli, server)
@@ -227,7 +227,7 @@ def test_stream_keeps_what_follows_a_full_sync_while_that_is_prepared(
         path.write_bytes(b"FILE")
         return subprocess.Popen(["true"])
 
-    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", start)
+    monkeypatch.setattr(rdb_writer, "start_rdb_writer", start)
 
     with closing(FakeReplica(server)) as copy:
         for number in range(20):
@@ -239,7 +239,7 @@ def test_replica_is_asked_to_retry_when_the_file_can_not_be_made(
 ) -> None:
     """Any other error makes Redis try the old SYNC."""
     fail: Start = lambda *_: subprocess.Popen([sys.executable, "-c", "exit(1)"])  # noqa: E731
-    monkeypatch.setattr(rdb_snapshot, "start_rdb_writer", fail)
+    monkeypatch.setattr(rdb_writer, "start_rdb_writer", fail)
 
     with closing(FakeReplica(server)) as copy:
         assert copy.answer == b"-NOMASTERLINK"

@@ -22,7 +22,7 @@ from kvstore.state.entry_payload import (
 )
 from kvstore.state.function_libraries import Library, encode_libraries, library_codes_in_dump
 from kvstore.state.replica_stream import PING, REPLICA_STREAM
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
 from kvstore.state.store import LIBRARIES
 from kvstore.state.transactions import encode_exec

@@ -78,7 +78,7 @@ def start_rdb_writer(
     """
     about = str(path.absolute()), str(os.getpid()), dialect
     return subprocess.Popen(
-        [sys.executable, "-m", "kvstore.state.rdb_snapshot", *about],
+        [sys.executable, "-m", "kvstore.state.rdb_writer", *about],
         cwd=_ROOT,
         env={**os.environ, "PYTHONSAFEPATH": ""},  # else it would not look there
         stdin=snapshot.fileno(),

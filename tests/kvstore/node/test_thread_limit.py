@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.node import task_limit
-from kvstore.node.task_limit import TaskLimit
+from kvstore.node import thread_limit
+from kvstore.node.thread_limit import TaskLimit
 from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import listen_at
@@ -66,7 +66,7 @@ def test_thread_is_allowed_while_the_reserve_of_every_cgroup_is_free(
 def test_limit_that_is_raised_later_applies(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(task_limit, "REFRESH_S", 0)
+    monkeypatch.setattr(thread_limit, "REFRESH_S", 0)
     limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 100})
     assert not limit.allows_thread()
 

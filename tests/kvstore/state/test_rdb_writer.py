@@ -21,10 +21,10 @@ from kvstore.data.rdb.serialization import (
     SetValue,
     canonical_form,
 )
-from kvstore.state import rdb_snapshot
+from kvstore.state import rdb_writer
 from kvstore.state.function_libraries import Library, encode_libraries
-from kvstore.state.rdb_snapshot import Dialect
-from kvstore.state.state_file import StateDb
+from kvstore.state.rdb_writer import Dialect
+from kvstore.state.state_db import StateDb
 from kvstore.state.store import DATABASE_COUNT, LIBRARIES, KeyValueStore
 from tests.support.cluster import eventually
 from tests.support.program import ROOT
@@ -50,7 +50,7 @@ def _written(
     state, path = tmp_path / "state", tmp_path / "dump.rdb"
     state.write_bytes(snapshot(db))
     with path.open("wb") as file:
-        rdb_snapshot.write_rdb(state, file, dialect)
+        rdb_writer.write_rdb(state, file, dialect)
     return _records(path)
 
 
@@ -139,7 +139,7 @@ def test_process_writes_the_file_and_leaves_nothing_else(
     path = tmp_path / "dump.rdb"
 
     with closing(db.open_snapshot()) as saved:
-        process = rdb_snapshot.start_rdb_writer(saved, path)
+        process = rdb_writer.start_rdb_writer(saved, path)
 
     assert process.wait() == 0
     assert [each.key for each in _records(path)] == [b"a"]
@@ -153,7 +153,7 @@ def test_file_that_can_not_be_written_exits_the_process_with_a_message(
     flush(store, db)
 
     with closing(db.open_snapshot()) as saved:
-        process = rdb_snapshot.start_rdb_writer(saved, tmp_path / "missing" / "dump.rdb")
+        process = rdb_writer.start_rdb_writer(saved, tmp_path / "missing" / "dump.rdb")
 
     assert process.wait() == 1
     assert "No such file or directory" in capfd.readouterr().err

@@ -25,9 +25,9 @@ from hypothesis import strategies as st
 
 from kvstore.data.engine import keyspace
 from kvstore.data.engine.dirty_rows import RowBatch, Table
-from kvstore.state import snapshots, state_file, state_schema
+from kvstore.state import snapshots, state_db, state_schema
 from kvstore.state.snapshots import verify_backup
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM, USERS_LEVEL
@@ -85,7 +85,7 @@ def small_groups() -> Iterator[None]:
     """Let a few rows make many steps of a save, a few changes be folded, and a few bytes be long."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(state_schema, "_SORT_ROWS", 1)
-        patch.setattr(state_file, "_COMPACT_BYTES_MIN", 40_000)
+        patch.setattr(state_db, "_COMPACT_BYTES_MIN", 40_000)
         patch.setattr(keyspace, "STRING_BYTES_MAX", 40)
         yield
 
@@ -593,7 +593,7 @@ SAVING_PROGRAM = """
 import pathlib, random, sys
 import psutil
 from kvstore.data.engine.dirty_rows import RowBatch, Table
-from kvstore.state.state_file import StateDb
+from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 
 file, process = StateDb(pathlib.Path(sys.argv[1]), fsync=False), psutil.Process()
