@@ -166,9 +166,9 @@ def test_process_exits_when_its_node_was_killed(tmp_path: Path) -> None:
     (tmp_path / "state").touch()
     node = f"""if True:
         from pathlib import Path
-        from kvstore.state import rdb_snapshot
+        from kvstore.state import rdb_writer
         with open("{tmp_path}/state") as state:
-            rdb_snapshot.start_rdb_writer(state, Path("{tmp_path}/dump.rdb"))
+            rdb_writer.start_rdb_writer(state, Path("{tmp_path}/dump.rdb"))
     """
     subprocess.run([sys.executable, "-c", node], cwd=ROOT, check=True)
 
