@@ -57,7 +57,11 @@ class Terminal:
         (programs / "activate").touch()
         (programs / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
         (programs / "python").chmod(0o755)
-        self.environ = {"HOME": str(directory), "PATH": f"{programs}:{os.environ['PATH']}"}
+        self.environ = {
+            "HOME": str(directory),
+            "TZ": "UTC",
+            "PATH": f"{programs}:{os.environ['PATH']}",
+        }
 
     def local(self, text: str) -> str:
         """The text with system paths moved into the working directory."""

@@ -348,7 +348,7 @@ def test_point_in_time_recovery_brings_the_old_value_back(terminal: Terminal) ->
         await_next_second()
 
         terminal.run(
-            text.replace("10:32", time.strftime("%H:%M:%S", time.localtime(at_s))).replace(
+            text.replace("10:32", time.strftime("%H:%M:%S", time.gmtime(at_s))).replace(
                 "/var/lib/kv-store", "data/node1"
             )
         )

@@ -127,7 +127,7 @@ def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
         nodes.start(number, ROOT)
         nodes.propose(leader, 1)
         if number == 1:
-            is_refused = nodes.ask(1, "replica.propose(b'x')").startswith("NotLeaderError")
+            is_refused = nodes.ask(1, "replica.propose(b'')").startswith("NotLeaderError")
             assert is_refused == is_older_protocol
             # A node may go back as long as another one is not upgraded.
             nodes.ask(1, "replica.close()")
