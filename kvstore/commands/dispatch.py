@@ -116,7 +116,8 @@ def is_blind(argv: Argv) -> bool:
 
 def _plain_words(command: Command) -> int:
     """With how many words a request takes the shorter way; 0: none does."""
-    if "write" not in command.flags and not command.is_brief_read:
+    # A newer read must pass admission, which checks the cluster level. Writes wait for that level.
+    if "write" not in command.flags and (not command.is_brief_read or command.level > 1):
         return 0
     is_plain = command.check is None or not command.flags.isdisjoint({"plain", "numbers"})
     return abs(command.arity) if is_plain else 0

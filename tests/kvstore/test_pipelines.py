@@ -587,6 +587,12 @@ def test_group_is_read_by_the_shorter_way_unless_the_client_may_wait() -> None:
     assert dispatch.plain_way([(request % b"BLOCK").split()]) == ""
 
 
+def test_read_that_needs_a_level_goes_through_admission() -> None:
+    """Else it would be answered or refused during an upgrade, depending on the thread that gets it."""
+    assert dispatch.plain_way([[b"STRLEN", b"k"]]) == "read"
+    assert dispatch.plain_way([[b"DIGEST", b"k"]]) == ""
+
+
 @pytest.mark.slow
 @given(
     st.sampled_from([*[""] * 3, "SESSION DO 7 2 1", "SESSION DO 7 1 2", "SESSION DO 7 x 1"]),
