@@ -39,16 +39,16 @@ from rich.text import Text
 from kvstore.client.login import parse_addresses
 from kvstore.client.terminal import ArgumentParser, escaped, print_error, print_text, safe_printer
 from kvstore.manager.backups import verify
-from kvstore.manager.local_nodes import NODES_DEFAULT, ClusterRecord
 from kvstore.manager.manager import BASE_PORT_DEFAULT, SERVER_SCRIPT, ClusterManager
 from kvstore.manager.node_client import current_login, use_login
+from kvstore.manager.node_records import NODES_DEFAULT, ClusterRecord
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.remote_cluster import START_TIMEOUT_S, ClusterOperator
 from kvstore.manager.status import ClusterStatus
 from kvstore.manager.status_table import render_status
-from kvstore.manual import MANUAL, HelpFormatter
-from kvstore.node.host import RECORD_NAME, foreign_files_hint, open_standard_streams
-from kvstore.reporting import ClusterBusyError, ManagerError, Report, silent
+from kvstore.manual_links import MANUAL, HelpFormatter
+from kvstore.node.host_checks import RECORD_NAME, foreign_files_hint, open_standard_streams
+from kvstore.progress_reports import ClusterBusyError, ManagerError, Report, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.startup import explain_import_error

@@ -38,7 +38,7 @@ from kvstore.client.login import Login, parse_addresses
 from kvstore.client.repl import interact
 from kvstore.client.terminal import ArgumentParser, print_error, print_text
 from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
-from kvstore.manual import MANUAL, HelpFormatter
+from kvstore.manual_links import MANUAL, HelpFormatter
 from kvstore.startup import explain_import_error
 from kvstore.version import VERSION
 

@@ -40,7 +40,7 @@ from typing import Final, TypeVar
 
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.handlers import cluster_config
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import MasterAdvertiser
@@ -48,7 +48,7 @@ from kvstore.node import log_output
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
 from kvstore.node.health import HealthChecks
-from kvstore.node.host import (
+from kvstore.node.host_checks import (
     fit_to_host,
     foreign_files_hint,
     logout_warning,
@@ -494,7 +494,7 @@ def _with_port_owner(error: Exception) -> str:
 def _with_manual_link(error: Exception) -> str:
     """The text of an error; if the log of this node is lost, also the section about that."""
     is_lost = isinstance(error, (CorruptLogError, FilesGoneError))
-    return f"{error} See {manual.REBUILD}" if is_lost else str(error)
+    return f"{error} See {manual_links.REBUILD}" if is_lost else str(error)
 
 
 def _explain_os_error(error: OSError, data_dir: Path) -> str:
@@ -513,7 +513,7 @@ def _explain_os_error(error: OSError, data_dir: Path) -> str:
     if why is None:
         return str(error)
     return (
-        f"{why} ({data_dir}). Solve this, then start the node again: see {manual.DISK_FULL} "
+        f"{why} ({data_dir}). Solve this, then start the node again: see {manual_links.DISK_FULL} "
         f"({error})"
     )
 

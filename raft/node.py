@@ -275,7 +275,7 @@ class RaftNode:
         TooLargeError. Then nothing was proposed. ``on_done`` may get the same, or
         OutcomeUnknownError.
         """
-        _check_sizes(commands)
+        _check_entry_sizes(commands)
         size_bytes = sum(map(len, commands))
         if forward_to_leader and size_bytes > DATA_BYTES_MAX:
             raise TooLargeError("no message could hold all of these: propose them one by one")
@@ -542,7 +542,7 @@ class RaftNode:
             index = entries[-1].index
 
 
-def _check_sizes(commands: Sequence[bytes]) -> None:
+def _check_entry_sizes(commands: Sequence[bytes]) -> None:
     size_bytes = max(map(len, commands))
     if size_bytes > DATA_BYTES_MAX:
         raise TooLargeError(f"an entry has {size_bytes} bytes, and may have {DATA_BYTES_MAX}")

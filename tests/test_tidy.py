@@ -47,12 +47,12 @@ SHARED: Final = (
     *(
         "kvstore.aliases",
         "kvstore.errors",
-        "kvstore.manual",
-        "kvstore.reporting",
+        "kvstore.manual_links",
+        "kvstore.progress_reports",
         "kvstore.slot_map",
         "kvstore.startup",
         "kvstore.version",
-        "kvstore.node.host",
+        "kvstore.node.host_checks",
         "kvstore.node.unused_data",
     ),
     *(
@@ -366,7 +366,7 @@ def test_no_module_imports_pickle() -> None:
 
 # What they read with ``json.loads`` was written by this program, and lies in a file of its own.
 READS_OWN_JSON: Final = {
-    *("raft.storage.wal_format", "kvstore.manager.local_nodes", "kvstore.manager.processes"),
+    *("raft.storage.wal_format", "kvstore.manager.node_records", "kvstore.manager.processes"),
     "kvstore.client.loader",  # its position
     "kvstore.commands.text_protocol",  # the reply of a command of this process
 }

@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from ipaddress import ip_address
 from typing import Final, Protocol
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.access.users import (
     User,
     default_user,
@@ -78,7 +78,7 @@ REDIS_PY_PROBE_COMMAND: Final = "client|maint_notifications"
 _NO_PASSWORD_ERROR = (
     "this node has no password, so it serves only clients on its own host. Give every node a "
     "--password-file, or let clients show a certificate with --tls-auth-clients yes: see "
-    f"{manual.SECURITY}"
+    f"{manual_links.SECURITY}"
 )
 
 

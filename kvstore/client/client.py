@@ -25,7 +25,7 @@ replaced. If a write was in flight in it, the outcome of that write is unknown.
 
 Any number of threads may share a client: each call takes its own connection from the pool. The
 client starts no thread, except one for each lock that it holds (``kvstore/client/lock.py``).
-``kvstore/client/calls.py`` decides when a request may be retried, ``kvstore/client/pool.py`` on
+``kvstore/client/call_retries.py`` decides when a request may be retried, ``kvstore/client/pool.py`` on
 which node.
 """
 
@@ -46,7 +46,7 @@ from dataclasses import replace
 from numbers import Number
 from typing import Final, NamedTuple, Self, cast
 
-from kvstore.client.calls import OPEN_SESSION, Call, SessionHandle, fail_overtaken_reads
+from kvstore.client.call_retries import OPEN_SESSION, Call, SessionHandle, fail_overtaken_reads
 from kvstore.client.lock import Lock, hold_lock
 from kvstore.client.login import Login, parse_addresses
 from kvstore.client.pool import (

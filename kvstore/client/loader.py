@@ -25,8 +25,8 @@ from kvstore.client.aof_file import find_aof
 from kvstore.client.input_file import LoadError as LoadError
 from kvstore.client.input_file import open_input
 from kvstore.client.json_lines import parse_entry
-from kvstore.client.set_requests import Request, requests_to_set
 from kvstore.client.terminal import escaped_line, safe_console, safe_printer
+from kvstore.client.value_to_commands import Request, requests_to_set
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import DATABASES, printable

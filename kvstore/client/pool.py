@@ -17,7 +17,7 @@ from collections.abc import Container, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple, TypeVar, cast
 
-from kvstore.client.calls import SessionHandle
+from kvstore.client.call_retries import SessionHandle
 from kvstore.client.login import Login
 from kvstore.errors import (
     UNKNOWN_AT_WITNESS,

@@ -20,7 +20,7 @@ from pathlib import Path
 from textwrap import fill, indent
 from typing import Final
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
 from kvstore.client.terminal import escaped, print_error
 from kvstore.commands.dispatch import validate
@@ -138,7 +138,7 @@ def _advice(argv: Argv, error: KVError) -> Iterator[str]:
         yield f"Or log in here: {COMMANDS['AUTH'].usage}"
     elif text.startswith("unknown command"):
         # For a command of a module, the error has the hint already, unless an older node has sent it.
-        if manual.MISSING not in text:
+        if manual_links.MISSING not in text:
             yield _unknown_command_hint(name)
     elif text.startswith(("wrong number", "syntax error")) and name in COMMANDS:
         yield f"Usage: {COMMANDS[name].usage}"

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple, Self, cast
 
 from kvstore.client.pool import JSONValue, NodeConnection, expect_type, seconds_until
-from kvstore.commands.change_messages import FIELDS_PER_KEY
+from kvstore.commands.follow_messages import FIELDS_PER_KEY
 from kvstore.errors import ChangesGoneError, KVError, NoPrimaryError
 from kvstore.protocol.json_values import json_or_text
 from kvstore.protocol.replies import Reply

@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Final, Literal
 
 from kvstore.commands import server_table
-from kvstore.data import dump, gets, keys, sort
+from kvstore.data import dump, gets_command, keys, sort
 from kvstore.data.basic_types import bitmaps, hashes, hyperloglog, increx, lcs, lists, sets, strings
 from kvstore.data.stream import delete_and_nack, group_commands, stream_commands, xinfo
 from kvstore.data.zset import geo, member_commands, range_commands, union_commands
@@ -29,7 +29,7 @@ from kvstore.protocol.unsupported_commands import module_hint
 
 # The modules that declare commands on keys, in the order of HELP and the docs.
 _MODULES: Final = (
-    *(strings, gets, increx, lcs, bitmaps, keys, dump, sort, hashes, lists, sets),
+    *(strings, gets_command, increx, lcs, bitmaps, keys, dump, sort, hashes, lists, sets),
     *(member_commands, range_commands, union_commands, geo, hyperloglog),
     *(stream_commands, group_commands, delete_and_nack, xinfo),
 )

@@ -24,7 +24,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from typing import Final
 
-from kvstore.commands.change_messages import (
+from kvstore.commands.follow_messages import (
     DELETED_TYPE,
     Change,
     MessageFormat,

@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
-from kvstore.commands.change_messages import Change
+from kvstore.commands.follow_messages import Change
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 
 # The changes of one write, or raw fast-path SETs in database 0, which take one revision each.

@@ -18,7 +18,7 @@ from enum import StrEnum
 from threading import Semaphore
 from typing import Final, TypeVar
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.errors import (
     BadRequestError,
     BusyError,
@@ -92,15 +92,15 @@ def memory_alarm(store: KeyValueStore, settings: Settings) -> str:
     if has_candidates(settings.memory_policy, store.databases):
         return ""  # a cache is full most of the time
     if store.memory_bytes > limit:
-        return (
-            f"--max-memory is reached: writes are refused, except deletes. See {manual.DISK_FULL}"
-        )
+        return f"--max-memory is reached: writes are refused, except deletes. See {manual_links.DISK_FULL}"
     return f"the data takes {store.memory_bytes / limit:.0%} of --max-memory"
 
 
 def raft_alarm(status: NodeStatus) -> str:
     """Return Raft's current problem as human-readable text."""
-    return f"{status.trouble}. See {manual.STRANDED}" if status.is_stranded else status.trouble
+    return (
+        f"{status.trouble}. See {manual_links.STRANDED}" if status.is_stranded else status.trouble
+    )
 
 
 def status(client: Client, argv: Argv) -> Reply:

@@ -26,7 +26,7 @@ from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
-from kvstore.service.redis_config import ALIASES
+from kvstore.service.redis_compat_config import ALIASES
 from kvstore.service.service import Service
 
 log = logging.getLogger(__name__)

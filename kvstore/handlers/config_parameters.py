@@ -1,6 +1,6 @@
 """The CONFIG parameter table: how each setting is read and changed, under its Redis name.
 
-``kvstore/service/redis_config.py`` has those without effect here.
+``kvstore/service/redis_compat_config.py`` has those without effect here.
 ``kvstore/handlers/cluster_config.py`` replicates new values to all nodes.
 """
 
@@ -20,7 +20,7 @@ from kvstore.protocol.keyspace_events import format_classes, parse_classes
 from kvstore.scripts.worker_process import SCRIPT_S_MAX
 from kvstore.service.buffer_limits import format_limits, parse_limits
 from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
-from kvstore.service.redis_config import (
+from kvstore.service.redis_compat_config import (
     ALIASES,
     FIXED,
     IMMUTABLE,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from kvstore.commands.change_messages import MessageFormat
+from kvstore.commands.follow_messages import MessageFormat
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.protocol.arguments import canonical_int

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from kvstore.manager.node_client import REPLY_BYTES_MAX, connect_node, parse_reply
-from kvstore.reporting import ManagerError, Report, pluralize
+from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.log_replay import apply_log
 from kvstore.state.snapshots import verify_backup

@@ -30,8 +30,8 @@ from kvstore.data.value_export import export_value
 from kvstore.errors import KVError
 from kvstore.manager import backups
 from kvstore.manager.migration import redis_import
+from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.json_values import read_json
-from kvstore.reporting import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.snapshots import load_copy
 from raft.storage.disk import create_private, sync, sync_directory

@@ -30,8 +30,8 @@ import psutil
 
 from kvstore.aliases import MANAGER_MEMBERS
 from kvstore.manager import backups
-from kvstore.manager.local_nodes import LocalNode, LocalNodes
 from kvstore.manager.node_client import query_node
+from kvstore.manager.node_records import LocalNode, LocalNodes
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.ports import is_port_free
 from kvstore.manager.processes import NodeProcesses, RestartBackoff, Spawn, describe_exit
@@ -43,9 +43,15 @@ from kvstore.manager.remote_cluster import (
     quorum_risk,
 )
 from kvstore.manager.status import ClusterStatus, MemberReport, collect_status
-from kvstore.node.host import RECORD_NAME, data_dir_at, logout_warning, port_owner, root_warning
+from kvstore.node.host_checks import (
+    RECORD_NAME,
+    data_dir_at,
+    logout_warning,
+    port_owner,
+    root_warning,
+)
 from kvstore.node.unused_data import unused_data_in
-from kvstore.reporting import ClusterBusyError, ManagerError, Report, pluralize, silent
+from kvstore.progress_reports import ClusterBusyError, ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET
 from raft.util.aliases import alias_members

@@ -11,8 +11,8 @@ from typing import Final
 
 from kvstore.client.login import Login
 from kvstore.errors import AccessError
+from kvstore.progress_reports import ManagerError
 from kvstore.protocol.parser import quoted
-from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from raft.util.json_input import parse_json
 

@@ -14,12 +14,12 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S
 from kvstore.client.login import Login
 from kvstore.client.pool import expect_type
-from kvstore.client.set_requests import Request, requests_to_set
+from kvstore.client.value_to_commands import Request, requests_to_set
 from kvstore.data.dump import decode_dump
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.rdb.serialization import RdbValue, canonical_form
@@ -29,9 +29,9 @@ from kvstore.manager.migration.redis_import import batch_by_size
 from kvstore.manager.recovery_queries import confirm_history, nodes_covering
 from kvstore.manager.status_table import format_duration
 from kvstore.manager.timestamps import format_time, local_datetime, parse_time, to_unix_ms
+from kvstore.progress_reports import ManagerError, Report, pluralize, silent
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Reply
-from kvstore.reporting import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.state.log_replay import transform_backup
@@ -154,7 +154,7 @@ class PointInTimeRestore:
             return ManagerError(
                 f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
                 f"--from DIR,DIR\n{latest}.\nIf the other nodes are permanently gone, save all that this "
-                f"disk has: see {manual.LOST_QUORUM}"
+                f"disk has: see {manual_links.LOST_QUORUM}"
             )
         if isinstance(error, GapError):
             return ManagerError(str(error))

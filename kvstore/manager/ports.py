@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from kvstore.settings.config import PEER_PORT_OFFSET
 from raft.transport.sockets import AddressError, PortTakenError, listen
 

@@ -21,12 +21,12 @@ from typing import Final
 import psutil
 
 from kvstore.client.login import Login
-from kvstore.manager.local_nodes import LocalNode, node_environment, write_durably
 from kvstore.manager.node_client import LoginError, query_node, use_login
+from kvstore.manager.node_records import LocalNode, node_environment, write_durably
 from kvstore.manager.ports import is_port_free
 from kvstore.manager.status import NodeReport
-from kvstore.node.host import describe_process
-from kvstore.reporting import ManagerError, Report
+from kvstore.node.host_checks import describe_process
+from kvstore.progress_reports import ManagerError, Report
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from kvstore.manager.node_client import query_node
 from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
 from kvstore.state.point_in_time import ClusterHistory
 

@@ -13,17 +13,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.aliases import OPERATOR_MEMBERS
 from kvstore.manager import backups, import_export, point_in_time
-from kvstore.manager.local_nodes import LocalNode
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.node_client import RefusedError, current_login, query_node
+from kvstore.manager.node_records import LocalNode
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
 from kvstore.manager.status_table import health_summary
-from kvstore.reporting import ManagerError, Report, pluralize, silent
+from kvstore.progress_reports import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from raft.util.aliases import alias_members
@@ -242,17 +242,17 @@ class ClusterOperator:
         if status.is_unreachable:
             raise ManagerError(
                 "no node answers at the addresses in --endpoints. Name another node of the cluster"
-                f"{otherwise}. If none answers, see {manual.LOST_QUORUM}"
+                f"{otherwise}. If none answers, see {manual_links.LOST_QUORUM}"
             )
         if status.stranded_reason:
             raise ManagerError(
-                f"the cluster does not serve: {status.stranded_reason}{otherwise}. See {manual.STRANDED}"
+                f"the cluster does not serve: {status.stranded_reason}{otherwise}. See {manual_links.STRANDED}"
             )
         if not status.healthy or not status.members:
             self.check_founded()  # only now: nodes that were started by hand have no record
             raise ManagerError(
                 "the cluster does not serve: no majority of the voters follows a primary. Start the "
-                f"missing nodes (--action status lists them){otherwise}. See {manual.LOST_QUORUM}"
+                f"missing nodes (--action status lists them){otherwise}. See {manual_links.LOST_QUORUM}"
             )
         return status
 

@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Final
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.manager.node_client import LoginError, query_node
-from kvstore.reporting import pluralize
+from kvstore.progress_reports import pluralize
 from kvstore.settings.address import Address
 
 _NO_PRIMARY: Final = "no primary is elected"
@@ -171,8 +171,8 @@ class ClusterStatus:
     def stranded_reason(self) -> str:
         """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
         alarms = (node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary)
-        alarm = next((text for text in alarms if manual.STRANDED in text), "")
-        why = alarm.partition(f". See {manual.STRANDED}")[0]
+        alarm = next((text for text in alarms if manual_links.STRANDED in text), "")
+        why = alarm.partition(f". See {manual_links.STRANDED}")[0]
         wanted = why.rpartition(": start ")[2].split()
         is_empty = any(n.node_id in wanted and n.role and not n.cluster_id for n in self.nodes)
         return f"{why} with its old data directory. It runs with an empty one" if is_empty else why

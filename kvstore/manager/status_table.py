@@ -9,7 +9,7 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.client.terminal import escaped, escaped_line
 from kvstore.manager.status import NOT_JOINED, ClusterStatus, NodeReport
 from kvstore.manager.timestamps import local_datetime
@@ -75,19 +75,21 @@ def _advice(status: ClusterStatus) -> list[str]:
     if status.is_unreachable:
         return [
             "Ask another node of the cluster: --endpoints HOST:PORT",
-            f"If none answers: {manual.LOST_QUORUM}",
+            f"If none answers: {manual_links.LOST_QUORUM}",
         ]
     if not status.is_known:
-        return [f"What to do: {manual.SECURITY}"]
+        return [f"What to do: {manual_links.SECURITY}"]
     if status.stranded_reason:
-        return [f"What to do: {manual.STRANDED}"]
+        return [f"What to do: {manual_links.STRANDED}"]
     if not status.healthy:
-        return [f"What to do: {manual.MESSAGES if status.awaits_bootstrap else manual.LOST_QUORUM}"]
+        return [
+            f"What to do: {manual_links.MESSAGES if status.awaits_bootstrap else manual_links.LOST_QUORUM}"
+        ]
     if status.degraded:
-        if any(manual.SPLIT_BRAIN in flaw for flaw in status.flaws):
-            return [f"What to do: {manual.SPLIT_BRAIN}"]
+        if any(manual_links.SPLIT_BRAIN in flaw for flaw in status.flaws):
+            return [f"What to do: {manual_links.SPLIT_BRAIN}"]
         is_down = any(node.problem for node in status.nodes)
-        return [f"What to do: {manual.DEAD_NODE if is_down else manual.MESSAGES}"]
+        return [f"What to do: {manual_links.DEAD_NODE if is_down else manual_links.MESSAGES}"]
     return []
 
 

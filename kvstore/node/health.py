@@ -24,7 +24,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.admin_commands import NodeRole
@@ -270,7 +270,7 @@ class HealthChecks:
                 found = (
                     f"there are two clusters: {address} in --join belongs to the other one. Stop all nodes of "
                     "one cluster, move their data directories away, and start them again: they join the "
-                    f"other cluster. While this one is empty, it takes no writes. See {manual.SPLIT_BRAIN}"
+                    f"other cluster. While this one is empty, it takes no writes. See {manual_links.SPLIT_BRAIN}"
                 )
         self._service.alarms.set_alarm(ANOTHER_CLUSTER, found, logging.ERROR)
 

@@ -36,7 +36,7 @@ from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
 from kvstore.node import unused_data
-from kvstore.node.host import is_being_restored, recorded_ports
+from kvstore.node.host_checks import is_being_restored, recorded_ports
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.resp import encode_reply
 from kvstore.settings.address import Address, parse_host, parse_port

@@ -21,8 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from kvstore import manual
-from kvstore.node.host import RECORD_NAME
+from kvstore import manual_links
+from kvstore.node.host_checks import RECORD_NAME
 from kvstore.settings.config import Settings
 from kvstore.settings.parsing import name_of_address
 from kvstore.settings.validation import is_local_address
@@ -70,7 +70,7 @@ def sibling_warning(settings: Settings) -> str:
         f"this node has created an empty cluster in {settings.data_dir}, but the data of a stopped "
         f"node is beside it: {', '.join(str(each.directory) for each in found)}. If this node was only "
         f"renamed, stop it and start it with {' or '.join(_flags(settings, each) for each in found)}. "
-        f"See {manual.NEW_ADDRESSES}"
+        f"See {manual_links.NEW_ADDRESSES}"
     )
 
 
@@ -100,7 +100,7 @@ def explain_refusal(settings: Settings, found: Sequence[UnusedData]) -> str:
         f"{settings.data_dir} has no data, but the data of a stopped node is {where} it: {directories}. "
         f"If this node has changed its name, address or --data-dir, start it with {flags}. If that is "
         f"another node of its cluster, start that node first. {_rebuild_advice(settings, found)}"
-        f"To start empty on purpose, {start_empty}. See {manual.NEW_ADDRESSES}"
+        f"To start empty on purpose, {start_empty}. See {manual_links.NEW_ADDRESSES}"
     )
 
 

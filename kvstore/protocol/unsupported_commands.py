@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from kvstore import manual
+from kvstore import manual_links
 
 
 def _categories_by_name(table: Mapping[str, str]) -> dict[str, frozenset[str]]:
@@ -85,4 +85,4 @@ def module_hint(name: bytes) -> str:
     module = _MODULES.get(prefix.upper()) if dot else None
     if module is None:
         return ""
-    return f"- this server does not have the Redis module for {module}: see {manual.MISSING}"
+    return f"- this server does not have the Redis module for {module}: see {manual_links.MISSING}"

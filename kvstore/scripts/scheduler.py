@@ -21,7 +21,7 @@ until the next one is running in the worker, on the state that the first left th
 the first one's entry proposed and applied. The second gets an entry only if the store reached
 exactly that state.
 Rule 6: a secondary runs scripts too, but discards their writes: see
-``kvstore/scripts/speculative.py``. Such runs need no gate and no entry.
+``kvstore/scripts/speculative_reads.py``. Such runs need no gate and no entry.
 Rule 7: whatever goes wrong with a script, its client gets an error and the node survives. A script
 that crashed this node could crash them all, because each new primary would run it.
 
@@ -50,7 +50,7 @@ from kvstore.scripts.row_sync import WorkerCacheSync
 from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
-from kvstore.scripts.speculative import SpeculativeRun
+from kvstore.scripts.speculative_reads import SpeculativeRun
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
 from kvstore.scripts.write_gate import WriteGate
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch

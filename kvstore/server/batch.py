@@ -19,13 +19,13 @@ from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_request import Outcome
-from kvstore.server import accounting, operations
+from kvstore.server import accounting, store_operations
 from kvstore.server.admission import admit
 from kvstore.server.connection import RECEIVE_BYTES, Connection, ConnectionState
-from kvstore.server.operations import ReadRetryReason
 from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.server.request import Request
 from kvstore.server.request_runner import BLOCKING_ARGS_MAX, PRIMARY_WAIT_S
+from kvstore.server.store_operations import ReadRetryReason
 from kvstore.service.service import Service
 from raft.core.entries import DATA_BYTES_MAX
 from raft.core.errors import AskAgainError, OutdatedError, RaftError
@@ -271,7 +271,7 @@ class Batch:
                 self._scripts[:BATCH_REQUESTS_MAX],
                 self._scripts[BATCH_REQUESTS_MAX:],
             )
-            operations.submit_scripts(
+            store_operations.submit_scripts(
                 self._service, scripts, partial(_finish_script, time.monotonic())
             )
 
@@ -305,7 +305,7 @@ class Batch:
                 _finish_writes(service, writes, began_s, pending)
 
         try:
-            operations.propose_writes(
+            store_operations.propose_writes(
                 service, writes, end, ack_before_apply=ack_before_apply, acl_index=acl_index
             )
         except RaftError:
@@ -376,7 +376,7 @@ def _finish_writes(
     if isinstance(pending.error, OutdatedError):
         _return_to_client_threads(writes)
         return
-    done = operations.finish_writes(writes, pending)
+    done = store_operations.finish_writes(writes, pending)
     if len(done) < len(writes):  # writes are briefly stopped
         _return_to_client_threads([request for request in writes if request not in done])
     accounting.record_completion(service, done, began_s, pending.last_index)
@@ -405,7 +405,7 @@ def _finish_reads(
         _send_replies(reads)
         return
     now_ms = pending.cluster_ms or service.node.cluster_clock.now_ms()
-    retry_reason = operations.execute_reads(
+    retry_reason = store_operations.execute_reads(
         service,
         reads,
         now_ms=now_ms,
@@ -425,7 +425,7 @@ def _finish_reads(
 
 def _finish_script(began_s: float, request: Request, outcome: Outcome, last_index: int) -> None:
     """Answer a finished script, or hand it to the client's thread if this node could not run it."""
-    if error := operations.finish_script(request, outcome, last_index):
+    if error := store_operations.finish_script(request, outcome, last_index):
         request.error = from_raft(error)
         if request.error.definite and not request.client.has_given_up:
             _return_to_client_threads([request])

@@ -59,7 +59,7 @@ from kvstore.protocol.replies import (
     join_encoded,
     reply_size_bytes,
 )
-from kvstore.server import accounting, operations
+from kvstore.server import accounting, store_operations
 from kvstore.server.accounting import record_arrival
 from kvstore.server.admission import admit
 from kvstore.server.executor import Executor
@@ -390,7 +390,7 @@ class Connection:
     def start_blocking(self, request: Request) -> None:
         """Start a blocking command, which counts as batched. Continues in ``_finish_blocking``."""
         begin_reply = partial(self.executor.track_reads, request)
-        operations.start_blocking(
+        store_operations.start_blocking(
             request, begin_reply, partial(self._finish_blocking, request, time.monotonic())
         )
 
@@ -399,7 +399,7 @@ class Connection:
     ) -> None:
         if self.state is ConnectionState.BACKLOGGED:
             self.client.socket.unwatch_disconnect()
-        if not operations.finish_blocking(request, result, last_index):
+        if not store_operations.finish_blocking(request, result, last_index):
             self.client.close_after_reply = True
             self._finish_batch()
             return

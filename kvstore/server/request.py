@@ -1,6 +1,6 @@
 """``Request``: the commands of one client that execute together, on either request path.
 
-``pipeline.py`` builds requests from received commands, ``operations.py`` executes them, and the
+``pipeline.py`` builds requests from received commands, ``store_operations.py`` executes them, and the
 caller sends the replies.
 """
 

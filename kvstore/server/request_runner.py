@@ -4,7 +4,7 @@ Rule 1: a write gets a definite error only if it was not proposed (promise G4).
 Rule 2: while no primary is known, a request is held briefly instead of refused. So a failover is a
 pause, not an error.
 
-The operations are in ``operations.py``. Here the thread sleeps between their two halves, and
+The operations are in ``store_operations.py``. Here the thread sleeps between their two halves, and
 retries.
 """
 
@@ -29,9 +29,9 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.scripts.script_request import Outcome
-from kvstore.server import accounting, admission, operations
-from kvstore.server.operations import ReadRetryReason
+from kvstore.server import accounting, admission, store_operations
 from kvstore.server.request import Request, Transaction
+from kvstore.server.store_operations import ReadRetryReason
 from kvstore.service.client import Client
 from kvstore.state.internal_entries import due_clock_entry
 from kvstore.state.store import Result
@@ -174,7 +174,7 @@ class RequestRunner:
             error = self.run_with_retry(propose)
             if error is not None:
                 return error
-            if operations.finish_writes([request], done[-1]):
+            if store_operations.finish_writes([request], done[-1]):
                 break
             # Writes are briefly stopped. Usually this node knows for how long.
             if not self._service.pause.wait_if_paused(writes=True, wait_s=STOPPED_WRITES_POLL_S):
@@ -237,7 +237,7 @@ class RequestRunner:
             # With time 0, only keys that the log has expired count as gone, which is permanent.
             known_ms = barrier.cluster_ms if barrier else 0
             now_ms = 0 if has_expired else known_ms or self._service.node.cluster_clock.now_ms()
-            retry_reason = operations.execute_reads(
+            retry_reason = store_operations.execute_reads(
                 self._service,
                 [request],
                 now_ms=now_ms,
@@ -274,8 +274,8 @@ class RequestRunner:
     def _run_script(self, request: Request) -> KVError | None:
         def run() -> None:
             done: SimpleQueue[tuple[Outcome, int]] = SimpleQueue()
-            operations.submit_scripts(self._service, [request], lambda _, *end: done.put(end))
-            if error := operations.finish_script(request, *done.get()):
+            store_operations.submit_scripts(self._service, [request], lambda _, *end: done.put(end))
+            if error := store_operations.finish_script(request, *done.get()):
                 raise error
 
         return self.run_with_retry(run)
@@ -296,11 +296,11 @@ class RequestRunner:
             return
         began_s = time.monotonic()
         done: SimpleQueue[tuple[Result | None, int]] = SimpleQueue()
-        blocked = operations.start_blocking(request, on_read, lambda *end: done.put(end))
+        blocked = store_operations.start_blocking(request, on_read, lambda *end: done.put(end))
         client.socket.watch_disconnect(lambda: self._service.blocked_clients.unblock(blocked))
         result = done.get()
         client.socket.unwatch_disconnect()
-        if operations.finish_blocking(request, *result):
+        if store_operations.finish_blocking(request, *result):
             accounting.record_completion(self._service, [request], began_s, client.last_write_index)
         else:
             client.close_after_reply = True

@@ -25,7 +25,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, NoReturn
 
-from kvstore.manual import MANUAL, HelpFormatter
+from kvstore.manual_links import MANUAL, HelpFormatter
 from kvstore.protocol.keyspace_events import parse_classes
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import (

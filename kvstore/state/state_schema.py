@@ -24,7 +24,7 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
 from kvstore.state.replica_stream import SavedStream, StreamMark
 from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
@@ -49,7 +49,7 @@ DAMAGED_STATE_ADVICE: Final = (
     "move its data directory away and start it again with the same command: it rejoins as a "
     "new member and copies the data from them. If there are no others, restore a backup. "
     "Never delete single files: the node would forget its promises. "
-    f"See {manual.REBUILD}"
+    f"See {manual_links.REBUILD}"
 )
 DAMAGED_COPY_ADVICE: Final = (
     "This copy is refused, and nothing was changed. Make it again, or use another one."

@@ -43,7 +43,7 @@ class ElectionTimer:
         self.restart()
         # Left of the startup phase; 0: it is over.
         self._start_ticks = config.election_ticks_min - 1
-        self._pause_ticks = self._draw_pause()  # then: until all voters are asked again
+        self._pause_ticks = self._random_startup_ticks()  # then: until all voters are asked again
 
     def tick(self) -> bool:
         """Advance by one tick. On timeout, restart the timer and return True."""
@@ -62,10 +62,10 @@ class ElectionTimer:
         self._pause_ticks -= 1
         if self._pause_ticks > 0:
             return False
-        self._pause_ticks = self._draw_pause()
+        self._pause_ticks = self._random_startup_ticks()
         return True
 
-    def _draw_pause(self) -> int:
+    def _random_startup_ticks(self) -> int:
         shortest = self._config.startup_prevote_ticks
         return self._rng.randint(shortest, 2 * shortest)
 

@@ -14,7 +14,7 @@ import pytest
 from kvstore.handlers.admin_commands import NO_WITNESS_YET
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import free_ports
-from kvstore.reporting import silent
+from kvstore.progress_reports import silent
 from kvstore.version import PROGRAM
 from tests.chaos.links import INSIDE, Network
 from tests.chaos.redis_clients import PlainClients

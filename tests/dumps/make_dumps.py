@@ -35,7 +35,7 @@ from kvstore.errors import KVError
 from kvstore.manager.migration.key_copy import KeyCopy
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
 from kvstore.manager.ports import free_ports
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from tests.support.cluster import eventually
 
 EXPIRY_MS: Final = 4_102_444_800_000  # in the year 2100

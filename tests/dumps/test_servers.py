@@ -18,7 +18,7 @@ import redis
 from kvstore.data.dump import decode_dump, encode_dump, with_trailer
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form, for_redis_7
 from kvstore.manager.migration.redis_connection import RedisConnection
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from tests.dumps.make_dumps import (
     COMMANDS,
     ELSEWHERE,

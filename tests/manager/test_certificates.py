@@ -28,7 +28,7 @@ from cluster_manager import main
 from kvstore import manager
 from kvstore.client.login import Login
 from kvstore.manager import certificates, node_client
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
 from raft.transport.tls import Certificates, TlsFiles, TlsSocket
 

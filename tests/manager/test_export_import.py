@@ -19,7 +19,7 @@ import pytest
 import redis
 
 from kvstore.client import pool as client_nodes
-from kvstore.client import set_requests
+from kvstore.client import value_to_commands
 from kvstore.client.loader import load
 from kvstore.client.login import Login
 from kvstore.data.dump import decode_dump, encode_dump
@@ -27,7 +27,7 @@ from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonica
 from kvstore.manager.migration import redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.ports import free_ports
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
 from raft.util.json_input import DEPTH_MAX
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
@@ -135,7 +135,7 @@ def test_export_when_a_stream_is_large_then_it_is_loaded_in_chunks(
     path = tmp_path / "all.jsonl"
     single.manager.export(path, report=lambda _: None)
     here.flushall()
-    monkeypatch.setattr(set_requests, "_CHUNK_BYTES", 10_000)
+    monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 10_000)
     with single.client() as client:
         assert load(client, path, None, lambda _: None)
     assert facts_of_stream(here) == before
@@ -396,12 +396,12 @@ def test_import_when_it_was_interrupted_within_a_collection_then_the_next_one_go
     source.sadd("set", *words)
     for word in words:
         source.xadd("stream", {"f": word})
-    monkeypatch.setattr(set_requests, "_CHUNK_BYTES", 300)
+    monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 300)
     with monkeypatch.context() as patch:
         patch.setattr(
-            set_requests, "_RUN_COMMANDS_SCRIPT", "return redis.error_reply('ERR broken')"
+            value_to_commands, "_RUN_COMMANDS_SCRIPT", "return redis.error_reply('ERR broken')"
         )
-        patch.setattr(set_requests, "_request_to_add", lambda key, piece: ("BROKEN", key))
+        patch.setattr(value_to_commands, "_request_to_add", lambda key, piece: ("BROKEN", key))
         assert "To continue, run the same command" in run_import(single, source)
     assert run_import(single, source).startswith("3 keys came")
     assert here.lrange("list", 0, -1) == source.lrange("list", 0, -1)

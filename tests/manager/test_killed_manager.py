@@ -23,10 +23,10 @@ import psutil
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.manager import local_nodes, manager, processes
-from kvstore.manager.local_nodes import ClusterRecord, LocalNodes, NodeRecord
-from kvstore.node.host import is_being_restored
-from kvstore.reporting import silent
+from kvstore.manager import manager, node_records, processes
+from kvstore.manager.node_records import ClusterRecord, LocalNodes, NodeRecord
+from kvstore.node.host_checks import is_being_restored
+from kvstore.progress_reports import silent
 from kvstore.settings import parsing
 from kvstore.state.store import KeyValueStore
 from tests.support.states import flush, open_db, snapshot, write_lines
@@ -113,7 +113,7 @@ def killed_at(step: int) -> Iterator[None]:
         for name in ("rename", "replace", "mkdir", "rmdir", "unlink"):
             patch.setattr(os, name, killable(getattr(os, name)))
         patch.setattr(os, "fsync", killable(lambda fd: None))  # nothing here loses its power
-        patch.setattr(local_nodes, "sync_directory", killable(lambda directory: None))
+        patch.setattr(node_records, "sync_directory", killable(lambda directory: None))
         yield
 
 

@@ -26,7 +26,7 @@ from kvstore.manager.migration.key_copy import NO_KEY, KeyCopy
 from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.manager.ports import free_ports
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from kvstore.slot_map import SLOTS
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 from tests.support.rdb_values import VALUES

@@ -16,10 +16,10 @@ import pytest
 from cluster_manager import ClusterManager, main
 from kvstore.client import KVStoreClient
 from kvstore.manager import recovery_queries
-from kvstore.manager.local_nodes import LocalNodes
+from kvstore.manager.node_records import LocalNodes
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.timestamps import format_time
-from kvstore.reporting import ManagerError, silent
+from kvstore.progress_reports import ManagerError, silent
 from kvstore.state.snapshots import load_copy
 from tests.kvstore.state.test_point_in_time import write_backup
 from tests.support.cluster import SHORT_TIMERS, Cluster

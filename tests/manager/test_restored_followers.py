@@ -14,7 +14,7 @@ import pytest
 from kvstore.client import Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
 from kvstore.manager.point_in_time import PointInTimeRestore
-from kvstore.reporting import silent
+from kvstore.progress_reports import silent
 from tests.differential.servers import redis_server
 from tests.kvstore.feeds.psync.test_real_replica import connect, contents
 from tests.support.clocked_server import CLOCKED_SERVER, clock_file

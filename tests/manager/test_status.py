@@ -9,7 +9,7 @@ import pytest
 from rich.console import Console
 
 from cluster_manager import main
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.manager.remote_cluster import ClusterOperator, quorum_risk
 from kvstore.manager.status import ClusterStatus, MemberReport, NodeReport, find_primary, summarize
 from kvstore.manager.status_table import health_summary, render_status
@@ -228,7 +228,7 @@ def test_verdict_when_all_is_well_or_nothing_then_the_colour_says_the_same(
             "Messages, and what to do",
         ),
         (
-            [healthy("node2", trouble=f"there are two clusters. See {manual.SPLIT_BRAIN}")],
+            [healthy("node2", trouble=f"there are two clusters. See {manual_links.SPLIT_BRAIN}")],
             "Split brain: two clusters",
         ),
         ([down("node2"), down("node3")], "Lost quorum and disaster recovery"),

@@ -1152,7 +1152,7 @@ MUTANTS: Final = (
     Mutant(
         "results-of-another-client",
         "all clients that share an entry get the results of the first one",
-        "kvstore/server/operations.py",
+        "kvstore/server/store_operations.py",
         "        found = results[begin : begin + request.size]\n",
         "        found = results[: request.size]\n",
         "tests/kvstore/server/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",

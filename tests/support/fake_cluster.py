@@ -19,7 +19,7 @@ from itertools import count as counted
 from types import TracebackType
 from typing import Self
 
-from kvstore.client.calls import OPEN_SESSION
+from kvstore.client.call_retries import OPEN_SESSION
 from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import unwrap_session
 from kvstore.commands.request_parser import RequestParser

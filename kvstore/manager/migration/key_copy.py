@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple, cast
 
-from kvstore.client.set_requests import Request
+from kvstore.client.value_to_commands import Request
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     RdbReader,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, cast
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.client.pool import json_object
 from kvstore.errors import KVError
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.migration.target_store import TargetStore
-from kvstore.reporting import pluralize
+from kvstore.progress_reports import pluralize
 
 OLDEST_VERSION: Final = (7, 0)  # whose dumps are like ours
 
@@ -78,7 +78,7 @@ def other_databases_problem(info: Mapping[str, Any]) -> str:
         f"There are keys in database {', '.join(map(str, numbers))}, but the target gets only "
         "database 0. Select each of these databases, and copy its keys to other names in "
         "database 0 (COPY key other-name DB 0), or delete them (FLUSHDB). A single server gets "
-        f"all databases as a replica: see {manual.BACK_TO_REDIS}"
+        f"all databases as a replica: see {manual_links.BACK_TO_REDIS}"
     )
 
 

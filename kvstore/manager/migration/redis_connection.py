@@ -22,9 +22,9 @@ from kvstore.data.rdb.serialization import (
     write_value,
 )
 from kvstore.errors import AccessError, BadRequestError, ForbiddenError, KVError
+from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 
 PAGE_KEYS: Final = 950  # sqlite before 3.32 takes 999 arguments

@@ -27,8 +27,8 @@ from rich.progress import Progress
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
-from kvstore.client.set_requests import Request, dump_in_chunks
 from kvstore.client.terminal import escaped_line, safe_console, safe_printer
+from kvstore.client.value_to_commands import Request, dump_in_chunks
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import (
     ListValue,
@@ -45,10 +45,10 @@ from kvstore.errors import (
 from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.redis_connection import SourceKey, read_dump, value_digest
+from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
-from kvstore.reporting import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from raft.core.entries import DATA_BYTES_MAX
 from raft.storage.disk import create_private

@@ -16,8 +16,8 @@ from typing import Final, cast
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, BusyError, KVError, NoPrimaryError, NotPrimaryError
 from kvstore.manager.migration.redis_connection import RedisConnection
+from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
-from kvstore.reporting import ManagerError
 from kvstore.settings.address import Address
 from kvstore.slot_map import SLOTS, Shard, ShardNode, parse_shards
 

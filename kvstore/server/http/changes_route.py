@@ -6,14 +6,14 @@ from http import HTTPStatus
 from typing import Final
 from urllib.parse import parse_qs
 
-from kvstore.commands.change_messages import MessageFormat, encode_error
+from kvstore.commands.follow_messages import MessageFormat, encode_error
 from kvstore.errors import BadRequestError, ChangesGoneError, KVError
 from kvstore.feeds.change_feed import Watcher
 from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.handlers.follow_commands import create_watcher, parse_since, start_watching
 from kvstore.protocol.arguments import parse_database
 from kvstore.server.executor import Executor
-from kvstore.server.http.request import HttpError, HttpRequest
+from kvstore.server.http.base_handler import HttpError, HttpRequest
 from kvstore.service.client import Client
 
 STREAM_HEADERS: Final = (

@@ -25,7 +25,7 @@ from kvstore.protocol.replies import ChunkedBytes, Encoded
 from kvstore.server.accounting import record_arrival
 from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
-from kvstore.server.http.request import READ_S, HttpError, HttpRequest
+from kvstore.server.http.base_handler import READ_S, HttpError, HttpRequest
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 

@@ -13,7 +13,7 @@
 | ``/command`` | POST: one command as a JSON list of arguments. The status page uses it |
 
 The first three need no login. The reason why a node is not ready names nodes, so it is shown only
-to users who may run STATUS. ``kvstore/server/http/request.py`` authorizes the rest.
+to users who may run STATUS. ``kvstore/server/http/base_handler.py`` authorizes the rest.
 
 Runs on the thread ``http``, plus one thread per connection.
 """
@@ -34,7 +34,7 @@ from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
 from kvstore.server.http import changes_route, command_route
-from kvstore.server.http.request import READ_S, HttpError, HttpRequest
+from kvstore.server.http.base_handler import READ_S, HttpError, HttpRequest
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings

@@ -20,7 +20,7 @@ from kvstore.access.access_control import AUTH_FAILURES_FREE, AuthThrottle, is_l
 from kvstore.access.users import User, parse_stored_user
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
-from kvstore.server import operations
+from kvstore.server import store_operations
 from kvstore.server.listener import TCPServer
 from kvstore.server.request import Request
 from kvstore.service.client import Client
@@ -391,13 +391,13 @@ def test_script_when_its_user_is_deleted_after_the_check_then_it_may_do_nothing(
 ) -> None:
     pytest.importorskip("lupa")
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+set", "+eval")
-    run_scripts = operations.submit_scripts
+    run_scripts = store_operations.submit_scripts
 
     def delete_then_run(service: Service, requests: Sequence[Request], on_done: Any) -> None:
         requests[0].client.user = None
         run_scripts(service, requests, on_done)
 
-    monkeypatch.setattr(operations, "submit_scripts", delete_then_run)
+    monkeypatch.setattr(store_operations, "submit_scripts", delete_then_run)
 
     with pytest.raises(redis.ResponseError, match="can't run this command"):
         client(server, "ann", "pw").eval("return redis.call('SET', 'a:1', 'x')", 0)

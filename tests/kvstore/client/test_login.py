@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client.login import Login, parse_nodes
 from kvstore.manager.import_export import import_data
-from kvstore.reporting import ManagerError
+from kvstore.progress_reports import ManagerError
 from raft.transport.sockets import listen
 from tests.support.fake_cluster import closed_address
 

@@ -19,7 +19,7 @@ import pytest
 
 from kvstore import errors
 from kvstore.client import KVStoreClient
-from kvstore.client.calls import SessionHandle
+from kvstore.client.call_retries import SessionHandle
 from kvstore.errors import KVError, MismatchError, MovedAwayError, NotPrimaryError
 from tests.support.fake_cluster import FakeCluster
 from tests.support.program import ROOT

@@ -14,13 +14,13 @@ import pytest
 import redis
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
 from kvstore.manager.ports import free_ports
 from kvstore.manager.status_table import health_summary
 from kvstore.node.backup_schedule import is_backup_node
-from kvstore.reporting import silent
+from kvstore.progress_reports import silent
 from kvstore.settings.config import EXIT_CONFIG, ConfigError
 from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity, Member
@@ -333,7 +333,7 @@ def strand_node2(cluster: Cluster) -> None:
         log = cluster.node(node_id).log
         cluster.eventually(lambda: advice in log.read_text(), "it is logged")  # noqa: B023
         status = cluster.ask(node_id, "STATUS")
-        assert status["trouble"] == f"{advice}. See {manual.STRANDED}"
+        assert status["trouble"] == f"{advice}. See {manual_links.STRANDED}"
         assert (status["serving"], status["primary"]) == (False, None)
     assert str(health_summary(cluster.manager.status())) == f"Not healthy: {advice}."
     assert advice in str(ask(cluster, WITNESS, "SENTINEL", "CKQUORUM", "mymaster"))

@@ -8,7 +8,7 @@ import socket
 import pytest
 import redis
 
-from kvstore import manual
+from kvstore import manual_links
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError
 from kvstore.server.listener import TCPServer
@@ -40,7 +40,7 @@ def test_module_command_when_sent_then_the_hint_follows_the_text_of_redis(name: 
     text = error_of(name.encode(), b"k")
 
     assert text.startswith(f"unknown command '{name}', with args beginning with: 'k' ")
-    assert text.endswith(manual.MISSING)
+    assert text.endswith(manual_links.MISSING)
 
 
 @pytest.mark.parametrize("name", ["JSON", "TSX.ADD", ".", "GETT"])
@@ -60,4 +60,4 @@ def test_module_command_when_sent_alone_in_multi_or_as_text_then_it_has_the_hint
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
         sock.sendall(b"FT.SEARCH index word\n")
         with sock.makefile() as replies:
-            assert json.loads(replies.readline())["message"].endswith(manual.MISSING)
+            assert json.loads(replies.readline())["message"].endswith(manual_links.MISSING)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.client import set_requests
+from kvstore.client import value_to_commands
 from kvstore.client.json_collections import from_json, to_json
 from kvstore.client.json_lines import parse_entry
 from kvstore.data.dump import decode_dump
@@ -91,11 +91,11 @@ def test_large_collection_is_stored_in_chunks(
     content: ListValue, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It expires when it should all the same."""
-    monkeypatch.setattr(set_requests, "_CHUNK_BYTES", 300)
+    monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 300)
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
 
-    requests = set_requests.requests_to_set(b"k", content, NOW + 5000)
+    requests = value_to_commands.requests_to_set(b"k", content, NOW + 5000)
     for request in requests:
         elements = [word if isinstance(word, bytes) else str(word).encode() for word in request]
         assert not isinstance(write(store, *elements), KVError)

@@ -14,7 +14,7 @@ import pytest
 from kvstore.client.login import Login
 from kvstore.client.pool import NodeConnection
 from kvstore.client.watch import Changes
-from kvstore.commands.change_messages import DELETED_TYPE
+from kvstore.commands.follow_messages import DELETED_TYPE
 from kvstore.errors import BadRequestError, ChangesGoneError
 from kvstore.feeds import change_feed
 from kvstore.feeds.recent_changes import RecentChanges

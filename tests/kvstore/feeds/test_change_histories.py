@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from kvstore.commands import registry
-from kvstore.commands.change_messages import DELETED_TYPE, FIELDS_PER_KEY
+from kvstore.commands.follow_messages import DELETED_TYPE, FIELDS_PER_KEY
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer

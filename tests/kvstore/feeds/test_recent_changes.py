@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from kvstore.commands.change_messages import Change, MessageFormat, encode_changes
+from kvstore.commands.follow_messages import Change, MessageFormat, encode_changes
 from kvstore.feeds.recent_changes import RecentChanges, writes_in
 from kvstore.feeds.watcher_index import PREFIX_BYTES_MAX, WatchIndex
 from kvstore.protocol.glob_patterns import compile_glob

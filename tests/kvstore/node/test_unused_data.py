@@ -15,7 +15,7 @@ import pytest
 
 from cluster_manager import ClusterManager, ManagerError
 from kvstore.manager.ports import free_ports
-from kvstore.node.host import RECORD_NAME
+from kvstore.node.host_checks import RECORD_NAME
 from kvstore.node.joining import (
     AdminClient,
     BootstrapListener,

@@ -222,7 +222,7 @@ def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
     monkeypatch.setattr(node, "read_barrier", count)
     with connect(server) as client, client.makefile("rb") as replies:
         for limit_s, expected in ((60, 1), (-1, 10)):
-            monkeypatch.setattr("kvstore.server.operations.READS_S_MAX", limit_s)
+            monkeypatch.setattr("kvstore.server.store_operations.READS_S_MAX", limit_s)
             barriers.clear()
             client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\n*\r\n" * 10)
             assert [replies.readline() for _ in range(10)] == [b"*0\r\n"] * 10

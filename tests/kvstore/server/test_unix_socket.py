@@ -19,7 +19,7 @@ from redis.retry import Retry
 
 from kvstore.client_sockets import closes_with_unread_data
 from kvstore.feeds.blocking import pop_acks
-from kvstore.manager.local_nodes import LocalNodes
+from kvstore.manager.node_records import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError, UnixSocketListener, listen_at

@@ -14,7 +14,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from kvstore.reporting import silent
+from kvstore.progress_reports import silent
 from kvstore.settings.address import Address
 from tests.libraries.queues.projects import LATE, LIBRARIES, Project
 from tests.support.cluster import Cluster, eventually

@@ -22,8 +22,8 @@ from typing import Final, NamedTuple, TextIO
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import free_ports, is_port_free
-from kvstore.node.host import RECORD_NAME
-from kvstore.reporting import ClusterBusyError, ManagerError, pluralize
+from kvstore.node.host_checks import RECORD_NAME
+from kvstore.progress_reports import ClusterBusyError, ManagerError, pluralize
 from kvstore.settings.address import PORT_MAX, Address
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
 from kvstore.settings.parsing import merged_flags, parse_settings

@@ -15,12 +15,12 @@ import pytest
 
 from kvstore.access.users import default_user
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
-from kvstore.scripts import speculative
+from kvstore.scripts import speculative_reads
 from kvstore.scripts.runner import BATCH_BYTES_MAX
 from kvstore.scripts.script_batch import ScriptBatch
 from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.script_request import Outcome, ScriptRequest
-from kvstore.scripts.speculative import TRIES_MAX, SpeculativeRun, SpeculativeRunner
+from kvstore.scripts.speculative_reads import TRIES_MAX, SpeculativeRun, SpeculativeRunner
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import IN_DATABASE, Write
 from kvstore.state.slow_log import SlowLog
@@ -54,7 +54,9 @@ class SpeculativeRuns:
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now_s = 1000.0
-        monkeypatch.setattr(speculative, "time", SimpleNamespace(monotonic=lambda: self.now_s))
+        monkeypatch.setattr(
+            speculative_reads, "time", SimpleNamespace(monotonic=lambda: self.now_s)
+        )
         self.results: list[Result] = []
         self.runs_count = 0
         self.forwarded: list[ScriptRequest] = []
@@ -173,7 +175,7 @@ def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
     tried.ask([call(READ)])
     assert (tried.runs_count, len(tried.forwarded)) == (1, 2)
 
-    tried.now_s += speculative.FORWARD_DIRECTLY_S
+    tried.now_s += speculative_reads.FORWARD_DIRECTLY_S
     if result is takes_long:
         tried.ask([call(READ)])  # its process was ended, and another one has to start
     tried.ask([call(READ)])

@@ -25,7 +25,7 @@ import pytest
 from kv_store_server import EXIT_FAULT
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.ports import free_ports
-from kvstore.node.host import data_dir_at, logout_warning, port_owner, root_warning
+from kvstore.node.host_checks import data_dir_at, logout_warning, port_owner, root_warning
 from kvstore.settings.config import PEER_PORT_OFFSET
 from tests.manager.managed import command
 from tests.support.cluster import WAIT_TIMEOUT_S, RespConnection, ask, eventually
