@@ -306,7 +306,7 @@ MUTANTS: Final = (
         "all-asked-only-once",
         "a server that has just started asks all voters once, when some links are not up yet",
         "raft/core/election_timer.py",
-        "        self._pause_ticks = self._draw_pause()\n",
+        "        self._pause_ticks = self._random_startup_ticks()\n",
         "        self._start_ticks = 0\n",
         "tests/raft/core/test_thesis_rules.py::test_server_that_has_just_started_asks_again_and_again_until_the_usual_timeout_counts",
     ),
