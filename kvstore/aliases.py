@@ -39,3 +39,11 @@ STORE_FIELDS: Final = {
     "moment": "context",
 }
 SERVER_MEMBERS: Final = {"place_of": "slot_of", "places_max": "slots_max"}
+STORE_KEYWORDS: Final = {
+    "agreement": "cluster_level",
+    "follower": "observer",
+    "followers": "observers",
+    "run": "commands",
+}
+SERVER_KEYWORDS: Final = {"why": "reason"}
+REDIRECT_MEMBERS: Final = {"place": "address_for_slot"}  # of NotPrimaryError and its subclasses

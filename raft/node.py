@@ -40,7 +40,7 @@ from raft.status import NodeStatus, collect_status
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink, PeerLinks
 from raft.transport.listener import PeerListener
-from raft.util.aliases import NODE_MEMBERS, alias_members, old_keywords
+from raft.util.aliases import NODE_KEYWORDS, NODE_MEMBERS, alias_members, old_keywords
 from raft.util.fatal import FatalErrorGuard
 
 STOP_TIMEOUT_S: Final = 30.0  # the state is saved once more, which takes longest
@@ -216,7 +216,7 @@ class RaftNode:
 
     # ---- Writes --------------------------------------------------------------------------------
 
-    @old_keywords
+    @old_keywords(NODE_KEYWORDS)
     def propose(
         self,
         commands: Sequence[bytes],
@@ -237,7 +237,7 @@ class RaftNode:
         )
         return wait_for(propose)
 
-    @old_keywords
+    @old_keywords(NODE_KEYWORDS)
     def propose_later(
         self,
         commands: Sequence[bytes],
@@ -322,7 +322,7 @@ class RaftNode:
 
     # ---- Reads ---------------------------------------------------------------------------------
 
-    @old_keywords
+    @old_keywords(NODE_KEYWORDS)
     def read_barrier(
         self, *, forward_to_leader: bool = False, needs_timestamp: bool = False
     ) -> PendingRequest:
@@ -338,7 +338,7 @@ class RaftNode:
             )
         )
 
-    @old_keywords
+    @old_keywords(NODE_KEYWORDS)
     def read_later(
         self,
         on_done: Callable[[PendingRequest], None],

@@ -1,6 +1,4 @@
 -- The Lua side of the sandbox: protected globals, the redis table, and conversion of replies.
---
-
 local ask, ask_long, sha1hex, version, version_number, load_libraries, library_functions = ...
 local clock, error, getinfo, getmetatable, ipairs, next, pairs = os.clock, error, debug.getinfo, getmetatable, ipairs, next, pairs
 local rawget, select, setfenv, setmetatable, tostring, type = rawget, select, setfenv, setmetatable, tostring, type

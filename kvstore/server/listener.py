@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-from kvstore.aliases import SERVER_MEMBERS
+from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
 from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
 from kvstore.protocol import resp
@@ -28,7 +28,7 @@ from kvstore.server.unix_socket import UnixSocketListener
 from kvstore.service.service import Service
 from raft.transport.sockets import describe_error
 from raft.transport.tls import HELLO_BYTE
-from raft.util.aliases import alias_members
+from raft.util.aliases import alias_members, old_keywords
 from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
@@ -144,6 +144,7 @@ class TCPServer(LimitedTCPServer):
         """The ``--max-clients`` limit, minus the clients on ``--http-port``."""
         return self.service.settings.max_clients - self.service.http_clients_count
 
+    @old_keywords(SERVER_KEYWORDS)
     def refuse(self, request: socket.socket, reason: str) -> None:
         """Refuse with a RESP error, as the client's protocol is not known yet."""
         self.service.statistics.refusals_count += 1

@@ -23,7 +23,7 @@ from functools import partial
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
-from kvstore.aliases import STORE_FIELDS, STORE_MEMBERS
+from kvstore.aliases import STORE_FIELDS, STORE_KEYWORDS, STORE_MEMBERS
 from kvstore.commands.dispatch import ENTRY_HANDLERS, find_handler, require_known_command, validate
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.commands.requeue import requeue, undo_command
@@ -59,7 +59,7 @@ from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_ORDER_LE
 from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
 from raft.core.messages import FIRST_VERSION
-from raft.util.aliases import alias_fields, alias_members
+from raft.util.aliases import alias_fields, alias_members, old_keywords
 
 # The number of entries that are cached in decoded form: more than are ever in flight.
 DECODE_CACHE_MAX: Final = 256
@@ -622,6 +622,7 @@ class KeyValueStore:
         self._flush = None
 
     @classmethod
+    @old_keywords(STORE_KEYWORDS)
     def load(
         cls,
         applied_index: int,
@@ -962,5 +963,5 @@ def _check_level_supported(level: int, version: str) -> None:
         )
 
 
-alias_members(KeyValueStore, STORE_MEMBERS)
+alias_members(KeyValueStore, STORE_MEMBERS, STORE_KEYWORDS)
 alias_fields(KeyValueStore, STORE_FIELDS)

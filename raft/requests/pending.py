@@ -11,6 +11,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from raft.core.errors import RaftError
+from raft.util.aliases import REQUEST_FIELDS, alias_fields
 
 
 class PendingRequest:
@@ -109,3 +110,6 @@ def wait_for(begin: Callable[[Callable[[PendingRequest], None]], None]) -> Pendi
     if pending.error is not None:
         raise pending.error
     return pending
+
+
+alias_fields(PendingRequest, REQUEST_FIELDS)

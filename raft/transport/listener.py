@@ -43,6 +43,14 @@ from raft.transport.sockets import (
     shutdown_socket,
 )
 from raft.transport.tls import TlsSocket
+from raft.util.aliases import (
+    LISTENER_FIELDS,
+    LISTENER_KEYWORDS,
+    LISTENER_MEMBERS,
+    alias_fields,
+    alias_members,
+    old_keywords,
+)
 from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
@@ -91,6 +99,7 @@ class _InboundConnection:
 class PeerListener:
     """The peer port. It is bound on creation, and serves peers after ``start``."""
 
+    @old_keywords(LISTENER_KEYWORDS)
     def __init__(
         self,
         host: str,
@@ -453,3 +462,7 @@ class PeerListener:
 
 def _empty_reply(request: bytes) -> bytes:
     return b""
+
+
+alias_members(PeerListener, LISTENER_MEMBERS)
+alias_fields(PeerListener, LISTENER_FIELDS)

@@ -100,6 +100,25 @@ NODE_KEYWORDS: Final = {
     "may_follow": "forward_to_leader",
     "needs_stamp": "needs_timestamp",
 }
+# Of PendingRequest, which RaftNode returns.
+REQUEST_FIELDS: Final = {
+    **NODE_KEYWORDS,
+    "keeps_place": "preserve_order",
+    "last": "last_index",
+    "next": "next_index",
+    "ticket": "read_round",
+}
+# Of PeerListener and PeerAuth, which it takes to wire a RaftNode.
+LISTENER_MEMBERS: Final = {"introduce": "start_accepting"}
+LISTENER_FIELDS: Final = {"on_question": "on_admin_request", "trust": "auth"}
+LISTENER_KEYWORDS: Final = {"program": "own_version", "trust": "auth"}
+AUTH_MEMBERS: Final = {
+    "answer": "server_handshake",
+    "greet": "client_handshake",
+    "speaks_tls": "uses_tls",
+    "trouble": "certificate_alarm",
+}
+AUTH_KEYWORDS: Final = {"must_prove": "require_auth"}
 
 
 def old_attribute(old_module: str, name: str) -> object:
@@ -130,12 +149,27 @@ def install_old_modules() -> None:
     sys.meta_path.append(OldModuleImporter())
 
 
-def alias_members(cls: type, renamed: Mapping[str, str]) -> None:
-    """Give methods and properties their old names too. The old name reaches a subclass's override."""
+def alias_members(
+    cls: type, renamed: Mapping[str, str], keywords: Mapping[str, str] | None = None
+) -> None:
+    """Give methods and properties their old names too. The old name reaches a subclass's override.
+
+    Under its old name, a method also accepts the old ``keywords``.
+    """
     for old, new in renamed.items():
         member = getattr(cls, new)
-        alias = property(attrgetter(new)) if isinstance(member, property) else _delegate(member)
-        setattr(cls, old, alias)
+        if isinstance(member, property):
+            setattr(cls, old, property(attrgetter(new)))
+        else:
+            setattr(cls, old, _delegate(member, keywords or {}))
+
+
+def _delegate(method: Callable[..., object], renamed: Mapping[str, str]) -> Callable[..., object]:
+    @wraps(method)
+    def call(self: object, *args: object, **keywords: object) -> object:
+        return getattr(self, method.__name__)(*args, **_translate(keywords, renamed))
+
+    return call
 
 
 def alias_fields(cls: type, renamed: Mapping[str, str]) -> None:
@@ -148,32 +182,29 @@ def _set_field(name: str, instance: object, value: object) -> None:
     setattr(instance, name, value)
 
 
-def _delegate(method: Callable[..., object]) -> Callable[..., object]:
-    @wraps(method)
-    def call(self: object, *args: object, **keywords: object) -> object:
-        return getattr(self, method.__name__)(*args, **keywords)
-
-    return call
-
-
-def old_keywords(method: MethodT) -> MethodT:
-    """Let a method of RaftNode accept the old names of its keyword arguments."""
-
+def old_keywords(renamed: Mapping[str, str]) -> Callable[[MethodT], MethodT]:
+    """A decorator that lets a method accept the old names of its keyword arguments."""
     import inspect
 
-    @wraps(method)
-    def call(*args: Any, **keywords: Any) -> Any:
-        if not NODE_KEYWORDS.keys().isdisjoint(keywords):
-            keywords = {NODE_KEYWORDS.get(name, name): value for name, value in keywords.items()}
-        return method(*args, **keywords)
+    def decorate(method: MethodT) -> MethodT:
+        @wraps(method)
+        def call(*args: Any, **keywords: Any) -> Any:
+            if not renamed.keys().isdisjoint(keywords):
+                keywords = _translate(keywords, renamed)
+            return method(*args, **keywords)
 
-    signature = inspect.signature(method)
-    old = [
-        signature.parameters[new].replace(name=name)
-        for name, new in NODE_KEYWORDS.items()
-        if new in signature.parameters
-    ]
-    vars(call)["__signature__"] = signature.replace(
-        parameters=[*signature.parameters.values(), *old]
-    )
-    return cast(MethodT, call)
+        signature = inspect.signature(method)
+        old = [
+            inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=None)
+            for name, new in renamed.items()
+            if new in signature.parameters
+        ]
+        parameters = [*signature.parameters.values(), *old]
+        vars(call)["__signature__"] = signature.replace(parameters=parameters)
+        return cast(MethodT, call)
+
+    return decorate
+
+
+def _translate(keywords: Mapping[str, object], renamed: Mapping[str, str]) -> dict[str, object]:
+    return {renamed.get(name, name): value for name, value in keywords.items()}

@@ -9,7 +9,9 @@ import pytest
 from cluster_manager import ClusterManager
 from kv_store_server import KeyValueStore
 from kvstore.aliases import STORE_FIELDS
-from raft.util.aliases import MOVED_MODULES, RENAMED, old_keywords
+from kvstore.errors import NotPrimaryError
+from raft.requests.pending import PendingRequest
+from raft.util.aliases import MOVED_MODULES, NODE_KEYWORDS, RENAMED, REQUEST_FIELDS, old_keywords
 from tests.support.program import ROOT
 
 # These modules are packages now, and keep only their main class.
@@ -37,7 +39,7 @@ def test_old_module_path_works_as_the_first_import_of_a_program():
 
 
 def test_old_keyword_reaches_the_new_parameter():
-    @old_keywords
+    @old_keywords(NODE_KEYWORDS)
     def propose(*, forward_to_leader=False, ack_before_apply=False):
         return forward_to_leader, ack_before_apply
 
@@ -61,3 +63,41 @@ def test_old_field_of_the_store_reads_and_writes_the_new_one(old, new):
     setattr(store, old, value)
 
     assert getattr(store, new) is value
+
+
+def test_old_method_of_the_store_takes_its_old_keyword():
+    store, observer = KeyValueStore(), object()
+
+    store.add_follower(follower=observer)
+
+    assert list(store.observers) == [observer]
+
+
+def test_old_fields_of_a_request_name_fields_that_exist():
+    assert set(REQUEST_FIELDS.values()) <= set(PendingRequest.__slots__)
+    assert all(hasattr(PendingRequest, old) for old in REQUEST_FIELDS)
+
+
+def test_listener_is_wired_as_in_0_6_0():
+    trust = importlib.import_module("raft.trust").Trust()
+    listener = importlib.import_module("raft.listener").PeerListener(
+        *("127.0.0.1", 0),
+        boot_id="0" * 16,
+        lease_reads=False,
+        on_fatal=print,
+        program=importlib.import_module("raft.messages").ANY_PROGRAM,
+        trust=trust,
+    )
+    try:
+        assert listener.trust is trust
+        assert trust.speaks_tls is False
+    finally:
+        listener.close()
+
+
+def test_redirect_error_gives_its_address_under_the_old_name():
+    class RedirectError(NotPrimaryError):
+        def address_for_slot(self, slot):
+            return f"host:{slot}"
+
+    assert RedirectError.__new__(RedirectError).place(7) == "host:7"
