@@ -49,22 +49,22 @@ from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
 from kvstore.node.health import HealthChecks
 from kvstore.node.host_checks import (
-    fit_to_host,
+    clamp_settings_to_host,
     foreign_files_hint,
-    logout_warning,
+    logout_data_loss_warning,
     open_standard_streams,
     port_owner,
     root_warning,
 )
 from kvstore.node.joining import (
     AdminClient,
-    BootstrapListener,
     JoinError,
+    UnjoinedNodeListener,
     check_address_unchanged,
-    check_not_restored,
+    check_no_restore_in_progress,
     enter_cluster,
     joining_member,
-    open_identity,
+    load_or_create_identity,
     wrong_role_error,
 )
 from kvstore.server.executor import answer_admin_request
@@ -75,11 +75,11 @@ from kvstore.service.service import Service
 from kvstore.settings.config import (
     EXIT_CONFIG,
     EXIT_REMOVED,
-    AddressNotHereError,
     ConfigError,
+    OwnAddressUnknownError,
     Settings,
 )
-from kvstore.settings.parsing import parse_settings, service_links
+from kvstore.settings.parsing import kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.settings.validation import check_file, check_files
 from kvstore.state.memory_budget import cache_bytes
@@ -101,12 +101,12 @@ from raft.storage.wal_format import (
     CorruptLogError,
     DataDirError,
     DataDirLockedError,
-    FilesGoneError,
-    RoleError,
+    DataFilesDeletedError,
+    WitnessRoleMismatchError,
 )
 from raft.transport.listener import PeerListener
 from raft.transport.peer_auth import PeerAuth
-from raft.transport.sockets import AddressError, AddressMissingError, PortTakenError
+from raft.transport.sockets import AddressError, AddressNotAvailableError, PortTakenError
 from raft.transport.tls import CertificateError, Certificates
 
 __all__ = ["KeyValueStore", "NodeInfo", "NodeRole", "ReplicationLog", "TCPServer", "main"]
@@ -141,7 +141,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
         settings = parse_settings(sys.argv[1:] if argv is None else argv, environ)
     except ConfigError as error:
         sys.stderr.write(f"kv_store_server.py: {error}\n")
-        return EXIT_FAULT if isinstance(error, AddressNotHereError) else EXIT_USAGE
+        return EXIT_FAULT if isinstance(error, OwnAddressUnknownError) else EXIT_USAGE
     threading.current_thread().name = "main"
     os.umask(0o077)  # only this user may read the data
     threading.stack_size(1024 * 1024)
@@ -152,7 +152,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     log_output.configure_logging(settings)
     log.info("starting version=%s python=%s", PROGRAM.version, sys.version.split()[0])
     _warn_of_unsafe_settings(settings)
-    for name in service_links(environ):
+    for name in kubernetes_service_variables(environ):
         log.info("ignored %s=%s: Kubernetes sets it for a service", name, environ[name])
     exit_status = _run(settings)
     if exit_status in (EXIT_CONFIG, EXIT_REMOVED):
@@ -175,7 +175,7 @@ def _warn_of_unsafe_settings(settings: Settings) -> None:
             "--read-mode lease: reads rely on clocks that run at nearly the same speed. Set it on "
             "every node"
         )
-    if settings.in_memory and (warning := logout_warning(os.getuid())):
+    if settings.in_memory and (warning := logout_data_loss_warning(os.getuid())):
         log.warning("%s", warning)
     if warning := root_warning(settings.data_dir):
         log.warning("%s", warning)
@@ -183,7 +183,7 @@ def _warn_of_unsafe_settings(settings: Settings) -> None:
 
 def _run(settings: Settings) -> int:
     try:
-        server = Server(fit_to_host(settings))
+        server = Server(clamp_settings_to_host(settings))
     except IN_USE_ERRORS as error:
         log.error("can't start: %s", _with_port_owner(error))
         return EXIT_FAULT
@@ -235,11 +235,11 @@ class Server:
             fsync=settings.fsync == "always",
             cache_bytes=cache_bytes(settings.memory_bytes_max),
         )
-        identity = open_identity(
+        identity = load_or_create_identity(
             self._disk, settings.node_id, may_be_renamed=settings.may_be_renamed
         )
         if identity.cluster_id or settings.restore_from is None:
-            check_not_restored(settings.data_dir)
+            check_no_restore_in_progress(settings.data_dir)
         if settings.restore_from is not None:
             if identity.cluster_id:
                 log.warning(
@@ -315,7 +315,7 @@ class Server:
                 keep_dropped=keep_dropped,
                 is_witness=settings.witness,
             )
-        except RoleError as error:
+        except WitnessRoleMismatchError as error:
             raise wrong_role_error(settings) from error
 
     def _reopen_log(self) -> None:
@@ -335,7 +335,7 @@ class Server:
 
     def _enter_cluster(self, identity: Identity) -> Identity:
         """Join or bootstrap a cluster. Meanwhile both ports report what this node waits for."""
-        bootstrap_listener = BootstrapListener(
+        bootstrap_listener = UnjoinedNodeListener(
             joining_member(identity, self._settings), self._admin_client, self._settings
         )
         self._peers.on_admin_request = bootstrap_listener.handle_admin_request
@@ -416,7 +416,7 @@ class Server:
     def _crash(self, error: BaseException) -> None:
         """Exit at once: a thread has died, so the node's replies can't be trusted."""
         if isinstance(error, FileNotFoundError) and (path := self._disk.missing_file()):
-            error = FilesGoneError(path)
+            error = DataFilesDeletedError(path)
         if isinstance(error, DataDirError):
             log.critical("the process exits: %s", _with_manual_link(error))
         elif isinstance(error, OSError) and error.errno in (*RECOVERABLE_DISK_ERRORS, errno.EIO):
@@ -464,7 +464,7 @@ def wait_for_host(attempt: Callable[[], T]) -> T:
     while True:
         try:
             return attempt()
-        except AddressMissingError as error:
+        except AddressNotAvailableError as error:
             text = f"waiting until this host has the address: {error}. If it never will, correct --host"
         except IN_USE_ERRORS as error:
             if time.monotonic() > until_s:
@@ -493,7 +493,7 @@ def _with_port_owner(error: Exception) -> str:
 
 def _with_manual_link(error: Exception) -> str:
     """The text of an error; if the log of this node is lost, also the section about that."""
-    is_lost = isinstance(error, (CorruptLogError, FilesGoneError))
+    is_lost = isinstance(error, (CorruptLogError, DataFilesDeletedError))
     return f"{error} See {manual_links.REBUILD}" if is_lost else str(error)
 
 

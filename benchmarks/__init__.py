@@ -1,5 +1,5 @@
 """Benchmarks of this store, and of other systems under the same load. Each one is a module."""
 
-from kvstore.startup import explain_errors
+from kvstore.startup import install_startup_excepthook
 
-explain_errors()  # before a benchmark imports a missing package
+install_startup_excepthook()  # before a benchmark imports a missing package

@@ -46,7 +46,7 @@ from benchmarks.harness.systems import (
 from benchmarks.harness.workload import Cost, LoadError, Workload, percentile
 from cluster_manager import ManagerError
 from kvstore.client import KVStoreClient
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.resp import encode_request
 
 KEYS: Final = 100_000
@@ -114,7 +114,7 @@ class Replica:
     def __init__(self, cluster: KVCluster, directory: Path) -> None:
         primary = primary_of(cluster.manager)
         node = next(each for each in cluster.manager.nodes if each != primary)
-        (port,) = free_ports(1)
+        (port,) = find_free_ports(1)
         directory.mkdir()
         self._processes = Processes()
         self._processes.spawn(
@@ -124,7 +124,7 @@ class Replica:
             ],
             directory / "log",
         )
-        self._primary, self._copy = redis.Redis(HOST, primary.port), redis.Redis(HOST, port)
+        self._get_replicaof, self._copy = redis.Redis(HOST, primary.port), redis.Redis(HOST, port)
         self._stopping = threading.Event()
         self._lags_ms: list[float] = []
         self._thread = threading.Thread(target=self._run)
@@ -145,7 +145,7 @@ class Replica:
         for number in itertools.count():
             if self._stopping.wait(LAG_EVERY_S):
                 return
-            self._primary.set("written", number)
+            self._get_replicaof.set("written", number)
             answered_s = time.monotonic()
             while self._copy.get("written") != b"%d" % number:
                 time.sleep(0.001)

@@ -32,7 +32,7 @@ def cgroup_directories(controller: str, membership: Path, mount_point: Path) -> 
             yield root / folder
 
 
-def read_number(path: Path) -> int | None:
+def read_cgroup_number(path: Path) -> int | None:
     """The number in a cgroup file; None if the file says ``max`` or can't be read."""
     try:
         return int(path.read_bytes())

@@ -15,7 +15,7 @@ import time
 
 from raft.transport.sockets import ESTABLISHED, TCP_INFO, is_closed_by_peer
 from raft.transport.tls import TlsSocket
-from raft.util.libc import DONT_WAIT, IS_LINUX, send_in_steps
+from raft.util.libc import DONT_WAIT, IS_LINUX, send_nonblocking_macos
 
 # Offsets in TCP_INFO. _RECEIVED changes whenever data has arrived.
 _RECEIVED = slice(152, 156) if IS_LINUX else slice(88, 96)
@@ -32,7 +32,7 @@ def wait_readable(sock: socket.socket, within_s: float) -> bool:
     return bool(watch.poll(within_s * 1000))
 
 
-def stays_connected(sock: socket.socket, duration_s: float) -> bool:
+def sleep_unless_disconnected(sock: socket.socket, duration_s: float) -> bool:
     """Wait for ``duration_s``. False if both directions have closed meanwhile."""
     if IS_LINUX:
         watch = select.poll()
@@ -65,22 +65,22 @@ def is_all_delivered(sock: socket.socket) -> bool:
     return not any(unsent)
 
 
-def closes_with_unread_data(sock: socket.socket, within_s: float) -> bool:
+def half_close_and_detect_unread(sock: socket.socket, within_s: float) -> bool:
     """Shut down our direction; return whether the client then closes without reading everything.
 
     It has ``within_s`` for that. A later close goes unnoticed.
     """
-    received = _received_counter(sock)
+    received = _receive_activity_marker(sock)
     with contextlib.suppress(OSError):
         sock.shutdown(socket.SHUT_WR)
     time.sleep(within_s)
-    if _received_counter(sock) != received:
+    if _receive_activity_marker(sock) != received:
         return False  # it asks for more. As this side reads no more, its own kernel has reset the connection
     # Other errors come from the network: the client may be alive, and have read it.
     return sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) in (errno.ECONNRESET, errno.EPIPE)
 
 
-def _received_counter(sock: socket.socket) -> bytes:
+def _receive_activity_marker(sock: socket.socket) -> bytes:
     """Something that changes whenever the other side has sent data."""
     if sock.family == socket.AF_UNIX:
         return b""  # data that nobody reads resets no such connection
@@ -90,10 +90,10 @@ def _received_counter(sock: socket.socket) -> bytes:
 # ---- Sending and receiving ---------------------------------------------------------------------
 
 
-def send_large(sock: socket.socket, data: memoryview) -> int:
+def send_nonblocking_without_gil(sock: socket.socket, data: memoryview) -> int:
     """Like ``send_nonblocking``, but releases the interpreter lock, for longer data."""
     if not IS_LINUX and sock.__class__ is not TlsSocket:
-        return send_in_steps(sock, data)
+        return send_nonblocking_macos(sock, data)
     return sock.send(data, DONT_WAIT)
 
 

@@ -30,7 +30,7 @@ _ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 def check_python() -> None:
     """Raises ImportError if this Python is too old, or lacks ``raft``. Lets programs explain such errors."""
     if os.path.basename(sys.argv[0]) in PROGRAMS:
-        explain_errors()
+        install_startup_excepthook()
     if sys.version_info < (3, 11):  # noqa: UP036
         version = ".".join(map(str, sys.version_info[:3]))
         raise ImportError(f"Python 3.11 or newer is needed, and {sys.executable} is {version}")
@@ -38,10 +38,10 @@ def check_python() -> None:
 
     # A directory without its files is left if pip has removed the package, but not its __pycache__.
     if "raft" not in sys.modules and getattr(find_spec("raft"), "origin", None) is None:
-        raise ImportError(_repair_advice("raft"))
+        raise ImportError(_reinstall_advice("raft"))
 
 
-def explain_errors() -> None:
+def install_startup_excepthook() -> None:
     """Let this process say in a sentence what is not installed. For programs, before other imports."""
     sys.excepthook = _excepthook
 
@@ -92,28 +92,30 @@ def explain_import_error(error: ImportError) -> str:
                 f"{file} is another package named {ours}, and hides the one that belongs here. Rename "
                 "it, or install this program into a virtual environment of its own"
             )
-    if name == "raft" and not _is_clone():
-        return _repair_advice(error.name)  # pip has put another version of the library in its place
+    if name == "raft" and not _is_source_checkout():
+        return _reinstall_advice(
+            error.name
+        )  # pip has put another version of the library in its place
     if find_spec(name) is not None:
         return ""
     if name in OWN_NAMES:
-        return _repair_advice(name)
+        return _reinstall_advice(name)
     return (
-        f"this Python has no {name}: pip install {_source_of(name)}, or use the Python that has it, "
+        f"this Python has no {name}: pip install {_pip_install_target(name)}, or use the Python that has it, "
         "as .venv/bin/python"
     )
 
 
-def _is_clone() -> bool:
+def _is_source_checkout() -> bool:
     """Whether this program runs from its source directory, and was not installed by pip."""
     return os.path.exists(os.path.join(_ROOT, "kv_store_server.py")) and os.path.exists(
         os.path.join(_ROOT, "requirements.txt")
     )
 
 
-def _repair_advice(name: str) -> str:
+def _reinstall_advice(name: str) -> str:
     """How to get back a module or a package that is a part of this project."""
-    if _is_clone():
+    if _is_source_checkout():
         return f"{name} is a part of this project, and is missing in {_ROOT}: copy or clone all of it again"
     why = ""
     if name.partition(".")[0] == "raft":
@@ -124,7 +126,7 @@ def _repair_advice(name: str) -> str:
     )
 
 
-def _source_of(name: str) -> str:
+def _pip_install_target(name: str) -> str:
     """What to give pip for this package."""
     try:
         with open(os.path.join(_ROOT, "requirements.txt"), encoding="utf-8") as file:

@@ -131,7 +131,7 @@ class MembershipChanger:
                     raise
                 time.sleep(TICK_S)
 
-    def _commit_change(self, member_id: str, newcomer: Member | None) -> None:
+    def _commit_membership_change(self, member_id: str, newcomer: Member | None) -> None:
         """Add the newcomer, which has this id; with None, remove the member that has it."""
         while True:
             members = self._wait_for_settled_membership()
@@ -162,7 +162,7 @@ class MembershipChanger:
         ):
             link = self._node.driver.links.get(member_id)
             if link is not None and (refusal := link.last_error).startswith(REFUSED_PREFIX):
-                self._commit_change(member_id, None)
+                self._commit_membership_change(member_id, None)
                 raise ValueError(
                     f"{address} was not added: {refusal}. If it has bootstrapped a cluster by mistake, "
                     "start it with an empty directory, and without found=True"
@@ -191,11 +191,11 @@ class MembershipChanger:
         if is_witness and node.driver.machine.protocol < PROTOCOL:
             raise BusyError(f"a witness can be added once all members run version {VERSION}")
         if known is not None:
-            self._commit_change(known.member_id, None)
+            self._commit_membership_change(known.member_id, None)
         newcomer = Member(
             hello.sender, hello.node_id, host, port, port, voter=False, witness=is_witness
         )
-        self._commit_change(newcomer.member_id, newcomer)
+        self._commit_membership_change(newcomer.member_id, newcomer)
         return newcomer.member_id
 
     def _is_witness(self, host: str, port: int) -> bool:
@@ -233,4 +233,6 @@ class MembershipChanger:
 
     def _remove(self, name: str) -> None:
         members = self._wait_for_settled_membership().members
-        self._commit_change(next((m.member_id for m in members if m.node_id == name), name), None)
+        self._commit_membership_change(
+            next((m.member_id for m in members if m.node_id == name), name), None
+        )

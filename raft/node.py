@@ -161,7 +161,7 @@ class RaftNode:
         """Start the threads, and talk to the peers."""
         driver = self.driver
         with driver.core_lock:
-            driver.applier.restored_locked(driver.applied_index)
+            driver.applier.on_snapshot_restored_locked(driver.applied_index)
         driver.loop.on_iteration = driver.run_iteration
         for thread in self._threads:
             thread.start()
@@ -365,7 +365,7 @@ class RaftNode:
         )
         with self._assertion_guard, driver.core_lock:
             if forward_to_leader:
-                driver.tracker.read_anywhere(reader)
+                driver.tracker.start_linearizable_read(reader)
             else:
                 driver.tracker.read(reader)
 
@@ -431,7 +431,7 @@ class RaftNode:
             others = set(self._core.membership.full.voters) - {self.identity.member_id}
             if others <= driver.links.dead:
                 raise BusyError("no other voter lives")
-            self._core.transfer_to(target, unfit=driver.outdated_voters_locked())
+            self._core.transfer_leadership_to(target, unfit=driver.outdated_voters_locked())
         deadline_s = time.monotonic() + self.config.election_timeout_max_s
         with self._lock:
             while time.monotonic() < deadline_s:

@@ -288,7 +288,7 @@ class Replica:
             raise FailedError(text) from self._fatal_error
 
     @contextmanager
-    def _running(self) -> Iterator[RaftNode]:
+    def _use_running_node(self) -> Iterator[RaftNode]:
         """Yield the node for one call. Raises FailedError if a fatal error has stopped it."""
         self._check_not_failed()
         node = self._node
@@ -330,7 +330,7 @@ class Replica:
         if not isinstance(command, bytes | bytearray | memoryview):
             raise TypeError(f"a command is bytes, not {type(command).__name__}: encode it first")
         commands = [bytes(command)]
-        with self._running() as node:
+        with self._use_running_node() as node:
             self._check_can_serve(node)
             if self._forward and self._machine.protocol < FORWARDING_PROTOCOL:
                 # It may just not have applied the upgrade yet.
@@ -353,7 +353,7 @@ class Replica:
         state directly is possible too, but may be stale.
         """
         while True:
-            with self._running() as node:
+            with self._use_running_node() as node:
                 self._check_can_serve(node)
                 barrier = node.read_barrier(forward_to_leader=self._forward)
             with self._machine.locked():
@@ -377,7 +377,7 @@ class Replica:
         until_s = time.monotonic() + timeout_s
         if not self._has_joined.wait(timeout_s):
             return None
-        with self._running() as node:
+        with self._use_running_node() as node:
             return node.wait_for_leader(until_s - time.monotonic())
 
     def transfer_leadership(self) -> Member:
@@ -385,7 +385,7 @@ class Replica:
 
         Raises NotLeaderError or NoLeaderError unless this one leads; BusyError if nobody took over.
         """
-        with self._running() as node:
+        with self._use_running_node() as node:
             return node.transfer_leadership()
 
     def add_member(self, address: str) -> None:
@@ -399,7 +399,7 @@ class Replica:
         called again. ValueError: the cluster is full, has a witness already, or the node has a name
         that is taken, too old a version, another secret or another cluster.
         """
-        with self._running():
+        with self._use_running_node():
             self._members.change("add", address)
 
     def remove_member(self, name: str) -> None:
@@ -407,7 +407,7 @@ class Replica:
 
         Raises a RaftError. ValueError: there is no such member, or it is the last.
         """
-        with self._running():
+        with self._use_running_node():
             self._members.change("remove", name)
 
     def status(self) -> NodeStatus:
@@ -415,7 +415,7 @@ class Replica:
 
         Raises NoLeaderError while this node belongs to no cluster.
         """
-        with self._running() as node:
+        with self._use_running_node() as node:
             status = node.status()
         alarms = (
             _REMOVED if _is_removed(node) else status.trouble,

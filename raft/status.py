@@ -68,7 +68,7 @@ def collect_status(driver: Driver) -> NodeStatus:
         core = driver.core
         members = tuple(_member_status_locked(driver, m) for m in core.membership.members)
         unreachable = {m.member.member_id: m.link for m in members if m.link not in ("", "up")}
-        why_not = _outage_locked(driver, unreachable)
+        why_not = _outage_reason_locked(driver, unreachable)
         return NodeStatus(
             identity=driver.identity,
             trouble="; ".join(filter(None, (why_not, *_alarms_locked(driver)))),
@@ -122,7 +122,7 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
     )
 
 
-def _outage_locked(driver: Driver, unreachable: Mapping[MemberId, str]) -> str:
+def _outage_reason_locked(driver: Driver, unreachable: Mapping[MemberId, str]) -> str:
     if driver.stopping:
         return "the node is stopping"
     if driver.core.is_serving_leader and driver.lease.must_wait():
@@ -138,7 +138,7 @@ def _alarms_locked(driver: Driver) -> tuple[str, ...]:
         driver.applier.halt_reason,
         "" if refused.startswith(disk) else disk,  # the longer text says it too
         refused,
-        driver.clock_alarm,
+        driver.clock_skew_warning,
         *driver.core.leadership.alarms,
         driver.snapshotter.alarm,
     )

@@ -16,7 +16,7 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.parsing import parse_settings
 from tests.support.cluster import SHORT_TIMERS, Cluster, Process, eventually
@@ -175,7 +175,7 @@ def test_containers_when_their_nodes_run_here_then_all_are_ready(
     file: str, hosts: list[str], tmp_path: Path
 ):
     """Docker and Kubernetes are not there, but the same processes with the same flags."""
-    ports = free_ports(6)
+    ports = find_free_ports(6)
     addresses = {host: f"127.0.0.1:{port}" for host, port in zip(hosts, ports[:3], strict=True)}
     for name in ("cluster-secret", "password"):
         (tmp_path / name).write_text("sixteen letters or more")

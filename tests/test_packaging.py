@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import KVStoreClient
 from kvstore.errors import NoPrimaryError
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.version import VERSION
 from tests.support.program import ROOT, copy_program, run_program, sources
 
@@ -68,7 +68,7 @@ def test_package_holds_every_module_and_the_version(installed: Installation) -> 
 
 def test_installed_programs_start_use_and_stop_a_cluster(installed: Installation) -> None:
     """All that the README shows in a clone works in an empty folder."""
-    (port, *_) = free_ports(3)
+    (port, *_) = find_free_ports(3)
     manager = installed.program("kv-cluster")
     python = f"""
 from example_client import KVStoreClient as same
@@ -97,7 +97,7 @@ def test_server_alone_needs_the_standard_library_only(
     installed: Installation, tmp_path: Path
 ) -> None:
     """``pip install --no-deps`` is enough on a machine that only runs a node."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     flags = ("--primary", f"--port={port}", f"--data-dir={tmp_path / 'node1'}")
     # -S leaves out the folder of installed packages; ours stands in PYTHONPATH.
     command = [sys.executable, "-S", str(installed.program("kv-store-server")), *flags]

@@ -23,7 +23,7 @@ from benchmarks.harness import doc_tables as results
 from docs.tables import insert_into_page, render_tables
 from kvstore.manager.manager import BASE_PORT_DEFAULT
 from kvstore.manager.node_records import NODES_DEFAULT
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from tests.support.pages import anchors
 from tests.support.program import ROOT, run_program
 
@@ -56,7 +56,7 @@ class Reader:
 
     def __init__(self, home: Path) -> None:
         self.home = home
-        self.ports = free_ports(NODES_DEFAULT)
+        self.ports = find_free_ports(NODES_DEFAULT)
         own = {name for name in os.environ if name.startswith(("KV_", "PYTHON"))}
         self._environ = {k: v for k, v in os.environ.items() if k not in own | {"VIRTUAL_ENV"}}
         # python3 is then the Python that runs the tests, whatever else the machine has.

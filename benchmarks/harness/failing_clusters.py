@@ -30,7 +30,7 @@ from benchmarks.harness.systems import (
 )
 from benchmarks.harness.workload import LoadError
 from cluster_manager import ClusterManager
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.settings.address import Address
 
 SERVICE: Final = "mymaster"
@@ -143,7 +143,7 @@ class RedisWithSentinel(FailingCluster):
     clients: Sequence[str] = ("plain", "sentinel")
 
     def start(self, directory: Path) -> None:
-        ports = free_ports(2 * NODES)
+        ports = find_free_ports(2 * NODES)
         self.nodes = [Address(HOST, port) for port in ports[:NODES]]
         self.sentinels = [Address(HOST, port) for port in ports[NODES:]]
         self._directory = directory

@@ -47,7 +47,7 @@ from cluster_manager import ClusterManager
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import query_node
 from kvstore.manager.node_records import LocalNode
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "benchmarks" / "data"
@@ -457,7 +457,7 @@ class RedisReplicas:
         return missing_program("redis-server", "redis-benchmark")
 
     def start(self, directory: Path) -> None:
-        self._ports = free_ports(NODES)
+        self._ports = find_free_ports(NODES)
         for port in self._ports:
             data = directory / str(port)
             data.mkdir(parents=True)
@@ -575,7 +575,7 @@ class EtcdCluster:
     def start(self, directory: Path) -> None:
         self._directory = directory
         directory.mkdir(parents=True)
-        ports = free_ports(2 * NODES)
+        ports = find_free_ports(2 * NODES)
         self._ports = ports[:NODES]
         peers = [f"http://{HOST}:{port}" for port in ports[NODES:]]
         for number, (port, peer) in enumerate(zip(self._ports, peers, strict=True)):

@@ -343,7 +343,7 @@ class AccessControl:
     # ---- Requests ----
 
     @property
-    def _has_password(self) -> bool:
+    def _requires_login(self) -> bool:
         """Whether clients have to log in. If not, only local or certified clients are served."""
         default = self.find_user(DEFAULT_USER)
         return default is None or not default.is_on or default.needs_password
@@ -351,11 +351,11 @@ class AccessControl:
     @property
     def allows_anonymous_sentinel(self) -> bool:
         """Whether an unauthenticated client may ask where the master is."""
-        return self._has_password and not self._sentinel_needs_auth
+        return self._requires_login and not self._sentinel_needs_auth
 
     def unauthenticated_error(self, text: str = "Authentication required.") -> AccessError:
         """The error for an unauthenticated client; ``text`` if it needs a password."""
-        error = AccessError(text) if self._has_password else StrangerError(_NO_PASSWORD_ERROR)
+        error = AccessError(text) if self._requires_login else StrangerError(_NO_PASSWORD_ERROR)
         error.peer_port = self._peer_port
         return error
 

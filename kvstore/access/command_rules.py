@@ -74,7 +74,7 @@ def _all_commands() -> Iterator[tuple[str, Iterable[str]]]:
             yield f"{spec.name}|{subcommand}".lower(), categories_of(spec, subcommand)
 
 
-def _build_coverage() -> dict[str, frozenset[str]]:
+def _build_rule_target_table() -> dict[str, frozenset[str]]:
     covered: dict[str, set[str]] = {}
     for name, categories in _all_commands():
         for target in ("@all", name, name.partition("|")[0], *(f"@{each}" for each in categories)):
@@ -83,7 +83,7 @@ def _build_coverage() -> dict[str, frozenset[str]]:
 
 
 # The commands and subcommands that each target covers. First arguments are not in here.
-_COVERED: Final[Mapping[str, frozenset[str]]] = _build_coverage()
+_COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
 # Version 0.6.0 ignores a rule with one of these targets, and the whole selector around it.
 _NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
@@ -113,7 +113,7 @@ def parse_rule(arg: bytes) -> str | None:
     raise BadRequestError("Unknown command or category name in ACL")
 
 
-def is_newer_rule(rule: str) -> bool:
+def is_rule_unknown_to_0_6(rule: str) -> bool:
     """Whether a rule names something that version 0.6.0 does not know."""
     return rule[1:] in _NEWER_TARGETS or rule[1:].partition("|")[0] in _NEWER_TARGETS
 
@@ -127,33 +127,33 @@ def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:
     decided: set[str] = set()
     effective = []
     for rule in reversed(others):
-        if not _includes(decided, rule[1:]):
+        if not _includes_rule_target(decided, rule[1:]):
             effective.append(rule)
-            decided |= _covered_by(rule[1:])
-    kept, allowed = [first], allowed_by([first])
+            decided |= _commands_of_rule_target(rule[1:])
+    kept, allowed = [first], commands_allowed_by([first])
     for rule in reversed(effective):
-        if rule[0] == "+" and not _includes(allowed, rule[1:]):
+        if rule[0] == "+" and not _includes_rule_target(allowed, rule[1:]):
             kept.append(rule)
-            allowed |= _covered_by(rule[1:])
-        elif rule[0] == "-" and not allowed.isdisjoint(_covered_by(rule[1:])):
+            allowed |= _commands_of_rule_target(rule[1:])
+        elif rule[0] == "-" and not allowed.isdisjoint(_commands_of_rule_target(rule[1:])):
             kept.append(rule)
-            allowed -= _covered_by(rule[1:])
+            allowed -= _commands_of_rule_target(rule[1:])
     return tuple(kept)
 
 
-def allowed_by(rules: Iterable[str]) -> set[str]:
+def commands_allowed_by(rules: Iterable[str]) -> set[str]:
     """The commands, subcommands and first arguments that simplified rules allow."""
     allowed: set[str] = set()
     for rule in rules:
         if rule[0] == "+":
-            allowed |= _covered_by(rule[1:])
+            allowed |= _commands_of_rule_target(rule[1:])
         else:
-            allowed -= _covered_by(rule[1:])
+            allowed -= _commands_of_rule_target(rule[1:])
     return allowed
 
 
 def is_allowed(allowed: set[str], spec: CommandSpec, first_argument: bytes) -> bool:
-    """Whether a result of ``allowed_by`` includes a request."""
+    """Whether a result of ``commands_allowed_by`` includes a request."""
     name = spec.name.lower()
     if name in allowed and not spec.subcommands:
         return True
@@ -162,11 +162,11 @@ def is_allowed(allowed: set[str], spec: CommandSpec, first_argument: bytes) -> b
     return full_name in allowed or (name in allowed and full_name not in _COVERED)
 
 
-def _covered_by(target: str) -> frozenset[str]:
+def _commands_of_rule_target(target: str) -> frozenset[str]:
     return _COVERED.get(target) or frozenset((target,))
 
 
-def _includes(names: set[str], target: str) -> bool:
+def _includes_rule_target(names: set[str], target: str) -> bool:
     """Whether these commands include all that a target covers. A command includes its first arguments."""
     if target in _COVERED:
         return _COVERED[target] <= names

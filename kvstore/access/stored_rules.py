@@ -42,17 +42,17 @@ _CURRENT_CATEGORIES: Final[_Categories] = {
 
 def to_stored(rules: Sequence[str]) -> list[str]:
     """The rules that mean the same with the categories of version 0.6.0."""
-    return [*rules, *_corrections(rules, _CURRENT_CATEGORIES, _STORED_CATEGORIES)]
+    return [*rules, *_category_fixup_rules(rules, _CURRENT_CATEGORIES, _STORED_CATEGORIES)]
 
 
 def from_stored(rules: Sequence[str]) -> list[str]:
     """The rules that mean today what stored ones meant in version 0.6.0. They may allow more HELP."""
-    added = _corrections(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
+    added = _category_fixup_rules(rules, _STORED_CATEGORIES, _CURRENT_CATEGORIES)
     # Else every user with -@dangerous would show four more rules, only to be denied some help texts.
     return [*rules, *(rule for rule in added if rule[0] == "+" or not rule.endswith("|help"))]
 
 
-def _corrections(rules: Sequence[str], meant: _Categories, read: _Categories) -> list[str]:
+def _category_fixup_rules(rules: Sequence[str], meant: _Categories, read: _Categories) -> list[str]:
     """What to append to rules that are meant with one set of categories and read with another."""
     positions = {rule[1:]: at for at, rule in enumerate(rules)}
 

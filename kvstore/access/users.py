@@ -28,9 +28,9 @@ from functools import cached_property
 from typing import Final, Literal, NamedTuple
 
 from kvstore.access.command_rules import (
-    allowed_by,
+    commands_allowed_by,
     is_allowed,
-    is_newer_rule,
+    is_rule_unknown_to_0_6,
     parse_rule,
     simplify_rules,
 )
@@ -132,15 +132,15 @@ class User:
         if spec.name == "SESSION" and argv[1].upper() == b"DO":
             argv = registry.unwrap_session(argv)
             spec = registry.lookup(argv)
-        found = self._own_denial(spec, argv)
+        found = self._root_permissions_denial(spec, argv)
         for selector in self.selectors:
             if found is None:
                 break
-            other = selector._own_denial(spec, argv)
+            other = selector._root_permissions_denial(spec, argv)
             found = other and max(found, other, key=_denial_rank)
         return found
 
-    def _own_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
+    def _root_permissions_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         """Like ``denial``, without the selectors."""
         if "no_auth" in spec.flags:
             return None
@@ -153,7 +153,7 @@ class User:
 
     @cached_property
     def _allowed_commands(self) -> set[str]:
-        return allowed_by(self.command_rules)
+        return commands_allowed_by(self.command_rules)
 
     def _keys_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
         if "copies" in spec.flags and not self._may_read_all:
@@ -221,7 +221,9 @@ class User:
     def level(self) -> int:
         """The cluster level from which all members understand ``stored_text``."""
         if any(
-            is_newer_rule(rule) for each in (self, *self.selectors) for rule in each.command_rules
+            is_rule_unknown_to_0_6(rule)
+            for each in (self, *self.selectors)
+            for rule in each.command_rules
         ):
             return NEWER_RULES_LEVEL
         return SELECTORS_LEVEL if self.selectors else USERS_LEVEL
@@ -246,14 +248,14 @@ class User:
     @property
     def text(self) -> str:
         """The rules that build this user from a new one, as ACL LIST shows them."""
-        return self._text_with(self.permissions_text(list))
+        return self._text_with_permissions(self.permissions_text(list))
 
     @property
     def stored_text(self) -> str:
         """The user's rules as the state stores them. ``parse_stored_user`` reads them."""
-        return self._text_with(self.stored_permissions)
+        return self._text_with_permissions(self.stored_permissions)
 
-    def _text_with(self, permissions: str) -> str:
+    def _text_with_permissions(self, permissions: str) -> str:
         hashes = [f"#{password}" for password in self.passwords]
         return " ".join([*self.flags, *hashes, permissions])
 
@@ -431,7 +433,7 @@ class _UserBuilder:
                 self._load(User(self._name))
             case b"sanitize-payload" | b"skip-sanitize-payload" | b"alldbs":
                 pass  # RESTORE always checks its payload, and every user may use all databases
-            case _ if _limits_databases(token):
+            case _ if _is_database_rule(token):
                 raise BadRequestError(
                     "this server can't limit a user to some databases. Use key patterns, or "
                     "'alldbs' to allow all databases"
@@ -501,7 +503,7 @@ class _UserBuilder:
         self._command_rules[rule[1:]] = rule
 
 
-def _limits_databases(token: bytes) -> bool:
+def _is_database_rule(token: bytes) -> bool:
     """Whether a lower-case rule is one of Valkey's rules for single databases."""
     return token == b"resetdbs" or token.startswith(b"db=")
 
@@ -535,7 +537,7 @@ def _parse_selector(rule: bytes, *, is_stored: bool) -> User:
         is_known = (
             token[:1] in _SELECTOR_SIGNS
             or keyword in _SELECTOR_KEYWORDS
-            or _limits_databases(keyword)
+            or _is_database_rule(keyword)
         )
         # In the stored text, a rule that ends with ")" would end the selector.
         if rule[-1:] != b")" or token[-1:] == b")" or not is_known:

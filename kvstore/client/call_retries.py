@@ -104,7 +104,7 @@ class Call:
         return self._writes[self._answer_at]
 
     @property
-    def may_have_changed(self) -> bool:
+    def may_have_taken_effect(self) -> bool:
         """Whether the request may have changed something by now."""
         return self._maybe_done or not (self._reads or self.open)
 
@@ -180,9 +180,9 @@ def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
     """Close each open read that, if sent again, could see a later write of its pipeline."""
     written: set[bytes | None] = set()
     for call in reversed(pipeline):
-        is_read, keys = _key_access(call.argv)
+        is_read, keys = _classify_key_access(call.argv)
         if not is_read:
-            written |= keys if call.may_have_changed else set()
+            written |= keys if call.may_have_taken_effect else set()
         elif call.open and written and (None in keys or None in written or keys & written):
             call.open = False
             call.reply = OutcomeUnknownError(
@@ -191,7 +191,7 @@ def fail_overtaken_reads(pipeline: Sequence[Call]) -> None:
             )
 
 
-def _key_access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
+def _classify_key_access(argv: list[bytes]) -> tuple[bool, set[bytes | None]]:
     """Whether a request is a read of keys, and the keys that it reads or writes. None stands for any key."""
     try:
         spec = lookup(argv)

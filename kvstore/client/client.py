@@ -57,7 +57,7 @@ from kvstore.client.pool import (
     NodeConnection,
     NodeDirectory,
     expect_type,
-    json_object,
+    parse_json_reply,
     seconds_until,
 )
 from kvstore.client.stored import StoredHash, StoredList, StoredSet
@@ -194,7 +194,7 @@ class KVStoreClient:
         # A forked child has only copies of the connections, and no session of its own.
         if not self._closed and pool.process_id == os.getpid() and pool.session is not None:
             session, pool.session = pool.session, None
-            self._run_as_caller(lambda caller: self._close_session(caller, pool, session))
+            self._run_with_caller_cleanup(lambda caller: self._close_session(caller, pool, session))
         self._closed = True
         pool.close_idle()
 
@@ -203,13 +203,13 @@ class KVStoreClient:
 
         Without a ``timeout_s`` of its own it has the one of this client.
         """
-        return self._with_login(replace(self._pool.login, database=number), timeout_s)
+        return self._clone_with_login(replace(self._pool.login, database=number), timeout_s)
 
     def as_user(self, password: str, user: str = "") -> KVStoreClient:
         """Another client of the same cluster, with this login. Close it too."""
-        return self._with_login(replace(self._pool.login, user=user, password=password))
+        return self._clone_with_login(replace(self._pool.login, user=user, password=password))
 
-    def _with_login(self, login: Login, timeout_s: float | None = None) -> KVStoreClient:
+    def _clone_with_login(self, login: Login, timeout_s: float | None = None) -> KVStoreClient:
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
         return KVStoreClient(self.nodes, timeout_s=timeout_s, login=login)
 
@@ -407,7 +407,7 @@ class KVStoreClient:
             raise TypeError(f"since is a number, such as changes.revision, not {since!r}")
         self.ping()  # so that it is known who is the primary
         return Changes(
-            lambda: self._own_pool().directory.nodes_for_watch(),
+            lambda: self._pool_for_this_process().directory.watch_candidate_order(),
             self._connect_watcher,
             [_to_bytes(pattern) for pattern in patterns],
             since,
@@ -415,14 +415,14 @@ class KVStoreClient:
         )
 
     def _connect_watcher(self, address: Address, deadline: float) -> NodeConnection:
-        pool, caller = self._own_pool(), object()
+        pool, caller = self._pool_for_this_process(), object()
         try:
             _, primary = self._connect(caller, pool, address, deadline)
             if primary is not None:
                 pool.directory.on_redirect(primary)
             return pool.detach(caller)
         finally:
-            pool.end_call(caller)
+            pool.release_caller_resources(caller)
 
     # ---- Locks ----
 
@@ -455,12 +455,12 @@ class KVStoreClient:
     def status(self, node: str | None = None) -> dict[str, JSONValue]:
         """STATUS of the node this client talks to, or of ``node`` (OSError: it does not answer)."""
         if node is None:
-            return json_object(self.execute("STATUS"))
-        return json_object(self.ask(node, "STATUS"))
+            return parse_json_reply(self.execute("STATUS"))
+        return parse_json_reply(self.ask(node, "STATUS"))
 
     def statuses(self) -> dict[str, dict[str, JSONValue] | None]:
         """STATUS of every known node by address; None for a node that does not answer."""
-        pool = self._own_pool()
+        pool = self._pool_for_this_process()
         with suppress(ConnectionError):  # another cluster has just taken the place of this one
             pool.directory.update_view(ClusterView.parse(self.execute("CLUSTER")))
         found: dict[str, dict[str, JSONValue] | None] = {}
@@ -504,9 +504,11 @@ class KVStoreClient:
         self._answered_by.node = None
         deadline = time.monotonic() + self._timeout_s + sum(call.wait_s for call in calls)
         try:
-            self._run_as_caller(lambda caller: self._run_with_retries(caller, calls, deadline))
+            self._run_with_caller_cleanup(
+                lambda caller: self._run_with_retries(caller, calls, deadline)
+            )
         except KVError as error:  # a node does not let this client in
-            if not any(call.may_have_changed for call in calls):
+            if not any(call.may_have_taken_effect for call in calls):
                 raise
             message = f"An earlier attempt may have been done. Then no other was possible: {error}"
             raise OutcomeUnknownError(message) from error
@@ -529,17 +531,17 @@ class KVStoreClient:
             raise reply
         return reply
 
-    def _run_as_caller(self, work: Callable[[object], None]) -> None:
+    def _run_with_caller_cleanup(self, work: Callable[[object], None]) -> None:
         """Run ``work`` with a new caller token, and clean up after it, whatever interrupts it."""
         caller = object()
         try:
             try:
                 work(caller)
             finally:
-                self._pool.end_call(caller)
+                self._pool.release_caller_resources(caller)
         finally:
             # Once more, because the interrupt may have hit the first one.
-            self._pool.end_call(caller)
+            self._pool.release_caller_resources(caller)
 
     def _make_call(self, argv: Sequence[Argument]) -> Call:
         if isinstance(argv, str | bytes):
@@ -551,7 +553,7 @@ class KVStoreClient:
             raise BadRequestError(f"{args[0].decode()} is not supported by this client: {why}.")
         return Call(args)
 
-    def _own_pool(self) -> ConnectionPool:
+    def _pool_for_this_process(self) -> ConnectionPool:
         """The pool of this process."""
         if self._closed:
             raise RuntimeError("the client is closed")
@@ -573,7 +575,7 @@ class KVStoreClient:
         failures: dict[Address, str] = {}
         waiting = deque(calls)
         while waiting:
-            pool = self._own_pool()
+            pool = self._pool_for_this_process()
             session = pool.session
             if session is None and _needs_session(waiting):
                 try:
@@ -594,7 +596,7 @@ class KVStoreClient:
                 for call in waiting:
                     call.on_timeout(why)
                 return
-            chunk = _take_chunk(waiting, session, caller)
+            chunk = _next_pipeline_batch(waiting, session, caller)
             if not chunk:
                 continue
             failure = self._attempt(
@@ -670,7 +672,7 @@ class KVStoreClient:
             case None:
                 pool.directory.on_served(address)
             case NotPrimaryError():
-                pool.directory.on_redirect(_primary_of(refusal))
+                pool.directory.on_redirect(_redirect_address(refusal))
             case BusyError() | NoSessionError() | SerialReusedError():
                 pass
             case _:
@@ -778,7 +780,9 @@ def _final_replies(calls: Sequence[Call], replies: Iterable[Reply]) -> Iterable[
     return refusals[:1] or results[more:]
 
 
-def _take_chunk(waiting: deque[Call], session: SessionHandle | None, caller: object) -> list[Call]:
+def _next_pipeline_batch(
+    waiting: deque[Call], session: SessionHandle | None, caller: object
+) -> list[Call]:
     """As many calls as may be sent before replies are read. None if the next ones have closed."""
     chunk: list[Call] = []
     size = 0
@@ -801,13 +805,13 @@ def _take_chunk(waiting: deque[Call], session: SessionHandle | None, caller: obj
     return chunk
 
 
-def _primary_of(redirect: NotPrimaryError) -> Address:
+def _redirect_address(redirect: NotPrimaryError) -> Address:
     return Address(redirect.host, redirect.port)
 
 
 def _describe_failure(failure: KVError, directory: NodeDirectory) -> str:
     if isinstance(failure, NotPrimaryError):
-        primary = _primary_of(failure)
+        primary = _redirect_address(failure)
         but = ", which does not answer this client" if directory.is_unreachable(primary) else ""
         return f"says that {primary} is the primary{but}"
     return str(failure)

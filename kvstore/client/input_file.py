@@ -48,7 +48,7 @@ def open_input(path: Path) -> Iterator[BinaryIO]:
         file: BinaryIO = to_close.enter_context(path.open("rb"))
         if not file.seekable():
             raise LoadError(f"{path} is a pipe, in which a load can't resume: save it as a file.")
-        for convert in (_decompressed, _as_utf8, _as_lines):
+        for convert in (_decompressed, _as_utf8, _convert_to_jsonl):
             _check_format(path, _read_head(file))
             if (converted := convert(file, path)) is not None:
                 file = to_close.enter_context(converted)
@@ -115,7 +115,7 @@ def _as_utf8(file: BinaryIO, path: Path) -> BinaryIO | None:
     return target
 
 
-def _as_lines(file: BinaryIO, path: Path) -> BinaryIO | None:
+def _convert_to_jsonl(file: BinaryIO, path: Path) -> BinaryIO | None:
     """The objects of an array, or of indented JSON, one on each line; None for other files."""
     if not _read_head(file):
         return None

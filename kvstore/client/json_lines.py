@@ -21,7 +21,7 @@ from kvstore.client import json_collections, json_fields
 from kvstore.client.json_fields import all_pairs, is_blank, preview
 from kvstore.data.rdb.serialization import RdbValue
 from kvstore.errors import BadRequestError
-from kvstore.protocol.json_values import SpelledFloat, text_or_json_bytes
+from kvstore.protocol.json_values import FloatWithSourceText, text_or_json_bytes
 
 T = TypeVar("T")
 
@@ -87,7 +87,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
     if type(found) is dict and found.keys() == _KEY_VALUE_FIELDS:  # fast path
         key, value = _parse_key(found["key"]), _parse_value(found["value"], text, "value", notes)
         return ParsedLine(key, value, notes=frozenset(notes))
-    fields, names = _known_fields(found, notes)
+    fields, names = _extract_known_fields(found, notes)
     keys = {_parse_key(fields["key"])} if "key" in fields else set()
     if (binary_key := _optional_field(fields, "key_base64", json_fields.from_base64)) is not None:
         keys.add(binary_key)
@@ -123,7 +123,9 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
 # ---- Names ---------------------------------------------------------------------------------------
 
 
-def _known_fields(found: dict[str, Any], notes: set[str]) -> tuple[dict[str, Any], dict[str, str]]:
+def _extract_known_fields(
+    found: dict[str, Any], notes: set[str]
+) -> tuple[dict[str, Any], dict[str, str]]:
     """The values of the fields that have a meaning, and their names in the file, by their usual names."""
     fields: dict[str, Any] = {}
     names: dict[str, str] = {}
@@ -242,9 +244,9 @@ def _parse_value(value: object, text: str, name: str, notes: set[str]) -> bytes:
         except ValueError:
             notes.add("A document with NaN or Infinity is no JSON: it is stored as text.")
         # Store the file's own spelling: Python would cut long decimals and make 1.10 into 1.1.
-        return _raw_member(text, name).encode()
+        return _raw_json_field_text(text, name).encode()
     if isinstance(value, float):
-        value = SpelledFloat(_raw_member(text, name))
+        value = FloatWithSourceText(_raw_json_field_text(text, name))
     return text_or_json_bytes(value)
 
 
@@ -253,7 +255,7 @@ _FINITE_JSON: Final = json.JSONEncoder(allow_nan=False, check_circular=False)
 _BLANKS: Final = re.compile(r"\s*")
 
 
-def _raw_member(document: str, name: str) -> str:
+def _raw_json_field_text(document: str, name: str) -> str:
     """A member of a JSON object as the text spells it. The last one if the name comes twice."""
     found = ""
     at = document.index("{")

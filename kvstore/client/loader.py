@@ -120,7 +120,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
         noted: set[str] = set()
         parsed = (_parse_json_line(line, key_field, client.database) for line in file)
         lines = _rdb_items(file, position) if is_dump else parsed
-        for batch in _batches(_check_database(line, databases) for line in lines):
+        for batch in _batches(_reject_if_database_missing(line, databases) for line in lines):
             there = batch[0].database or (client.database if is_dump else 0)
             number = there if there < databases else 0  # nothing is stored of the others
             is_long = len(batch[0].raw) > BATCH_BYTES_MAX
@@ -130,7 +130,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
                 clients[which] = to_close.enter_context(
                     client.in_database(number, timeout_s=timeout_s)
                 )
-            _report_notes(batch, noted, report)
+            _print_new_warnings(batch, noted, report)
             _store_batch(clients[which], batch, position, left_out, report)
             for line in batch:
                 digest.update(line.raw)
@@ -146,7 +146,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
     return position.bad == 0
 
 
-def _report_notes(batch: Iterable[_LoadItem], noted: set[str], report: Printer) -> None:
+def _print_new_warnings(batch: Iterable[_LoadItem], noted: set[str], report: Printer) -> None:
     """Show the notes that are not in ``noted`` yet, up to a limit, and add them to it."""
     for note in sorted({note for line in batch for note in line.notes} - noted):
         if len(noted) > NOTES_SHOWN_MAX:
@@ -232,7 +232,7 @@ def _item_from_record(record: rdb_file.Record, raw: bytes) -> _LoadItem:
     return line._replace(requests=requests)
 
 
-def _check_database(line: _LoadItem, databases: int) -> _LoadItem:
+def _reject_if_database_missing(line: _LoadItem, databases: int) -> _LoadItem:
     """The item, marked as bad if its database does not exist here."""
     if line.database < databases:
         return line

@@ -189,7 +189,7 @@ class ClusterView(NamedTuple):
         if isinstance(reply, KVError):
             raise ConnectionError(f"the node refuses to serve: {reply}")
         try:
-            info = json_object(reply)
+            info = parse_json_reply(reply)
             if moved_to := info.get("moved_to"):
                 raise MovedAwayError([(SLOTS - 1, str(moved_to))])
             cluster_id = str(info["cluster_id"] or "")
@@ -214,7 +214,7 @@ class NodeDirectory:
         self.seeds = tuple(seeds)  # never changed: still tried when later news turns out to be bad
         self._view: ClusterView | None = None  # the cluster's latest; None: no node was reached yet
         self._learned_s = -math.inf  # when (monotonic)
-        self._primary: Address | None = None  # a guess: only the node's own answer counts
+        self._get_replicaof: Address | None = None  # a guess: only the node's own answer counts
         # Nodes that did not answer when last tried, and until when (monotonic) each is skipped.
         self._unreachable: dict[Address, float] = {}
         self._round_robin = itertools.count()
@@ -224,15 +224,17 @@ class NodeDirectory:
         members = self._view.members if self._view is not None else ()
         return list(dict.fromkeys((*self.seeds, *members)))
 
-    def nodes_for_watch(self) -> list[Address]:
+    def watch_candidate_order(self) -> list[Address]:
         """All addresses in random order, with the primary and unreachable nodes last."""
         nodes = self.nodes()
         random.shuffle(nodes)
-        return sorted(nodes, key=lambda node: (node in self._unreachable, node == self._primary))
+        return sorted(
+            nodes, key=lambda node: (node in self._unreachable, node == self._get_replicaof)
+        )
 
     def pick_node(self, asked: Container[Address]) -> Address:
         """The node to try next, given that those in ``asked`` have failed."""
-        primary, nodes = self._primary, self.nodes()
+        primary, nodes = self._get_replicaof, self.nodes()
         if primary is not None and primary not in self._unreachable:
             return primary
         # A redirect to a silent address can wait: another node may be the primary, or the same node
@@ -291,14 +293,14 @@ class NodeDirectory:
 
     def on_served(self, address: Address) -> None:
         """Send the next request to this node too, whatever address others name."""
-        self._primary = address
+        self._get_replicaof = address
 
     def on_redirect(self, primary: Address) -> None:
-        self._primary = primary
+        self._get_replicaof = primary
 
     def on_failure(self, address: Address) -> None:
-        if self._primary == address:
-            self._primary = None
+        if self._get_replicaof == address:
+            self._get_replicaof = None
 
 
 class ConnectionPool:
@@ -353,7 +355,7 @@ class ConnectionPool:
         """Remove the caller's connection from the pool, and return it."""
         return self._in_use.pop(caller)
 
-    def end_call(self, caller: object) -> None:
+    def release_caller_resources(self, caller: object) -> None:
         """Clean up after the caller's request, however it ended."""
         self.discard(caller)
         session = self.session  # another thread may forget it now
@@ -389,7 +391,7 @@ def expect_type(kind: type[T], reply: Reply) -> T:
     return reply
 
 
-def json_object(reply: Reply) -> dict[str, JSONValue]:
+def parse_json_reply(reply: Reply) -> dict[str, JSONValue]:
     """The JSON object in a reply such as that to STATUS. Raises ProtocolError or ValueError."""
     found = parse_json(expect_type(bytes, reply))
     if not isinstance(found, dict):

@@ -40,10 +40,10 @@ from kvstore.protocol.replies import (
     OK,
     Argv,
     ChunkedList,
+    DeduplicatedReply,
     EncodedReply,
     LazyReply,
     NullArray,
-    RepeatedReply,
     Reply,
 )
 from kvstore.protocol.unsupported_commands import MISSING_TOP_LEVEL_COMMANDS, module_hint
@@ -118,10 +118,12 @@ def _execute_and_format(session: _PromptState, argv: Argv) -> str:
     """The reply as text, with the node that gave it and the time it took."""
     started_s = time.monotonic()
     try:
-        with _waiting_notice():
+        with _show_notice_if_slow():
             reply = session.execute(argv)
             shown = escaped(
-                format_reply(_as_keys(reply) if argv[0].upper() in _LISTS_KEYS else reply)
+                format_reply(
+                    _mark_reply_as_key_names(reply) if argv[0].upper() in _LISTS_KEYS else reply
+                )
             )
     except KVError as error:
         shown = "\n  ".join([_red(format_reply(error)), *map(escaped, _advice(argv, error))])
@@ -174,7 +176,7 @@ def _red(text: str) -> str:
 
 
 @contextmanager
-def _waiting_notice() -> Iterator[None]:
+def _show_notice_if_slow() -> Iterator[None]:
     """On a terminal, say after a second why there is no answer yet."""
     text = "  no answer yet: the nodes may be electing a primary (Ctrl-C cancels)"
     timer = threading.Timer(WAIT_NOTICE_DELAY_S, print_error, [text])
@@ -273,11 +275,11 @@ def parse_line(line: str) -> list[bytes]:
         return argv
     rest = command[-1].decode("utf-8", "surrogateescape")
     _refuse_open_quote(rest.strip())
-    tokens = _split_set(rest) if command[0].upper() == b"SET" else [rest]
+    tokens = _split_set_value_and_options(rest) if command[0].upper() == b"SET" else [rest]
     return [*argv[:-1], *map(_value_to_store, tokens)]
 
 
-def _split_set(rest: str) -> list[str]:
+def _split_set_value_and_options(rest: str) -> list[str]:
     """Split the rest of a SET line into the value and its options.
 
     There are options only if the value is one word, one text in quotes or one JSON value, and
@@ -365,11 +367,11 @@ _BLANKS_IN_JSON: Final = re.compile(r'("(?:[^"\\]|\\.)*")|\s+')
 _LISTS_KEYS: Final = frozenset((b"KEYS", b"SCAN", b"RANDOMKEY"))
 
 
-def _as_keys(reply: Reply) -> Reply:
+def _mark_reply_as_key_names(reply: Reply) -> Reply:
     """A reply of keys, so that ``format_reply`` keeps the quotes of a key that looks like JSON."""
     if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
         return text_or_json_bytes(reply.decode("utf-8", "surrogateescape"))
-    return [*map(_as_keys, reply)] if isinstance(reply, list) else reply
+    return [*map(_mark_reply_as_key_names, reply)] if isinstance(reply, list) else reply
 
 
 def format_reply(reply: Reply) -> str:
@@ -383,7 +385,7 @@ def format_reply(reply: Reply) -> str:
             return _format_value(reply)
         case str() | int() | float():
             return str(reply)
-        case RepeatedReply():
+        case DeduplicatedReply():
             return format_reply(reply.reply)
         case EncodedReply() | LazyReply() | ChunkedList():
             return repr(reply)  # servers alone have these

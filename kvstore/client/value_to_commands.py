@@ -33,11 +33,13 @@ def requests_to_set(key: bytes, content: RdbValue, expires_ms: int = 0) -> list[
     """
     if isinstance(content, bytes):
         return [("SET", key, content, *(("PXAT", expires_ms) if expires_ms else ()))]
-    data, others = dump_in_chunks(key, content, expires_ms)
+    data, others = split_restore_payload(key, content, expires_ms)
     return [("RESTORE", key, expires_ms, data, "REPLACE", "ABSTTL"), *others]
 
 
-def dump_in_chunks(key: bytes, content: RdbValue, expires_ms: int) -> tuple[bytes, list[Request]]:
+def split_restore_payload(
+    key: bytes, content: RdbValue, expires_ms: int
+) -> tuple[bytes, list[Request]]:
     """The payload for RESTORE, and the requests that add the rest. Raises TooLargeError."""
     first: RdbValue
     if isinstance(content, StreamValue):
@@ -117,7 +119,7 @@ def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, lis
     requests: list[Request] = []
     script: list[bytes | str | int] = []
     size_bytes = 0
-    for command in _commands_to_complete(key, stream, count):
+    for command in _stream_remainder_commands(key, stream, count):
         script += (len(command), *command)
         size_bytes += sum(len(arg) for arg in command if isinstance(arg, bytes))
         if size_bytes > _SCRIPT_BYTES:
@@ -126,7 +128,7 @@ def _stream_in_chunks(key: bytes, stream: StreamValue) -> tuple[StreamValue, lis
     return first, [*requests, ("EVAL", _RUN_COMMANDS_SCRIPT, 1, key, *script)]
 
 
-def _commands_to_complete(key: bytes, stream: StreamValue, count: int) -> Iterator[Request]:
+def _stream_remainder_commands(key: bytes, stream: StreamValue, count: int) -> Iterator[Request]:
     """The commands that complete a stream after ``count`` entries, as in Redis' AOF rewrite."""
     for number, args in stream.entries[count:]:
         yield "XADD", key, format_id(number), *args

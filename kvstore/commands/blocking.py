@@ -72,7 +72,8 @@ def would_block(keys: Keyspace, argv: Argv) -> bool:
         if options.group is not None and any(text != _NEW for _, text in options.streams):
             return False  # a consumer's own entries are there, or not
         return not any(
-            count_ready(keys, key, queue) for key, queue in _stream_conditions(keys, options)
+            count_servable_clients(keys, key, queue)
+            for key, queue in _stream_conditions(keys, options)
         )
     except KVError:
         return False
@@ -88,7 +89,7 @@ def destination_of(argv: Argv) -> bytes | None:
     return argv[2] if lookup(argv).name in ("BLMOVE", "BRPOPLPUSH") else None
 
 
-def popped_end(argv: Argv) -> bytes:
+def list_pop_side(argv: Argv) -> bytes:
     """LEFT or RIGHT: the end that a single-key request pops from; b"" if it is no list pop."""
     match lookup(argv).name:
         case "BLPOP":
@@ -140,7 +141,9 @@ def _stream_conditions(
             )
 
 
-def count_ready(keys: Keyspace, key: bytes, queue: WaitCondition, coming: int = 0) -> int:
+def count_servable_clients(
+    keys: Keyspace, key: bytes, queue: WaitCondition, coming: int = 0
+) -> int:
     """How many clients of a queue can be served, once ``coming`` more elements are pushed.
 
     Raises the error that unblocks all of them if their data can no longer arrive.
@@ -169,7 +172,7 @@ def count_ready(keys: Keyspace, key: bytes, queue: WaitCondition, coming: int = 
     return new_count + sum(1 for _ in takewhile(lambda wait_ms: wait_ms <= 0, waits_ms))
 
 
-def claim_wait_ms(keys: Keyspace, key: bytes, queue: WaitCondition) -> int | None:
+def ms_until_claimable(keys: Keyspace, key: bytes, queue: WaitCondition) -> int | None:
     """In how many milliseconds a pending entry is idle enough for a queue; None: there is none."""
     if queue.claim_ms is None or queue.group is None:
         return None

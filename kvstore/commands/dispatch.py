@@ -116,7 +116,7 @@ def can_ack_before_apply(argv: Argv) -> bool:
 # ---- Simple requests, which skip most validation -----------------------------------------------
 
 
-def _simple_argc(spec: CommandSpec) -> int:
+def _fast_path_argc(spec: CommandSpec) -> int:
     """The argument count with which a request is simple; 0 if it never is."""
     # A newer read must pass admission, which checks the cluster level. Writes wait for that level.
     if "write" not in spec.flags and (not spec.is_brief_read or spec.level > 1):
@@ -134,7 +134,7 @@ def _check_xreadgroup(argv: Argv) -> None:
 # By command name: the simple argument count, the request kind, and the check that remains.
 _SIMPLE_COMMANDS: Final = {
     word: (
-        _simple_argc(command),
+        _fast_path_argc(command),
         "write" if "write" in command.flags else "read",
         command.check if "numbers" in command.flags else None,
     )

@@ -24,7 +24,7 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import matches_arity, printable, wrong_arity
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS, check_eval
+from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
 from kvstore.protocol.unsupported_commands import module_hint
 
 # The modules that declare commands on keys, in the order of HELP and the docs.
@@ -124,7 +124,7 @@ def unwrap_session(argv: Argv) -> Argv:
     return argv
 
 
-def required_level(argv: Argv) -> int:
+def required_cluster_level(argv: Argv) -> int:
     """The level that all members must have reached before this checked write may be proposed."""
     argv = unwrap_session(argv)
     spec = lookup(argv)
@@ -136,7 +136,7 @@ def required_level(argv: Argv) -> int:
 def keys_of(spec: CommandSpec, argv: Argv) -> list[bytes]:
     """The keys that a request names. Raises BadRequestError if it does not say how many those are."""
     if "script" in spec.flags:
-        return list(argv[3 : 3 + check_eval(argv)])
+        return list(argv[3 : 3 + validate_eval_numkeys(argv)])
     # Cluster clients treat a shard channel as a key, to find its node. It is none.
     if spec.group == "pubsub":
         return []

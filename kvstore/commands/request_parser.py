@@ -65,7 +65,7 @@ class RequestParser(Parser):
             self._scanner is not None and self._scanner.has_partial_request
         )
 
-    def parse_complete(self, data: bytes) -> Sequence[list[bytes]]:
+    def parse_resp_fast_path(self, data: bytes) -> Sequence[list[bytes]]:
         """Fast path: the requests in ``data``, if all are complete, short and in RESP.
 
         Otherwise returns none and consumes nothing: use ``feed``. Most clients send such data,

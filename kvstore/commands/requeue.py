@@ -16,7 +16,7 @@ from kvstore.protocol.replies import Argv, Double, Reply
 _PUSHES: Final = {b"LEFT": b"LPUSH", b"RIGHT": b"RPUSH"}
 
 
-def undo_command(argv: Argv, reply: Reply) -> Argv:
+def undo_pop_command(argv: Argv, reply: Reply) -> Argv:
     """The command that undoes a pop with this reply; empty if nothing was permanently removed."""
     name = command_name(argv[0])
     if name == "BLMOVE":
@@ -37,7 +37,7 @@ def undo_command(argv: Argv, reply: Reply) -> Argv:
 
 
 def requeue(keys: Keyspace, argv: Argv) -> Iterator[tuple[Argv, Reply]]:
-    """Execute the result of ``undo_command``, and yield each ordinary command run, with its reply.
+    """Execute the result of ``undo_pop_command``, and yield each ordinary command run, with its reply.
 
     Does nothing if the key now holds another type.
     """

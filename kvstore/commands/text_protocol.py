@@ -46,10 +46,10 @@ from kvstore.protocol.replies import (
     Argv,
     ChunkedBytes,
     ChunkedList,
+    DeduplicatedReply,
     Double,
     LazyReply,
     NullArray,
-    RepeatedReply,
     Reply,
     reply_size_bytes,
 )
@@ -310,19 +310,19 @@ def encode_reply(argv: Argv, reply: Reply, revision: int = 0) -> bytes:
     """The line that answers ``argv``; ``revision`` is that of a write."""
     if isinstance(reply, LazyReply):
         reply = reply.make()
-    return encode_line(_reply_fields(argv, reply, revision))
+    return encode_line(_build_json_reply(argv, reply, revision))
 
 
-def _reply_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _build_json_reply(argv: Argv, reply: Reply, revision: int) -> Fields:
     name = argv[0].upper().decode(errors="replace") if argv else ""
     if isinstance(reply, KVError):
-        return _error_fields(name, reply)
+        return _json_reply_for_error(name, reply)
     if name in _REPLY_FORMATTERS:
         return _REPLY_FORMATTERS[name](argv, reply, revision)
     return {"status": "OK", "value": value_to_json(reply)}
 
 
-def _error_fields(name: str, error: KVError) -> Fields:
+def _json_reply_for_error(name: str, error: KVError) -> Fields:
     fields: dict[str, object] = {"status": "ERROR", "code": error.code, "message": str(error)}
     if isinstance(error, NotPrimaryError) and not isinstance(error, MovedAwayError):
         command = registry.COMMANDS.get(name)
@@ -337,11 +337,11 @@ def _error_fields(name: str, error: KVError) -> Fields:
     return fields
 
 
-def _set_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_for_set(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK", "key": key_to_json(argv[1]), "version": revision}
 
 
-def _get_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_for_get(argv: Argv, reply: Reply, revision: int) -> Fields:
     key = key_to_json(argv[1])
     if reply is None:
         return {"status": "NOT_FOUND", "key": key}
@@ -350,43 +350,43 @@ def _get_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK", "key": key, "value": value_to_json(value), "version": version}
 
 
-def _delete_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_for_del(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK" if reply else "NOT_FOUND", "deleted": reply}
 
 
-def _exists_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_for_exists(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK", "exists": bool(reply), "count": reply}
 
 
-def _keys_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_for_keys(argv: Argv, reply: Reply, revision: int) -> Fields:
     assert isinstance(reply, list)
     return {"status": "OK", "keys": [key_to_json(key) for key in reply], "count": len(reply)}
 
 
-def _cas_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_for_cas(argv: Argv, reply: Reply, revision: int) -> Fields:
     return {"status": "OK", "key": key_to_json(argv[1]), "version": reply}
 
 
-def _session_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
-    if isinstance(reply, RepeatedReply):
-        return _session_fields(argv, reply.reply, reply.revision)
+def _json_reply_for_session(argv: Argv, reply: Reply, revision: int) -> Fields:
+    if isinstance(reply, DeduplicatedReply):
+        return _json_reply_for_session(argv, reply.reply, reply.revision)
     match argv[1].upper():
         case b"OPEN":
             return {"status": "OK", "session": reply}
         case b"CLOSE":
             return {"status": "OK", "closed": reply}
         case _:
-            return _reply_fields(registry.unwrap_session(argv), reply, revision)
+            return _build_json_reply(registry.unwrap_session(argv), reply, revision)
 
 
-def _json_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_from_document(argv: Argv, reply: Reply, revision: int) -> Fields:
     assert isinstance(reply, bytes)
     fields: dict[str, object] = {"status": "OK"}
     fields.update(json.loads(reply))
     return fields
 
 
-def _help_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
+def _json_reply_for_help(argv: Argv, reply: Reply, revision: int) -> Fields:
     syntax = 'Blanks end a word, but not within "double quotes" or a JSON document.'
     if not reply:
         syntax = "Plain text has no such command. HELP lists those it has; redis-cli has more."
@@ -395,18 +395,18 @@ def _help_fields(argv: Argv, reply: Reply, revision: int) -> Fields:
 
 # By command. All others answer {"status": "OK", "value": ...}.
 _REPLY_FORMATTERS: Final[Mapping[str, Callable[[Argv, Reply, int], Fields]]] = {
-    "SET": _set_fields,
-    "GET": _get_fields,  # executed as GETS, because the reply includes the version
-    "GETS": _get_fields,
-    "DEL": _delete_fields,
-    "DELETE": _delete_fields,
-    "EXISTS": _exists_fields,
-    "KEYS": _keys_fields,
-    "CAS": _cas_fields,
-    "SESSION": _session_fields,
-    "STATUS": _json_fields,
-    "CLUSTER": _json_fields,
-    "MEMBER": _json_fields,
-    "FAILOVER": _json_fields,
-    "HELP": _help_fields,
+    "SET": _json_reply_for_set,
+    "GET": _json_reply_for_get,  # executed as GETS, because the reply includes the version
+    "GETS": _json_reply_for_get,
+    "DEL": _json_reply_for_del,
+    "DELETE": _json_reply_for_del,
+    "EXISTS": _json_reply_for_exists,
+    "KEYS": _json_reply_for_keys,
+    "CAS": _json_reply_for_cas,
+    "SESSION": _json_reply_for_session,
+    "STATUS": _json_reply_from_document,
+    "CLUSTER": _json_reply_from_document,
+    "MEMBER": _json_reply_from_document,
+    "FAILOVER": _json_reply_from_document,
+    "HELP": _json_reply_for_help,
 }

@@ -170,7 +170,7 @@ def check_restore(argv: Argv) -> None:
     check_dump(argv[3])
 
 
-def _restore_level(argv: Argv) -> int:
+def _cluster_level_for_restore(argv: Argv) -> int:
     """The level at which all members can read the dump of a RESTORE."""
     kind = argv[3][:1]
     if argv[0].upper() == b"RESTORE" and kind == b"\0" and len(argv[3]) <= OLD_DUMP_BYTES_MAX:
@@ -183,7 +183,7 @@ def _restore_level(argv: Argv) -> int:
     "2.6.0 resp: OW update",
     parse_restore,
     check=check_restore,
-    level_of=_restore_level,
+    level_of=_cluster_level_for_restore,
     has_absolute_expiry=lambda argv: True,  # a dump may hold absolute expiries
     extra_categories="dangerous",
 )
@@ -192,7 +192,7 @@ def _restore_level(argv: Argv) -> int:
     "3.0.0 resp: OW update",
     parse_restore,
     check=check_restore,
-    level_of=_restore_level,
+    level_of=_cluster_level_for_restore,
     has_absolute_expiry=lambda argv: True,  # a dump may hold absolute expiries
     extra_categories="dangerous",
 )

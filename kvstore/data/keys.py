@@ -54,12 +54,12 @@ def _type_name(value: Value) -> str:
     return "string" if isinstance(value, bytes) else type_of(value).name
 
 
-def check_keys(argv: Argv) -> None:
+def check_keys_pattern(argv: Argv) -> None:
     """Raises TooLargeError for a long pattern."""
     compile_glob(argv[1])
 
 
-@commands.read("KEYS pattern", "1.0.0", check=check_keys, extra_categories="dangerous")
+@commands.read("KEYS pattern", "1.0.0", check=check_keys_pattern, extra_categories="dangerous")
 def keys_(keys: Keyspace, pattern: bytes) -> Reply:
     """Returns all keys that match a glob pattern."""
     matches = compile_glob(pattern)
@@ -262,7 +262,7 @@ def parse_copy(argv: Argv) -> CopyOptions:
 )
 def copy(keys: Keyspace, key: bytes, new_key: bytes, options: CopyOptions) -> Reply:
     """Copies a key if the new one does not exist. Returns 1 or 0."""
-    target = keys if options.database is None else _database(keys, options.database)
+    target = keys if options.database is None else _parse_database_index(keys, options.database)
     return _copy(keys, key, target, new_key, "copy_to", replace=options.replace)
 
 
@@ -278,7 +278,7 @@ def databases_of(argv: Argv) -> Sequence[int]:
     return ()
 
 
-def _database(keys: Keyspace, number: int) -> Keyspace:
+def _parse_database_index(keys: Keyspace, number: int) -> Keyspace:
     """Raises NoDatabaseError."""
     return keys.databases[keys.databases.check(number)]
 
@@ -291,7 +291,7 @@ def parse_move(argv: Argv) -> int:
 @commands.write("MOVE key index", "1.0.0 fast frees", parse_move, level=4)
 def move(keys: Keyspace, key: bytes, number: int) -> Reply:
     """Moves a key to another database if it does not exist there. Returns 1 or 0."""
-    target = _database(keys, number)
+    target = _parse_database_index(keys, number)
     if not _copy(keys, key, target, key, "move_to"):
         return 0
     keys.delete(key, "move_from", keeps_blocks=True)
@@ -333,7 +333,7 @@ def parse_swapdb(argv: Argv) -> tuple[int, int]:
 )
 def swapdb(keys: Keyspace, numbers: tuple[int, int]) -> Reply:
     """Swaps two databases."""
-    one, another = (_database(keys, number) for number in numbers)
+    one, another = (_parse_database_index(keys, number) for number in numbers)
     if one is not another and (len(one) or len(another)):
         one.swap(another)
     return OK

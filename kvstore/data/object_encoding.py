@@ -22,7 +22,7 @@ from kvstore.data.engine.value_types import (
     type_of,
     unpack,
 )
-from kvstore.protocol.arguments import canonical_int
+from kvstore.protocol.arguments import parse_canonical_int
 
 _EMBEDDED_BYTES_MAX: Final = 44
 _FIXED_ENCODINGS: Final = {LONG_STRING: b"raw", LIST: b"quicklist", STREAM: b"stream"}
@@ -37,7 +37,7 @@ _PACKED_BYTES_MAX: Final = 256 * 1024
 def encoding_of(blocks: Blocks, value: Value) -> bytes:
     """Redis' name for the encoding of a value."""
     if isinstance(value, bytes):
-        if canonical_int(value) is not None:
+        if parse_canonical_int(value) is not None:
             return b"int"
         return b"embstr" if len(value) <= _EMBEDDED_BYTES_MAX else b"raw"
     kind = type_of(value)
@@ -47,7 +47,7 @@ def encoding_of(blocks: Blocks, value: Value) -> bytes:
     names = BlockMap(blocks, part)
     is_small = len(names) <= _NAMES_MAX[kind] and blocks.size_bytes(part) <= _PACKED_BYTES_MAX
     if kind is SET:
-        is_packed = is_small and None not in map(canonical_int, names.names())
+        is_packed = is_small and None not in map(parse_canonical_int, names.names())
         return b"intset" if is_packed else b"hashtable"
     is_packed = is_small and max(map(len, names.flat_items())) <= _STRING_BYTES_MAX
     if is_packed:

@@ -249,20 +249,22 @@ class TaskBackend(BaseTaskBackend):
         claimed = self._claim(queues, worker_id)
         if claimed is None:
             return False
-        with self._lease(claimed):
+        with self._hold_lease(claimed):
             try:
                 result = self._load_result(claimed.task_id, claimed.fields)
             except Exception as error:  # whatever a module does when it is imported
                 log.exception("task %s can't begin", claimed.task_id)
-                self._store_outcome(claimed, _failure(error))
+                self._store_outcome(claimed, _encode_failure_outcome(error))
                 return True
             task_started.send_robust(type(self), task_result=result)
             try:
-                outcome = _success(_run(result))
+                outcome = _encode_success_outcome(_run(result))
             except KeyboardInterrupt:
                 raise  # the worker is being stopped: the task has not failed
             except BaseException as error:  # noqa: BLE001  # SystemExit too, as in Django's backends
-                self._finish(claimed, _failure(error))  # here, so that its traceback is logged
+                self._finish(
+                    claimed, _encode_failure_outcome(error)
+                )  # here, so that its traceback is logged
             else:
                 self._finish(claimed, outcome)
         return True
@@ -277,7 +279,7 @@ class TaskBackend(BaseTaskBackend):
         return ClaimedTask(task_id, ready, later, dict(zip(pairs[::2], pairs[1::2], strict=True)))
 
     @contextmanager
-    def _lease(self, claimed: ClaimedTask) -> Iterator[None]:
+    def _hold_lease(self, claimed: ClaimedTask) -> Iterator[None]:
         """Keep the task for this worker, by a thread that renews the lease."""
         done = threading.Event()
 
@@ -384,18 +386,18 @@ def _run(result: TaskResult) -> object:
     return result.task.call(*context, *result.args, **result.kwargs)
 
 
-def _success(value: object) -> str:
+def _encode_success_outcome(value: object) -> str:
     """The outcome as it is stored. Raises TypeError or ValueError if JSON can't hold the value."""
-    outcome = _outcome(TaskResultStatus.SUCCESSFUL, return_value=normalize_json(value))
+    outcome = _encode_outcome(TaskResultStatus.SUCCESSFUL, return_value=normalize_json(value))
     parse_json(outcome)
     return outcome
 
 
-def _failure(error: BaseException) -> str:
+def _encode_failure_outcome(error: BaseException) -> str:
     name = f"{type(error).__module__}.{type(error).__qualname__}"
     task_error = {"exception_class_path": name, "traceback": "".join(format_exception(error))}
-    return _outcome(TaskResultStatus.FAILED, errors=[task_error])
+    return _encode_outcome(TaskResultStatus.FAILED, errors=[task_error])
 
 
-def _outcome(status: TaskResultStatus, **more: object) -> str:
+def _encode_outcome(status: TaskResultStatus, **more: object) -> str:
     return json.dumps({"status": status, "finished_at": timezone.now().isoformat(), **more})

@@ -37,7 +37,7 @@ from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LONG_STRING, Value, type_of, unpack
 from kvstore.errors import ChangesGoneError, KVError
 from kvstore.feeds.output_buffers import OutputBuffer
-from kvstore.feeds.recent_changes import Item, RecentChanges, writes_in
+from kvstore.feeds.recent_changes import Item, RecentChanges, iter_changes_by_revision
 from kvstore.feeds.watcher_index import WatchIndex, literal_prefix
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.glob_patterns import compile_glob
@@ -221,7 +221,7 @@ class ChangeFeed:
         with self._lock:
             self._recent.add(revision, sets.data, len(sets.data) + CHANGE_OVERHEAD_BYTES // 2)
             if self._watchers and self._index[0].may_match(sets.keys):
-                self._queue_locked(revision, sets.data)
+                self._enqueue_change_locked(revision, sets.data)
 
     def on_command(
         self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
@@ -231,14 +231,14 @@ class ChangeFeed:
             return
         self._touched.update(touched.keys)
         for number, names in touched.emptied.items():
-            self._record_emptied(number, names)
+            self._record_database_flush(number, names)
         if not self._depth:
-            self._end_write()
+            self._record_finished_write()
 
     def on_transaction(self, *, begins: bool) -> None:
         self._depth += 1 if begins else -1
         if not self._depth:
-            self._end_write()
+            self._record_finished_write()
 
     def on_state_replaced(self) -> None:
         with self._lock:
@@ -254,7 +254,7 @@ class ChangeFeed:
         if self._pending != []:
             self._wake.set()
 
-    def _record_emptied(self, number: int, names: Collection[bytes] | Keyspace) -> None:
+    def _record_database_flush(self, number: int, names: Collection[bytes] | Keyspace) -> None:
         """Record that all keys of a database were removed or replaced."""
         self._emptied.add(number)
         if len(names) > EMPTIED_MAX:
@@ -262,10 +262,10 @@ class ChangeFeed:
         else:
             self._touched.update(((number, name), None) for name in names)
 
-    def _end_write(self) -> None:
+    def _record_finished_write(self) -> None:
         """Record the changes of a finished transaction, or of a command that emptied databases."""
         for number in [*self._emptied]:  # they may have new keys by now
-            self._record_emptied(number, self._machine.store.databases[number])
+            self._record_database_flush(number, self._machine.store.databases[number])
         if self._has_overflowed:
             self.on_state_replaced()
         else:
@@ -298,9 +298,9 @@ class ChangeFeed:
             if self._watchers and any(
                 self._index[number].may_match((key,)) for number, key, *_ in item
             ):
-                self._queue_locked(revision, item)
+                self._enqueue_change_locked(revision, item)
 
-    def _queue_locked(self, revision: int, item: Item) -> None:
+    def _enqueue_change_locked(self, revision: int, item: Item) -> None:
         if self._pending is not None:
             self._pending.append((revision, item))
             if (
@@ -331,10 +331,10 @@ class ChangeFeed:
             final_progress, self._final_progress = self._final_progress, None
         if pending is None:
             for watcher in self._watchers:
-                self._fall_behind(watcher, self._end)
+                self._mark_watcher_lagging(watcher, self._end)
         else:
             for revision, item in pending:
-                for number, changes in writes_in(revision, item):
+                for number, changes in iter_changes_by_revision(revision, item):
                     self._notify_watchers(number, changes)
         self._end = end
         has_more = [self._catch_up(watcher) for watcher in [*self._behind]]
@@ -358,7 +358,7 @@ class ChangeFeed:
             del self._watchers[watcher]
             self._behind.pop(watcher, None)
 
-    def _fall_behind(self, watcher: Watcher, revision: int) -> None:
+    def _mark_watcher_lagging(self, watcher: Watcher, revision: int) -> None:
         """Mark a watcher as behind, having received everything up to ``revision``."""
         if not watcher.is_behind:
             watcher.is_behind, watcher.revision = True, revision
@@ -374,7 +374,7 @@ class ChangeFeed:
         messages: dict[tuple[object, ...], bytes] = {}  # most watchers get the same message
         for watcher, visible in matches.items():
             if not watcher.output_buffer.is_empty:
-                self._fall_behind(watcher, revision - 1)
+                self._mark_watcher_lagging(watcher, revision - 1)
                 continue
             visible = [change for change in visible if watcher.may_read(change[1])]
             which = watcher.form, watcher.database, *(change[1] for change in visible)
@@ -403,7 +403,9 @@ class ChangeFeed:
             if size_bytes > BATCH_BYTES:
                 has_all = False
                 break
-            for revision, changes in writes_in(last, item) if watcher.may_match(item) else ():
+            for revision, changes in (
+                iter_changes_by_revision(last, item) if watcher.may_match(item) else ()
+            ):
                 visible = [*filter(watcher.wants_change, changes)]
                 if visible and revision > watcher.revision:
                     messages.append(encode_changes(watcher.form, revision, visible))

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.client_sockets import send_large
+from kvstore.client_sockets import send_nonblocking_without_gil
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
 
@@ -269,7 +269,7 @@ class DuplexSocket:
             at, progress_s = 0, time.monotonic()
             while at < len(view):
                 try:
-                    at += send_large(self._sock, view[at:])
+                    at += send_nonblocking_without_gil(self._sock, view[at:])
                 except BlockingIOError:
                     if self._poll():
                         progress_s = time.monotonic()

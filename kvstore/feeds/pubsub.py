@@ -84,7 +84,7 @@ class PubSub:
                     own[kind][name] = None
                     self._names_bytes[subscriber] += len(name) + NAME_OVERHEAD_BYTES
                 self._listeners[kind].setdefault(name, {})[subscriber] = None
-                self._confirm(subscriber, kind, b"subscribe", name)
+                self._confirm_subscription(subscriber, kind, b"subscribe", name)
 
     def unsubscribe(
         self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes] = ()
@@ -95,7 +95,7 @@ class PubSub:
             for name in names or (tuple(own[kind]) if own else ()) or (None,):
                 if name is not None:
                     self._remove_subscription(subscriber, kind, name)
-                self._confirm(subscriber, kind, b"unsubscribe", name)
+                self._confirm_subscription(subscriber, kind, b"unsubscribe", name)
 
     def remove_subscriber(self, subscriber: Subscriber) -> None:
         """Drop all of a client's subscriptions without confirmations."""
@@ -121,7 +121,7 @@ class PubSub:
             if kind is SubscriptionKind.PATTERN:
                 del self._patterns[name]
 
-    def _confirm(
+    def _confirm_subscription(
         self, subscriber: Subscriber, kind: SubscriptionKind, action: bytes, name: bytes | None
     ) -> None:
         is_shard = kind is SubscriptionKind.SHARD

@@ -66,7 +66,7 @@ class RecentChanges:
         return [*zip(self._revisions[at:end], self._items[at:end], strict=True)]
 
 
-def writes_in(revision: int, item: Item) -> Iterator[tuple[int, Sequence[Change]]]:
+def iter_changes_by_revision(revision: int, item: Item) -> Iterator[tuple[int, Sequence[Change]]]:
     """Yield (revision, changes) for each write in an item whose last revision is ``revision``."""
     if isinstance(item, tuple):
         yield revision, item

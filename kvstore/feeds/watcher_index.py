@@ -52,10 +52,10 @@ class WatchIndex(Generic[W]):
         for pattern in patterns:
             start = literal_prefix(pattern)
             if start == pattern:
-                _drop(self._exact, pattern, watcher)
+                _remove_from_pattern_group(self._exact, pattern, watcher)
                 continue
             starts = self._by_prefix[len(start)]
-            _drop(starts[start], pattern, watcher)
+            _remove_from_pattern_group(starts[start], pattern, watcher)
             if pattern not in starts[start]:
                 del self._matchers[pattern]
             if not starts[start]:
@@ -84,7 +84,9 @@ class WatchIndex(Generic[W]):
                     yield from watchers
 
 
-def _drop(groups: dict[bytes, dict[W, None]], pattern: bytes, watcher: W) -> None:
+def _remove_from_pattern_group(
+    groups: dict[bytes, dict[W, None]], pattern: bytes, watcher: W
+) -> None:
     del groups[pattern][watcher]
     if not groups[pattern]:
         del groups[pattern]

@@ -137,10 +137,14 @@ def _acl_cat(client: Client, argv: Argv) -> Reply:
     wanted = printable(argv[2]).lower()
     if wanted not in CATEGORIES:
         raise BadRequestError(f"Unknown category '{printable(argv[2])}'")
-    return [name.lower().encode() for spec in registry.TABLE for name in _names_in(wanted, spec)]
+    return [
+        name.lower().encode()
+        for spec in registry.TABLE
+        for name in _acl_cat_command_names(wanted, spec)
+    ]
 
 
-def _names_in(category: str, spec: CommandSpec) -> list[str]:
+def _acl_cat_command_names(category: str, spec: CommandSpec) -> list[str]:
     """Return the names that ACL CAT lists for a command and its subcommands."""
     names = [
         f"{spec.name}|{sub}" for sub in spec.subcommands if category in categories_of(spec, sub)

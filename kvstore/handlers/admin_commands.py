@@ -84,7 +84,7 @@ class NodeRole(StrEnum):
         return cls.SECONDARY if status.is_voter else cls.LEARNER
 
 
-def memory_alarm(store: KeyValueStore, settings: Settings) -> str:
+def memory_warning_text(store: KeyValueStore, settings: Settings) -> str:
     """Return a warning if writes are, or will soon be, refused for lack of memory; else ""."""
     limit = data_bytes_max(settings.memory_bytes_max)
     if not limit or store.memory_bytes < MEMORY_WARNING * limit:
@@ -96,7 +96,7 @@ def memory_alarm(store: KeyValueStore, settings: Settings) -> str:
     return f"the data takes {store.memory_bytes / limit:.0%} of --max-memory"
 
 
-def raft_alarm(status: NodeStatus) -> str:
+def raft_problem_text(status: NodeStatus) -> str:
     """Return Raft's current problem as human-readable text."""
     return (
         f"{status.trouble}. See {manual_links.STRANDED}" if status.is_stranded else status.trouble
@@ -157,7 +157,7 @@ def _status_fields(
     moved_to = str(other_shards[0].master) if other_shards else None
     if moved_to:
         behind.append(f"all keys have moved to {moved_to}")
-    problems = [*alarms, raft_alarm(status), *behind, memory_alarm(store, settings)]
+    problems = [*alarms, raft_problem_text(status), *behind, memory_warning_text(store, settings)]
     return {
         "status": "OK",
         "node_id": status.identity.node_id,
@@ -226,17 +226,17 @@ def address_fields(member: Member) -> dict[str, object]:
 # ---- Primary-only commands ----
 
 
-class OnlyPrimaryError(NotPrimaryError):
+class PrimaryRequiredError(NotPrimaryError):
     """Only the primary can change the cluster. Waiting or retrying on this node is useless."""
 
 
 def _run_on_primary(change: Callable[[], Reply]) -> Reply:
-    """Run a cluster change. Raises OnlyPrimaryError on a secondary."""
+    """Run a cluster change. Raises PrimaryRequiredError on a secondary."""
     try:
         return change()
     except NotLeaderError as error:
         leader = error.leader
-        raise OnlyPrimaryError(leader.node_id, leader.host, leader.port) from None
+        raise PrimaryRequiredError(leader.node_id, leader.host, leader.port) from None
 
 
 # ---- Members -----------------------------------------------------------------------------------
@@ -257,7 +257,7 @@ def change_members(node: RaftNode, argv: Argv) -> Reply:
     role = argv[-1].upper() if argv[-1].upper() in (b"LEARNER", b"WITNESS") else b""
     args = list(map(_decode_ascii, argv[2:-1] if role else argv[2:]))
     if subcommand == b"ADD" and len(args) == 4:
-        _preregister(node, _parse_newcomer(args[0], new_id(), *args[1:], role=role))
+        _add_placeholder_learner(node, _parse_newcomer(args[0], new_id(), *args[1:], role=role))
         return _identity_reply(node)
     if subcommand == b"JOIN" and len(args) == 6:
         _join_member(node, _parse_newcomer(*args[:5], role=role), args[5])
@@ -273,7 +273,7 @@ def _identity_reply(node: RaftNode) -> bytes:
     return json.dumps({"cluster_id": identity.cluster_id, "node_id": identity.node_id}).encode()
 
 
-def _preregister(node: RaftNode, newcomer: Member) -> None:
+def _add_placeholder_learner(node: RaftNode, newcomer: Member) -> None:
     """Add a learner that will be started later. It replaces this placeholder when it joins."""
     members = node.settled_membership()
     known = _find_by_name(members, newcomer.node_id)
@@ -293,7 +293,7 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     member, one of the two has a copied data directory, and the request is refused.
     """
     node.settled_membership()  # raises if this node can't change the membership now
-    _dial_back(node, newcomer, boot_id)
+    _check_newcomer_reachable(node, newcomer, boot_id)
     members = node.settled_membership()
     known = members.get(newcomer.member_id)
     if known is not None:
@@ -325,7 +325,7 @@ def _join_member(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     _add_member(node, members, newcomer)
 
 
-def _dial_back(node: RaftNode, newcomer: Member, boot_id: str) -> None:
+def _check_newcomer_reachable(node: RaftNode, newcomer: Member, boot_id: str) -> None:
     """Raise BusyError unless the newcomer is reachable at its peer address and supports the cluster
     level.
 

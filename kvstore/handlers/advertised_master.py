@@ -77,7 +77,7 @@ def advertised_status(service: Service) -> NodeStatus:
     )
 
 
-def settled_status(service: Service) -> NodeStatus:
+def await_advertised_status(service: Service) -> NodeStatus:
     """Like ``advertised_status``, but wait up to CHANGE_S for a successor if the master has just died."""
     status = advertised_status(service)
     until_s = time.monotonic() + CHANGE_S

@@ -33,7 +33,7 @@ _TYPES: Final[Mapping[bytes, Filter]] = {
 }
 
 
-def _has_type(text: bytes) -> Filter:
+def _client_type_filter(text: bytes) -> Filter:
     if text.lower() not in _TYPES:
         raise BadRequestError(f"Unknown client type '{printable(text)}'")
     return _TYPES[text.lower()]
@@ -51,11 +51,11 @@ def client_list(client: Client, argv: Argv) -> Reply:
     return Verbatim(b"".join(chain.from_iterable(found)).decode())
 
 
-def _local_list(service: Service, args: Argv) -> Iterator[bytes]:
+def _list_local_clients(service: Service, args: Argv) -> Iterator[bytes]:
     return _format_lines(_select_clients(service, args), {})
 
 
-_LIST_QUERY: Final = ClusterQuery("CLIENTS", _local_list, reads=True)
+_LIST_QUERY: Final = ClusterQuery("CLIENTS", _list_local_clients, reads=True)
 
 
 def _select_clients(service: Service, args: Argv) -> Sequence[Client]:
@@ -64,7 +64,7 @@ def _select_clients(service: Service, args: Argv) -> Sequence[Client]:
         case []:
             return clients
         case [b"TYPE"] if len(args) == 2:
-            return [*filter(_has_type(args[1]), clients)]
+            return [*filter(_client_type_filter(args[1]), clients)]
         case [b"ID"] if len(args) > 1:
             ids = {_parse_listed_id(arg) for arg in args[1:]}
             return [each for each in clients if each.id in ids]
@@ -97,7 +97,7 @@ def client_kill(client: Client, argv: Argv) -> Reply:
         # Clients on different nodes can share this address. Kill both: the wrong one just
         # reconnects.
         args: Argv = (b"ADDR", argv[2])
-        own = _disconnect_clients(_matching(service, args), caller=client)
+        own = _disconnect_clients(_clients_matching_filters(service, args), caller=client)
         answers = service.cluster_queries.query_all(_KILL_QUERY, *args, own=[b"%d" % own])
         if answers.total:
             return OK
@@ -107,7 +107,7 @@ def client_kill(client: Client, argv: Argv) -> Reply:
             else BadRequestError("No such client")
         )
     args, spares_itself = _parse_filters(service, argv[2:])
-    victims = _matching(service, args)
+    victims = _clients_matching_filters(service, args)
     own = _disconnect_clients(
         [c for c in victims if c is not client or not spares_itself], caller=client
     )
@@ -125,7 +125,7 @@ def _is_local_id(service: Service, client_id: int) -> bool:
 
 
 def _local_kill(service: Service, args: Argv) -> Sequence[bytes]:
-    return [b"%d" % _disconnect_clients(_matching(service, args))]
+    return [b"%d" % _disconnect_clients(_clients_matching_filters(service, args))]
 
 
 _KILL_QUERY: Final = ClusterQuery("KILL", _local_kill)
@@ -151,7 +151,7 @@ def _parse_filters(service: Service, argv: Argv) -> tuple[Argv, bool]:
         if arg == b"SKIPME" and value.lower() in {b"yes", b"no"}:
             spares_itself = value.lower() == b"yes"
             continue
-        _filter_of(arg, value)
+        _parse_kill_filter(arg, value)
         if arg == b"USER" and service.access.find_user(decode_arg(value)) is None:
             raise BadRequestError(f"No such user '{printable(value)}'")
         filters += (arg, value)
@@ -162,20 +162,20 @@ def _pairs(args: Argv) -> Iterator[tuple[bytes, bytes]]:
     return ((arg.upper(), value) for arg, value in zip(args[::2], args[1::2], strict=True))
 
 
-def _matching(service: Service, args: Argv) -> Sequence[Client]:
+def _clients_matching_filters(service: Service, args: Argv) -> Sequence[Client]:
     """The clients of this node that match every filter."""
-    filters = [_filter_of(arg, value) for arg, value in _pairs(args)]
+    filters = [_parse_kill_filter(arg, value) for arg, value in _pairs(args)]
     clients = list(local_clients(service).values())
     return [each for each in clients if all(matches(each) for matches in filters)]
 
 
-def _filter_of(arg: bytes, value: bytes) -> Filter:
+def _parse_kill_filter(arg: bytes, value: bytes) -> Filter:
     if arg not in _FILTERS:
         raise syntax_error()
     return _FILTERS[arg](value)
 
 
-def _has_id(text: bytes) -> Filter:
+def _client_id_filter(text: bytes) -> Filter:
     try:
         number = parse_int(text)
     except BadRequestError:
@@ -185,19 +185,19 @@ def _has_id(text: bytes) -> Filter:
     return lambda client: client.id == number
 
 
-def _has_address(text: bytes) -> Filter:
+def _client_address_filter(text: bytes) -> Filter:
     return lambda client: client.socket.address.encode() == text
 
 
-def _has_own_address(text: bytes) -> Filter:
+def _local_address_filter(text: bytes) -> Filter:
     return lambda client: client.socket.local_address.encode() == text
 
 
-def _is_user(text: bytes) -> Filter:
+def _client_user_filter(text: bytes) -> Filter:
     return lambda client: client.user is not None and client.user.name == decode_arg(text)
 
 
-def _has_age(text: bytes) -> Filter:
+def _client_max_age_filter(text: bytes) -> Filter:
     try:
         seconds = parse_int(text)
     except BadRequestError:
@@ -208,12 +208,12 @@ def _has_age(text: bytes) -> Filter:
 
 
 _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {
-    b"ID": _has_id,
-    b"ADDR": _has_address,
-    b"LADDR": _has_own_address,
-    b"TYPE": _has_type,
-    b"USER": _is_user,
-    b"MAXAGE": _has_age,
+    b"ID": _client_id_filter,
+    b"ADDR": _client_address_filter,
+    b"LADDR": _local_address_filter,
+    b"TYPE": _client_type_filter,
+    b"USER": _client_user_filter,
+    b"MAXAGE": _client_max_age_filter,
 }
 
 # ---- UNBLOCK -------------------------------------------------------------------------------------

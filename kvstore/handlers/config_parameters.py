@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.discovery_commands import guaranteed_copies, is_serving_primary, known_primary
 from kvstore.protocol.arguments import printable
-from kvstore.protocol.keyspace_events import format_classes, parse_classes
+from kvstore.protocol.keyspace_events import format_event_classes, parse_event_classes
 from kvstore.scripts.worker_process import SCRIPT_S_MAX
 from kvstore.service.buffer_limits import format_limits, parse_limits
 from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
@@ -34,8 +34,8 @@ from kvstore.service.redis_compat_config import (
 )
 from kvstore.service.service import Service
 from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
-from kvstore.settings.open_files import clients_allowed
-from kvstore.state.memory_budget import memory_of_host, memory_warnings
+from kvstore.settings.open_files import fit_clients_to_fd_limit
+from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class Parameter(NamedTuple):
     complete: Callable[[Service, bytes], bytes] = lambda service, text: text
 
 
-def _startup_flag(get: Callable[[Service], object], flag: str) -> Parameter:
+def _startup_only_parameter(get: Callable[[Service], object], flag: str) -> Parameter:
     """Return a read-only parameter that a flag sets at startup."""
     return Parameter(get, immutable_reason=f"--{flag} sets it when the node starts")
 
@@ -72,7 +72,7 @@ def _set_memory_max(service: Service, text: bytes) -> ApplyChange:
     size_bytes = parse_bytes(text)
 
     def put() -> None:
-        for warning in memory_warnings(size_bytes, memory_of_host()):
+        for warning in memory_warnings(size_bytes, process_memory_limit_bytes()):
             log.warning("%s", warning)
         _update_settings(service, memory_bytes_max=size_bytes)
 
@@ -81,7 +81,7 @@ def _set_memory_max(service: Service, text: bytes) -> ApplyChange:
 
 def _set_max_clients(service: Service, text: bytes) -> ApplyChange:
     count = parse_number(text, 1, 2**32 - 1)
-    if (allowed := clients_allowed(count)) < count:
+    if (allowed := fit_clients_to_fd_limit(count)) < count:
         raise ValueError(
             "The operating system is not able to handle the specified number of clients, "
             f"try with {allowed}"
@@ -95,11 +95,13 @@ def _set_memory_policy(service: Service, text: bytes) -> ApplyChange:
 
 def _set_notified_events(service: Service, text: bytes) -> ApplyChange:
     return partial(
-        _update_settings, service, notify_keyspace_events=parse_classes(text.decode("latin-1"))
+        _update_settings,
+        service,
+        notify_keyspace_events=parse_event_classes(text.decode("latin-1")),
     )
 
 
-def _set_slow_time(service: Service, text: bytes) -> ApplyChange:
+def _set_slowlog_threshold(service: Service, text: bytes) -> ApplyChange:
     us = parse_number(text, -1)
 
     def put() -> None:
@@ -108,15 +110,15 @@ def _set_slow_time(service: Service, text: bytes) -> ApplyChange:
     return put
 
 
-def _set_slow_count(service: Service, text: bytes) -> ApplyChange:
+def _set_slowlog_max_len(service: Service, text: bytes) -> ApplyChange:
     return partial(service.machine.slow_log.resize, parse_number(text, 0, SLOW_COMMANDS_MAX))
 
 
-def _set_tracked_keys(service: Service, text: bytes) -> ApplyChange:
+def _set_tracking_max_keys(service: Service, text: bytes) -> ApplyChange:
     return partial(service.feeds.tracking.limit_keys, parse_number(text, 0))
 
 
-def _set_spike_time(service: Service, text: bytes) -> ApplyChange:
+def _set_latency_threshold(service: Service, text: bytes) -> ApplyChange:
     return partial(service.statistics.set_spike_threshold, parse_number(text, 0) / 1000 or math.inf)
 
 
@@ -146,46 +148,46 @@ def _no_change() -> None:
     """Apply nothing."""
 
 
-def _accept_if(is_satisfied: object, reason: str) -> ApplyChange:
+def _accept_as_noop_if(is_satisfied: object, reason: str) -> ApplyChange:
     """Accept, as a no-op, a value that promises no more than is true. Otherwise raise ValueError."""
     if not is_satisfied:
         raise ValueError(reason)
     return _no_change
 
 
-def _set_durable(service: Service, text: bytes) -> ApplyChange:
+def _accept_appendonly(service: Service, text: bytes) -> ApplyChange:
     is_satisfied = YES_OR_NO(text) == "no" or not service.settings.in_memory
-    return _accept_if(is_satisfied, "this node was started with --in-memory")
+    return _accept_as_noop_if(is_satisfied, "this node was started with --in-memory")
 
 
-def _set_fsync(service: Service, text: bytes) -> ApplyChange:
+def _accept_appendfsync(service: Service, text: bytes) -> ApplyChange:
     is_satisfied = (
         enum_parser("everysec", "always", "no")(text) == "no" or service.settings.fsync == "always"
     )
-    return _accept_if(is_satisfied, "this node was started with --fsync no")
+    return _accept_as_noop_if(is_satisfied, "this node was started with --fsync no")
 
 
-def _set_request_bytes(service: Service, text: bytes) -> ApplyChange:
+def _accept_max_bulk_len(service: Service, text: bytes) -> ApplyChange:
     limit_bytes = service.settings.request_bytes_max
     reason = f"a request has at most {limit_bytes} bytes here (--max-request-bytes)"
-    return _accept_if(parse_bytes(text, 1024 * 1024) <= limit_bytes, reason)
+    return _accept_as_noop_if(parse_bytes(text, 1024 * 1024) <= limit_bytes, reason)
 
 
-def _set_protected(service: Service, text: bytes) -> ApplyChange:
+def _accept_protected_mode(service: Service, text: bytes) -> ApplyChange:
     """Accepted without effect: clients of other hosts always have to log in."""
     YES_OR_NO(text)
     return _no_change
 
 
-def _set_query_buffer(service: Service, text: bytes) -> ApplyChange:
+def _accept_query_buffer_limit(service: Service, text: bytes) -> ApplyChange:
     """Accepted without effect: ``--max-request-bytes`` bounds what is buffered for a client."""
     parse_bytes(text, 1024 * 1024)
     return _no_change
 
 
-def _set_stale_data(service: Service, text: bytes) -> ApplyChange:
+def _accept_serve_stale_data(service: Service, text: bytes) -> ApplyChange:
     is_satisfied = YES_OR_NO(text) == "yes" or service.settings.replica_reads != "stale"
-    return _accept_if(is_satisfied, "this node was started with --replica-reads stale")
+    return _accept_as_noop_if(is_satisfied, "this node was started with --replica-reads stale")
 
 
 def _merge_buffer_limits(service: Service, text: bytes) -> bytes:
@@ -199,22 +201,22 @@ def _set_buffer_limits(service: Service, text: bytes) -> ApplyChange:
     return partial(setattr, service.runtime_config, "buffer_limits", parse_limits(text))
 
 
-def _set_password(service: Service, text: bytes) -> ApplyChange:
-    return _accept_if(not text, "use ACL SETUSER default >PASSWORD, or --password-file")
+def _accept_empty_requirepass(service: Service, text: bytes) -> ApplyChange:
+    return _accept_as_noop_if(not text, "use ACL SETUSER default >PASSWORD, or --password-file")
 
 
-def _read_only(service: Service) -> str:
+def _get_replica_read_only(service: Service) -> str:
     """StackExchange.Redis sends no write to a replica that says yes."""
     return "no" if service.serves_as_secondary else "yes"
 
 
-def _set_read_only(service: Service, text: bytes) -> ApplyChange:
-    return _accept_if(
+def _accept_replica_read_only(service: Service, text: bytes) -> ApplyChange:
+    return _accept_as_noop_if(
         YES_OR_NO(text) == "yes" or service.serves_as_secondary, "writes go to the primary"
     )
 
 
-def _primary(service: Service) -> str:
+def _get_replicaof(service: Service) -> str:
     """Return the master's address as in INFO and ROLE, or "" on the master."""
     status = advertised_status(service)
     primary = None if is_serving_primary(status) else known_primary(status)
@@ -227,10 +229,10 @@ def _guaranteed_replicas(service: Service) -> int:
     return guaranteed_copies(service.node.membership) if is_sure else 0
 
 
-def _set_min_replicas(service: Service, text: bytes) -> ApplyChange:
+def _accept_min_replicas(service: Service, text: bytes) -> ApplyChange:
     sure = _guaranteed_replicas(service)
     reason = f"a write is answered when {sure} others have it: for more use WAIT"
-    return _accept_if(parse_number(text, 0, INT32_MAX) <= sure, reason)
+    return _accept_as_noop_if(parse_number(text, 0, INT32_MAX) <= sure, reason)
 
 
 def _save_points(service: Service) -> str:
@@ -239,7 +241,7 @@ def _save_points(service: Service) -> str:
 
 def _set_save_points(service: Service, text: bytes) -> ApplyChange:
     points = parse_save_points(printable(text))
-    _accept_if(
+    _accept_as_noop_if(
         not (points and service.settings.in_memory), "this node was started with --in-memory"
     )
     return partial(setattr, service.rdb_saver, "points", points)
@@ -289,17 +291,18 @@ _OWN: Final[dict[str, Parameter]] = {
     "maxmemory-policy": Parameter(lambda s: s.settings.memory_policy, _set_memory_policy),
     "maxclients": Parameter(lambda s: s.settings.max_clients, _set_max_clients),
     "notify-keyspace-events": Parameter(
-        lambda s: format_classes(s.settings.notify_keyspace_events), _set_notified_events
+        lambda s: format_event_classes(s.settings.notify_keyspace_events), _set_notified_events
     ),
     "slowlog-log-slower-than": Parameter(
-        lambda s: _seconds_to_units(s.machine.slow_log.slower_than_s, 1_000_000, -1), _set_slow_time
+        lambda s: _seconds_to_units(s.machine.slow_log.slower_than_s, 1_000_000, -1),
+        _set_slowlog_threshold,
     ),
-    "slowlog-max-len": Parameter(lambda s: s.machine.slow_log.entries.maxlen, _set_slow_count),
+    "slowlog-max-len": Parameter(lambda s: s.machine.slow_log.entries.maxlen, _set_slowlog_max_len),
     "latency-monitor-threshold": Parameter(
-        lambda s: _seconds_to_units(s.statistics.reads.spike_s, 1000, 0), _set_spike_time
+        lambda s: _seconds_to_units(s.statistics.reads.spike_s, 1000, 0), _set_latency_threshold
     ),
     "tracking-table-max-keys": Parameter(
-        lambda s: s.feeds.tracking.table.keys_max, _set_tracked_keys
+        lambda s: s.feeds.tracking.table.keys_max, _set_tracking_max_keys
     ),
     "timeout": _seconds_parameter("idle_s_max"),
     "tcp-keepalive": _seconds_parameter("keepalive_s"),
@@ -307,56 +310,64 @@ _OWN: Final[dict[str, Parameter]] = {
     "save": Parameter(_save_points, _set_save_points),
     _BUSY: Parameter(lambda s: s.runtime_config.ignored.get(_BUSY, "5000"), _set_busy_threshold),
     # These report this store's guarantees. Libraries read some on every connect.
-    "appendonly": Parameter(lambda s: _yes_or_no(not s.settings.in_memory), _set_durable),
-    "appendfsync": Parameter(lambda s: s.settings.fsync, _set_fsync),
+    "appendonly": Parameter(lambda s: _yes_or_no(not s.settings.in_memory), _accept_appendonly),
+    "appendfsync": Parameter(lambda s: s.settings.fsync, _accept_appendfsync),
     "databases": Parameter(lambda s: s.store.databases.count),
-    "requirepass": Parameter(lambda s: "", _set_password),
-    "protected-mode": Parameter(lambda s: "yes", _set_protected),
-    "proto-max-bulk-len": Parameter(lambda s: s.settings.request_bytes_max, _set_request_bytes),
+    "requirepass": Parameter(lambda s: "", _accept_empty_requirepass),
+    "protected-mode": Parameter(lambda s: "yes", _accept_protected_mode),
+    "proto-max-bulk-len": Parameter(lambda s: s.settings.request_bytes_max, _accept_max_bulk_len),
     "client-query-buffer-limit": Parameter(
-        lambda s: s.settings.request_bytes_max, _set_query_buffer
+        lambda s: s.settings.request_bytes_max, _accept_query_buffer_limit
     ),
     "client-output-buffer-limit": Parameter(
         lambda s: format_limits(s.runtime_config.buffer_limits),
         _set_buffer_limits,
         complete=_merge_buffer_limits,
     ),
-    "replicaof": Parameter(_primary),
-    "replica-read-only": Parameter(_read_only, _set_read_only),
-    "min-replicas-to-write": Parameter(_guaranteed_replicas, _set_min_replicas),
+    "replicaof": Parameter(_get_replicaof),
+    "replica-read-only": Parameter(_get_replica_read_only, _accept_replica_read_only),
+    "min-replicas-to-write": Parameter(_guaranteed_replicas, _accept_min_replicas),
     # Ours, under Redis' names.
-    "port": _startup_flag(lambda s: s.settings.port, "port"),
-    "bind": _startup_flag(lambda s: s.settings.host, "host"),
-    "unixsocket": _startup_flag(lambda s: s.settings.unix_socket or "", "unix-socket"),
+    "port": _startup_only_parameter(lambda s: s.settings.port, "port"),
+    "bind": _startup_only_parameter(lambda s: s.settings.host, "host"),
+    "unixsocket": _startup_only_parameter(lambda s: s.settings.unix_socket or "", "unix-socket"),
     "unixsocketperm": _fixed_parameter(
         f"{SOCKET_MODE:o}", "the group of the directory says who may connect"
     ),
-    "replica-announce-ip": _startup_flag(lambda s: s.settings.advertise_host, "advertise-host"),
-    "replica-announce-port": _startup_flag(lambda s: s.settings.advertise_port, "advertise-port"),
-    "replica-serve-stale-data": Parameter(
-        lambda s: _yes_or_no(s.settings.replica_reads == "stale"), _set_stale_data
+    "replica-announce-ip": _startup_only_parameter(
+        lambda s: s.settings.advertise_host, "advertise-host"
     ),
-    "dir": _startup_flag(lambda s: s.settings.data_dir.absolute(), "data-dir"),
+    "replica-announce-port": _startup_only_parameter(
+        lambda s: s.settings.advertise_port, "advertise-port"
+    ),
+    "replica-serve-stale-data": Parameter(
+        lambda s: _yes_or_no(s.settings.replica_reads == "stale"), _accept_serve_stale_data
+    ),
+    "dir": _startup_only_parameter(lambda s: s.settings.data_dir.absolute(), "data-dir"),
     "dbfilename": Parameter(lambda s: FILE_NAME, immutable_reason="can't set protected config"),
-    "tls-port": _startup_flag(lambda s: s.settings.port if s.settings.tls else 0, "tls-cert"),
-    "tls-cluster": _startup_flag(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
-    "tls-replication": _startup_flag(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
-    "tls-cert-file": _startup_flag(lambda s: s.settings.tls_cert or "", "tls-cert"),
-    "tls-key-file": _startup_flag(lambda s: s.settings.tls_key or "", "tls-key"),
-    "tls-ca-cert-file": _startup_flag(lambda s: s.settings.tls_ca or "", "tls-ca"),
-    "tls-auth-clients": _startup_flag(
+    "tls-port": _startup_only_parameter(
+        lambda s: s.settings.port if s.settings.tls else 0, "tls-cert"
+    ),
+    "tls-cluster": _startup_only_parameter(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
+    "tls-replication": _startup_only_parameter(lambda s: _yes_or_no(s.settings.tls), "tls-cert"),
+    "tls-cert-file": _startup_only_parameter(lambda s: s.settings.tls_cert or "", "tls-cert"),
+    "tls-key-file": _startup_only_parameter(lambda s: s.settings.tls_key or "", "tls-key"),
+    "tls-ca-cert-file": _startup_only_parameter(lambda s: s.settings.tls_ca or "", "tls-ca"),
+    "tls-auth-clients": _startup_only_parameter(
         lambda s: _yes_or_no(s.settings.tls_auth_clients), "tls-auth-clients"
     ),
     # Ours, under the names of their flags.
-    "replication": _startup_flag(lambda s: s.settings.replication, "replication"),
-    "read-mode": _startup_flag(lambda s: s.settings.read_mode, "read-mode"),
-    "replica-reads": _startup_flag(lambda s: s.settings.replica_reads, "replica-reads"),
-    "secondaries": _startup_flag(lambda s: s.settings.secondaries, "secondaries"),
-    "max-request-bytes": _startup_flag(lambda s: s.settings.request_bytes_max, "max-request-bytes"),
-    "heartbeat-interval": _startup_flag(
+    "replication": _startup_only_parameter(lambda s: s.settings.replication, "replication"),
+    "read-mode": _startup_only_parameter(lambda s: s.settings.read_mode, "read-mode"),
+    "replica-reads": _startup_only_parameter(lambda s: s.settings.replica_reads, "replica-reads"),
+    "secondaries": _startup_only_parameter(lambda s: s.settings.secondaries, "secondaries"),
+    "max-request-bytes": _startup_only_parameter(
+        lambda s: s.settings.request_bytes_max, "max-request-bytes"
+    ),
+    "heartbeat-interval": _startup_only_parameter(
         lambda s: f"{s.settings.heartbeat_interval_s:g}", "heartbeat-interval"
     ),
-    "election-timeout": _startup_flag(
+    "election-timeout": _startup_only_parameter(
         lambda s: f"{s.settings.election_timeout_min_s:g}-{s.settings.election_timeout_max_s:g}",
         "election-timeout",
     ),

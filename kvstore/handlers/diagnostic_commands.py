@@ -174,13 +174,13 @@ def _latency_reset(client: Client, argv: Argv) -> Reply:
 def _latency_histogram(client: Client, argv: Argv) -> Reply:
     names = {arg.lower() for arg in argv[2:]}
     return {
-        name: {b"calls": sum(timer.counts), b"histogram_usec": _cumulative(timer)}
+        name: {b"calls": sum(timer.counts), b"histogram_usec": _cumulative_histogram(timer)}
         for name, timer in _latency_trackers(client).items()
         if any(timer.counts) and (not names or name in names)
     }
 
 
-def _cumulative(timer: LatencyTracker) -> dict[bytes, Reply]:
+def _cumulative_histogram(timer: LatencyTracker) -> dict[bytes, Reply]:
     """Return the cumulative counts for 1, 2, 4 ... microseconds, omitting empty buckets."""
     sums = itertools.accumulate(timer.counts)
     return {b"%d" % 2**power: total for power, total in enumerate(sums) if timer.counts[power]}

@@ -24,7 +24,7 @@ from typing import Final
 from kvstore.commands.registry import crc16_slot
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
-from kvstore.handlers.advertised_master import advertised_status, settled_status
+from kvstore.handlers.advertised_master import advertised_status, await_advertised_status
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.arguments import parse_int, printable
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
@@ -72,7 +72,7 @@ def is_serving_primary(status: NodeStatus) -> bool:
     return status.role is Role.LEADER and status.is_serving
 
 
-def redis_id(member_id: MemberId) -> str:
+def to_redis_node_id(member_id: MemberId) -> str:
     """Pad a member id to the 40 hex digits of a Redis node id."""
     return f"{member_id:0<40}"
 
@@ -86,7 +86,7 @@ def _data_members(status: NodeStatus) -> list[MemberStatus]:
     return [each for each in status.members if not each.member.witness]
 
 
-def reached_secondaries(status: NodeStatus) -> list[MemberStatus]:
+def connected_secondaries(status: NodeStatus) -> list[MemberStatus]:
     """Return the other data members that this node is connected to."""
     return [member for member in _data_members(status) if member.link == "up"]
 
@@ -96,7 +96,7 @@ def guaranteed_copies(members: Membership) -> int:
     return max(0, members.quorum - 1 - (len(members.voters) - len(members.full.voters)))
 
 
-def offset_of(replica: MemberStatus, status: NodeStatus) -> int:
+def replica_offset_of(replica: MemberStatus, status: NodeStatus) -> int:
     """Return a replica's offset. Only the leader knows it; other nodes report the commit index."""
     return status.commit_index if replica.match_index is None else replica.match_index
 
@@ -158,7 +158,7 @@ def sentinels(status: NodeStatus) -> Reply:
 
 def _sentinel_entry(member: MemberStatus) -> Reply:
     flags = "sentinel" if _is_up(member) else "sentinel,s_down,disconnected"
-    return _instance_fields(redis_id(member.member.member_id), member.member, flags)
+    return _instance_fields(to_redis_node_id(member.member.member_id), member.member, flags)
 
 
 def _instance_fields(name: str, member: Member, flags: str) -> dict[bytes, Reply]:
@@ -167,7 +167,7 @@ def _instance_fields(name: str, member: Member, flags: str) -> dict[bytes, Reply
         b"name": name.encode(),
         b"ip": member.host.encode(),
         b"port": b"%d" % member.port,
-        b"runid": redis_id(member.member_id).encode(),
+        b"runid": to_redis_node_id(member.member_id).encode(),
         b"flags": flags.encode(),
         b"link-pending-commands": b"0",
         b"link-refcount": b"1",
@@ -257,14 +257,14 @@ def _shard_members(status: NodeStatus) -> list[MemberStatus]:
 
 def _address(status: MemberStatus) -> Reply:
     member = status.member
-    return [member.host.encode(), member.port, redis_id(member.member_id).encode(), {}]
+    return [member.host.encode(), member.port, to_redis_node_id(member.member_id).encode(), {}]
 
 
 def cluster_shards(status: NodeStatus) -> Reply:
     """Return the reply to CLUSTER SHARDS. Raises NoPrimaryError."""
     nodes: Reply = [
         {
-            b"id": redis_id(each.member.member_id).encode(),
+            b"id": to_redis_node_id(each.member.member_id).encode(),
             b"port": each.member.port,
             b"ip": each.member.host.encode(),
             b"endpoint": each.member.host.encode(),
@@ -292,10 +292,10 @@ def _node_line(status: NodeStatus, each: MemberStatus) -> str:
         flags += ",fail"
     return " ".join(
         [
-            redis_id(member.member_id),
+            to_redis_node_id(member.member_id),
             f"{Address(member.host, member.port)}@{member.peer_port}",
             flags,
-            "-" if leads or primary is None else redis_id(primary.member_id),
+            "-" if leads or primary is None else to_redis_node_id(primary.member_id),
             "0 0",  # when it was last pinged, and when it answered
             str(status.term),
             "connected" if _is_up(each) else "disconnected",
@@ -307,11 +307,11 @@ def _node_line(status: NodeStatus, each: MemberStatus) -> str:
 def cluster_replicas(status: NodeStatus, wanted: str) -> Reply:
     """The lines of all members but the master, if ``wanted`` is its id. Raises BadRequestError."""
     primary = known_primary(status)
-    if primary is not None and wanted == redis_id(primary.member_id):
+    if primary is not None and wanted == to_redis_node_id(primary.member_id):
         return [
             _node_line(status, m).encode() for m in _data_members(status) if m.member != primary
         ]
-    if wanted in (redis_id(m.member.member_id) for m in _data_members(status)):
+    if wanted in (to_redis_node_id(m.member.member_id) for m in _data_members(status)):
         raise BadRequestError("The specified node is not a master")
     raise BadRequestError(f"Unknown node {wanted}")
 
@@ -344,7 +344,7 @@ def cluster_links(status: NodeStatus) -> Reply:
     return [
         {
             b"direction": b"to",
-            b"node": redis_id(each.member.member_id).encode(),
+            b"node": to_redis_node_id(each.member.member_id).encode(),
             b"create-time": 0,
             b"events": b"r",
             b"send-buffer-allocated": 0,
@@ -358,7 +358,7 @@ def cluster_links(status: NodeStatus) -> Reply:
 # ---- CLUSTER after a migration to another store ----
 
 
-def migrated_slots(shards: Sequence[Shard]) -> Reply:
+def target_store_cluster_slots(shards: Sequence[Shard]) -> Reply:
     """Return the target store's slots, so that clients continue there."""
     return [
         [s.first, s.last, *([n.host.encode(), n.port, n.id.encode(), {}] for n in s.nodes)]
@@ -366,7 +366,7 @@ def migrated_slots(shards: Sequence[Shard]) -> Reply:
     ]
 
 
-def _by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shard]]:
+def _slot_ranges_by_master(shards: Sequence[Shard]) -> dict[ShardNode, list[Shard]]:
     """The ranges of slots that each master has."""
     found: dict[ShardNode, list[Shard]] = {}
     for shard in shards:
@@ -392,22 +392,26 @@ def migrated_shards(shards: Sequence[Shard]) -> Reply:
                 for node in dict.fromkeys(node for each in ranges for node in each.nodes)
             ],
         }
-        for master, ranges in _by_master(shards).items()
+        for master, ranges in _slot_ranges_by_master(shards).items()
     ]
 
 
-def migrated_nodes(shards: Sequence[Shard], myself: str) -> Reply:
+def target_store_cluster_nodes(shards: Sequence[Shard], myself: str) -> Reply:
     """Return a line per node of the target store, after ``myself`` for this node."""
     lines = [
         myself,
-        *(line for master in _by_master(shards) for line in _migrated_node_lines(shards, master)),
+        *(
+            line
+            for master in _slot_ranges_by_master(shards)
+            for line in _target_store_node_lines(shards, master)
+        ),
     ]
     return Verbatim("".join(f"{line}\n" for line in lines))
 
 
-def _migrated_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
+def _target_store_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str]:
     """The line of a master, and then those of its replicas."""
-    ranges = _by_master(shards)[master]
+    ranges = _slot_ranges_by_master(shards)[master]
     slots = " ".join(
         f"{each.first}-{each.last}" if each.first < each.last else f"{each.first}"
         for each in ranges
@@ -420,21 +424,21 @@ def _migrated_node_lines(shards: Sequence[Shard], master: ShardNode) -> list[str
     return lines
 
 
-def migrated_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
+def target_store_cluster_replicas(shards: Sequence[Shard], wanted: str) -> Reply:
     """The lines of a master's replicas. Raises BadRequestError."""
-    for master in _by_master(shards):
+    for master in _slot_ranges_by_master(shards):
         if master.id == wanted:
-            return [line.encode() for line in _migrated_node_lines(shards, master)[1:]]
+            return [line.encode() for line in _target_store_node_lines(shards, master)[1:]]
     if wanted in (node.id for shard in shards for node in shard.nodes):
         raise BadRequestError("The specified node is not a master")
     raise BadRequestError(f"Unknown node {wanted}")
 
 
-def migrated_info(shards: Sequence[Shard]) -> Reply:
+def target_store_cluster_info(shards: Sequence[Shard]) -> Reply:
     """Return CLUSTER INFO for the target store, counting this node as one of its nodes."""
     nodes = {node for shard in shards for node in shard.nodes}
     return _format_cluster_info(
-        is_ok=True, nodes_count=len(nodes) + 1, size=len(_by_master(shards)), epoch=0
+        is_ok=True, nodes_count=len(nodes) + 1, size=len(_slot_ranges_by_master(shards)), epoch=0
     )
 
 
@@ -445,7 +449,7 @@ _Function = Callable[[Client, Argv], Reply]
 
 def _status_handler(reply: Callable[[NodeStatus], Reply]) -> _Function:
     """Return a handler that builds its reply from the advertised status."""
-    return lambda client, argv: reply(settled_status(client.service))
+    return lambda client, argv: reply(await_advertised_status(client.service))
 
 
 def _local_or_migrated(
@@ -456,7 +460,7 @@ def _local_or_migrated(
     def answer(client: Client, argv: Argv) -> Reply:
         if shards := client.service.routing.other_shards:
             return elsewhere(shards)
-        return here(settled_status(client.service))
+        return here(await_advertised_status(client.service))
 
     return answer
 
@@ -472,42 +476,47 @@ def _require_service_name(function: _Function) -> _Function:
     return answer
 
 
-def _secondaries(client: Client, argv: Argv) -> Reply:
+def _sentinel_replicas_command(client: Client, argv: Argv) -> Reply:
     service = client.service
     return (
-        sentinel_replicas(settled_status(service))
+        sentinel_replicas(await_advertised_status(service))
         if service.full_nodes_serve_as_secondaries
         else []
     )
 
 
-def _masters(client: Client, argv: Argv) -> list[dict[bytes, Reply]]:
+def _sentinel_masters_command(client: Client, argv: Argv) -> list[dict[bytes, Reply]]:
     service = client.service
-    name, status = service.settings.service_name, settled_status(service)
+    name, status = service.settings.service_name, await_advertised_status(service)
     return sentinel_masters(status, name, has_replicas=service.full_nodes_serve_as_secondaries)
 
 
-def _master(client: Client, argv: Argv) -> Reply:
-    for found in _masters(client, argv):
+def _sentinel_master_command(client: Client, argv: Argv) -> Reply:
+    for found in _sentinel_masters_command(client, argv):
         return found
     raise NoPrimaryError
 
 
 def _master_address(client: Client, argv: Argv) -> Reply:
-    for found in _masters(client, argv):
+    for found in _sentinel_masters_command(client, argv):
         if found[b"name"] == argv[2]:
             return [found[b"ip"], found[b"port"]]
     return None
 
 
 def _my_id(client: Client, argv: Argv) -> Reply:
-    return redis_id(client.service.node.identity.member_id).encode()
+    return to_redis_node_id(client.service.node.identity.member_id).encode()
 
 
 _SENTINEL: Final = SubcommandTable(
     "SENTINEL",
-    Subcommand("MASTERS", 2, "Describes the master, in a list of one.", _masters),
-    Subcommand("MASTER <service>", 3, "Describes the master.", _require_service_name(_master)),
+    Subcommand("MASTERS", 2, "Describes the master, in a list of one.", _sentinel_masters_command),
+    Subcommand(
+        "MASTER <service>",
+        3,
+        "Describes the master.",
+        _require_service_name(_sentinel_master_command),
+    ),
     Subcommand(
         "GET-MASTER-ADDR-BY-NAME <service>",
         3,
@@ -524,9 +533,14 @@ _SENTINEL: Final = SubcommandTable(
         "REPLICAS <service>",
         3,
         "Describes the other nodes, as replicas that serve all clients.",
-        _require_service_name(_secondaries),
+        _require_service_name(_sentinel_replicas_command),
     ),
-    Subcommand("SLAVES <service>", 3, "The same as REPLICAS.", _require_service_name(_secondaries)),
+    Subcommand(
+        "SLAVES <service>",
+        3,
+        "The same as REPLICAS.",
+        _require_service_name(_sentinel_replicas_command),
+    ),
     Subcommand(
         "CKQUORUM <service>",
         3,
@@ -540,34 +554,34 @@ _SENTINEL: Final = SubcommandTable(
 def _nodes(client: Client, argv: Argv) -> Reply:
     service, settings = client.service, client.service.settings
     # Some clients look for themselves in the map. A master without slots gets no request about keys.
-    name = redis_id(service.node.identity.member_id)
+    name = to_redis_node_id(service.node.identity.member_id)
     address = Address(settings.advertise_host, settings.advertise_port)
     myself = f"{name} {address}@{settings.advertise_peer_port} myself,master - 0 0 0 connected"
     if shards := service.routing.other_shards:
-        return migrated_nodes(shards, myself)
-    lines = cluster_nodes(settled_status(service))
+        return target_store_cluster_nodes(shards, myself)
+    lines = cluster_nodes(await_advertised_status(service))
     return Verbatim(f"{myself}\n{lines}") if settings.witness else lines
 
 
-def _replicas(client: Client, argv: Argv) -> Reply:
+def _cluster_replicas_command(client: Client, argv: Argv) -> Reply:
     if shards := client.service.routing.other_shards:
-        return migrated_replicas(shards, printable(argv[2]))
-    return cluster_replicas(settled_status(client.service), printable(argv[2]))
+        return target_store_cluster_replicas(shards, printable(argv[2]))
+    return cluster_replicas(await_advertised_status(client.service), printable(argv[2]))
 
 
 def _key_slot(client: Client, argv: Argv) -> Reply:
     return crc16_slot(argv[2])
 
 
-def _count_keys(client: Client, argv: Argv) -> Reply:
-    return len(_keys_in(client, _parse_slot(argv[2])))
+def _count_keys_in_slot(client: Client, argv: Argv) -> Reply:
+    return len(_all_keys_in_slot(client, _parse_slot(argv[2])))
 
 
-def _get_keys(client: Client, argv: Argv) -> Reply:
+def _get_keys_in_slot(client: Client, argv: Argv) -> Reply:
     slot, count = _parse_slot(argv[2]), parse_int(argv[3])
     if count < 0:
         raise BadRequestError("Invalid slot or number of keys")
-    return _keys_in(client, slot)[:count]
+    return _all_keys_in_slot(client, slot)[:count]
 
 
 def _parse_slot(text: bytes) -> int:
@@ -577,7 +591,7 @@ def _parse_slot(text: bytes) -> int:
     return slot
 
 
-def _keys_in(client: Client, slot: int) -> list[bytes]:
+def _all_keys_in_slot(client: Client, slot: int) -> list[bytes]:
     with client.service.machine.lock:
         return [key for key in client.service.store.databases[0] if crc16_slot(key) == slot]
 
@@ -588,7 +602,7 @@ _CLUSTER: Final = SubcommandTable(
         "SLOTS",
         2,
         "Lists the nodes. Each has all slots.",
-        _local_or_migrated(cluster_slots, migrated_slots),
+        _local_or_migrated(cluster_slots, target_store_cluster_slots),
     ),
     Subcommand(
         "SHARDS",
@@ -597,13 +611,18 @@ _CLUSTER: Final = SubcommandTable(
         _local_or_migrated(cluster_shards, migrated_shards),
     ),
     Subcommand("NODES", 2, "Returns a line for each node.", _nodes),
-    Subcommand("REPLICAS <id>", 3, "Returns the lines of this master's replicas.", _replicas),
-    Subcommand("SLAVES <id>", 3, "The same as REPLICAS.", _replicas),
+    Subcommand(
+        "REPLICAS <id>",
+        3,
+        "Returns the lines of this master's replicas.",
+        _cluster_replicas_command,
+    ),
+    Subcommand("SLAVES <id>", 3, "The same as REPLICAS.", _cluster_replicas_command),
     Subcommand(
         "INFO",
         2,
         "Returns the state of the cluster.",
-        _local_or_migrated(cluster_info, migrated_info),
+        _local_or_migrated(cluster_info, target_store_cluster_info),
     ),
     Subcommand(
         "LINKS", 2, "Lists this node's connections to the others.", _status_handler(cluster_links)
@@ -614,10 +633,13 @@ _CLUSTER: Final = SubcommandTable(
         "COUNTKEYSINSLOT <slot>",
         3,
         "Returns how many keys of database 0 are in a slot.",
-        _count_keys,
+        _count_keys_in_slot,
     ),
     Subcommand(
-        "GETKEYSINSLOT <slot> <count>", 4, "Returns up to that many keys of a slot.", _get_keys
+        "GETKEYSINSLOT <slot> <count>",
+        4,
+        "Returns up to that many keys of a slot.",
+        _get_keys_in_slot,
     ),
 )
 

@@ -8,7 +8,7 @@ from typing import Final
 from kvstore.commands.follow_messages import MessageFormat
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.feeds.change_feed import Watcher
-from kvstore.protocol.arguments import canonical_int
+from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
 from kvstore.state.store import CHANGES_KEPT
@@ -82,7 +82,7 @@ def _parse_follow(argv: Argv) -> tuple[Sequence[bytes], int | None]:
 
 def parse_since(arg: bytes) -> int:
     """Parse a revision or 0. Raises BadRequestError."""
-    since = canonical_int(arg)
+    since = parse_canonical_int(arg)
     if since is None or since < 0:
         raise BadRequestError("SINCE needs the revision up to which you know everything, or 0")
     return since

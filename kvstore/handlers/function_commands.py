@@ -111,7 +111,7 @@ def _restore(client: Client, argv: Argv) -> Reply:
         raise BadRequestError(
             "Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
         )
-    codes = function_libraries.library_codes_in_dump(argv[2])
+    codes = function_libraries.library_sources_in_dump(argv[2])
     new = _load_in_worker(client, codes) if codes else []
 
     def change(old: list[Library]) -> Sequence[Library]:
@@ -169,7 +169,7 @@ def _statistics(client: Client, argv: Argv) -> Reply:
     return {b"running_script": _running_function(client, found), b"engines": {b"LUA": counts}}
 
 
-def _local_running(service: Service, args: Argv) -> Sequence[bytes]:
+def _local_running_function(service: Service, args: Argv) -> Sequence[bytes]:
     """Return the duration in ms and the argv of a long-running function on this node, if any."""
     commands, took_s = service.scripts.running_step or ((), 0.0)
     for argv in commands:
@@ -178,7 +178,7 @@ def _local_running(service: Service, args: Argv) -> Sequence[bytes]:
     return []
 
 
-_RUNNING_QUERY: Final = ClusterQuery("FUNCTION", _local_running, reads=True)
+_RUNNING_QUERY: Final = ClusterQuery("FUNCTION", _local_running_function, reads=True)
 
 
 def _running_function(client: Client, found: Sequence[Library]) -> Reply:

@@ -35,18 +35,18 @@ from kvstore.feeds.pubsub import SubscriptionKind
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.discovery_commands import (
+    connected_secondaries,
     is_serving_primary,
     known_primary,
-    offset_of,
-    reached_secondaries,
-    redis_id,
+    replica_offset_of,
+    to_redis_node_id,
 )
 from kvstore.protocol.replies import Argv, Double, Reply, Verbatim
 from kvstore.service.client import Client
 from kvstore.service.service import REDIS_VERSION, Service
 from kvstore.service.stats import quantile_us
 from kvstore.state.function_libraries import decode_libraries
-from kvstore.state.memory_budget import physical_bytes
+from kvstore.state.memory_budget import physical_memory_bytes
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM
 from raft.core.membership import Member
@@ -122,7 +122,7 @@ def replication_section(service: Service) -> Mapping[str, object]:
     """
     status = advertised_status(service)
     if is_serving_primary(status):
-        others = reached_secondaries(status)
+        others = connected_secondaries(status)
         fields: dict[str, object] = {"role": "master", "connected_slaves": len(others)}
         fields |= {f"slave{n}": _format_secondary(other, status) for n, other in enumerate(others)}
     elif status.is_witness:  # load balancers send reads to whatever says "slave"
@@ -140,7 +140,7 @@ def replication_section(service: Service) -> Mapping[str, object]:
         }
     return fields | {
         # The cluster's data has one history, and so one id.
-        "master_replid": redis_id(status.identity.cluster_id),
+        "master_replid": to_redis_node_id(status.identity.cluster_id),
         "master_replid2": _NO_ID,
         "master_repl_offset": status.commit_index,
         "second_repl_offset": -1,
@@ -153,7 +153,7 @@ def _format_secondary(other: MemberStatus, status: NodeStatus) -> str:
     lag = "" if other.silent_s is None else f",lag={int(other.silent_s)}"
     return (
         f"ip={other.member.host},port={other.member.port},state={state},"
-        f"offset={offset_of(other, status)}{lag}"
+        f"offset={replica_offset_of(other, status)}{lag}"
     )
 
 
@@ -201,7 +201,7 @@ def _attached_replicas(service: Service) -> dict[str, object]:
 
 _UNITS: Final = ("B", "K", "M", "G", "T")
 _PAGE_BYTES: Final = resource.getpagesize()
-_TOTAL_BYTES: Final = physical_bytes()
+_TOTAL_BYTES: Final = physical_memory_bytes()
 
 
 def memory_section(service: Service) -> Mapping[str, object]:
@@ -379,11 +379,11 @@ def _persistence_section(service: Service) -> Section:
         "current_cow_size_age": 0,
         "current_fork_perc": "0.00",
         "rdb_changes_since_last_save": saves.unsaved_changes,
-        "rdb_bgsave_in_progress": int(saves.running_s >= 0),
+        "rdb_bgsave_in_progress": int(saves.current_save_duration_s >= 0),
         "rdb_last_save_time": saves.last_save_s,
         "rdb_last_bgsave_status": "err" if saves.last_error else "ok",
         "rdb_last_bgsave_time_sec": saves.took_s,
-        "rdb_current_bgsave_time_sec": saves.running_s,
+        "rdb_current_bgsave_time_sec": saves.current_save_duration_s,
         "rdb_saves": saves.count,
         "rdb_last_cow_size": 0,
         "rdb_last_load_keys_expired": 0,

@@ -33,7 +33,7 @@ STOP_MS_MAX: Final = 10_000
 POP_ACK_WAIT_S: Final = 0.5
 
 
-def _show(client: Client, argv: Argv) -> Reply:
+def _handover_status(client: Client, argv: Argv) -> Reply:
     service = client.service
     service.proposer.catch_up()
     with service.machine.lock:
@@ -171,7 +171,7 @@ def _await_pop_acks(service: Service) -> None:
     until_s = time.monotonic() + POP_ACK_WAIT_S
     while service.store.deliveries:
         if time.monotonic() > until_s:
-            _end_stop(service)
+            _end_write_pause(service)
             raise BusyError("a client has yet to read an element that it has taken; try again")
         time.sleep(0.005)
 
@@ -196,12 +196,12 @@ def _finish(client: Client, argv: Argv) -> Reply:
 
 
 def _resume_writes(client: Client, argv: Argv) -> Reply:
-    _end_stop(client.service)
+    _end_write_pause(client.service)
     client.service.pause_clients(None)
     return OK
 
 
-def _end_stop(service: Service) -> None:
+def _end_write_pause(service: Service) -> None:
     """Allow writes again, unless the keys have migrated."""
     service.proposer.update_system_key(
         MIGRATION_KEY, MIGRATION_LEVEL, lambda old: b"" if _is_write_pause(old) else None
@@ -222,7 +222,7 @@ def _undo_migration(client: Client, argv: Argv) -> Reply:
 
 _HANDOVER: Final = SubcommandTable(
     "HANDOVER",
-    Subcommand("SHOW", 2, "Shows the progress as JSON.", _show),
+    Subcommand("SHOW", 2, "Shows the progress as JSON.", _handover_status),
     Subcommand("SCAN <cursor>", 3, "Returns the next keys with their values.", _scan),
     Subcommand("READ <key> [<key> ...]", -3, "Returns the values of these keys.", _read),
     Subcommand(

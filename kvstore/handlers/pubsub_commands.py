@@ -116,7 +116,7 @@ SUBSCRIPTIONS: Final = {
 }
 
 
-def subscriber_rejection(client: Client, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
+def subscribed_mode_error(client: Client, spec: CommandSpec, argv: Argv) -> BadRequestError | None:
     """Return the error for a command that a subscribed or monitoring client may not send.
 
     In RESP2, its reply could be mistaken for a message.

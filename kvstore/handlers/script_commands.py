@@ -122,13 +122,13 @@ def _update_loaded_scripts(
             raise reply
 
 
-def _local_exists(service: Service, args: Argv) -> Sequence[bytes]:
+def _local_eval_scripts_exist(service: Service, args: Argv) -> Sequence[bytes]:
     """Report which scripts came with EVAL. Only the primary answers, as it has seen them all."""
     cache = service.scripts.cache
     return [b"%d" % (service.node.is_leader and cache.get_local(sha) is not None) for sha in args]
 
 
-_EXISTS_QUERY: Final = ClusterQuery("SCRIPTS", _local_exists, reads=True)
+_EXISTS_QUERY: Final = ClusterQuery("SCRIPTS", _local_eval_scripts_exist, reads=True)
 
 
 def _exists(client: Client, argv: Argv) -> Reply:

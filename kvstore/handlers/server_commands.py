@@ -22,14 +22,14 @@ from kvstore.feeds.psync.replica_server import RdbFilter
 from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.config_commands import config
 from kvstore.handlers.discovery_commands import (
+    connected_secondaries,
     is_serving_primary,
     known_primary,
-    offset_of,
-    reached_secondaries,
+    replica_offset_of,
 )
 from kvstore.handlers.info import info, memory_stats
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
-from kvstore.protocol.arguments import canonical_int, parse_int, printable, syntax_error
+from kvstore.protocol.arguments import parse_canonical_int, parse_int, printable, syntax_error
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply, SetReply, SimpleString, Verbatim
@@ -158,7 +158,7 @@ def _parse_list_filter(args: Argv) -> Callable[[CommandSpec, str], bool]:
     raise syntax_error()
 
 
-def _lookup_keys(argv: Argv) -> tuple[CommandSpec, list[bytes]]:
+def _extract_command_keys(argv: Argv) -> tuple[CommandSpec, list[bytes]]:
     """Return the spec and the keys of the command given to COMMAND GETKEYS."""
     try:
         spec = registry.lookup(argv[2:])
@@ -173,11 +173,11 @@ def _lookup_keys(argv: Argv) -> tuple[CommandSpec, list[bytes]]:
 
 
 def _command_getkeys(client: Client, argv: Argv) -> Reply:
-    return _lookup_keys(argv)[1]
+    return _extract_command_keys(argv)[1]
 
 
 def _command_getkeysandflags(client: Client, argv: Argv) -> Reply:
-    spec, keys = _lookup_keys(argv)
+    spec, keys = _extract_command_keys(argv)
     first, others = key_flags(spec, argv[2:])
     return [
         [key, SetReply(map(SimpleString, (others if number else first).split()))]
@@ -325,8 +325,8 @@ def role(client: Client, argv: Argv) -> Reply:
         return [b"sentinel", [client.service.settings.service_name.encode()]]
     if is_serving_primary(status):
         replicas: Reply = [
-            [m.member.host.encode(), b"%d" % m.member.port, b"%d" % offset_of(m, status)]
-            for m in reached_secondaries(status)
+            [m.member.host.encode(), b"%d" % m.member.port, b"%d" % replica_offset_of(m, status)]
+            for m in connected_secondaries(status)
         ]
         return [b"master", status.last_index, replicas]
     primary = known_primary(status)
@@ -345,7 +345,10 @@ def replconf(client: Client, argv: Argv) -> Reply:
             client.replication.rdb_filter = _parse_rdb_filter(value)
         elif (option.lower(), value.lower()) == (b"capa", b"rdb-channel-repl"):  # from Redis 8 on
             client.replication.dialect = Dialect.REDIS_7_4
-        elif option.lower() == b"version" and (canonical_int(value.partition(b".")[0]) or 0) >= 9:
+        elif (
+            option.lower() == b"version"
+            and (parse_canonical_int(value.partition(b".")[0]) or 0) >= 9
+        ):
             client.replication.dialect = Dialect.VALKEY_9  # only Valkey reports its version
     return OK
 

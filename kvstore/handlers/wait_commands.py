@@ -80,7 +80,7 @@ def _wait_for_counts(
 
 def _count_replicas(client: Client, wanted: int) -> int:
     """How many other voters have the last write. The count may stop at ``wanted``."""
-    status = _checked_status(client)
+    status = _status_or_require_primary(client)
     replicas, sure = _connected_replicas(status), 0
     is_committed = client.last_write_index <= status.commit_index and not _may_be_lost(client)
     if status.role is not Role.LEADER and is_committed:
@@ -95,13 +95,13 @@ def _count_replicas(client: Client, wanted: int) -> int:
 
 def _count_synced(client: Client) -> Sequence[int]:
     """Return WAITAOF's local and replica counts."""
-    status, service = _checked_status(client), client.service
+    status, service = _status_or_require_primary(client), client.service
     holders = _members_with_write(client, status)
-    is_local = status.identity.member_id in holders and _syncs(service)
-    return int(is_local), _count_syncing(service, holders & _connected_replicas(status))
+    is_local = status.identity.member_id in holders and _fsyncs_before_ack(service)
+    return int(is_local), _count_fsyncing_nodes(service, holders & _connected_replicas(status))
 
 
-def _checked_status(client: Client) -> NodeStatus:
+def _status_or_require_primary(client: Client) -> NodeStatus:
     """Return the node's status. Raises a RaftError if the client needs the primary and this is not it."""
     status = client.service.node.status()
     if status.role is not Role.LEADER and not client.is_served_by_any_node:
@@ -155,21 +155,21 @@ def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:
 # ---- Which nodes fsync ----
 
 
-def _syncs(service: Service) -> bool:
+def _fsyncs_before_ack(service: Service) -> bool:
     """Whether this node syncs each entry to a disk before it acknowledges it."""
     return service.settings.fsync == "always" and not service.settings.in_memory
 
 
-def _describe_process(service: Service, args: Argv) -> Iterator[bytes]:
+def _report_fsync_policy(service: Service, args: Argv) -> Iterator[bytes]:
     yield service.node.identity.member_id.encode()
     yield service.node.boot_id.encode()
-    yield b"%d" % _syncs(service)
+    yield b"%d" % _fsyncs_before_ack(service)
 
 
-_FSYNC_QUERY: Final = ClusterQuery("SYNCS", _describe_process, reads=True)
+_FSYNC_QUERY: Final = ClusterQuery("SYNCS", _report_fsync_policy, reads=True)
 
 
-def _count_syncing(service: Service, members: Set[MemberId]) -> int:
+def _count_fsyncing_nodes(service: Service, members: Set[MemberId]) -> int:
     """How many of these other nodes sync their logs. Each process is asked once."""
     known = service.syncing_processes
 

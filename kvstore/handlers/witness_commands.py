@@ -18,7 +18,7 @@ from kvstore.errors import (
     NoPrimaryError,
     WitnessError,
 )
-from kvstore.handlers.admin_commands import raft_alarm
+from kvstore.handlers.admin_commands import raft_problem_text
 from kvstore.handlers.advertised_master import advertised_status
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
@@ -48,7 +48,7 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
     # Plain-text clients need the real primary.
     status = service.node.status() if client.language == "lines" else advertised_status(service)
     if (primary := status.leader) is None:
-        reason = f"{NO_DATA_AT_WITNESS}, and {raft_alarm(status) or 'no primary is known'}"
+        reason = f"{NO_DATA_AT_WITNESS}, and {raft_problem_text(status) or 'no primary is known'}"
         return NoPrimaryError(reason) if _follows_redirects(client) else BadRequestError(reason)
     error = WitnessError(primary.node_id, primary.host, primary.port)
     return error if _follows_redirects(client) else BadRequestError(str(error))

@@ -19,7 +19,7 @@ from kvstore.state.log_replay import apply_log
 from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_schema import StateDbError
 from raft.core.errors import NewerProgramNeededError
-from raft.storage.disk import create_private, sync, sync_directory
+from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 # A node copies its state before it sends the first byte, which takes a second for a million keys.
 IDLE_TIMEOUT_S: Final = 60.0
@@ -80,7 +80,7 @@ def receive_backup(source: Address, path: Path, progress: Report, *, whole: bool
 def _download(source: Address, state: Path, log: Path | None, progress: Report) -> None:
     """Write the node's state, synced to disk, and the rest of its log if there is a file for it."""
     with (
-        create_private(state) as file,
+        create_owner_only_file(state) as file,
         connect_node(source, IDLE_TIMEOUT_S) as connection,
         connection.makefile("rb") as stream,
     ):
@@ -93,7 +93,7 @@ def _download(source: Address, state: Path, log: Path | None, progress: Report) 
         file.flush()
         sync(file.fileno())
         if log:
-            with create_private(log) as log_file:
+            with create_owner_only_file(log) as log_file:
                 for chunk in _read_chunks(stream):
                     log_file.write(len(chunk).to_bytes(4, "big") + chunk)
                 log_file.write(bytes(4))

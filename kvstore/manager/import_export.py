@@ -33,8 +33,8 @@ from kvstore.manager.migration import redis_import
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.json_values import read_json
 from kvstore.settings.address import Address
-from kvstore.state.snapshots import load_copy
-from raft.storage.disk import create_private, sync, sync_directory
+from kvstore.state.snapshots import load_state_from_db_file
+from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
 # ---- Export --------------------------------------------------------------------------------------
 
@@ -46,7 +46,7 @@ def export_jsonl(source: Address, path: Path, progress: Report) -> str:
     try:
         backups.receive_backup(source, state, progress, whole=False)
         count = 0
-        with TextIOWrapper(create_private(partial), encoding="utf-8") as file:
+        with TextIOWrapper(create_owner_only_file(partial), encoding="utf-8") as file:
             for line in _export_lines(state):
                 file.write(json.dumps(line, ensure_ascii=False) if isinstance(line, dict) else line)
                 file.write("\n")
@@ -66,7 +66,7 @@ def export_jsonl(source: Address, path: Path, progress: Report) -> str:
 
 
 def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:
-    _, store = load_copy(state)
+    _, store = load_state_from_db_file(state)
     offset_ms = store.cluster_level.clock_offset_ms
     for keys in store.databases:
         for key in keys:
@@ -80,7 +80,7 @@ def _export_lines(state: Path) -> Iterator[dict[str, object] | str]:
                 fields["expires_ms"] = expires_at_ms + offset_ms
             if not isinstance(content, bytes):
                 yield fields | to_json(content)
-            elif (document := _one_line_document(content)) is None:
+            elif (document := _parse_single_line_json(content)) is None:
                 yield fields | _text_or_base64_field("text", content)
             else:  # as it is spelled: 1.10 stays 1.10
                 yield f'{json.dumps(fields, ensure_ascii=False)[:-1]}, "value": {document}}}'
@@ -94,7 +94,7 @@ def _text_or_base64_field(name: str, data: bytes) -> dict[str, object]:
         return {other: base64.b64encode(data).decode()}
 
 
-def _one_line_document(value: bytes) -> str | None:
+def _parse_single_line_json(value: bytes) -> str | None:
     """A JSON object or array that stands on one line; None for anything else."""
     # Blanks at its end would be lost in the line.
     if value[:1] + value[-1:] not in (b"{}", b"[]") or b"\n" in value or b"\r" in value:

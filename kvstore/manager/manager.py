@@ -45,8 +45,8 @@ from kvstore.manager.remote_cluster import (
 from kvstore.manager.status import ClusterStatus, MemberReport, collect_status
 from kvstore.node.host_checks import (
     RECORD_NAME,
-    data_dir_at,
-    logout_warning,
+    data_dir_of_port_owner,
+    logout_data_loss_warning,
     port_owner,
     root_warning,
 )
@@ -151,7 +151,7 @@ class ClusterManager(ClusterOperator):
             is_ours = record is not None and record.cluster_id == node.cluster_id
             if node.managed and node.cluster_id and node.pid is None and not is_ours:
                 here = "" if record else f"There is no cluster in {self.data_dir.absolute()}. "
-                where = data_dir_at(node.port)
+                where = data_dir_of_port_owner(node.port)
                 if where and (where.parent / RECORD_NAME).exists():
                     where = where.parent
                 its = f"with its data in {where}" if where else f"served by {port_owner(node.port)}"
@@ -225,7 +225,7 @@ class ClusterManager(ClusterOperator):
                 self._processes.terminate(started, silent)
                 raise
             left = "The other nodes keep running. To see them: --action status. To stop them: --action stop."
-            if self._has_majority(deadline, progress):
+            if self._await_primary_if_quorum(deadline, progress):
                 left = "A majority of the nodes keeps running."
             raise ManagerError(f"{error}\n{left}") from error
         except BaseException:
@@ -242,7 +242,7 @@ class ClusterManager(ClusterOperator):
         """Report the flags, if any were given, with warnings and the URL of the status page."""
         if self._local.flags_summary:
             report(self._local.flags_summary)
-        if self.nodes[0].in_memory and (warning := logout_warning(os.getuid())):
+        if self.nodes[0].in_memory and (warning := logout_data_loss_warning(os.getuid())):
             report(warning)
         if warning := root_warning(self.data_dir):
             report(warning)
@@ -259,7 +259,7 @@ class ClusterManager(ClusterOperator):
         self._local.record_flags()
         return self._processes.start(node, [self._python, str(self.server_script), *arguments])
 
-    def _has_majority(self, deadline: float, progress: Report) -> bool:
+    def _await_primary_if_quorum(self, deadline: float, progress: Report) -> bool:
         """Whether the nodes that run elect a primary, if there are enough of them."""
         while not self._status_locked().healthy:
             running = sum(bool(self._processes.find(node)) for node in self.nodes)
@@ -269,7 +269,7 @@ class ClusterManager(ClusterOperator):
             time.sleep(POLL_S)
         return True
 
-    def _check_data(self) -> None:
+    def _check_data_will_be_served(self) -> None:
         """Raises ManagerError if the nodes would not serve the data that is here."""
         if any(node.would_ignore_disk_data() for node in self.nodes):
             raise ManagerError(
@@ -301,7 +301,7 @@ class ClusterManager(ClusterOperator):
 
     def _check_may_start(self, missing: Sequence[LocalNode]) -> bool:
         """Whether node1 bootstraps the cluster. Raises ManagerError if a start is bound to fail."""
-        self._check_data()
+        self._check_data_will_be_served()
         for node in missing:
             for port, users in ((node.port, "clients"), (node.peer_port, "peers")):
                 if not is_port_free(node.listen_host, port):
@@ -453,7 +453,7 @@ class ClusterManager(ClusterOperator):
                 report(NOT_RUNNING)
                 self._start_locked(report, progress)
                 return
-            self._check_data()
+            self._check_data_will_be_served()
             self._local.check_flags(may_change=True)
             left, count = list(self.nodes), len(self.nodes)
             while left:
@@ -774,10 +774,10 @@ class ClusterManager(ClusterOperator):
     def watch(self) -> list[str]:
         """Check every process once, restart those that are due, and return the events."""
         with suppress(ClusterBusyError), self._local.locked(wait_s=0):
-            return [event for node in self.nodes for event in self._watch_locked(node)]
+            return [event for node in self.nodes for event in self._restart_if_dead_locked(node)]
         return []  # another manager starts or stops nodes now: one that is missing has not failed
 
-    def _watch_locked(self, node: LocalNode) -> Iterator[str]:
+    def _restart_if_dead_locked(self, node: LocalNode) -> Iterator[str]:
         restarts, now = self._restarts[node.node_id], self._clock()
         if self._processes.find(node) or not node.pid_file.exists():
             # It runs, or it was stopped: an orderly stop removes the pid file.

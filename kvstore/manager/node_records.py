@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, TextIO
 
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.node_client import use_login
-from kvstore.manager.ports import free_ports, is_port_free
+from kvstore.manager.ports import find_free_ports, is_port_free
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.progress_reports import ClusterBusyError, ManagerError, pluralize
 from kvstore.settings.address import PORT_MAX, Address
@@ -311,7 +311,7 @@ class LocalNodes:
         if self.record is None:
             count = self._count or NODES_DEFAULT
             if self._base_port is None:
-                self._base_port = free_ports(count)[0]
+                self._base_port = find_free_ports(count)[0]
             numbers = range(1, count + 1)
             records = {
                 f"node{n}": NodeRecord(

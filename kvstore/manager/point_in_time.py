@@ -26,7 +26,7 @@ from kvstore.data.rdb.serialization import RdbValue, canonical_form
 from kvstore.data.value_export import export_value
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.manager.migration.redis_import import batch_by_size
-from kvstore.manager.recovery_queries import confirm_history, nodes_covering
+from kvstore.manager.recovery_queries import nodes_able_to_restore, reread_confirmed_history
 from kvstore.manager.status_table import format_duration
 from kvstore.manager.timestamps import format_time, local_datetime, parse_time, to_unix_ms
 from kvstore.progress_reports import ManagerError, Report, pluralize, silent
@@ -38,9 +38,9 @@ from kvstore.state.log_replay import transform_backup
 from kvstore.state.point_in_time import (
     BaseBackup,
     ClusterHistory,
-    GapError,
+    CommitUnconfirmedError,
+    LogGapError,
     Replay,
-    UnconfirmedError,
     find_histories,
     find_manual_backups,
     last_backups,
@@ -103,7 +103,7 @@ class PointInTimeRestore:
         try:
             if self._replayed.needs_confirmation(self.unix_ms):
                 progress("asking the cluster which writes are committed")
-                self._replayed = confirm_history(self._replayed, endpoints, reread)
+                self._replayed = reread_confirmed_history(self._replayed, endpoints, reread)
         except ManagerError as error:
             self._unconfirmed = f"The cluster can't confirm the log here: {error}"
         except _ERRORS as error:
@@ -146,17 +146,17 @@ class PointInTimeRestore:
         return Replay(self._replayed, self._base, self.unix_ms, on_progress)
 
     def _to_manager_error(self, error: Exception, certain_ms: int = 0) -> ManagerError:
-        if isinstance(error, UnconfirmedError):
+        if isinstance(error, CommitUnconfirmedError):
             latest = "These files alone confirm no write since the last backup before that moment"
             with suppress(OSError):
-                if self._replayed.base_for(certain_ms):
+                if self._replayed.base_backup_for_time(certain_ms):
                     latest = f"The latest moment that these files alone can restore: --at '{format_time(certain_ms)}'"
             return ManagerError(
                 f"{error}.\n{self._unconfirmed}.\nOr name the data directories of more nodes too: "
                 f"--from DIR,DIR\n{latest}.\nIf the other nodes are permanently gone, save all that this "
                 f"disk has: see {manual_links.LOST_QUORUM}"
             )
-        if isinstance(error, GapError):
+        if isinstance(error, LogGapError):
             return ManagerError(str(error))
         reason = error.reason if isinstance(error, CorruptLogError) else error
         where = f"{error.path}: " if isinstance(error, CorruptLogError) else ""
@@ -164,7 +164,7 @@ class PointInTimeRestore:
 
 
 _ERRORS: Final = (
-    *(GapError, StateDbError, DataDirError, NewerProgramNeededError),
+    *(LogGapError, StateDbError, DataDirError, NewerProgramNeededError),
     *(OSError, ValueError),
 )
 
@@ -177,7 +177,7 @@ def _find_history(
     report: Report,
 ) -> tuple[ClusterHistory, BaseBackup]:
     pasts = find_histories(directories, now_ms, report)
-    found = [(past, base) for past in pasts if (base := past.base_for(unix_ms))]
+    found = [(past, base) for past in pasts if (base := past.base_backup_for_time(unix_ms))]
     if len(found) == 1:
         return found[0]
     if found:
@@ -197,7 +197,7 @@ def _find_history(
             f"of a node, and the directory of its backups: --from DIR,DIR{hint}"
         )
     with suppress(*_ERRORS):
-        if nodes := nodes_covering(pasts[-1], endpoints, unix_ms):
+        if nodes := nodes_able_to_restore(pasts[-1], endpoints, unix_ms):
             raise ManagerError(
                 f"that moment is not covered by the files here, but by those of {' and '.join(nodes)}. "
                 "Run the command on that machine, or copy its backups here and name their directory "
@@ -281,7 +281,7 @@ def restore_matching_keys(
                     for page in batch_by_size((key, keys.memory_usage(key)) for key in names):
                         _restore_page(keys, page, its_client, done, refused)
                         progress(f"{done['same'] + done['set']:,} keys are as they were")
-                    done["newer"] += _count_newer(keys, pattern, its_client)
+                    done["newer"] += _count_keys_created_since(keys, pattern, its_client)
     except (KVError, OSError) as error:
         raise ManagerError(
             f"stopped after {pluralize(done['set'], 'key')}: {str(error).rstrip('.')}. To continue, run "
@@ -350,7 +350,7 @@ def _is_same_expiry(expires_ms: int, now: Reply) -> bool:
     return now < 0 or abs(now - expires_ms) < EXPIRY_TOLERANCE_MS
 
 
-def _count_newer(keys: Keyspace, pattern: str, client: KVStoreClient) -> int:
+def _count_keys_created_since(keys: Keyspace, pattern: str, client: KVStoreClient) -> int:
     """How many keys of a database match now that were not there then."""
     newer: set[bytes] = set()  # SCAN may name a key twice
     cursor: Reply = b"0"

@@ -20,7 +20,7 @@ def is_port_free(host: str, port: int) -> bool:
     return True
 
 
-def free_ports(count: int) -> list[int]:
+def find_free_ports(count: int) -> list[int]:
     """``count`` consecutive ports that are free now, together with their ports for peers."""
     for _ in range(1000):
         # Ports for peers are 10,000 higher, and then still below 32,768: from there on Linux gives

@@ -22,7 +22,7 @@ CATCH_UP_S: Final = 3.0  # for the local node to receive an entry that is commit
 POLL_S: Final = 0.1
 
 
-def confirm_history(
+def reread_confirmed_history(
     past: ClusterHistory, endpoints: Sequence[Address], reread: Callable[[], ClusterHistory]
 ) -> ClusterHistory:
     """Reread the local history, with all writes up to now confirmed by the running cluster.
@@ -42,7 +42,9 @@ def confirm_history(
     return past._replace(committed_index=max(index, past.committed_index), is_confirmed=True)
 
 
-def nodes_covering(past: ClusterHistory, endpoints: Sequence[Address], unix_ms: int) -> list[str]:
+def nodes_able_to_restore(
+    past: ClusterHistory, endpoints: Sequence[Address], unix_ms: int
+) -> list[str]:
     """The nodes whose machines have a backup and the log for this time, with their addresses."""
     try:
         if past.last_membership().has_quorum(past.members):

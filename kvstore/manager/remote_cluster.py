@@ -190,7 +190,7 @@ class ClusterOperator:
             return status.primary not in (None, old) and to in (None, status.primary)
 
         command = f"FAILOVER TO {to}" if to else "FAILOVER"
-        status = self._command_primary(command, done, progress, TRANSFER_TIMEOUT_S)
+        status = self._send_to_primary_and_wait(command, done, progress, TRANSFER_TIMEOUT_S)
         report(f"{status.primary} is the primary now, in place of {old}.")
 
     def remove(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
@@ -215,7 +215,7 @@ class ClusterOperator:
             return bool(status.members) and status.member(node_id) is None
 
         if not gone(self.status()):
-            self._command_primary(f"MEMBER REMOVE {node_id}", gone, progress, within_s)
+            self._send_to_primary_and_wait(f"MEMBER REMOVE {node_id}", gone, progress, within_s)
             report(f"{node_id} is no longer a member.")
 
     def _check_quorum_without(self, node_id: str, status: ClusterStatus) -> None:
@@ -256,7 +256,7 @@ class ClusterOperator:
             )
         return status
 
-    def _command_primary(
+    def _send_to_primary_and_wait(
         self,
         command: str,
         done: Callable[[ClusterStatus], bool],

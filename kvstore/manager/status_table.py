@@ -32,7 +32,7 @@ def render_status(status: ClusterStatus, width: int) -> Group:
     if _excess_width(columns, width) > 0:
         columns.pop(address_column)
     name_width = max(map(len, columns["node"])) - max(0, _excess_width(columns, width))
-    columns["node"] = [_shortened(name, max(4, name_width)) for name in columns["node"]]
+    columns["node"] = [_elide_middle(name, max(4, name_width)) for name in columns["node"]]
     table = Table(box=None, pad_edge=False, padding=(0, 1, 0, 0), header_style="bold")
     for name in columns:
         justify: Literal["left", "right"] = "left" if name in ("node", "role") else "right"
@@ -40,7 +40,10 @@ def render_status(status: ClusterStatus, width: int) -> Group:
     for node, row in zip(status.nodes, zip(*columns.values(), strict=True), strict=True):
         table.add_row(*map(Text, row), style=_style(node, status))
     return Group(
-        table, *map(_text, _remarks(status)), health_summary(status), *map(_text, _advice(status))
+        table,
+        *map(_text, _status_hints(status)),
+        health_summary(status),
+        *map(_text, _advice(status)),
     )
 
 
@@ -93,7 +96,7 @@ def _advice(status: ClusterStatus) -> list[str]:
     return []
 
 
-def _remarks(status: ClusterStatus) -> list[str]:
+def _status_hints(status: ClusterStatus) -> list[str]:
     """Hints for a person besides the numbers, a sentence each."""
     remarks = [f"{flaw}." for flaw in status.flaws]
     unmanaged = [n.node_id for n in status.nodes if n.managed and n.role and n.pid is None]
@@ -203,7 +206,7 @@ def _excess_width(columns: Mapping[str, Sequence[str]], width: int) -> int:
     return sum(widths) + len(widths) - 1 - width
 
 
-def _shortened(name: str, width: int) -> str:
+def _elide_middle(name: str, width: int) -> str:
     """The name without its middle: names of one cluster mostly differ at their ends."""
     if len(name) <= width:
         return name

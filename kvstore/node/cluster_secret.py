@@ -56,7 +56,7 @@ class SecretFile:
         """``given`` has to exist. Raises SecretFileError."""
         self.path = (
             given
-            or _recorded_path(data_dir)
+            or _recorded_secret_path(data_dir)
             or _sibling_recorded_path(data_dir)
             or _default_secret_file(data_dir)
         )
@@ -143,7 +143,7 @@ class PeerAuthPolicy:
         return self._is_required
 
 
-def _recorded_path(data_dir: Path) -> Path | None:
+def _recorded_secret_path(data_dir: Path) -> Path | None:
     """The file that the node with this data has used before."""
     copy = data_dir / COPY_FILE
     try:
@@ -159,7 +159,8 @@ def _sibling_recorded_path(data_dir: Path) -> Path | None:
     if not parent.is_dir() or parent.stat().st_mode & 0o002:
         return None  # anybody could have put it there
     others = [
-        _recorded_path(directory.parent) for directory in sorted(parent.glob(f"*/{PATH_FILE}"))
+        _recorded_secret_path(directory.parent)
+        for directory in sorted(parent.glob(f"*/{PATH_FILE}"))
     ]
     return next(filter(None, others), None)
 

@@ -41,7 +41,7 @@ from kvstore.state.store import PEER_AUTH_REQUIRED
 from kvstore.version import DATABASES_LEVEL
 from raft.core.errors import RaftError
 from raft.core.membership import Member
-from raft.storage.wal_format import FilesGoneError
+from raft.storage.wal_format import DataFilesDeletedError
 
 log = logging.getLogger(__name__)
 
@@ -68,7 +68,7 @@ class HealthChecks:
         self._service = service
         self._settings = service.settings
         self._node = service.node
-        self._files = files
+        self._find_files_named = files
         self._admin_client = admin_client
         self._auth_policy = auth_policy
         self._secret = secret
@@ -91,10 +91,10 @@ class HealthChecks:
     # ---- Thread node-watch ----
 
     def run(self) -> None:
-        """Run all checks periodically. Raises FilesGoneError."""
+        """Run all checks periodically. Raises DataFilesDeletedError."""
         while not self._stopping.wait(INTERVAL_S):
-            if path := self._files.missing_file():
-                raise FilesGoneError(path)
+            if path := self._find_files_named.missing_file():
+                raise DataFilesDeletedError(path)
             self._check_memory()
             self._check_witness()
             self._check_databases()
@@ -118,7 +118,7 @@ class HealthChecks:
             self._check_membership(me)
 
     def _check_memory(self) -> None:
-        alarm = admin_commands.memory_alarm(self._service.store, self._service.settings)
+        alarm = admin_commands.memory_warning_text(self._service.store, self._service.settings)
         if bool(alarm) != bool(self._memory_alarm):
             log.warning("%s", alarm or "the data takes less than 80 % of --max-memory again")
         self._memory_alarm = alarm
@@ -130,7 +130,7 @@ class HealthChecks:
             return
         self._stranded_checks += 1
         if self._stranded_checks == STRANDED_CHECKS:
-            log.error("nothing is served: %s", admin_commands.raft_alarm(status))
+            log.error("nothing is served: %s", admin_commands.raft_problem_text(status))
 
     def _check_databases(self) -> None:
         """Raise the number of databases to --databases, once the cluster level allows it."""
@@ -204,7 +204,7 @@ class HealthChecks:
         unknown = "the cluster does not know the address of this node"
         alarm = f"{unknown}: no node of its cluster answers"
         for address in addresses:
-            if self._cluster_at(address) != self._node.identity.cluster_id:
+            if self._query_cluster_id(address) != self._node.identity.cluster_id:
                 continue
             answer = self._admin_client.request_join(address, here) or {}
             if answer.get("status") == "OK":
@@ -220,7 +220,7 @@ class HealthChecks:
                 break
         return alarm
 
-    def _cluster_at(self, address: Address) -> object:
+    def _query_cluster_id(self, address: Address) -> object:
         return (self._admin_client.request(address, "STATUS") or {}).get("cluster_id")
 
     def _discover_moved_members(self) -> None:
@@ -288,7 +288,7 @@ class HealthChecks:
         is_cut_off = silent_s > 2 * timeout_s
         if silent_s > timeout_s:
             self._discover_moved_members()
-            self._service.disconnect_listeners(is_sure=is_cut_off)
+            self._service.disconnect_waiting_clients(is_sure=is_cut_off)
         if not is_cut_off or not self._primary_reports_removal():
             self._unremoved_s = time.monotonic()
         # Wait for a while: the leader that says so may be about to lose the leadership, and with it

@@ -20,8 +20,8 @@ from typing import Final
 
 from kvstore.node.thread_limit import TaskLimit, reserved_tasks
 from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
-from kvstore.settings.open_files import clients_allowed, files_max
-from kvstore.state.memory_budget import memory_of_host, memory_warnings
+from kvstore.settings.open_files import fit_clients_to_fd_limit, open_files_limit
+from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 from raft.storage.disk import bytes_total
 from raft.util.json_input import parse_json
 
@@ -39,15 +39,15 @@ REQUEST_SHARE_MAX: Final = 1 / 16
 
 def port_owner(port: int) -> str:
     """Describe the process that listens on ``port``, as far as this user may see."""
-    if found := _process_at(port):
+    if found := _process_listening_on(port):
         return describe_process(*found)
     hidden = "a process that this user may not see" if find_spec("psutil") else "another process"
     return f"{hidden}, or an outgoing connection"  # systems take the ports from 32768 on for these
 
 
-def data_dir_at(port: int) -> Path | None:
+def data_dir_of_port_owner(port: int) -> Path | None:
     """Where the node that listens on ``port`` has its data, if its flags say so."""
-    _, command, directory = _process_at(port) or (0, (), "")
+    _, command, directory = _process_listening_on(port) or (0, (), "")
     for arg, after in pairwise((*command, "")):
         name, has_value, value = arg.partition("=")
         if name == "--data-dir":
@@ -117,7 +117,7 @@ def _user_name(uid: int) -> str:
     return str(uid)
 
 
-def _process_at(port: int) -> tuple[int, Sequence[str], str] | None:
+def _process_listening_on(port: int) -> tuple[int, Sequence[str], str] | None:
     """The pid, command line and directory of the process that listens on ``port``."""
     try:
         import psutil  # the server also runs without it
@@ -153,7 +153,7 @@ def open_standard_streams() -> None:
             setattr(sys, name, open(fd, "r" if fd == 0 else "w", closefd=False))  # noqa: SIM115
 
 
-def logout_warning(uid: int, root: Path = Path("/")) -> str:
+def logout_data_loss_warning(uid: int, root: Path = Path("/")) -> str:
     """What a logout of this user would do to ``--in-memory``; empty if it does no harm.
 
     systemd-logind then deletes what ordinary users have in /dev/shm, unless they may linger.
@@ -172,11 +172,13 @@ def logout_warning(uid: int, root: Path = Path("/")) -> str:
 # ---- Limits --------------------------------------------------------------------------------------
 
 
-def fit_to_host(settings: Settings) -> Settings:
+def clamp_settings_to_host(settings: Settings) -> Settings:
     """The settings, with limits lowered to what this host allows. Raises OSError."""
-    for warning in memory_warnings(settings.memory_bytes_max, memory_of_host()):
+    for warning in memory_warnings(settings.memory_bytes_max, process_memory_limit_bytes()):
         log.warning("%s", warning)
-    settings = _fit_backups(_fit_disk(_fit_open_files(settings)))
+    settings = _choose_writable_backup_dir(
+        _clamp_limits_to_disk_size(_clamp_clients_to_fd_limit(settings))
+    )
     limit = TaskLimit().lowest()
     if limit is not None and limit - reserved_tasks(limit) < settings.max_clients:
         log.warning(
@@ -189,7 +191,7 @@ def fit_to_host(settings: Settings) -> Settings:
     return settings
 
 
-def _fit_backups(settings: Settings) -> Settings:
+def _choose_writable_backup_dir(settings: Settings) -> Settings:
     """Put backups into the data directory if this process may write only there, as under systemd."""
     beside = settings.data_dir.parent / "backups"
     directory_to_check = beside if beside.exists() else beside.parent
@@ -202,21 +204,21 @@ def _fit_backups(settings: Settings) -> Settings:
     return replace(settings, backup_to=settings.data_dir / "backups")
 
 
-def _fit_open_files(settings: Settings) -> Settings:
+def _clamp_clients_to_fd_limit(settings: Settings) -> Settings:
     """Lower --max-clients to what the limit of open files allows."""
-    fitting = clients_allowed(settings.max_clients)
+    fitting = fit_clients_to_fd_limit(settings.max_clients)
     if fitting == settings.max_clients:
         return settings
     log.warning(
         "--max-clients is %d instead of %d: the system allows %d open files (ulimit -n)",
         fitting,
         settings.max_clients,
-        files_max(),
+        open_files_limit(),
     )
     return replace(settings, max_clients=fitting)
 
 
-def _fit_disk(settings: Settings) -> Settings:
+def _clamp_limits_to_disk_size(settings: Settings) -> Settings:
     """Lower --max-log and --max-request-bytes if the disk is too small for them.
 
     Otherwise the log alone could fill it, and a single request could fill what is kept in reserve.

@@ -7,7 +7,7 @@ and one of them waits.
 Rule 2: if an answer is missing, the node waits, and says for whom. The others may only be down, and
 an unmounted disk looks like a first start.
 Rule 3: a waiting node reports its status. It answers in both protocols on its client port
-(``BootstrapListener``), and identifies itself on its peer port (``raft/transport/listener.py``).
+(``UnjoinedNodeListener``), and identifies itself on its peer port (``raft/transport/listener.py``).
 Rule 4: a node neither bootstraps a cluster nor lets another one do so while a stopped node's data
 lies beside or inside its own directory (``kvstore/node/unused_data.py``). It exits once nothing
 else is in the way.
@@ -232,7 +232,7 @@ def reason_not_to_bootstrap(
 # ---- A node that waits ---------------------------------------------------------------------------
 
 
-class BootstrapListener:
+class UnjoinedNodeListener:
     """Answers on the client port while the node belongs to no cluster."""
 
     def __init__(self, me: Member, admin_client: AdminClient, settings: Settings) -> None:
@@ -284,7 +284,7 @@ class BootstrapListener:
         with self._lock:
             self._known.discard(address)
 
-    def evaluate_answers(self, answers: Mapping[Address, UnjoinedNode | None]) -> str:
+    def bootstrap_blocker_from_peers(self, answers: Mapping[Address, UnjoinedNode | None]) -> str:
         """Given everyone's answers, why this node must not bootstrap; "" if it should.
 
         Raises JoinError: see rule 4.
@@ -298,7 +298,7 @@ class BootstrapListener:
                 self._known.update(node.known)
             me = self._describe_self_locked()
         if unused and len(nodes) == len(answers) and any(each.may_found for each in (me, *nodes)):
-            raise JoinError(unused_data.explain_refusal(self.settings, unused))
+            raise JoinError(unused_data.explain_empty_start_refusal(self.settings, unused))
         if not me.may_found:
             addresses = ", ".join(map(str, self.settings.join))
             if self.settings.learner or self.settings.witness:
@@ -408,7 +408,9 @@ def _close_connection(
 # ---- The first start -----------------------------------------------------------------------------
 
 
-def open_identity(disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = False) -> Identity:
+def load_or_create_identity(
+    disk: ReplicationLog, node_id: str, *, may_be_renamed: bool = False
+) -> Identity:
     """Load the data directory's identity. An empty directory becomes a new member.
 
     A name can be given again to a node that has lost its disk. So votes and log entries belong to a
@@ -439,7 +441,7 @@ def wrong_role_error(settings: Settings) -> JoinError:
     )
 
 
-def check_not_restored(data_dir: Path) -> None:
+def check_no_restore_in_progress(data_dir: Path) -> None:
     """Raises JoinError if a restore is replacing the cluster of this directory."""
     if is_being_restored(data_dir):
         home = data_dir.absolute().parent
@@ -453,7 +455,7 @@ def check_not_restored(data_dir: Path) -> None:
 def check_address_unchanged(settings: Settings) -> None:
     """Raises JoinError if the node would start empty because its name follows a new address."""
     if found := unused_data.data_of_former_address(settings):
-        raise JoinError(unused_data.explain_refusal(settings, found))
+        raise JoinError(unused_data.explain_empty_start_refusal(settings, found))
 
 
 def check_no_running_cluster(settings: Settings) -> None:
@@ -493,7 +495,7 @@ def joining_member(identity: Identity, settings: Settings) -> Member:
 
 
 def enter_cluster(
-    disk: ReplicationLog, state: StateDb, listener: BootstrapListener, pause: Callable[[], None]
+    disk: ReplicationLog, state: StateDb, listener: UnjoinedNodeListener, pause: Callable[[], None]
 ) -> Identity:
     """Restore, join or bootstrap a cluster. Returns the identity, now with the cluster's id.
 
@@ -525,7 +527,7 @@ def enter_cluster(
             bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
             log.info("founded cluster=%s", cluster_id)
-            if warning := unused_data.sibling_warning(listener.settings):
+            if warning := unused_data.data_dir_naming_warning(listener.settings):
                 log.warning("%s", warning)
     identity = Identity(cluster_id or new_id(), me.member_id, me.node_id)
     disk.save_identity(identity)
@@ -546,7 +548,7 @@ def _restored_revision_base_ns(revision: int) -> int:
     return (revision + secrets.randbelow(REVISION_JITTER_US)) * 1000
 
 
-def join_cluster(listener: BootstrapListener, pause: Callable[[], None]) -> str:
+def join_cluster(listener: UnjoinedNodeListener, pause: Callable[[], None]) -> str:
     """Join a cluster and return its id; "" if there is none and this node should bootstrap one.
 
     Asks until one of the two holds, with a ``pause`` after each round. Raises JoinError if the
@@ -572,7 +574,7 @@ def join_cluster(listener: BootstrapListener, pause: Callable[[], None]) -> str:
             answers[address] = UnjoinedNode.from_reply(answer)
             if answers[address] is None:  # a member of a cluster
                 refusal = f"waiting to join: {address} says: {answer.get('message')}"
-        refusal = refusal or listener.evaluate_answers(answers)
+        refusal = refusal or listener.bootstrap_blocker_from_peers(answers)
         if not refusal:
             return ""
         listener.set_waiting_reason(

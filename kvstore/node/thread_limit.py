@@ -48,7 +48,9 @@ class TaskLimit:
     def allows_thread(self, reserve_share: float = 1.0) -> bool:
         """Whether one more thread leaves this share of the reserve free."""
         for limit, counter in self._current_limits():
-            used = threading.active_count() if counter is None else cgroups.read_number(counter)
+            used = (
+                threading.active_count() if counter is None else cgroups.read_cgroup_number(counter)
+            )
             if used is not None and limit - used <= reserved_tasks(limit) * reserve_share:
                 return False
         return True
@@ -63,7 +65,7 @@ class TaskLimit:
         limits: list[tuple[int, Path | None]] = [
             (limit, directory / "pids.current")
             for directory in cgroups.cgroup_directories("pids", self._membership, self._mount_point)
-            if (limit := cgroups.read_number(directory / "pids.max")) is not None
+            if (limit := cgroups.read_cgroup_number(directory / "pids.max")) is not None
         ]
         # It counts all threads of the user, which Linux does not report. Root is exempt.
         per_user, _ = resource.getrlimit(resource.RLIMIT_NPROC)

@@ -24,29 +24,29 @@ from typing import NamedTuple
 from kvstore import manual_links
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.settings.config import Settings
-from kvstore.settings.parsing import name_of_address
+from kvstore.settings.parsing import node_name_from_address
 from kvstore.settings.validation import is_local_address
 from raft.storage.wal_format import DataDirError, decode_identity, is_witness_identity
 
 
-class UnusedData(NamedTuple):
+class UnusedDataDir(NamedTuple):
     """The data directory of a cluster member that does not run."""
 
     directory: Path
     node_id: str
 
 
-def unused_data_in(parent: Path) -> list[UnusedData]:
+def unused_data_in(parent: Path) -> list[UnusedDataDir]:
     """Those of ``parent`` and its subdirectories that hold a cluster's data and are not locked."""
     found = (
-        UnusedData(directory, node_id)
+        UnusedDataDir(directory, node_id)
         for directory in (parent, *sorted(path.parent for path in parent.glob("*/identity.json")))
         if (node_id := _member_name(directory))
     )
     return [each for each in found if not _is_locked(each.directory)]
 
 
-def unused_data_beside(settings: Settings) -> list[UnusedData]:
+def unused_data_beside(settings: Settings) -> list[UnusedDataDir]:
     """Unused data near this node's directory, if that belongs to no cluster yet."""
     if settings.restore_from is not None or settings.in_memory or _member_name(settings.data_dir):
         return []
@@ -55,7 +55,7 @@ def unused_data_beside(settings: Settings) -> list[UnusedData]:
     )
 
 
-def sibling_warning(settings: Settings) -> str:
+def data_dir_naming_warning(settings: Settings) -> str:
     """A warning for a new cluster in a chosen directory that is named after its node; "" if none."""
     parent = settings.data_dir.parent
     is_named_after_node = (
@@ -74,7 +74,7 @@ def sibling_warning(settings: Settings) -> str:
     )
 
 
-def data_of_former_address(settings: Settings) -> list[UnusedData]:
+def data_of_former_address(settings: Settings) -> list[UnusedDataDir]:
     """Unused data of a node named after its address, except that of its peers on this machine."""
     if not settings.bootstrap_expect or settings.learner or "node-id" in settings.origins:
         return []
@@ -82,13 +82,15 @@ def data_of_former_address(settings: Settings) -> list[UnusedData]:
     if not found:
         return []
     peers = {
-        name_of_address(address) for address in settings.join if is_local_address(address.host)
+        node_name_from_address(address)
+        for address in settings.join
+        if is_local_address(address.host)
     }
     # Data under its own name was moved aside, so that the node is rebuilt from its cluster.
     return [each for each in found if each.node_id not in {settings.node_id, *peers}]
 
 
-def explain_refusal(settings: Settings, found: Sequence[UnusedData]) -> str:
+def explain_empty_start_refusal(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
     """Why the node does not start empty, and the flags that use each directory."""
     directories = ", ".join(str(each.directory) for each in found)
     flags = " or ".join(_flags(settings, each) for each in found)
@@ -104,7 +106,7 @@ def explain_refusal(settings: Settings, found: Sequence[UnusedData]) -> str:
     )
 
 
-def _rebuild_advice(settings: Settings, found: Sequence[UnusedData]) -> str:
+def _rebuild_advice(settings: Settings, found: Sequence[UnusedDataDir]) -> str:
     """Advice for directories that may have been moved aside, such as NAME.broken; "" if there is none."""
     names = dict.fromkeys(
         shlex.quote(each.node_id)
@@ -120,7 +122,7 @@ def _rebuild_advice(settings: Settings, found: Sequence[UnusedData]) -> str:
     )
 
 
-def _flags(settings: Settings, data: UnusedData) -> str:
+def _flags(settings: Settings, data: UnusedDataDir) -> str:
     flags = ["--node-id", data.node_id]
     if _is_data_dir_explicit(settings) or data.directory != settings.data_dir.parent / data.node_id:
         flags += ["--data-dir", str(data.directory)]

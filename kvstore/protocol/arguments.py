@@ -23,7 +23,7 @@ INT64_MIN: Final = -(2**63)
 _SMALL: Final = {b"%d" % number: number for number in range(1000)}
 
 
-def canonical_int(text: bytes) -> int | None:
+def parse_canonical_int(text: bytes) -> int | None:
     """A signed 64-bit integer in its one canonical spelling: no blank, plus or leading zero.
 
     None for anything else. Python's ``int`` takes " 11", "1_0", "+1" and digits of other scripts.
@@ -39,7 +39,7 @@ def canonical_int(text: bytes) -> int | None:
 
 def parse_int(text: bytes, error: str = "value is not an integer or out of range") -> int:
     """Parse a canonical signed 64-bit integer; raises BadRequestError."""
-    number = canonical_int(text)
+    number = parse_canonical_int(text)
     if number is None:
         raise BadRequestError(error)
     return number
@@ -47,7 +47,7 @@ def parse_int(text: bytes, error: str = "value is not an integer or out of range
 
 def parse_count(text: bytes) -> int:
     """How many elements a command removes; raises BadRequestError."""
-    count = canonical_int(text)
+    count = parse_canonical_int(text)
     if count is None or count < 0:
         raise BadRequestError("value is out of range, must be positive")
     return count
@@ -68,7 +68,7 @@ def parse_numkeys(text: bytes) -> int:
 
     ZUNION and its relatives have other errors.
     """
-    count = canonical_int(text)
+    count = parse_canonical_int(text)
     if count is None or count < 1:
         raise BadRequestError("numkeys should be greater than 0")
     return count
@@ -76,7 +76,7 @@ def parse_numkeys(text: bytes) -> int:
 
 def parse_limit(text: bytes, option: str) -> int:
     """The value of an option that bounds something; 0: no bound. Raises BadRequestError."""
-    limit = canonical_int(text)
+    limit = parse_canonical_int(text)
     if limit is None or limit < 0:
         raise BadRequestError(f"{option} can't be negative")
     return limit
@@ -103,7 +103,7 @@ def parse_decimal(text: bytes) -> Decimal:
     """A finite number, exactly as it was written; raises BadRequestError."""
     if len(text) <= _DECIMAL_BYTES_MAX:
         if is_infinite(text):
-            raise infinite_result()
+            raise decimal_overflow_error()
         if _DECIMAL.fullmatch(text):
             number = Decimal(text.decode())
             if not number or abs(number.adjusted()) < DECIMAL_DIGITS_MAX:
@@ -111,12 +111,12 @@ def parse_decimal(text: bytes) -> Decimal:
     raise BadRequestError("value is not a valid float")
 
 
-def infinite_result() -> BadRequestError:
+def decimal_overflow_error() -> BadRequestError:
     """The error for a sum with more than DECIMAL_DIGITS_MAX digits."""
     return BadRequestError("increment would produce NaN or Infinity")
 
 
-def parse_random_count(argv: Argv, option: bytes) -> tuple[int | None, bool]:
+def parse_sample_count(argv: Argv, option: bytes) -> tuple[int | None, bool]:
     """How many elements to draw (None: one, and no list), and whether ``option`` is there.
 
     For HRANDFIELD, SRANDMEMBER and ZRANDMEMBER. Raises BadRequestError.
@@ -149,7 +149,7 @@ _ZERO_OR_INFINITY: Final = re.compile(
 )
 
 
-def read_double(text: bytes) -> float | None:
+def try_parse_double(text: bytes) -> float | None:
     """Parse like C's strtod; None if the text is not a number.
 
     A number that is beyond a double becomes infinite or 0.
@@ -171,7 +171,7 @@ def parse_double(text: bytes, error: str = "value is not a valid float") -> floa
     """
     if len(text) <= _SAFE_DIGITS_MAX and text.isdigit():  # as most scores are
         return float(text)
-    number = read_double(text)
+    number = try_parse_double(text)
     if number and math.isfinite(number):
         return number
     if number is None or not _ZERO_OR_INFINITY.fullmatch(text):
@@ -236,7 +236,7 @@ def parse_multi_pop(args: Argv, ends: Collection[bytes]) -> MultiPop:
         raise syntax_error()
     if options and options[0].upper() != b"COUNT":
         raise syntax_error()
-    limit = canonical_int(options[1]) if options else 1
+    limit = parse_canonical_int(options[1]) if options else 1
     if limit is None or limit < 1:
         raise BadRequestError("count should be greater than 0")
     if len(options) > 2:

@@ -21,7 +21,7 @@ _LENGTHS: Final = {header: length for length, header in BULK_HEADER.items()}
 _new_decoder: Final = codecs.getincrementaldecoder("utf-8")
 
 
-class JsonReply:
+class RespToJsonConverter:
     """Converts a RESP2 reply to JSON incrementally. The input may be split anywhere."""
 
     def __init__(self) -> None:

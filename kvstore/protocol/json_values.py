@@ -23,7 +23,7 @@ from typing import Final, SupportsFloat
 from raft.util.json_input import DEPTH_MAX, parse_json
 
 
-class SpelledFloat(float):
+class FloatWithSourceText(float):
     """A number that remembers how it was spelled, because ``float`` would spell it otherwise.
 
     So the price 19.90 is a number as 19.95 is, and ``str`` of the version 1.10 is "1.10". It is equal
@@ -34,7 +34,7 @@ class SpelledFloat(float):
     __slots__ = ("_spelling",)
     _spelling: str
 
-    def __new__(cls, spelling: str | SupportsFloat) -> SpelledFloat:
+    def __new__(cls, spelling: str | SupportsFloat) -> FloatWithSourceText:
         """Raises ValueError if JSON has no such number."""
         if not isinstance(spelling, str):  # ``statistics`` gives its results the type of the data
             return float(spelling)  # type: ignore[return-value]
@@ -47,8 +47,8 @@ class SpelledFloat(float):
     def __repr__(self) -> str:
         return self._spelling
 
-    def __reduce__(self) -> tuple[type[SpelledFloat], tuple[str]]:
-        return SpelledFloat, (self._spelling,)  # for pickle and copy
+    def __reduce__(self) -> tuple[type[FloatWithSourceText], tuple[str]]:
+        return FloatWithSourceText, (self._spelling,)  # for pickle and copy
 
 
 def json_or_text(value: bytes) -> object:
@@ -71,28 +71,28 @@ def text_or_json_bytes(value: object) -> bytes:
     """
     if isinstance(value, str) and (data := _encode_unless_json(value)) is not None:
         return data
-    if isinstance(value, SpelledFloat) and not _DECIMAL.fullmatch(str(value)):
+    if isinstance(value, FloatWithSourceText) and not _DECIMAL.fullmatch(str(value)):
         value = float(value)  # alone, 1e3 would be text
     # First: encoding too deep a value can crash the process.
-    holds_spelling = _contains_spelled_float(value)
+    holds_spelling = _has_float_with_source_text(value)
     try:
-        text = _dump_with_spellings(value) if holds_spelling else _COMPACT_JSON.encode(value)
+        text = _dump_keeping_float_text(value) if holds_spelling else _COMPACT_JSON.encode(value)
     except RecursionError as error:  # the caller itself stands deep in the stack
         raise ValueError("nested too deep") from error
     # A lone surrogate is written as JSON escapes it: \ud800.
     return text.encode("utf-8", "backslashreplace")
 
 
-def _dump_with_spellings(value: object) -> str:
-    """Encode like ``_COMPACT_JSON``, but keep the spelling of each SpelledFloat."""
-    if isinstance(value, SpelledFloat):
+def _dump_keeping_float_text(value: object) -> str:
+    """Encode like ``_COMPACT_JSON``, but keep the spelling of each FloatWithSourceText."""
+    if isinstance(value, FloatWithSourceText):
         return str(value)
     if isinstance(value, dict):
         # The encoder knows which keys that are no text have one.
         names = (_COMPACT_JSON.encode({key: 0})[1:-2] for key in value)
-        return f"{{{','.join(map(add, names, map(_dump_with_spellings, value.values())))}}}"
+        return f"{{{','.join(map(add, names, map(_dump_keeping_float_text, value.values())))}}}"
     if isinstance(value, list | tuple):
-        return f"[{','.join(map(_dump_with_spellings, value))}]"
+        return f"[{','.join(map(_dump_keeping_float_text, value))}]"
     return _COMPACT_JSON.encode(value)
 
 
@@ -125,7 +125,7 @@ def _parse_strict(text: str, decoder: json.JSONDecoder) -> object:
         return found
     # Within documents decimals are plain floats, as other readers of JSON have them.
     if isinstance(found, float) and _DECIMAL.fullmatch(text):
-        return SpelledFloat(text)
+        return FloatWithSourceText(text)
     raise ValueError("not the canonical spelling of a JSON value")
 
 
@@ -143,9 +143,9 @@ _SPELLING: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-]?[0-9
 _START = re.compile(r'[ \t\n\r]*+(?:[{\["0-9-]|true|false|null)')
 
 
-def _contains_spelled_float(value: object) -> bool:
-    """Whether ``value`` contains a SpelledFloat. Raises ValueError if nested too deep."""
-    found = type(value) is SpelledFloat
+def _has_float_with_source_text(value: object) -> bool:
+    """Whether ``value`` contains a FloatWithSourceText. Raises ValueError if nested too deep."""
+    found = type(value) is FloatWithSourceText
     # What is yet to be looked at, by level. Depth first: so a list that holds itself is soon too deep.
     levels = [[value]]
     while levels:
@@ -154,7 +154,7 @@ def _contains_spelled_float(value: object) -> bool:
         elif children := _children(levels[-1].pop()):
             if len(levels) > DEPTH_MAX:
                 raise ValueError(f"nested more than {DEPTH_MAX} deep")
-            found = found or SpelledFloat in map(type, children)
+            found = found or FloatWithSourceText in map(type, children)
             levels.append([child for child in children if isinstance(child, dict | list | tuple)])
     return found
 

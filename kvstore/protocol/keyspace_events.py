@@ -36,7 +36,7 @@ _CLASSES: Final[Mapping[str, str]] = MappingProxyType(
 )
 
 
-def parse_classes(text: str) -> str:
+def parse_event_classes(text: str) -> str:
     """The chosen letters in Redis' order. Raises ValueError."""
     if "m" in text:
         raise ValueError("m is not supported: reads cause no events")
@@ -46,8 +46,8 @@ def parse_classes(text: str) -> str:
     return "".join(letter for letter in _LETTERS if letter in letters)
 
 
-def format_classes(classes: str) -> str:
-    """Format the result of ``parse_classes`` as Redis shows it."""
+def format_event_classes(classes: str) -> str:
+    """Format the result of ``parse_event_classes`` as Redis shows it."""
     return classes.replace(_ALL, "A")
 
 

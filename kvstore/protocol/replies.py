@@ -110,7 +110,7 @@ NULL_ARRAY: Final = NullArray()
 
 
 @dataclass(frozen=True, slots=True)
-class RepeatedReply:
+class DeduplicatedReply:
     """The original reply and revision of a write that was retried with the same serial."""
 
     reply: Reply
@@ -136,7 +136,7 @@ Reply = (
     | Sequence["Reply"]
     | dict[bytes, "Reply"]
     | KVError
-    | RepeatedReply
+    | DeduplicatedReply
     | EncodedReply
     | LazyReply
     | ChunkedList
@@ -152,7 +152,7 @@ def reply_size_bytes(reply: Reply) -> int:
         return 0
     if isinstance(reply, bytes):
         return len(reply)
-    if isinstance(reply, RepeatedReply):
+    if isinstance(reply, DeduplicatedReply):
         return reply_size_bytes(reply.reply)
     if isinstance(reply, EncodedReply):
         return len(reply.data)

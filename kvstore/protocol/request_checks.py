@@ -52,7 +52,7 @@ def parse_waitaof(argv: Argv) -> tuple[int, int, int]:
     return local, replicas, parse_timeout_ms(argv[3])
 
 
-def check_eval(argv: Argv) -> int:
+def validate_eval_numkeys(argv: Argv) -> int:
     """Validate and return numkeys of EVAL, EVALSHA, FCALL and their _RO variants."""
     if argv[0][:1].upper() == b"F":
         count = parse_int(argv[2], "Bad number of keys provided")

@@ -34,7 +34,7 @@ from kvstore.errors import (
     TooLargeError,
     WrongPasswordError,
 )
-from kvstore.protocol.arguments import canonical_int
+from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
 from kvstore.protocol.parser import (
     LINE_BYTES_MAX,
@@ -48,13 +48,13 @@ from kvstore.protocol.replies import (
     OK,
     ChunkedBytes,
     ChunkedList,
+    DeduplicatedReply,
     Double,
     EncodedReply,
     LazyReply,
     MapReply,
     NullArray,
     Pairs,
-    RepeatedReply,
     Reply,
     SetReply,
     SimpleString,
@@ -78,7 +78,7 @@ def _find_header_end(buffer: bytes, at: int, what: str) -> int:
 
 # ---- Requests ----------------------------------------------------------------------------------
 
-# The array headers that the fast scanner (``_scan_short``) knows; see also BULK_HEADER.
+# The array headers that the fast scanner (``_scan_short_requests``) knows; see also BULK_HEADER.
 _ARGC = {b"*%d" % argc: argc for argc in range(1, 65)}
 _SPLIT_BYTES_MAX: Final = 2 * LINE_BYTES_MAX
 # As Redis' sdssplitargs: a quote may open inside a word and must close at its end.
@@ -144,7 +144,7 @@ class RequestScanner:
             elif may_split:
                 may_split = False
                 parts = buffer[at:].split(_CRLF)
-                taken = _scan_short(parts, items)
+                taken = _scan_short_requests(parts, items)
                 at += sum(map(len, parts[:taken])) + 2 * taken
                 continue
             else:
@@ -158,7 +158,7 @@ class RequestScanner:
         end = _find_header_end(buffer, at, "mbulk count string")
         if end < 0:
             return at
-        argc = canonical_int(buffer[at + 1 : end])
+        argc = parse_canonical_int(buffer[at + 1 : end])
         if argc is None or argc > _INT32_MAX:
             raise ProtocolError("Protocol error: invalid multibulk length")
         if argc > self._argc_max:
@@ -192,7 +192,7 @@ class RequestScanner:
         if header[:1] != b"$":
             got = (header[:1] or b" ").decode("utf-8", "backslashreplace")
             raise ProtocolError(f"Protocol error: expected '$', got '{got}'")
-        length = canonical_int(header[1:])
+        length = parse_canonical_int(header[1:])
         if length is None or not 0 <= length <= _BULK_BYTES_MAX:
             raise ProtocolError("Protocol error: invalid bulk length")
         self._request_bytes += len(header) + length + 4
@@ -220,10 +220,10 @@ def scan_complete_requests(buffer: bytes) -> Sequence[list[bytes]]:
     if (commands := parse_fast_path(buffer, parts)) is not None:
         return commands
     requests: list[list[bytes]] = []
-    return requests if _scan_short(parts, requests) == len(parts) - 1 else []
+    return requests if _scan_short_requests(parts, requests) == len(parts) - 1 else []
 
 
-def _scan_short(parts: list[bytes], items: list[ParsedRequest] | list[list[bytes]]) -> int:
+def _scan_short_requests(parts: list[bytes], items: list[ParsedRequest] | list[list[bytes]]) -> int:
     """Take the leading requests that are complete, canonical and short; returns how many parts.
 
     ``parts`` is the buffer split at CRLF: one split replaces all the searching. A request is
@@ -353,7 +353,7 @@ def encode_chunked(reply: Reply, protocol: int = 2) -> ChunkedBytes:
         return ChunkedBytes((b"$%d\r\n" % len(reply), reply, _CRLF))
     if isinstance(reply, LazyReply):
         return encode_chunked(reply.make(), protocol)
-    if isinstance(reply, RepeatedReply):
+    if isinstance(reply, DeduplicatedReply):
         return encode_chunked(reply.reply, protocol)
     if isinstance(reply, EncodedReply):
         return ChunkedBytes((reply.data,))
@@ -424,7 +424,7 @@ def _encode_into(parts: list[bytes], reply: Reply, protocol: int, slot: int) -> 
             parts.append(b",%b\r\n" % digits if protocol == 3 else encode_reply(digits))
         case NullArray():
             parts.append(b"_\r\n" if protocol == 3 else b"*-1\r\n")
-        case RepeatedReply():
+        case DeduplicatedReply():
             parts.append(encode_reply(reply.reply, protocol, slot))
         case EncodedReply():
             parts.append(reply.data)
@@ -570,7 +570,7 @@ class ReplyParser(Parser):
                 self._add_value(_parse_blob(kind, buffer[at:end]), replies)
             elif may_split:
                 may_split = False
-                at += self._take_short(buffer[at:].split(_CRLF), replies)
+                at += self._parse_short_replies(buffer[at:].split(_CRLF), replies)
                 continue
             else:
                 end = _find_header_end(buffer, at, "line")
@@ -580,7 +580,7 @@ class ReplyParser(Parser):
             at = end + 2
         return at
 
-    def _take_short(self, parts: list[bytes], replies: list[Reply]) -> int:
+    def _parse_short_replies(self, parts: list[bytes], replies: list[Reply]) -> int:
         """Parse leading short strings, integers and OKs; returns the bytes consumed.
 
         Most replies are of these kinds. The general path takes five times as long.
@@ -659,7 +659,7 @@ def _map_key(key: Reply) -> bytes:
 
 
 def _parse_length(text: bytes) -> int:
-    length = canonical_int(text)
+    length = parse_canonical_int(text)
     if length is None or length < 0:
         raise ProtocolError(f"{text[:20]!r} is not a length")
     return length

@@ -140,7 +140,7 @@ _INTEGER_BYTES_MAX: Final = 32
 _RESULTS_MAX: Final = 7000  # the limit of Lua's stack
 
 
-class _Format:
+class _StructFormat:
     """A ``struct`` format string: its options, byte order and alignment."""
 
     def __init__(self, arguments: tuple[object, ...]) -> None:
@@ -199,7 +199,7 @@ class _Format:
 
 @_returning_errors
 def _struct_pack(*arguments: object) -> bytes:
-    layout, at, data = _Format(arguments), 2, bytearray()
+    layout, at, data = _StructFormat(arguments), 2, bytearray()
     for option, size in layout.options():
         data += bytes(layout.padding(option, size, len(data)))
         if option == "x":
@@ -241,7 +241,7 @@ def _pack_c_float(option: str, number: float) -> bytes:
 
 @_returning_errors
 def _struct_unpack(*arguments: object) -> tuple[object, ...]:
-    layout, data = _Format(arguments), _string_argument(arguments, 2)
+    layout, data = _StructFormat(arguments), _string_argument(arguments, 2)
     position = int(_number_argument(arguments, 3)) if arguments[2:] not in ((), (None,)) else 1
     if position < 1:
         raise _ArgumentError(3, "offset must be 1 or greater")
@@ -291,7 +291,7 @@ def _read_integer(data: bytes, *, is_signed: bool) -> float:
 
 @_returning_errors
 def _struct_size(*arguments: object) -> int:
-    layout, position = _Format(arguments), 0
+    layout, position = _StructFormat(arguments), 0
     for option, size in layout.options():
         position += layout.padding(option, size, position) + size
         if option == "s" or (option == "c" and not size):

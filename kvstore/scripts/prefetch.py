@@ -179,7 +179,7 @@ class Prefetcher:
         """
         if len(key) > _NAME_BYTES_MAX:
             return {}
-        for elements, template, index in self._find_elements(key):
+        for elements, template, index in self._find_variable_segments(key):
             pattern = self._advance_pattern(elements, template, index)
             if pattern.window:
                 before, after = template
@@ -190,7 +190,7 @@ class Prefetcher:
                 return dict.fromkeys(islice(filter(is_new, names), pattern.window), pattern)
         return {}
 
-    def _find_elements(
+    def _find_variable_segments(
         self, key: bytes
     ) -> Iterator[tuple[_ReplyElements | _NumberSequence, KeyTemplate, int]]:
         """Yield the segments of a key that may vary: the longest match first, its last number at the end."""

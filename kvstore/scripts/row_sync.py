@@ -25,8 +25,8 @@ import struct
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
-from kvstore.data.engine.blocks import Blocks, is_collection
-from kvstore.data.engine.dirty_rows import CachedRows
+from kvstore.data.engine.blocks import Blocks, is_collection_pointer
+from kvstore.data.engine.dirty_rows import ScriptWorkerRowTracker
 from kvstore.data.engine.value_types import unpack
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv
@@ -129,7 +129,7 @@ PREFETCH_BYTES_MAX: Final = 1024 * 1024
 _ID_BYTES: Final = 8  # the value id that starts a block key and follows a pointer's first byte
 
 
-class _BlockChangeTracker(CachedRows):
+class _BlockChangeTracker(ScriptWorkerRowTracker):
     """Tracks every block of each value that the worker knows, since it needs their directory."""
 
     def __init__(self) -> None:
@@ -156,7 +156,7 @@ class SentRows:
         self.store = store
         self.level = store.cluster_level.level  # it determines how values are stored
         self._size_bytes = 0
-        self._keys: dict[int, CachedRows] = {}  # by database
+        self._keys: dict[int, ScriptWorkerRowTracker] = {}  # by database
         self._databases: Sequence[int] = ()  # the last DATABASES row sent
         self._blocks = _BlockChangeTracker()
         self._store_blocks: Blocks = store.keys.blocks
@@ -204,10 +204,12 @@ class SentRows:
             self._databases = databases
             yield (b"DATABASES", *(b"%d" % number for number in databases))
 
-    def _tracker_for(self, number: int) -> CachedRows:
+    def _tracker_for(self, number: int) -> ScriptWorkerRowTracker:
         """Return a database's change tracker, creating it if needed."""
         if number not in self._keys:
-            self._keys[number] = self.store.databases[number].dirty.cached_rows = CachedRows()
+            self._keys[number] = self.store.databases[number].dirty.cached_rows = (
+                ScriptWorkerRowTracker()
+            )
         return self._keys[number]
 
     def has_all(self, declared_keys: Iterable[tuple[int, bytes]]) -> bool:
@@ -270,7 +272,7 @@ class SentRows:
             yield self._key_row(number, key)
             if key in keyspace and isinstance(value := keyspace.peek(key), str):
                 for part in unpack(value):
-                    if is_collection(part) and part[1:] not in self._blocks.ids:
+                    if is_collection_pointer(part) and part[1:] not in self._blocks.ids:
                         yield from self._directory_rows(part)
 
     def _key_row(self, number: int, key: bytes) -> Argv:
@@ -308,7 +310,7 @@ class SentRows:
         yield (b"DIRECTORY", pointer, b"".join(directory.keys), counts, *directory.boundaries)
         yield from self._block_rows({directory.keys[0]: None, directory.keys[-1]: None})
 
-    def _record_sent(self, tracker: CachedRows, key: bytes, size_bytes: int) -> None:
+    def _record_sent(self, tracker: ScriptWorkerRowTracker, key: bytes, size_bytes: int) -> None:
         before = tracker.sizes.get(key)
         tracker.sizes[key] = size_bytes
         if before is None:

@@ -41,7 +41,7 @@ from typing import Final
 
 from kvstore.access.users import User
 from kvstore.commands import registry
-from kvstore.data.engine.unique_timestamps import ASK_FOR_TIME, digit_of_term
+from kvstore.data.engine.unique_timestamps import ASK_FOR_TIME, timestamp_digit_for_term
 from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text
@@ -54,9 +54,14 @@ from kvstore.scripts.speculative_reads import SpeculativeRun
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
 from kvstore.scripts.write_gate import WriteGate
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch
-from kvstore.state.forwarded_scripts import encode_result
+from kvstore.state.forwarded_scripts import encode_script_result
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.transactions import COMMANDS_BYTES_MAX, ReadVersion, encode_exec, exec_bytes
+from kvstore.state.transactions import (
+    COMMANDS_BYTES_MAX,
+    ReadVersion,
+    encode_exec,
+    queued_command_size_bound,
+)
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
@@ -246,7 +251,7 @@ class ScriptScheduler:
         with self._changed:
             while not self._is_stopping:
                 if self._speculations and self._held is None:
-                    return self._next_speculation()
+                    return self._merge_speculative_runs()
                 if self._reruns:
                     return self._reruns.popleft()
                 pause_s = self._slow_from_s - time.monotonic() if self._slow else None
@@ -269,7 +274,7 @@ class ScriptScheduler:
         _fail_requests(left, NoLeaderError("the node is stopping"))
         return []
 
-    def _next_speculation(self) -> SpeculativeRun:
+    def _merge_speculative_runs(self) -> SpeculativeRun:
         """Merge as many queued speculative runs as fit in a batch. The caller holds ``_changed``."""
         speculation = self._speculations.popleft()
         while (
@@ -323,7 +328,7 @@ class ScriptScheduler:
                 raise refusal
             worker = self._ensure_worker()
         except Exception as error:  # noqa: BLE001  # see rule 7
-            self._commit_held()
+            self._commit_deferred_batch()
             self.gate.open()
             _fail_requests(requests, error if isinstance(error, KVError) else internal_error(error))
             return
@@ -337,15 +342,15 @@ class ScriptScheduler:
                 with self._machine.lock:
                     batch.has_conflict |= not self._cache_sync.matches_read_version(batch)
         except RaftError as error:
-            self._commit_held()
+            self._commit_deferred_batch()
             _fail_requests(requests, error)
         except WorkerDiedError as error:
-            self._commit_held()
+            self._commit_deferred_batch()
             with self._changed:
                 self._worker, self._is_busy = None, False
             self._handle_worker_death(requests, error)
         except Exception as error:  # noqa: BLE001  # see rule 7
-            self._commit_held()
+            self._commit_deferred_batch()
             worker.close()  # the worker's state is unknown
             with self._changed:
                 self._worker, self._is_busy = None, False
@@ -403,7 +408,7 @@ class ScriptScheduler:
             self._rerun_batch(batch)
             return
         self._request_s = sum(map(sum, batch.steps_s)) / len(batch.requests)
-        if self._may_hold(batch):
+        if self._may_defer_commit(batch):
             self._held = batch
         else:
             self._commit_batch(batch)
@@ -456,7 +461,7 @@ class ScriptScheduler:
         wants_argv = self._observer.wants_argv or any(request.wants_argv for request in requests)
         if speculation is None:
             batch, forgets_rows, rows = self._start_batch(requests, encoder.keys)
-            digit = digit_of_term(batch.term)
+            digit = timestamp_digit_for_term(batch.term)
         else:
             batch, forgets_rows, rows = self._start_speculative_batch(speculation, encoder.keys)
             digit = ASK_FOR_TIME
@@ -486,7 +491,7 @@ class ScriptScheduler:
         worker.run_batch(
             batch.read_version.now_ms,
             [head, *codes.items(), *rows, *commands],
-            self._commit_held,
+            self._commit_deferred_batch,
             partial(self._answer_query, batch),
             partial(self._on_results, worker, batch),
             partial(self._on_long_batch, worker, batch) if speculation is None else lambda _: None,
@@ -508,7 +513,7 @@ class ScriptScheduler:
                 )
                 return ScriptBatch(requests, read_version, held.term, held.commit), b"NONE", ()
             self._no_overlap_until_s = time.monotonic() + OVERLAP_BACKOFF_S
-            self._commit_held()
+            self._commit_deferred_batch()
         term = self._node.wait_until_applied()
         now_ms = self._node.stamp_ms()
         with self._machine.lock:
@@ -584,7 +589,7 @@ class ScriptScheduler:
 
     # ---- Committing a batch ----
 
-    def _may_hold(self, batch: ScriptBatch) -> bool:
+    def _may_defer_commit(self, batch: ScriptBatch) -> bool:
         """Whether enough scripts are waiting to hold this batch's entry until the next batch runs.
 
         The gate stays closed meanwhile, so no write may be waiting at it.
@@ -601,7 +606,7 @@ class ScriptScheduler:
             and self._unsynced_bytes < UNSYNCED_BYTES_MAX
         )
 
-    def _commit_held(self) -> None:
+    def _commit_deferred_batch(self) -> None:
         held, self._held = self._held, None
         if held is not None:
             self._commit_batch(held)
@@ -623,7 +628,7 @@ class ScriptScheduler:
         for number, request in enumerate(batch.requests):
             if request.name:
                 batch.writes[number] = [
-                    _answer_command(request, batch.replies[number], batch.writes[number])
+                    _forwarded_result_command(request, batch.replies[number], batch.writes[number])
                 ]
         self._trim_to_entry_size(batch)
         on_done = partial(self._notify_clients, batch)
@@ -657,7 +662,7 @@ class ScriptScheduler:
         count = size_bytes = 0
         for writes in batch.writes:
             for _, argv in writes:
-                size_bytes += exec_bytes(argv)
+                size_bytes += queued_command_size_bound(argv)
             if size_bytes > COMMANDS_BYTES_MAX:
                 break
             count += 1
@@ -714,12 +719,12 @@ class ScriptScheduler:
             request.on_done(batch.replies[number], pending.last_index)
 
 
-def _answer_command(
+def _forwarded_result_command(
     request: ScriptRequest, replies: Sequence[Reply] | None, writes: Sequence[Write]
 ) -> Write:
     """Return the command that answers a forwarded request, with its replies and its writes."""
     encoded = [reply.data for reply in replies or () if isinstance(reply, EncodedReply)]
-    return NO_ENVELOPE, encode_result(request.name, encoded, writes)
+    return NO_ENVELOPE, encode_script_result(request.name, encoded, writes)
 
 
 def internal_error(error: Exception) -> KVError:

@@ -135,7 +135,7 @@ class BatchEncoder:
     def _encode_command(self, envelope: Envelope, argv: Argv) -> Argv:
         spec = registry.lookup(argv)
         if spec.name in _WITH_CODE:
-            argv, code = _with_sha(spec.name, argv)
+            argv, code = _rewrite_to_script_sha(spec.name, argv)
             if code is not None or argv[1] not in self.scripts:
                 self.scripts[argv[1]] = code
             if code is not None and spec.name != "SCRIPT":
@@ -167,7 +167,7 @@ class BatchEncoder:
             yield from commands
 
 
-def _with_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:
+def _rewrite_to_script_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:
     """Rewrite a script command to name its SHA-1. Also returns the code, if it was included."""
     if name == "SCRIPT":  # LOAD
         return [argv[0], sha_of(argv[2])], argv[2]

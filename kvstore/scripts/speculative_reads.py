@@ -127,7 +127,7 @@ class SpeculativeRunner:
 
     def _should_speculate(self, request: ScriptRequest) -> bool:
         """Whether the request is worth running locally: nothing shows yet that it needs the primary."""
-        names = self._script_names(request)
+        names = self._scripts_called_by(request)
         if names is None:
             return False
         now_s = time.monotonic()
@@ -137,7 +137,7 @@ class SpeculativeRunner:
             alone = (frozenset((name,)) for name in names)
             return all(self._forward_until_s.get(each, 0.0) <= now_s for each in (names, *alone))
 
-    def _script_names(self, request: ScriptRequest) -> _ScriptNames | None:
+    def _scripts_called_by(self, request: ScriptRequest) -> _ScriptNames | None:
         """Return the scripts that the request calls, or None if it needs the primary in any case."""
         if request.watched:
             return None
@@ -249,7 +249,7 @@ class SpeculativeRunner:
         """Forward this combination of scripts directly for a while. Its read-only members alone
         stay local.
         """
-        if names := self._script_names(request):
+        if names := self._scripts_called_by(request):
             with self._lock:
                 if len(self._forward_until_s) >= FORWARD_DIRECTLY_MAX:
                     self._forward_until_s.clear()

@@ -20,7 +20,7 @@ from kvstore.data.engine.blocks import (
     Blocks,
     ValueBlocks,
     block_info,
-    is_collection,
+    is_collection_pointer,
     is_pointer,
     value_id_of,
 )
@@ -281,7 +281,7 @@ class WorkerBlocks(Blocks):
     def copy(self, part: bytes) -> bytes:
         self._fetch_missing(self._block_keys(part))
         copy = super().copy(part)
-        if is_collection(copy):
+        if is_collection_pointer(copy):
             self._created_ids.add(value_id_of(copy[1:]))
         return copy
 
@@ -297,7 +297,7 @@ class WorkerBlocks(Blocks):
 
     def _block_keys(self, part: bytes) -> Iterable[bytes]:
         """Return the keys of all blocks that a stored value part refers to."""
-        if is_collection(part):
+        if is_collection_pointer(part):
             return self.directory(part).keys
         return self.chunk_keys(part) if is_pointer(part) else ()
 

@@ -67,7 +67,7 @@ def record_completion(
         if any(request.members for request in others):
             others = [*_flatten_groups(others)]
             requests = [*(each for each in requests if each.is_fast_path), *others]
-        reads, writes = _record_general(service, others)
+        reads, writes = _record_slow_path_requests(service, others)
         reads_count, writes_count = reads_count + reads, writes_count + writes
     if writes_count and not is_script:
         service.statistics.record_writes(writes_count, requests[0].argvs[0], began_s, last_index)
@@ -108,7 +108,7 @@ def _record_fast_path(
     return reads_count, writes_count, others
 
 
-def _record_general(service: Service, requests: Sequence[Request]) -> tuple[int, int]:
+def _record_slow_path_requests(service: Service, requests: Sequence[Request]) -> tuple[int, int]:
     """Record requests that are not on the fast path. Returns their read and write counts."""
     reads_count = writes_count = 0
     names: list[bytes] = []  # ``argv[0]`` of each successful command
@@ -138,7 +138,7 @@ def _feed_monitors(requests: Iterable[Request]) -> None:
 
 
 def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
-    """Yield the requests, replacing each ``RequestGroup`` with its members."""
+    """Yield the requests, replacing each ``TransactionPipeline`` with its members."""
     for request in requests:
         for member in request.members or (request,):
             if member.error is not None:  # only this member failed

@@ -79,7 +79,7 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
         return None
     level = store.cluster_level.level
     if level < PROGRAM.level:
-        needed = max(registry.required_level(argv), USERS_LEVEL if client.database else 1)
+        needed = max(registry.required_cluster_level(argv), USERS_LEVEL if client.database else 1)
         if needed > level:
             return NotYetKnownError.at(level, needed)
     takes_writes = is_write and (service.node.is_leader or client.is_served_by_any_node)

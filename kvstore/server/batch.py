@@ -327,7 +327,7 @@ class Batch:
         self, writes: list[Request], acl_index: int, ack_before_apply: bool
     ) -> None:
         """Queue writes for the next proposal, and fail those whose clients have given up."""
-        gave_up = [request.client.has_given_up for request in writes]
+        gave_up = [request.client.disconnected_while_waiting for request in writes]
         if waiting := [each for each, left in zip(writes, gave_up, strict=True) if not left]:
             self._writes[ack_before_apply], self._acl_indexes[ack_before_apply] = waiting, acl_index
         for request in itertools.compress(writes, gave_up):
@@ -376,7 +376,7 @@ def _finish_writes(
     if isinstance(pending.error, OutdatedError):
         _return_to_client_threads(writes)
         return
-    done = store_operations.finish_writes(writes, pending)
+    done = store_operations.assign_write_results(writes, pending)
     if len(done) < len(writes):  # writes are briefly stopped
         _return_to_client_threads([request for request in writes if request not in done])
     accounting.record_completion(service, done, began_s, pending.last_index)
@@ -425,9 +425,9 @@ def _finish_reads(
 
 def _finish_script(began_s: float, request: Request, outcome: Outcome, last_index: int) -> None:
     """Answer a finished script, or hand it to the client's thread if this node could not run it."""
-    if error := store_operations.finish_script(request, outcome, last_index):
+    if error := store_operations.assign_script_replies(request, outcome, last_index):
         request.error = from_raft(error)
-        if request.error.definite and not request.client.has_given_up:
+        if request.error.definite and not request.client.disconnected_while_waiting:
             _return_to_client_threads([request])
             return
     if request.error is None:

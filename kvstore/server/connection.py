@@ -44,7 +44,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Final
 
-from kvstore.client_sockets import closes_with_unread_data, receive_some, wait_readable
+from kvstore.client_sockets import half_close_and_detect_unread, receive_some, wait_readable
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import AccessError
 from kvstore.feeds.blocking.pop_acks import Delivery
@@ -63,7 +63,7 @@ from kvstore.server import accounting, store_operations
 from kvstore.server.accounting import record_arrival
 from kvstore.server.admission import admit
 from kvstore.server.executor import Executor
-from kvstore.server.pipeline import open_transaction_length
+from kvstore.server.pipeline import unfinished_multi_length
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.service.service import Service
@@ -145,7 +145,7 @@ class Connection:
         self._asleep = threading.Lock()
         self._asleep.acquire()
         # A bug on the event loop, re-raised by the client thread.
-        self._failure: Exception | None = None
+        self._encode_failure_outcome: Exception | None = None
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
@@ -173,11 +173,11 @@ class Connection:
                 self._execute_items()
                 self._drain_partial_requests()
             while not self._should_close():
-                self._sleep()
+                self._park_client_thread()
                 self._execute_items()
                 self._drain_partial_requests()
             if self._reading_stopped and self.client.unacked_pops:
-                self._was_reset |= closes_with_unread_data(self._sock, FINAL_ACK_WAIT_S)
+                self._was_reset |= half_close_and_detect_unread(self._sock, FINAL_ACK_WAIT_S)
             if self._parser.broken:
                 lingering_close(self._sock)
         except OSError as error:
@@ -196,13 +196,13 @@ class Connection:
 
     def _stop_pushes(self) -> None:
         if self.client.output_buffer is not None:
-            self.client.stop_listening()
+            self.client.cancel_push_feeds()
             self.client.output_buffer.close()
 
     def _should_close(self) -> bool:
         return self.client.close_after_reply or self._parser.broken or self._at_eof
 
-    def _sleep(self) -> None:
+    def _park_client_thread(self) -> None:
         """Let the event loop read until there is work for this thread."""
         client = self.client
         client.update_output_buffer()
@@ -220,8 +220,8 @@ class Connection:
             self._returned = ()
             self.state = ConnectionState.AWAKE
             self._send_unsent()
-        if self._failure is not None:
-            raise self._failure
+        if self._encode_failure_outcome is not None:
+            raise self._encode_failure_outcome
 
     def _send_unsent(self) -> None:
         """Send any replies that the batch has handed to this thread."""
@@ -255,7 +255,7 @@ class Connection:
         may_hold = is_sending and self.client.user is not None and not self._should_close()
         if may_hold and self._parser.has_partial:
             # An open transaction can wait for its EXEC, and run together with what follows.
-            end = len(items) - open_transaction_length(items)
+            end = len(items) - unfinished_multi_length(items)
             items, self.items = items[:end], items[end:]
         for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
@@ -331,7 +331,7 @@ class Connection:
         except OSError as error:  # a silent host may only have lost its network
             data, self._was_reset = b"", isinstance(error, ConnectionError)
         parser = self._parser
-        commands = parser.parse_complete(data) if self.state is _IDLE else []
+        commands = parser.parse_resp_fast_path(data) if self.state is _IDLE else []
         if type(commands) in FAST_PATH_TYPES or commands:
             self._record_received(len(data))
             record_arrival(self.client, commands)
@@ -376,7 +376,7 @@ class Connection:
             self._service.runtime_config.begin_config_set(self.client.id)
         blocked = None
         with self._lock:
-            self._failure = failure
+            self._encode_failure_outcome = failure
             if self.state is ConnectionState.BATCHED:
                 self.state, blocked = ConnectionState.BACKLOGGED, self.client.blocked
             elif self.state in (ConnectionState.IDLE, ConnectionState.LISTENING):
@@ -435,7 +435,7 @@ class Connection:
         if client.language == "resp" and len(results) == len(commands):
             data = resp.encode_short_replies(results, client.protocol)
         if not data:
-            self.executor.runner.start_pipeline()  # the remaining commands get a fresh timeout
+            self.executor.runner.reset_pipeline_timeout()  # the remaining commands get a fresh timeout
             replies = self.executor.encode_results(commands, results)
             limit_bytes = TEXT_REPLY_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
             size_bytes = sum(reply_size_bytes(reply) for reply, _ in results)
@@ -460,7 +460,7 @@ class Connection:
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
-            # Nothing is added to the output buffer before ``end_reply``.
+            # Nothing is added to the output buffer before ``stop_holding_invalidations``.
             is_free = outbox is None or outbox.is_empty
             count = send_nonblocking(self._sock, data) if is_free else 0
             self._record_sent(count)
@@ -477,7 +477,7 @@ class Connection:
     def _on_replies_sent(self) -> None:
         """Record that all replies of a batch are sent."""
         if self.client.cache is not None:
-            self._service.feeds.tracking.end_reply(self.client.cache)
+            self._service.feeds.tracking.stop_holding_invalidations(self.client.cache)
         if self._delivery is not None:
             self.client.unacked_pops.on_sent(self._delivery)
             self._delivery = None

@@ -26,7 +26,7 @@ from kvstore.state.transactions import (
     WATCHED_BYTES_MAX,
     CommandQueue,
     QueuedCommand,
-    watched_bytes,
+    watched_keys_size_bound,
 )
 
 TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
@@ -35,7 +35,7 @@ _NEVER_QUEUED: Final = frozenset(("BACKUP", "SAVE", "PSYNC", "SYNC"))
 _WATCH: Final = registry.COMMANDS["WATCH"]
 
 
-class CommandCaller(Protocol):
+class TransactionExecutor(Protocol):
     """The interface that transactions need from the client's ``Executor``."""
 
     def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
@@ -62,7 +62,7 @@ class TransactionHandler:
         # The user for whom the queued commands were admitted.
         self._user_at_multi: User | None = None
 
-    def execute(self, name: str, argv: Argv, caller: CommandCaller) -> Reply:
+    def execute(self, name: str, argv: Argv, caller: TransactionExecutor) -> Reply:
         """Execute one of TRANSACTION_COMMANDS. EXEC uses ``caller`` for queued local commands."""
         client = self._client
         match name:
@@ -144,7 +144,7 @@ class TransactionHandler:
             raise BadRequestError("WATCH inside MULTI is not allowed")
         versions = client.watched.versions
         watched = versions.keys() | {(client.database, key) for key in keys}
-        if watched_bytes(watched) > WATCHED_BYTES_MAX:
+        if watched_keys_size_bound(watched) > WATCHED_BYTES_MAX:
             raise TooLargeError(f"the watched keys may have {WATCHED_BYTES_MAX} bytes at most")
         envelope = IN_DATABASE[client.database]
         request = Transaction(
@@ -157,7 +157,7 @@ class TransactionHandler:
             versions.setdefault((client.database, key), version)
         self._service.machine.watch(client.watched)
 
-    def _exec(self, caller: CommandCaller) -> Reply:
+    def _exec(self, caller: TransactionExecutor) -> Reply:
         client = self._client
         queue = client.queue
         if queue is None:
@@ -169,7 +169,7 @@ class TransactionHandler:
             client.is_in_exec = False
             client.unwatch()
 
-    def _exec_queue(self, queue: CommandQueue, caller: CommandCaller) -> Reply:
+    def _exec_queue(self, queue: CommandQueue, caller: TransactionExecutor) -> Reply:
         client = self._client
         if queue.is_aborted:
             raise ExecAbortError("Transaction discarded because of previous errors.")
@@ -219,7 +219,7 @@ class TransactionHandler:
                     self._service.scripts.cache.add_local(*rest)
 
     def _reply_to(
-        self, queued: QueuedCommand | KVError, replies: Iterator[Reply], caller: CommandCaller
+        self, queued: QueuedCommand | KVError, replies: Iterator[Reply], caller: TransactionExecutor
     ) -> Reply:
         """Return the reply to one queued command. ``replies`` yields those of the store commands."""
         if isinstance(queued, KVError):

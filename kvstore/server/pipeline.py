@@ -1,7 +1,7 @@
 """Splits a client's pipeline into requests: the longest sequences that can execute together, in order.
 
 Both request paths use this, so they split at the same points. Each request costs a round trip
-between nodes, so consecutive writes, scripts and transactions form one request (``RequestGroup``),
+between nodes, so consecutive writes, scripts and transactions form one request (``TransactionPipeline``),
 along with the short reads between them.
 """
 
@@ -22,8 +22,8 @@ from kvstore.server.request import (
     MixedPipeline,
     PipelinedTransaction,
     Request,
-    RequestGroup,
     RequestKind,
+    TransactionPipeline,
 )
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
@@ -59,7 +59,7 @@ def next_request(
     if not (spec.is_for_store or spec.name == "MULTI"):
         return None, start + 1
     if len(items) == start + 1:  # the common case
-        request_kind = _traits_of(spec).kind
+        request_kind = _grouping_traits_of(spec).kind
         return Request(client, [first], request_kind) if request_kind else None, start + 1
     pipeline = _RequestBuilder(client, items[start : start + _ITEMS_MAX], spec)
     request = pipeline.build(is_last=start + _ITEMS_MAX >= len(items))
@@ -71,7 +71,7 @@ def may_block(spec: CommandSpec, argv: Argv) -> bool:
     return "blocking" in spec.flags and registry.wait_ms(argv) is not None
 
 
-def open_transaction_length(items: Sequence[ParsedRequest]) -> int:
+def unfinished_multi_length(items: Sequence[ParsedRequest]) -> int:
     """Return how many trailing items belong to a MULTI whose EXEC has not arrived.
 
     Returns 0 if they exceed the size of one request.
@@ -88,7 +88,7 @@ def open_transaction_length(items: Sequence[ParsedRequest]) -> int:
     return 0
 
 
-class _Traits(NamedTuple):
+class _GroupingTraits(NamedTuple):
     """The properties of a command or transaction that decide what it can be grouped with."""
 
     kind: RequestKind | None  # None: it runs alone
@@ -97,7 +97,7 @@ class _Traits(NamedTuple):
 
 
 @cache  # there are only a few hundred specs
-def _traits_of(spec: CommandSpec) -> _Traits:
+def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
     flags, name = spec.flags, spec.name
     request_kind = next(
         (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
@@ -106,7 +106,7 @@ def _traits_of(spec: CommandSpec) -> _Traits:
     # Next to scripts, DBSIZE would make the worker fetch all key names.
     is_long = request_kind == "read" and ("fast" not in flags or name == "DBSIZE")
     # The worker knows no sessions, and published messages would follow those of later scripts.
-    return _Traits(request_kind, is_long, name == "SESSION" or "primary" in flags)
+    return _GroupingTraits(request_kind, is_long, name == "SESSION" or "primary" in flags)
 
 
 class _RequestBuilder:
@@ -161,14 +161,16 @@ class _RequestBuilder:
             self._included_count = len(self._commands)
         self._close_segment()
         members = [
-            each if isinstance(each, Request) else self._segment_request(*each)
+            each if isinstance(each, Request) else self._build_non_multi_request(*each)
             for each in self._segments
         ]
         if len(members) > 1:
-            return RequestGroup(self._client, members)
+            return TransactionPipeline(self._client, members)
         return members[0] if members else None
 
-    def _segment_request(self, commands: Sequence[Argv], kinds: Sequence[RequestKind]) -> Request:
+    def _build_non_multi_request(
+        self, commands: Sequence[Argv], kinds: Sequence[RequestKind]
+    ) -> Request:
         """Build the request for the commands between transactions. Mixed kinds need a ``MixedPipeline``."""
         only_reads = self._uniform_kind == "read" or len(self._segments) == 1
         is_uniform = len({*kinds}) == 1 and (kinds[0] not in _READ_ONLY_KINDS or only_reads)
@@ -200,7 +202,7 @@ class _RequestBuilder:
             return False
         if spec.name == "MULTI":
             return self._consume_transaction()
-        traits = _traits_of(spec)
+        traits = _grouping_traits_of(spec)
         if traits.kind is None or may_block(spec, item) or not self._fits(traits, 1):
             return False
         if self._split_points.must_split_before(item):
@@ -249,7 +251,7 @@ class _RequestBuilder:
             except TooLargeError:
                 return False
             argvs.append(item)
-            traits = _traits_of(spec)
+            traits = _grouping_traits_of(spec)
             is_long |= traits.is_long
             excludes_scripts |= traits.excludes_scripts
             is_cut |= self._split_points.must_split_before(item)  # it must see every command
@@ -258,7 +260,9 @@ class _RequestBuilder:
         if not argvs:
             return False
         transaction = PipelinedTransaction(client, queue.store_commands(), argvs)
-        traits = _Traits(transaction.kind, is_long and transaction.kind == "read", excludes_scripts)
+        traits = _GroupingTraits(
+            transaction.kind, is_long and transaction.kind == "read", excludes_scripts
+        )
         if self._count and (is_cut or not self._fits(traits, len(argvs))):
             return False
         self._included_count = len(self._commands)
@@ -268,7 +272,7 @@ class _RequestBuilder:
         self._count = at + 1
         return True
 
-    def _fits(self, traits: _Traits, count: int) -> bool:
+    def _fits(self, traits: _GroupingTraits, count: int) -> bool:
         """Whether ``count`` more commands can execute together with those consumed so far."""
         if traits.kind == self._uniform_kind or not self._count:
             return True
@@ -292,7 +296,7 @@ class _RequestBuilder:
         )
         return is_near or not (self._has_script or traits.kind == "script")
 
-    def _record_consumed(self, traits: _Traits, count: int, size_bytes: int) -> None:
+    def _record_consumed(self, traits: _GroupingTraits, count: int, size_bytes: int) -> None:
         if not self._count and traits.kind != "script":
             self._uniform_kind = traits.kind
         elif traits.kind != self._uniform_kind:

@@ -64,7 +64,7 @@ class Request:
     watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
     reads_count = calls_count = 0  # reads and local commands between the writes
     frame: Sequence[Argv] = ()  # the MULTI and EXEC around the commands, if any
-    members: Sequence[Request] = ()  # see ``RequestGroup``
+    members: Sequence[Request] = ()  # see ``TransactionPipeline``
 
     def __init__(
         self,
@@ -104,7 +104,11 @@ class Request:
 
     def read_commands(self) -> Sequence[Argv]:
         """Return the commands of a read-only request, which bypass the log."""
-        return self.argvs if self.client.language != "lines" else [*map(_with_version, self.argvs)]
+        return (
+            self.argvs
+            if self.client.language != "lines"
+            else [*map(_rewrite_get_as_gets, self.argvs)]
+        )
 
     def set_results(self, results: Sequence[Result]) -> None:
         """Store the results from the log or the store."""
@@ -147,7 +151,10 @@ class Request:
             # Avoid slicing, which would lose the columnar form.
             is_whole = len(self.results) == len(self.argvs)
             done = self.argvs if is_whole else self.argvs[: len(self.results)]
-            yield self.database, done if self.client.touches_keys else _touch_commands(done)
+            yield (
+                self.database,
+                done if self.client.touches_keys else _commands_exempt_from_no_touch(done),
+            )
 
 
 class MixedPipeline(Request):
@@ -178,7 +185,7 @@ class MixedPipeline(Request):
         writes: list[Write] = []
         for kind, group in self._groups:
             if kind == "read" and self.client.language == "lines":
-                group = [*map(_with_version, group)]
+                group = [*map(_rewrite_get_as_gets, group)]
             parts = self.client.service.proposer.with_envelopes(group, self.database)
             if kind == "write":
                 writes += parts
@@ -240,10 +247,13 @@ class MixedPipeline(Request):
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         done = zip(self.argvs, self._kinds, self.results, strict=False)
         own = [argv for argv, kind, each in done if kind != "script" and each is not NOT_DONE]
-        yield self.database, own if self.client.touches_keys else _touch_commands(own)
+        yield (
+            self.database,
+            own if self.client.touches_keys else _commands_exempt_from_no_touch(own),
+        )
 
 
-class RequestGroup(Request):
+class TransactionPipeline(Request):
     """Pipelined transactions and the commands between them.
 
     Without scripts they share a proposal. With scripts they form one script request.
@@ -392,7 +402,7 @@ class Transaction(Request):
                 argvs = [each.argv]
                 yield (
                     each.envelope.database,
-                    argvs if self.client.touches_keys else _touch_commands(argvs),
+                    argvs if self.client.touches_keys else _commands_exempt_from_no_touch(argvs),
                 )
 
 
@@ -423,12 +433,12 @@ class PipelinedTransaction(Transaction):
         return [(OK, 0), *[(_QUEUED, 0)] * len(self.argvs), (reply, 0)]
 
 
-def _touch_commands(argvs: Iterable[Argv]) -> Sequence[Argv]:
+def _commands_exempt_from_no_touch(argvs: Iterable[Argv]) -> Sequence[Argv]:
     """Return the commands that still count as key access after CLIENT NO-TOUCH."""
     return [argv for argv in argvs if registry.lookup(argv).name == "TOUCH"]
 
 
-def _with_version(argv: Argv) -> Argv:
+def _rewrite_get_as_gets(argv: Argv) -> Argv:
     """Rewrite GET as GETS, because the plain-text reply to GET includes the version."""
     return [b"GETS", *argv[1:]] if argv[0].upper() == b"GET" else argv
 

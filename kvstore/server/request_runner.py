@@ -61,7 +61,7 @@ class RequestRunner:
         self._user: User | None = None
         self._acl_index = self._acl_revision = 0
 
-    def start_pipeline(self) -> None:
+    def reset_pipeline_timeout(self) -> None:
         """Reset the timeout for a new pipeline.
 
         A closing client's last commands count as one pipeline, however they arrive.
@@ -69,7 +69,7 @@ class RequestRunner:
         if self._refusal is None or not self._client.is_draining:
             self._held_until_s = self._refusal = None
 
-    def snapshot_acl(self) -> None:
+    def record_acl_version(self) -> None:
         """Record the user and the ACL version just before admission."""
         machine = self._machine
         self._acl_index, self._acl_revision = machine.users_index, machine.notified_users_revision
@@ -141,7 +141,7 @@ class RequestRunner:
             return client.socket.has_peer_closed() or self._node.driver.stopping
         return isinstance(error, NotLeaderError) and not client.may_be_served_by_any_node
 
-    def check_level(self, needed: int) -> KVError | None:
+    def cluster_level_error(self, needed: int) -> KVError | None:
         """Return an error if the cluster level is below ``needed``, even after catching up."""
         if self._machine.store.cluster_level.level >= needed:
             return None
@@ -154,7 +154,7 @@ class RequestRunner:
     # ---- Writes ----
 
     def _write(self, request: Request, *, ack_before_apply: bool) -> KVError | None:
-        if isinstance(request, Transaction) and (error := self.check_level(USERS_LEVEL)):
+        if isinstance(request, Transaction) and (error := self.cluster_level_error(USERS_LEVEL)):
             return error
         done: list[PendingRequest] = []
 
@@ -174,7 +174,7 @@ class RequestRunner:
             error = self.run_with_retry(propose)
             if error is not None:
                 return error
-            if store_operations.finish_writes([request], done[-1]):
+            if store_operations.assign_write_results([request], done[-1]):
                 break
             # Writes are briefly stopped. Usually this node knows for how long.
             if not self._service.pause.wait_if_paused(writes=True, wait_s=STOPPED_WRITES_POLL_S):
@@ -275,7 +275,7 @@ class RequestRunner:
         def run() -> None:
             done: SimpleQueue[tuple[Outcome, int]] = SimpleQueue()
             store_operations.submit_scripts(self._service, [request], lambda _, *end: done.put(end))
-            if error := store_operations.finish_script(request, *done.get()):
+            if error := store_operations.assign_script_replies(request, *done.get()):
                 raise error
 
         return self.run_with_retry(run)
@@ -291,7 +291,7 @@ class RequestRunner:
             request.error = TooLargeError(text)
             return
         forward_to_leader = client.is_readonly and "read" in registry.lookup(argv).flags
-        if not forward_to_leader and (error := self.run_with_retry(self._check_served)):
+        if not forward_to_leader and (error := self.run_with_retry(self._check_can_serve_client)):
             request.error = error
             return
         began_s = time.monotonic()
@@ -305,7 +305,7 @@ class RequestRunner:
         else:
             client.close_after_reply = True
 
-    def _check_served(self) -> None:
+    def _check_can_serve_client(self) -> None:
         """Raise a RaftError if this node can't serve the client."""
         if not self._client.is_served_by_any_node:
             self._node.check_leading()

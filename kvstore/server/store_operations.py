@@ -25,7 +25,7 @@ from kvstore.server.admission import admit
 from kvstore.server.request import Request
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import Write
-from kvstore.state.state_machine import were_paused, write_results
+from kvstore.state.state_machine import rejected_by_migration_pause, write_results
 from kvstore.state.store import KeyValueStore, Result
 from raft.core.errors import RaftError
 from raft.requests.pending import PendingRequest
@@ -62,7 +62,7 @@ def propose_writes(
     )
 
 
-def finish_writes(requests: Sequence[Request], pending: PendingRequest) -> Sequence[Request]:
+def assign_write_results(requests: Sequence[Request], pending: PendingRequest) -> Sequence[Request]:
     """Give each request its results. Returns those that ran: writes may be briefly stopped."""
     results = write_results(pending, sum(map(_size_of, requests)))
     are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
@@ -73,7 +73,7 @@ def finish_writes(requests: Sequence[Request], pending: PendingRequest) -> Seque
         if are_sets and type(request.argvs) is FastPathSets:
             request.results, request.is_fast_path = found, True
             done.append(request)
-        elif not were_paused(found):
+        elif not rejected_by_migration_pause(found):
             request.set_results(found)
             done.append(request)
     return done
@@ -239,7 +239,7 @@ def _to_script_request(request: Request, on_done: OnDone) -> ScriptRequest:
     )
 
 
-def finish_script(request: Request, outcome: Outcome, last_index: int) -> RaftError | None:
+def assign_script_replies(request: Request, outcome: Outcome, last_index: int) -> RaftError | None:
     """Store the script's replies or error on the request. Returns the error if no node could run it."""
     request.client.record_write(last_index)
     if isinstance(outcome, RaftError):

@@ -133,7 +133,7 @@ class Client:
 
     def reset(self) -> None:
         """Reset the client's options and login, for RESET."""
-        self.stop_listening()  # while its messages are still in the old protocol
+        self.cancel_push_feeds()  # while its messages are still in the old protocol
         self.name = b""
         self.protocol = 2
         self.is_readonly = False
@@ -169,7 +169,7 @@ class Client:
                 and self.output_buffer.is_empty
             ):
                 self.output_buffer = None
-        tracking.flush_to_target(self)
+        tracking.send_pending_to_target(self)
 
     @property
     def is_subscribed(self) -> bool:
@@ -190,7 +190,7 @@ class Client:
             others.append([b"FOLLOW", *self.watcher.patterns])
         return others + self.service.feeds.pubsub.subscription_commands(self)
 
-    def stop_listening(self) -> None:
+    def cancel_push_feeds(self) -> None:
         """Cancel all subscriptions, MONITOR, tracking and FOLLOW."""
         self.service.feeds.pubsub.remove_subscriber(self)
         self.service.feeds.monitors.discard(self)
@@ -221,7 +221,7 @@ class Client:
         self.update_blocked_index()
 
     @property
-    def has_given_up(self) -> bool:
+    def disconnected_while_waiting(self) -> bool:
         """Whether it disconnected while its request waited for a new primary.
 
         It may have resent the request to another node, so this node must not execute it.

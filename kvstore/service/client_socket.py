@@ -7,7 +7,7 @@ from collections.abc import Callable
 from functools import cached_property
 
 from kvstore.access.access_control import is_loopback
-from kvstore.client_sockets import is_all_delivered, stays_connected
+from kvstore.client_sockets import is_all_delivered, sleep_unless_disconnected
 from kvstore.settings.address import Address
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
@@ -71,7 +71,7 @@ class ClientSocket:
 
     def sleep_while_connected(self, duration_s: float) -> bool:
         """Sleep for ``duration_s``. Returns False if the connection ends meanwhile."""
-        return stays_connected(self.sock, duration_s)
+        return sleep_unless_disconnected(self.sock, duration_s)
 
     def is_read_closed(self) -> bool:
         """Whether no more input will arrive, even if some is still unread.
@@ -84,7 +84,7 @@ class ClientSocket:
         """Whether the client has closed or half-closed the connection."""
         return is_closed_by_peer(self.sock)
 
-    def is_output_acked(self) -> bool:
+    def is_output_tcp_acked(self) -> bool:
         """Whether the client's host has acknowledged everything sent."""
         return is_all_delivered(self.sock)
 

@@ -19,9 +19,9 @@ from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,
     Write,
+    batch_fast_path_sets,
     encode_batches,
-    encode_sets,
-    group_sets,
+    encode_set_commands,
     split_envelope,
 )
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
@@ -137,8 +137,8 @@ class Proposer:
         if level == 1:  # a session's id is its log position
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         payloads, sets_bytes = [], 0
-        for group in group_sets(sets):
-            payloads.append(encode_sets(now_ms, group))
+        for group in batch_fast_path_sets(sets):
+            payloads.append(encode_set_commands(now_ms, group))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):

@@ -65,7 +65,7 @@ class RdbSaver:
         self.points: tuple[tuple[int, int], ...] = ()
 
     @property
-    def running_s(self) -> int:
+    def current_save_duration_s(self) -> int:
         """The duration of the running save, or -1 if there is none."""
         began_s = self._began_s
         return -1 if began_s is None else int(time.monotonic() - began_s)
@@ -115,7 +115,7 @@ class RdbSaver:
             self._revision = self._write_file()
             # Backup scripts wait for LASTSAVE to change, even within the same second.
             self.last_save_s = max(int(time.time()), self.last_save_s + 1)
-            self.took_s = self.running_s
+            self.took_s = self.current_save_duration_s
             self.count += 1
             self.last_error = ""
             log.info("saved path=%s took=%d", self._directory / FILE_NAME, self.took_s)

@@ -190,7 +190,7 @@ oom-score-adj=no oom-score-adj-values='0 200 800'
 }
 
 
-def _parse_table(text: str) -> Iterable[tuple[str, str]]:
+def _parse_name_value_pairs(text: str) -> Iterable[tuple[str, str]]:
     for word in shlex.split(text):
         name, _, value = word.partition("=")
         yield name, value
@@ -198,11 +198,13 @@ def _parse_table(text: str) -> Iterable[tuple[str, str]]:
 
 # name: (parser, default value)
 SETTABLE: Final = {
-    name: (form, value) for form, text in _SETTABLE for name, value in _parse_table(text)
+    name: (form, value) for form, text in _SETTABLE for name, value in _parse_name_value_pairs(text)
 }
 # name: (value, why it can't be changed)
 FIXED: Final = {
-    name: (value, why) for why, text in _FIXED.items() for name, value in _parse_table(text)
+    name: (value, why)
+    for why, text in _FIXED.items()
+    for name, value in _parse_name_value_pairs(text)
 }
 
 # Redis has a legacy alias ("slave", "ziplist") for each of these.

@@ -27,7 +27,7 @@ class UnackedPops:
     def on_sent(self, delivery: Delivery) -> None:
         """Record that the element's reply was sent."""
         self._unacked.append(delivery)
-        self._pop_acks.on_sent(delivery, self._socket.is_output_acked)
+        self._pop_acks.on_sent(delivery, self._socket.is_output_tcp_acked)
 
     def ack_all(self) -> None:
         """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""
@@ -39,7 +39,7 @@ class UnackedPops:
     def on_disconnect(self, *, was_reset: bool) -> None:
         """Acknowledge the pops that reached the client, and requeue the rest."""
         for delivery in self._unacked:
-            if was_reset or not (delivery.is_settled or self._socket.is_output_acked()):
+            if was_reset or not (delivery.is_settled or self._socket.is_output_tcp_acked()):
                 self._pop_acks.requeue(delivery)
             else:
                 self._pop_acks.ack(delivery)

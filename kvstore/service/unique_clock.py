@@ -6,7 +6,7 @@ import threading
 import time
 from typing import Final
 
-from kvstore.data.engine.unique_timestamps import UniqueTimestamps, node_time_residue
+from kvstore.data.engine.unique_timestamps import UniqueTimestamps, node_timestamp_slot
 from raft.node import RaftNode
 
 AHEAD_US_MAX: Final = 10_000
@@ -25,7 +25,7 @@ class UniqueClock:
         member_ids = sorted(each.member_id for each in self._node.membership.members)
         me = self._node.identity.member_id
         position = member_ids.index(me) if me in member_ids else 0
-        remainder, modulus = node_time_residue(position, len(member_ids))
+        remainder, modulus = node_timestamp_slot(position, len(member_ids))
         with self._lock:
             now_us = self._node.cluster_clock.unix_us()
             time_us = self._times.next(now_us, remainder, modulus)

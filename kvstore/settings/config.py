@@ -61,7 +61,7 @@ class ConfigError(Exception):
     """A setting is wrong. The text says which one, where it was set, and what would be right."""
 
 
-class AddressNotHereError(ConfigError):
+class OwnAddressUnknownError(ConfigError):
     """This node can't tell its own address yet. That may change, for instance while its machine boots."""
 
 

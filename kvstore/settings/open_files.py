@@ -20,19 +20,19 @@ EMERGENCY_FILES_SHARE: Final = 1 / 4
 OPEN_MAX: Final = 10240  # some versions of macOS refuse any more, and begin with 256
 
 
-def clients_allowed(count: int) -> int:
+def fit_clients_to_fd_limit(count: int) -> int:
     """``count``, or as many clients as the system allows. Raises this process's limit for them."""
     wanted = count + FILES_RESERVED
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     for most in (wanted, min(wanted, OPEN_MAX)):
         soft = most if hard == resource.RLIM_INFINITY else min(most, hard)
-        if files_max() < soft:
+        if open_files_limit() < soft:
             with suppress(ValueError, OSError):  # Linux has one more limit: fs.nr_open
                 resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-    return min(count, max(1, files_max() - FILES_RESERVED))
+    return min(count, max(1, open_files_limit() - FILES_RESERVED))
 
 
-def files_max() -> int:
+def open_files_limit() -> int:
     """How many files this process may have open now."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft
@@ -43,5 +43,5 @@ def is_reserved_fd(fd: int) -> bool:
 
     Its number tells how many are open, because the system gives the lowest that is free.
     """
-    limit = files_max()
+    limit = open_files_limit()
     return fd >= limit - min(EMERGENCY_FILES, int(limit * EMERGENCY_FILES_SHARE))

@@ -26,7 +26,7 @@ from types import SimpleNamespace
 from typing import Any, Final, NamedTuple, NoReturn
 
 from kvstore.manual_links import MANUAL, HelpFormatter
-from kvstore.protocol.keyspace_events import parse_classes
+from kvstore.protocol.keyspace_events import parse_event_classes
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import (
     EVERY_INTERFACE,
@@ -38,12 +38,12 @@ from kvstore.settings.config import (
     PEER_PORT_OFFSET,
     SETTINGS,
     WITNESS_LOG_BYTES,
-    AddressNotHereError,
     ConfigError,
+    OwnAddressUnknownError,
     Setting,
     Settings,
 )
-from kvstore.settings.validation import check_relations, is_local_address
+from kvstore.settings.validation import check_setting_conflicts, is_local_address
 from kvstore.version import VERSION
 from raft.util.text_file import read_text
 
@@ -95,8 +95,8 @@ def parse_settings(argv: Sequence[str], environ: Mapping[str, str]) -> Settings:
     given = variables | flags
     file = _from_file(Path(given["config"].text)) if "config" in given else {}
     defaults = {setting.name: _RawValue(setting.default, setting.flag) for setting in SETTINGS}
-    settings = _build(defaults | file | given)
-    check_relations(settings)
+    settings = _build_settings(defaults | file | given)
+    check_setting_conflicts(settings)
     return replace(settings, origins={name: raw.origin for name, raw in (file | given).items()})
 
 
@@ -113,13 +113,13 @@ def merged_flags(held: Sequence[str], given: Sequence[str]) -> tuple[str, ...]:
             flags.pop(removals[arg], None)
     flags |= _from_command_line([arg for arg in given if arg not in removals])
     return tuple(
-        _as_argument(setting, flags[setting.name].text)
+        _setting_to_cli_flag(setting, flags[setting.name].text)
         for setting in SETTINGS
         if setting.name in flags
     )
 
 
-def _as_argument(setting: Setting, text: str) -> str:
+def _setting_to_cli_flag(setting: Setting, text: str) -> str:
     if not setting.metavar:
         return setting.flag
     return f"{setting.flag}={Path(text).absolute() if setting.metavar in ('FILE', 'DIR', 'PATH') else text}"
@@ -189,14 +189,14 @@ def _from_command_line(argv: Sequence[str]) -> dict[str, _RawValue]:
 _SERVICE_LINK = re.compile(r"(tcp|udp|sctp)://\S+")
 
 
-def service_links(environ: Mapping[str, str]) -> list[str]:
+def kubernetes_service_variables(environ: Mapping[str, str]) -> list[str]:
     """The variables that look like a setting, but were set by Kubernetes for a service."""
     names = (setting.variable for setting in SETTINGS if setting.name.endswith("port"))
     return [name for name in names if _SERVICE_LINK.fullmatch(environ.get(name, ""))]
 
 
 def _from_environment(environ: Mapping[str, str]) -> dict[str, _RawValue]:
-    links = service_links(environ)
+    links = kubernetes_service_variables(environ)
     # An empty variable does not count: container tools pass on variables that nobody has set.
     return {
         setting.name: _RawValue(text, setting.variable)
@@ -284,7 +284,7 @@ def _value(setting: Setting, raw: _RawValue) -> Any:
         raise ConfigError(f"{raw.origin}: {error}, not {raw.text!r}") from error
 
 
-def _build(raw: Mapping[str, _RawValue]) -> Settings:
+def _build_settings(raw: Mapping[str, _RawValue]) -> Settings:
     names = {
         setting.name: FIELDS.get(setting.name, setting.name.replace("-", "_"))
         for setting in SETTINGS
@@ -310,7 +310,7 @@ def _build(raw: Mapping[str, _RawValue]) -> Settings:
     is_named_by_address = values.bootstrap_expect or finds_address
     usual_name = "witness" if values.witness else "node1"
     values.node_id = values.node_id or (
-        name_of_address(here) if is_named_by_address else usual_name
+        node_name_from_address(here) if is_named_by_address else usual_name
     )
     values.bootstrap_expect = values.bootstrap_expect or 0
     values.data_dir = values.data_dir or home / values.node_id
@@ -341,14 +341,14 @@ def _choose_hosts(values: SimpleNamespace) -> bool:
     own = ""
     if values.learner and values.host is None and values.advertise_host is None:
         own = _source_address_for(values.join or ())
-    values.host = values.host or (_every_interface(own) if own else "127.0.0.1")
+    values.host = values.host or (_wildcard_bind_host(own) if own else "127.0.0.1")
     if values.advertise_host is None and values.host in EVERY_INTERFACE:
         values.advertise_host = own or _own_host(values.join or (), values.advertise_port)
     values.advertise_host = values.advertise_host or values.host
     return bool(own)
 
 
-def _every_interface(host: str) -> str:
+def _wildcard_bind_host(host: str) -> str:
     """Where to listen so that this address and 127.0.0.1 are served."""
     return "::" if ":" in host else "0.0.0.0"
 
@@ -356,7 +356,7 @@ def _every_interface(host: str) -> str:
 def _source_address_for(addresses: Iterable[Address]) -> str:
     """This machine's source address for reaching the first remote one of ``addresses``.
 
-    "" if all are this machine's. Raises AddressNotHereError if that is not known yet, as while a
+    "" if all are this machine's. Raises OwnAddressUnknownError if that is not known yet, as while a
     machine boots: the node would take another name and directory.
     """
     error_text = ""
@@ -375,7 +375,7 @@ def _source_address_for(addresses: Iterable[Address]) -> str:
         if own != there[0] and not ip_address(own).is_loopback:
             return own
     if error_text:
-        raise AddressNotHereError(error_text)
+        raise OwnAddressUnknownError(error_text)
     return ""
 
 
@@ -385,7 +385,7 @@ def _own_host(addresses: Iterable[Address], port: int) -> str:
     return own[0] if len(own) == 1 else ""
 
 
-def name_of_address(address: Address) -> str:
+def node_name_from_address(address: Address) -> str:
     """The name of a node that is named after its address."""
     return f"{address.host.replace(':', '-').strip('-')[:58]}-{address.port}"
 
@@ -490,7 +490,7 @@ _VALUE_TYPES: Final = {
     "MIN-MAX": _ValueType(_parse_seconds_range),
     "TIME": _ValueType(parse_duration),
     "TIME|no": _ValueType(lambda text: 0.0 if text == "no" else parse_duration(text)),
-    "LETTERS": _ValueType(parse_classes),
+    "LETTERS": _ValueType(parse_event_classes),
     "POLICY": _ValueType(partial(_parse_choice, MEMORY_POLICIES)),
 }
 

@@ -17,8 +17,8 @@ from kvstore.settings.config import (
     MEMORY_DIR,
     REQUEST_BYTES_RANGE,
     SETTINGS,
-    AddressNotHereError,
     ConfigError,
+    OwnAddressUnknownError,
     Settings,
 )
 from kvstore.settings.passwords import PasswordFileError, read_passwords
@@ -28,7 +28,7 @@ SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
 DISCARD_PORT: Final = 9
 
 
-def check_relations(settings: Settings) -> None:
+def check_setting_conflicts(settings: Settings) -> None:
     """Raises ConfigError if two settings contradict each other."""
     if settings.peer_port > PORT_MAX:
         raise ConfigError(
@@ -48,7 +48,7 @@ def check_relations(settings: Settings) -> None:
             if settings.learner
             else ""
         )
-        raise (AddressNotHereError if may_come else ConfigError)(
+        raise (OwnAddressUnknownError if may_come else ConfigError)(
             f"--host {settings.host} listens on every interface, but clients can't connect to that "
             f"address: set --advertise-host to an address of this machine that they can reach{hint}"
         )

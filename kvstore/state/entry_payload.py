@@ -172,7 +172,7 @@ def encode_batches(
     yield encode_batch(now_ms, rest, level), rest
 
 
-def group_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
+def batch_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
     """Merge fast-path SETs that are proposed together into one group per entry.
 
     Needs ENVELOPES_LEVEL. An entry has BATCH_BYTES_MAX at most, unless it is a single input group.
@@ -187,7 +187,7 @@ def group_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
         yield FastPathSets.concat(groups[begin:])
 
 
-def encode_sets(now_ms: int, sets: FastPathSets) -> bytes:
+def encode_set_commands(now_ms: int, sets: FastPathSets) -> bytes:
     """Encode a group of fast-path SETs as ``Entry.data``."""
     count = len(sets.keys)
     return (
@@ -212,10 +212,10 @@ def payload_timestamp(data: bytes) -> int:
     return int(now_ms)
 
 
-def decode_sets(
+def decode_set_commands(
     data: bytes, known: dict[bytes, FastPathSets] | None = None
 ) -> tuple[int, FastPathSets] | None:
-    """The inverse of ``encode_sets``; None for any other payload.
+    """The inverse of ``encode_set_commands``; None for any other payload.
 
     ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from
     it.
@@ -238,7 +238,7 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
 
     Raises ValueError for bytes that no function here makes.
     """
-    if sets := decode_sets(data):
+    if sets := decode_set_commands(data):
         return sets[0], [*zip(repeat(NO_ENVELOPE), sets[1])]
     if data[:1] == _ENVELOPES_BYTE:
         return _decode_envelopes(data)

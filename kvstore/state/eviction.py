@@ -43,7 +43,7 @@ class Evictor:
     def __init__(self, policy: MemoryPolicy, random: Random, key_access: KeyAccessTracker) -> None:
         """``key_access`` has the LRU or LFU data, if the policy needs it."""
         self.policy = policy
-        self._key_access = key_access
+        self._classify_key_access = key_access
         self._random = random
         self._is_volatile = policy.startswith("volatile")
         self._kind = policy.partition("-")[2]
@@ -111,4 +111,4 @@ class Evictor:
                 return keys.expiry_ms(key) or 0, version
             case "random":
                 return 0, self._random.getrandbits(32)
-        return *self._key_access.eviction_rank(keys.number, key, version), version
+        return *self._classify_key_access.eviction_rank(keys.number, key, version), version

@@ -28,13 +28,15 @@ class ScriptResult(NamedTuple):
     calls: bytes = b""  # as ``kvstore/scripts/call_observer.py`` encodes them
 
 
-def encode_result(name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()) -> Argv:
+def encode_script_result(
+    name: bytes, replies: Sequence[bytes], writes: Sequence[Write] = ()
+) -> Argv:
     """Build the ANSWER command for a script request."""
     done = encode_exec(writes) if writes else ()
     return [b"ANSWER", name, b"%d" % len(replies), *replies, *done]
 
 
-def decode_result(argv: Argv) -> tuple[Sequence[bytes], Argv]:
+def decode_script_result(argv: Argv) -> tuple[Sequence[bytes], Argv]:
     """The replies, and the EXEC with what was written, if anything was."""
     end = 3 + int(argv[2])
     return argv[3:end], argv[end:]

@@ -193,15 +193,15 @@ def merge_libraries(old: Sequence[Library], new: Sequence[Library]) -> list[Libr
 
 def dump_libraries(libraries: Iterable[Library]) -> bytes:
     """The payload of FUNCTION DUMP, in Redis' format."""
-    return with_trailer(rdb_records(libraries))
+    return with_trailer(libraries_to_rdb_records(libraries))
 
 
-def rdb_records(libraries: Iterable[Library]) -> bytes:
+def libraries_to_rdb_records(libraries: Iterable[Library]) -> bytes:
     """The libraries as records of a ``dump.rdb``."""
     return b"".join(_MARK + write_string(library.code) for library in libraries)
 
 
-def library_codes_in_dump(data: bytes) -> list[bytes]:
+def library_sources_in_dump(data: bytes) -> list[bytes]:
     """The code of each library in a dump. Raises BadRequestError."""
     reader = RdbReader(without_trailer(data), decompress_budget=LIBRARIES_BYTES_MAX)
     codes = []

@@ -22,7 +22,7 @@ from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.core.entries import Entry, EntryKind, decode_entries
-from raft.storage.disk import create_private, sync
+from raft.storage.disk import create_owner_only_file, sync
 
 # Changes a state, and returns the header of the result.
 StateChange = Callable[[StateHeader, KeyValueStore], StateHeader]
@@ -58,7 +58,7 @@ def transform_backup(backup: Path | None, to: Path, change: StateChange) -> None
         )
         state.save(header, flush.slices(nullcontext()), flush.chunks)
         store.end_flush(saved=True)
-        with closing(state.open_snapshot()) as reader, create_private(to) as file:
+        with closing(state.open_snapshot()) as reader, create_owner_only_file(to) as file:
             file.writelines(reader.chunks())
             file.flush()
             sync(file.fileno())

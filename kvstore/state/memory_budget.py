@@ -82,7 +82,7 @@ def _mib(size_bytes: int) -> str:
     return f"{-(-size_bytes >> 20)} MiB"
 
 
-def physical_bytes() -> int:
+def physical_memory_bytes() -> int:
     """The memory of the machine."""
     try:
         return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGESIZE")
@@ -94,19 +94,19 @@ def physical_bytes() -> int:
         return size.value
 
 
-def memory_of_host(
+def process_memory_limit_bytes(
     own_groups: Path = cgroups.MEMBERSHIP, groups: Path = cgroups.MOUNT_POINT
 ) -> int:
     """How much memory this process may take: the host's, or less in a container or a service."""
     limits = (
-        cgroups.read_number(directory / name)
+        cgroups.read_cgroup_number(directory / name)
         for directory in cgroups.cgroup_directories("memory", own_groups, groups)
         for name in ("memory.max", "memory.limit_in_bytes")  # cgroup v2, v1
     )
-    return min([physical_bytes(), *(limit for limit in limits if limit is not None)])
+    return min([physical_memory_bytes(), *(limit for limit in limits if limit is not None)])
 
 
-def return_freed_memory() -> None:
+def release_freed_memory_to_os() -> None:
     """Give the system the memory that this process has freed. By itself, glibc keeps much of it."""
     with suppress(OSError, AttributeError):  # other C libraries have no such call
         ctypes.CDLL(None).malloc_trim(0)

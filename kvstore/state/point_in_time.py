@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 
 from kvstore.commands.registry import INTERNAL
 from kvstore.state.entry_payload import decode_payload, payload_timestamp, with_timestamp
-from kvstore.state.forwarded_scripts import decode_result
+from kvstore.state.forwarded_scripts import decode_script_result
 from kvstore.state.log_replay import apply_entry
-from kvstore.state.snapshots import find_header, load_copy, read_header
+from kvstore.state.snapshots import load_state_from_db_file, read_backup_header, read_header
 from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import decode_exec
@@ -60,21 +60,21 @@ class BaseBackup(NamedTuple):
 
     def load(self) -> tuple[StateHeader, KeyValueStore]:
         """Load the state into memory. Raises StateDbError or OSError."""
-        return load_copy(self.path) if self.path else (StateHeader(), KeyValueStore())
+        return load_state_from_db_file(self.path) if self.path else (StateHeader(), KeyValueStore())
 
 
-class TimeSpan(NamedTuple):
+class RestorableTimeRange(NamedTuple):
     """A range of restorable times, both ends included."""
 
     begin_ms: int
     end_ms: int
 
 
-class GapError(Exception):
+class LogGapError(Exception):
     """Writes before the target time are missing, or may be. The message says what to do."""
 
 
-class UnconfirmedError(GapError):
+class CommitUnconfirmedError(LogGapError):
     """The available logs are a minority's, and can't show which writes were committed."""
 
 
@@ -117,9 +117,9 @@ class ClusterHistory(NamedTuple):
         """Whether the log has this committed entry. Raises DataDirError or OSError."""
         return index <= self.committed_index or term_at(self.logs, index) == term
 
-    def spans(self) -> list[TimeSpan]:
+    def spans(self) -> list[RestorableTimeRange]:
         """The time ranges that can be restored. Raises OSError."""
-        spans: list[TimeSpan] = []
+        spans: list[RestorableTimeRange] = []
         reached = -1
         last_index = self.logs[0].last[1]
         for index, unix_ms, _ in self.bases:
@@ -129,12 +129,12 @@ class ClusterHistory(NamedTuple):
             for segment_range in ranges_after(self.logs, index):
                 reached = segment_range.end - 1
             if reached == last_index:
-                spans.append(TimeSpan(unix_ms, self.end_ms))
+                spans.append(RestorableTimeRange(unix_ms, self.end_ms))
             elif segment_range is not None:
-                spans.append(TimeSpan(unix_ms, segment_range.written_ms()))
+                spans.append(RestorableTimeRange(unix_ms, segment_range.written_ms()))
         return spans
 
-    def base_for(self, unix_ms: int) -> BaseBackup | None:
+    def base_backup_for_time(self, unix_ms: int) -> BaseBackup | None:
         """The base from which a restore to this time starts; None if the time is not covered."""
         if not any(begin <= unix_ms <= end for begin, end in self.spans()):
             return None
@@ -159,7 +159,7 @@ class Replay:
         self.certain_ms = 0  # the latest time seen that needs no confirmation; 0: none
 
     def __call__(self, header: StateHeader, store: KeyValueStore) -> StateHeader:
-        """Apply the log to the base. Raises GapError, ValueError, NewerProgramNeededError, OSError."""
+        """Apply the log to the base. Raises LogGapError, ValueError, NewerProgramNeededError, OSError."""
         for segment_range in ranges_after(self._history.logs, self._base.applied_index):
             entries = read_range(segment_range)
             for at, entry in enumerate(entries):
@@ -174,12 +174,14 @@ class Replay:
                 keys_before = len(store)
                 header = apply_entry(header, store, entry)
                 if (gone := keys_before - len(store)) >= _LARGE_KEYS:
-                    self._record_deletion(joined, entry_ms, gone, keys_before)
+                    self._record_mass_deletion(joined, entry_ms, gone, keys_before)
             self._progress(entry_ms)
         if store.applied_index < self._history.logs[0].last[1]:
-            raise GapError("a part of the log before that moment is missing")
+            raise LogGapError("a part of the log before that moment is missing")
         if not (self._history.is_confirmed or self._has_quorum(header)):
-            raise UnconfirmedError("other nodes may have later writes from before that moment")
+            raise CommitUnconfirmedError(
+                "other nodes may have later writes from before that moment"
+            )
         self._check_committed(header, store.applied_index)
         return header
 
@@ -191,7 +193,7 @@ class Replay:
         # One node alone may have entries that the others have replaced. It knows only when it has
         # saved its state, or the cluster has confirmed them.
         if index > self._history.committed_index and not self._has_quorum(header):
-            raise UnconfirmedError(
+            raise CommitUnconfirmedError(
                 "it is not sure yet that the last writes before that moment were committed"
             )
 
@@ -204,7 +206,9 @@ class Replay:
                 return
             chunks.apply([entry], lambda _: [None], with_timestamp)
 
-    def _record_deletion(self, entry: Entry, entry_ms: int, gone: int, keys_before: int) -> None:
+    def _record_mass_deletion(
+        self, entry: Entry, entry_ms: int, gone: int, keys_before: int
+    ) -> None:
         if gone >= _LARGE_SHARE * keys_before and (commands := _client_command_names(entry)):
             self.last_large_deletion = WriteSummary(entry_ms, commands, gone, keys_before)
 
@@ -222,7 +226,7 @@ def _client_command_names(entry: Entry) -> str:
     names: dict[bytes, None] = {}
     for _, argv in decode_payload(entry.data)[1]:
         if argv[0] == b"ANSWER":
-            _, argv = decode_result(argv)
+            _, argv = decode_script_result(argv)
         elif argv[0] == b"DELIVER":
             argv = argv[2:]
         commands = [argv]
@@ -235,7 +239,7 @@ def _client_command_names(entry: Entry) -> str:
 # ---- Finding logs and backups----------------------------------------------------------------------
 
 
-def _files(directories: Iterable[Path], pattern: str) -> Iterator[Path]:
+def _find_files_named(directories: Iterable[Path], pattern: str) -> Iterator[Path]:
     """The files of this name in these directories, and in those up to two levels below."""
     found = (
         path.resolve()
@@ -256,7 +260,7 @@ def find_histories(
     members: defaultdict[str, dict[MemberId, MemberLog]] = defaultdict(dict)
     written_ms: defaultdict[str, int] = defaultdict(int)
     saved: dict[MemberId, StateHeader] = {}
-    for path in _files(directories, "identity.json"):
+    for path in _find_files_named(directories, "identity.json"):
         try:
             identity = decode_identity(path, path.read_bytes())
             log = scan_member_log(path.parent)
@@ -291,7 +295,8 @@ def find_histories(
             b for owner, b, h in manual if owner == cluster_id and _is_committed_prefix(h, logs)
         )
         its_bases = sorted(
-            [*_empty_base(logs), *more, *bases[cluster_id]], key=lambda base: base.applied_index
+            [*_empty_base_backup(logs), *more, *bases[cluster_id]],
+            key=lambda base: base.applied_index,
         )
         histories.append(
             ClusterHistory(
@@ -321,7 +326,7 @@ def _scheduled_backups(
 ) -> defaultdict[str, list[BaseBackup]]:
     """The scheduled backups by cluster."""
     found: defaultdict[str, list[BaseBackup]] = defaultdict(list)
-    for path in _files(directories, _SCHEDULED):
+    for path in _find_files_named(directories, _SCHEDULED):
         owner = path.stem.removeprefix("kv-").partition("-")[2]
         if owner and owner not in members:
             continue
@@ -353,14 +358,14 @@ class ManualBackups(NamedTuple):
 
 def find_manual_backups(directories: Sequence[Path]) -> ManualBackups:
     """Find the manual backups in these directories, and up to two levels below."""
-    of_nodes = {path.parent for path in _files(directories, "identity.json")}
+    of_nodes = {path.parent for path in _find_files_named(directories, "identity.json")}
     headers: dict[Path, StateHeader] = {}
     damaged: list[Path] = []
-    for path in _files(directories, "*"):
+    for path in _find_files_named(directories, "*"):
         if path.parent in of_nodes or path.match(_SCHEDULED):
             continue
         try:
-            if (header := find_header(path)) is not None:
+            if (header := read_backup_header(path)) is not None:
                 headers[path] = header
         except (StateDbError, OSError):
             damaged.append(path)
@@ -384,7 +389,7 @@ def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
     """The last backups before ``unix_ms``. Scheduled ones are chosen by their names alone."""
     target = datetime.fromtimestamp(unix_ms / 1000, UTC)
     end = f"kv-{target:%Y%m%dT%H%M%SZ}"
-    found = sorted(_files(directories, _SCHEDULED), key=lambda path: path.name)
+    found = sorted(_find_files_named(directories, _SCHEDULED), key=lambda path: path.name)
     scheduled = {path.name[len(end) :]: path for path in found if path.name < end}
     bases = [
         BaseBackup.of(path, header)
@@ -395,7 +400,7 @@ def last_backups(directories: Sequence[Path], unix_ms: int) -> list[Path]:
     return [*scheduled.values(), *(base.path for base in newest if base.path)]
 
 
-def _empty_base(logs: Sequence[MemberLog]) -> Iterator[BaseBackup]:
+def _empty_base_backup(logs: Sequence[MemberLog]) -> Iterator[BaseBackup]:
     """The state before the first entry, if some log still begins there."""
     for segment_range in ranges_after(logs, 0):
         for entry in read_range(segment_range):

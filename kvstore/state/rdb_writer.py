@@ -35,7 +35,7 @@ from kvstore.data.engine.value_types import unpack
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     RdbValue,
-    for_redis_7,
+    strip_field_expiries,
     write_length,
     write_string,
     write_value,
@@ -43,7 +43,7 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.data.value_export import export_value
 from kvstore.state import state_schema
-from kvstore.state.function_libraries import decode_libraries, rdb_records
+from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.store import LIBRARIES
 
@@ -99,7 +99,7 @@ def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0)
         for name, _, _, text in databases.get(SYSTEM_TABLE, ()):  # the system keys
             if name == LIBRARIES:
                 assert isinstance(text, bytes)
-                file.write(rdb_records(decode_libraries(text)))
+                file.write(libraries_to_rdb_records(decode_libraries(text)))
         for number, rows in sorted(databases.items()):
             if (database := database_of(number)) is not None:
                 file.write(bytes((DATABASE,)) + write_length(database))
@@ -144,7 +144,7 @@ class _RecordEncoder:
             return ()
         if self._dialect is Dialect.REDIS_7_0 and isinstance(content, ExpiringHashValue):
             expiry = field_expiry_record(key, content) + expiry
-            content = for_redis_7(content)
+            content = strip_field_expiries(content)
         self.has_field_expiry |= isinstance(content, ExpiringHashValue)
         is_valkey = self._dialect is Dialect.VALKEY_9
         data = write_value_for_valkey(content) if is_valkey else write_value(content)

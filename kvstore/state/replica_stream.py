@@ -32,7 +32,7 @@ _BACKLOG_SHARE: Final = 16
 _PENDING_SHARE: Final = 4
 
 
-class StreamMark(NamedTuple):
+class StreamOffsetChecksum(NamedTuple):
     """An offset in the stream, and the CRC-32 of all bytes before it."""
 
     offset: int = 0
@@ -43,8 +43,8 @@ class SavedStream(NamedTuple):
     """A stream as it is saved with the state."""
 
     stream_id: bytes
-    end: StreamMark
-    beat: StreamMark  # just before the last heartbeat
+    end: StreamOffsetChecksum
+    beat: StreamOffsetChecksum  # just before the last heartbeat
     tail: bytes  # the last bytes
 
 
@@ -58,7 +58,7 @@ class ReplicaStream:
         self._pending_bytes_max = PENDING_BYTES_MAX
         # Guards all that follows. Held for work in memory only.
         self._lock = threading.Lock()
-        self._end = self._beat = StreamMark()
+        self._end = self._beat = StreamOffsetChecksum()
         # The closed blocks, the offset of each, and the data of the block that is still open.
         self._blocks: list[bytes] = []
         self._starts: list[int] = []
@@ -81,7 +81,7 @@ class ReplicaStream:
     def save(self) -> SavedStream:
         """The stream's current position and tail, to be saved with the state."""
         with self._lock:
-            start = max(self._end.offset - SAVED_BYTES_MAX, self._first)
+            start = max(self._end.offset - SAVED_BYTES_MAX, self._backlog_start_offset)
             return SavedStream(self.id, self._end, self._beat, self._read(start, SAVED_BYTES_MAX))
 
     def limit_memory(self, memory_bytes_max: int) -> None:
@@ -99,10 +99,10 @@ class ReplicaStream:
     def backlog_bytes(self) -> int:
         """The size of the backlog: a replica that lacks no more than this can resume."""
         with self._lock:
-            return self._end.offset - self._first
+            return self._end.offset - self._backlog_start_offset
 
     @property
-    def last_heartbeat(self) -> StreamMark:
+    def mark_before_last_heartbeat(self) -> StreamOffsetChecksum:
         """The mark just before the last heartbeat. A new object for each heartbeat."""
         return self._beat
 
@@ -112,12 +112,12 @@ class ReplicaStream:
         """Add whole commands."""
         with self._lock:
             offset, checksum = self._end
-            self._end = StreamMark(offset + len(data), crc32(data, checksum))
+            self._end = StreamOffsetChecksum(offset + len(data), crc32(data, checksum))
             self._open.append(data)
             if self._end.offset - self._open_start >= BLOCK_BYTES:
                 self._close_block()
 
-    def append_heartbeat(self, mark: StreamMark | None) -> None:
+    def append_heartbeat(self, mark: StreamOffsetChecksum | None) -> None:
         """Append a PING. ``mark`` is the proposing node's mark of the last one, to compare with."""
         self.is_invalid |= mark is not None and mark != self._beat
         self._beat = self._end
@@ -148,17 +148,17 @@ class ReplicaStream:
     def can_resume_at(self, offset: int) -> bool:
         """Whether the backlog covers ``offset``."""
         with self._lock:
-            return self._first <= offset <= self._end.offset
+            return self._backlog_start_offset <= offset <= self._end.offset
 
     def read(self, offset: int, bytes_max: int) -> bytes | None:
         """Read from ``offset``; b"" at the end, None if that has left the backlog."""
         with self._lock:
-            if not self._first <= offset <= self._end.offset:
+            if not self._backlog_start_offset <= offset <= self._end.offset:
                 return None
             return self._read(offset, bytes_max)
 
     @property
-    def _first(self) -> int:
+    def _backlog_start_offset(self) -> int:
         return self._starts[0] if self._starts else self._open_start
 
     def _read(self, offset: int, bytes_max: int) -> bytes:

@@ -39,9 +39,9 @@ from kvstore.protocol.replies import (
     OK,
     Argv,
     ChunkedBytes,
+    DeduplicatedReply,
     MapReply,
     Pairs,
-    RepeatedReply,
     Reply,
     reply_size_bytes,
 )
@@ -160,7 +160,7 @@ class ClientSession:
         if serial > self.last_serial:
             self.last_serial = serial
 
-    def forget_before(self, first_unanswered: int) -> None:
+    def drop_replies_before(self, first_unanswered: int) -> None:
         """Drop the answers to all serials before this one: the client has them."""
         assert first_unanswered <= self.last_serial < self.first_unanswered + SERIALS_MAX
         for serial in range(self.first_unanswered, first_unanswered):
@@ -170,7 +170,9 @@ class ClientSession:
                 self.answers_hash -= crc32(answer)
         self.first_unanswered = first_unanswered
 
-    def cached_reply(self, serial: int, first_unanswered: int, digest: int) -> RepeatedReply | None:
+    def cached_reply(
+        self, serial: int, first_unanswered: int, digest: int
+    ) -> DeduplicatedReply | None:
         """The answer to ``serial`` if it was done before, else None.
 
         Raises AnswerForgottenError or SerialReusedError, or BusyError if it may be sent again
@@ -194,7 +196,7 @@ class ClientSession:
             parser = ReplyParser()
             parser.feed(encoded)
             (reply,) = parser.take()
-            return RepeatedReply(reply, revision)
+            return DeduplicatedReply(reply, revision)
         if serial < self.first_unanswered:
             raise AnswerForgottenError(
                 f"the answer to write {serial} is no longer kept; it was done once or not at all: read "
@@ -273,7 +275,7 @@ class ClientSessions:
             self.close(oldest.id)
         self.expires_ms = _NEVER_MS
 
-    def cached_reply(self, session_tag: SessionTag, argv: Argv) -> RepeatedReply | None:
+    def cached_reply(self, session_tag: SessionTag, argv: Argv) -> DeduplicatedReply | None:
         """The cached answer if this write is a duplicate; None: execute it, then ``cache_reply``.
 
         Raises NoSessionError, AnswerForgottenError, SerialReusedError or BusyError: do not do it.
@@ -304,7 +306,7 @@ class ClientSessions:
             session.answers_bytes = session.answers_hash = 0
             session.first_unanswered = first_unanswered
         elif first_unanswered > session.first_unanswered:
-            session.forget_before(first_unanswered)
+            session.drop_replies_before(first_unanswered)
         else:
             first_unanswered = session.first_unanswered
         answer = _pack_reply(session_id, serial, first_unanswered, log_position, now_ms)

@@ -61,7 +61,7 @@ def _check_trailer(fd: int, path: Path) -> int:
     return size_bytes
 
 
-def load_copy(path: Path) -> tuple[StateHeader, KeyValueStore]:
+def load_state_from_db_file(path: Path) -> tuple[StateHeader, KeyValueStore]:
     """Load the state from a database that no node uses. The file is not changed."""
     with (
         state_schema.translate_sqlite_errors(path, state_schema.DAMAGED_COPY_ADVICE),
@@ -80,7 +80,7 @@ def read_header(path: Path) -> StateHeader:
         return state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
-def find_header(path: Path) -> StateHeader | None:
+def read_backup_header(path: Path) -> StateHeader | None:
     """The header of a backup; None if the file is something else, which its first bytes tell.
 
     Raises StateDbError if the backup can't be used, or OSError.
@@ -88,7 +88,7 @@ def find_header(path: Path) -> StateHeader | None:
     if not path.is_file():  # a pipe could keep its reader waiting for ever
         return None
     with path.open("rb") as file:
-        if not state_schema.is_database(file.read(state_schema.FILE_HEADER_BYTES)):
+        if not state_schema.has_state_db_magic(file.read(state_schema.FILE_HEADER_BYTES)):
             return None
         file.seek(-_TRAILER.size, os.SEEK_END)
         if not file.read().startswith(_TRAILER_MAGIC):
@@ -103,7 +103,7 @@ def verify_backup(path: Path) -> StateHeader:
     """
     with path.open("rb") as file:
         _check_trailer(file.fileno(), path)
-    return load_copy(path)[0]
+    return load_state_from_db_file(path)[0]
 
 
 class SnapshotReader:
@@ -119,7 +119,7 @@ class SnapshotReader:
         database_bytes = os.fstat(fd).st_size
         digest = _digest(fd, database_bytes)
         trailer = _TRAILER.pack(
-            _TRAILER_MAGIC, state_schema.format_of(header), database_bytes, digest
+            _TRAILER_MAGIC, state_schema.common_format_version(header), database_bytes, digest
         )
         os.pwrite(fd, trailer, database_bytes)
         self.size_bytes = database_bytes + len(trailer)
@@ -185,7 +185,7 @@ class SnapshotWriter:
             file.truncate(_check_trailer(file.fileno(), self._path))
             self._sync(file.fileno())
         failpoint("snapshot-synced")
-        return load_copy(self._path)
+        return load_state_from_db_file(self._path)
 
     def install(self) -> None:
         """Replace the saved state by the one that ``finish`` has checked. Raises OSError."""

@@ -35,11 +35,11 @@ from typing import Final
 
 from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.state import snapshots, state_schema
-from kvstore.state.memory_budget import CACHE_BYTES_MAX, return_freed_memory
+from kvstore.state.memory_budget import CACHE_BYTES_MAX, release_freed_memory_to_os
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
-from raft.storage.disk import OpenDirectory, file_bytes_max, is_gone, sync
+from raft.storage.disk import DirectorySyncHandle, file_size_rlimit, is_gone, sync
 
 # A state file is compacted when changes have made it this many times larger, and larger than this.
 _COMPACT_FACTOR: Final = 1.5
@@ -70,7 +70,7 @@ class StateDb:
         # the store's lock meanwhile, to get rows. So never call this class with the store's lock
         # held.
         self._lock = threading.Lock()
-        self._opened_directory = OpenDirectory(directory)
+        self._opened_directory = DirectorySyncHandle(directory)
         for name in ("new.db", "incoming.db", "outgoing.db"):
             _remove(directory / name)
         if not self._path.exists():
@@ -96,7 +96,7 @@ class StateDb:
 
     def bytes_free(self) -> int:
         """How much the state's file may still grow by the system's limit (``ulimit -f``)."""
-        return max(0, file_bytes_max() - self.used_bytes)
+        return max(0, file_size_rlimit() - self.used_bytes)
 
     def missing_file(self) -> Path | None:
         """``state.db`` if it was deleted, or replaced by another file, while this process uses it.
@@ -137,7 +137,7 @@ class StateDb:
             snapshots.failpoint("save-begun")
             connection.execute("BEGIN IMMEDIATE")
             try:
-                state_schema.upgrade_format(connection, state_schema.format_of(header))
+                state_schema.upgrade_format(connection, state_schema.common_format_version(header))
                 for row_slice in state_schema.coalesce_slices(slices):
                     state_schema.write_slice(connection, row_slice)
                     snapshots.failpoint("save-rows-written")
@@ -224,7 +224,7 @@ class StateDb:
     def _open_copy(self, path: Path) -> int:
         """A copy of the state as an open file, which has no name any more."""
         try:
-            state_schema.write_copy(self._connection, path)
+            state_schema.write_compacted_copy(self._connection, path)
             return os.open(path, os.O_RDWR)
         finally:
             _remove(path)
@@ -262,7 +262,7 @@ class StateDb:
             # Nobody needs its pages until the next save: with a million keys, 150 MB.
             if self._is_open:
                 self._connection.execute("PRAGMA shrink_memory")
-            return_freed_memory()
+            release_freed_memory_to_os()
 
     def _limit_cache(self, connection: sqlite3.Connection) -> None:
         connection.execute(f"PRAGMA cache_size = -{self.cache_bytes >> 10}")
@@ -285,7 +285,7 @@ class StateDb:
             connection.execute("PRAGMA fullfsync = ON")
             connection.execute("PRAGMA wal_autocheckpoint = 0")
             self._update_used_bytes(connection)
-            self._compacted_bytes = self.used_bytes - state_schema.changes_bytes(connection)
+            self._compacted_bytes = self.used_bytes - state_schema.change_table_bytes(connection)
         except BaseException:
             connection.close()
             raise

@@ -379,7 +379,7 @@ def write_results(pending: PendingRequest, count: int) -> Sequence[Result]:
     return list(itertools.chain.from_iterable(pending.results))[:count]
 
 
-def were_paused(results: Sequence[Result]) -> bool:
+def rejected_by_migration_pause(results: Sequence[Result]) -> bool:
     """Whether none of these writes was executed, because writes are paused for a migration."""
     return type(results[0][0]) is WritesPausedError and type(results[-1][0]) is WritesPausedError
 

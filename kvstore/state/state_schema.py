@@ -26,7 +26,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore import manual_links
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
-from kvstore.state.replica_stream import SavedStream, StreamMark
+from kvstore.state.replica_stream import SavedStream, StreamOffsetChecksum
 from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
 from kvstore.version import BLOCKS_LEVEL, CHUNKS_LEVEL, PROGRAM
 from raft.core.chunks import CHUNK_KEY_BYTES
@@ -231,7 +231,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
                 _cluster_level_checksum(header.cluster_level, header.revision),
             ),
         )
-    if format_of(header) >= 5:
+    if common_format_version(header) >= 5:
         connection.execute("DELETE FROM stream")
         if header.stream is not None:
             stream_id, end, beat, tail = header.stream
@@ -239,7 +239,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
             connection.execute("INSERT INTO stream VALUES (1, ?, ?, ?, ?, ?, ?, ?)", values)
 
 
-def format_of(header: StateHeader) -> int:
+def common_format_version(header: StateHeader) -> int:
     """The format that all members can read."""
     level = header.cluster_level.level
     return 1 if level == 1 else 4 if level < BLOCKS_LEVEL else 5 if level < CHUNKS_LEVEL else 6
@@ -300,7 +300,10 @@ def _read_replication_stream(connection: sqlite3.Connection) -> SavedStream | No
     if not found:
         return None
     ((_only, stream_id, offset, checksum, beat_offset, beat_checksum, tail, digest),) = found
-    end, beat = StreamMark(offset, checksum), StreamMark(beat_offset, beat_checksum)
+    end, beat = (
+        StreamOffsetChecksum(offset, checksum),
+        StreamOffsetChecksum(beat_offset, beat_checksum),
+    )
     stream = SavedStream(stream_id, end, beat, tail)
     if digest != _digest_of_stream(stream):
         raise ValueError("a wrong checksum")
@@ -356,7 +359,7 @@ def connect(path: Path, mode: str) -> sqlite3.Connection:
     return connection
 
 
-def is_database(beginning: bytes) -> bool:
+def has_state_db_magic(beginning: bytes) -> bool:
     """Whether a file with these first bytes is a database of states, of whatever version.
 
     Source: sqlite.org/fileformat.html, 1.3.
@@ -603,7 +606,7 @@ def compact(connection: sqlite3.Connection, schema: str) -> None:
     connection.execute(f"DELETE FROM {schema}.change")
 
 
-def changes_bytes(connection: sqlite3.Connection) -> int:
+def change_table_bytes(connection: sqlite3.Connection) -> int:
     """The approximate size of the table ``change``."""
     if not has_change_table(connection):
         return 0
@@ -612,7 +615,7 @@ def changes_bytes(connection: sqlite3.Connection) -> int:
     return int(size_bytes)
 
 
-def write_copy(connection: sqlite3.Connection, path: Path) -> None:
+def write_compacted_copy(connection: sqlite3.Connection, path: Path) -> None:
     """Write the state to a new, compacted database of minimal size. It is not synced."""
     connection.execute("ATTACH ? AS copy", (str(path.absolute()),))
     try:

@@ -26,7 +26,7 @@ from zlib import crc32
 from kvstore.aliases import STORE_FIELDS, STORE_KEYWORDS, STORE_MEMBERS
 from kvstore.commands.dispatch import ENTRY_HANDLERS, find_handler, require_known_command, validate
 from kvstore.commands.registry import keys_of, lookup
-from kvstore.commands.requeue import requeue, undo_command
+from kvstore.commands.requeue import requeue, undo_pop_command
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
@@ -46,15 +46,20 @@ from kvstore.state.entry_payload import (
     SessionTag,
     Write,
     decode_payload,
-    decode_sets,
+    decode_set_commands,
 )
-from kvstore.state.forwarded_scripts import ScriptResult, decode_result
+from kvstore.state.forwarded_scripts import ScriptResult, decode_script_result
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
-from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, SavedStream, StreamMark
+from kvstore.state.replica_stream import (
+    REPLICA_STREAM,
+    ReplicaStream,
+    SavedStream,
+    StreamOffsetChecksum,
+)
 from kvstore.state.sessions import ClientSessions
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
-from kvstore.state.unacked_pops import decode_undo, encode_undo
+from kvstore.state.unacked_pops import decode_pop_undo_record, encode_pop_undo_record
 from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_ORDER_LEVEL
 from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
@@ -179,7 +184,11 @@ class KeyValueStore:
         self.keys = self.databases[0]
         # The system keys: cluster metadata. Clients can't select this keyspace.
         self._system = SystemKeyspace(self.context, self.databases, self._blocks)
-        self._tables = (*self._tables, _weighted(self._system), _weighted(self._blocks))
+        self._tables = (
+            *self._tables,
+            _with_hash_weight(self._system),
+            _with_hash_weight(self._blocks),
+        )
         self.users_revision = 0  # of the last change of what a user may do
         self.settings_revision = 0  # of the last change of SETTINGS
         self.scripts: dict[bytes, int] = {}  # the size of each loaded script, the oldest first
@@ -202,7 +211,9 @@ class KeyValueStore:
         self._flushed: Sequence[Keyspace | Blocks] = ()  # those that it saves
         # The result of ``decode_payload`` for entries that this node has proposed.
         self._decode_cache: dict[bytes, tuple[int, Sequence[Write]]] = {}
-        self._sets_cache: dict[bytes, FastPathSets] = {}  # and ``decode_sets``, by their bytes
+        self._sets_cache: dict[
+            bytes, FastPathSets
+        ] = {}  # and ``decode_set_commands``, by their bytes
         # The stream for Redis replicas, if any. The callback runs when a new one begins, or it
         # ends.
         self.stream: ReplicaStream | None = None
@@ -218,7 +229,7 @@ class KeyValueStore:
         if self.cluster_level.level >= BLOCKS_LEVEL:
             keys.enable_string_blocks()
         keys.dirty.modified = self._touched if self.observers else None
-        self._tables = (*self._tables, _weighted(keys))
+        self._tables = (*self._tables, _with_hash_weight(keys))
         return keys
 
     def __len__(self) -> int:
@@ -256,11 +267,11 @@ class KeyValueStore:
 
         From any thread, without the store lock.
         """
-        _cache_put(self._decode_cache, data, (now_ms, writes))
+        _cache_decoded_payload(self._decode_cache, data, (now_ms, writes))
 
     def cache_decoded_sets(self, sets: FastPathSets) -> None:
         """Like ``cache_decoded`` for fast-path SETs, whatever timestamp the primary gives them."""
-        _cache_put(self._sets_cache, sets.data, sets)
+        _cache_decoded_payload(self._sets_cache, sets.data, sets)
 
     def apply(self, index: int, data: bytes) -> list[Result]:
         """Execute the commands in ``data``, the log entry ``index``, and return a result for each.
@@ -272,7 +283,7 @@ class KeyValueStore:
 
     def apply_fast_path_sets(self, index: int, data: bytes) -> list[Result]:
         """Apply an entry of fast-path SETs in one step. Returns no results for any other entry."""
-        found = decode_sets(data, self._sets_cache)
+        found = decode_set_commands(data, self._sets_cache)
         if found is None:
             return []
         now_ms, sets = found
@@ -734,7 +745,7 @@ class KeyValueStore:
         """Start, end or add a heartbeat to the replica stream, after its system key has changed."""
         stream_id, *mark = text.split() or [b""]
         if mark and self.stream is not None:
-            self.stream.append_heartbeat(StreamMark(*map(int, mark)))
+            self.stream.append_heartbeat(StreamOffsetChecksum(*map(int, mark)))
         elif not mark:  # a heartbeat begins none: this node does not know the offset
             self.stream = ReplicaStream(stream_id) if stream_id else None
             self.on_stream()
@@ -785,7 +796,7 @@ class KeyValueStore:
         name = argv[1]
         if name not in self.forwarded_scripts:
             return 0
-        replies, written = decode_result(argv)
+        replies, written = decode_script_result(argv)
         calls = self._script_calls.pop(name, b"")
         self._set_script_request(name, b"")
         answer = ScriptResult(name, replies, self.applied_index + 1, bool(written), calls)
@@ -796,22 +807,24 @@ class KeyValueStore:
 
     # ---- Unacknowledged pops (``kvstore/state/unacked_pops.py``) --------------- ------------------
 
-    def _apply_deliver(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_tracked_pop(self, keys: Keyspace, argv: Argv) -> Reply:
         name, request = argv[1], argv[2:]
         function = find_handler(request)
         assert function is not None
         reply = function(keys, request)
-        if reply is not None and (undo := undo_command(request, reply)):
+        if reply is not None and (undo := undo_pop_command(request, reply)):
             self._record_unacked_pop(keys, [b"UNREAD", name, *undo])
         return reply
 
     def _record_unacked_pop(self, keys: Keyspace, argv: Argv) -> Reply:
         name, undo = argv[1], argv[2:]
-        self._set_system_keeping_revision(DELIVERY + name, encode_undo(keys.number, undo))
+        self._set_system_keeping_revision(
+            DELIVERY + name, encode_pop_undo_record(keys.number, undo)
+        )
         self.deliveries[name] = None
         return OK
 
-    def _apply_delivered(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_pop_ack(self, keys: Keyspace, argv: Argv) -> Reply:
         for name in argv[1:]:
             if name in self.deliveries:
                 del self.deliveries[name]
@@ -822,8 +835,8 @@ class KeyValueStore:
         text = self.system_value(DELIVERY + argv[1])
         if text is None:
             return 0
-        self._apply_delivered(keys, argv)
-        number, undo = decode_undo(text)
+        self._apply_pop_ack(keys, argv)
+        number, undo = decode_pop_undo_record(text)
         self._notify_transaction(begins=True)
         for command, reply in requeue(self.databases[number], undo):
             if self._touched:
@@ -875,7 +888,7 @@ class KeyValueStore:
             self._set_cluster_level(self.cluster_level._replace(level=level, version=version))
         return OK
 
-    def _apply_renew(self, keys: Keyspace, argv: Argv) -> Reply:
+    def _apply_client_state_reset(self, keys: Keyspace, argv: Argv) -> Reply:
         """RENEW: reset sessions, script requests and streams, as an earlier cluster's clients may live."""
         self._close_sessions()
         for name in [*self.forwarded_scripts]:
@@ -913,14 +926,14 @@ class KeyValueStore:
         return 1
 
 
-def _cache_put(expected: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
+def _cache_decoded_payload(expected: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
     if len(expected) >= DECODE_CACHE_MAX:
         expected.clear()  # some were never committed, or their bytes have come twice
     if len(data) <= BATCH_BYTES_MAX:
         expected[data] = decoded
 
 
-def _weighted(keys: Keyspace | Blocks) -> tuple[int, Keyspace | Blocks]:
+def _with_hash_weight(keys: Keyspace | Blocks) -> tuple[int, Keyspace | Blocks]:
     return 2 * keys.dirty.table_number + 1, keys
 
 
@@ -945,13 +958,13 @@ _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], 
     b"JOB": KeyValueStore._apply_script_request,
     b"CALLED": KeyValueStore._apply_script_calls,
     b"ANSWER": KeyValueStore._apply_script_result,
-    b"DELIVER": KeyValueStore._apply_deliver,
-    b"DELIVERED": KeyValueStore._apply_delivered,
+    b"DELIVER": KeyValueStore._apply_tracked_pop,
+    b"DELIVERED": KeyValueStore._apply_pop_ack,
     b"UNREAD": KeyValueStore._record_unacked_pop,
     b"REQUEUE": KeyValueStore._apply_requeue,
     b"CLOCK": KeyValueStore._apply_clock,
     b"LEVEL": KeyValueStore._apply_level,
-    b"RENEW": KeyValueStore._apply_renew,
+    b"RENEW": KeyValueStore._apply_client_state_reset,
 }
 
 

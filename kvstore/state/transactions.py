@@ -61,7 +61,7 @@ class CommandQueue:
         # reply.
         self.commands: list[QueuedCommand | KVError] = []
         self.is_aborted = False  # a command was refused
-        self._database = database  # selected for the next command
+        self._parse_database_index = database  # selected for the next command
         self._check = check
         self.size_bytes = 0
 
@@ -74,7 +74,7 @@ class CommandQueue:
         """Queue a checked command, or the error for its arguments. Raises TooLargeError."""
         if self.is_aborted:
             return
-        self.size_bytes += exec_bytes(argv)
+        self.size_bytes += queued_command_size_bound(argv)
         if self.size_bytes > COMMANDS_BYTES_MAX:
             raise TooLargeError(
                 f"a transaction may have {COMMANDS_BYTES_MAX} bytes at most: do it in several"
@@ -84,13 +84,13 @@ class CommandQueue:
             return
         if command.name == "SELECT":
             try:
-                self._database = self._check(parse_database(argv[1]))
+                self._parse_database_index = self._check(parse_database(argv[1]))
             except BadRequestError as error:  # by EXEC there may be more databases
                 self.commands.append(error)
                 return
         envelope = NO_ENVELOPE
         if command.is_for_store:
-            envelope, argv = split_envelope(argv, self._database)
+            envelope, argv = split_envelope(argv, self._parse_database_index)
         self.commands.append(QueuedCommand(command, envelope, argv))
 
     def store_commands(self) -> list[QueuedCommand]:
@@ -117,12 +117,12 @@ class LoggedExec(NamedTuple):
     commands: Sequence[Write]
 
 
-def exec_bytes(argv: Argv) -> int:
+def queued_command_size_bound(argv: Argv) -> int:
     """An upper bound on the bytes that a command adds to an EXEC."""
     return 32 + 4 * len(argv) + sum(map(len, argv))
 
 
-def watched_bytes(watched: Iterable[tuple[int, bytes]]) -> int:
+def watched_keys_size_bound(watched: Iterable[tuple[int, bytes]]) -> int:
     """An upper bound on the bytes that these watched keys add to an EXEC."""
     return sum(40 + len(key) for _, key in watched)
 

@@ -33,12 +33,12 @@ def delivery_owner(name: bytes) -> DeliveryOwner:
     return DeliveryOwner(*name.decode().rsplit(" ", 2)[:2])
 
 
-def encode_undo(database: int, undo: Argv) -> bytes:
+def encode_pop_undo_record(database: int, undo: Argv) -> bytes:
     """Encode the undo record that the state keeps for a delivery."""
     return encode_argvs(0, [[b"%d" % database, *undo]])
 
 
-def decode_undo(text: bytes) -> tuple[int, Argv]:
-    """The inverse of ``encode_undo``."""
+def decode_pop_undo_record(text: bytes) -> tuple[int, Argv]:
+    """The inverse of ``encode_pop_undo_record``."""
     _, [(database, *undo)] = decode_argvs(text)
     return int(database), undo

@@ -183,7 +183,7 @@ class Applier:
                 self._is_taken = False
                 self._work_available.notify()  # entries may have been committed meanwhile
 
-    def restored_locked(self, index: int) -> None:
+    def on_snapshot_restored_locked(self, index: int) -> None:
         """Record that the state machine has installed or loaded a snapshot at ``index``.
 
         Like an entry, a snapshot may require a newer version. The applier then halts.

@@ -74,12 +74,12 @@ class ClusterClock:
         self._last_stamp_ms = last_stamp_ms
         self.agreed_offset_ms = offset_ms  # by the entries that have been applied
         # Cluster time minus the steady clock. While ``is_synchronized``, it only grows.
-        self._ahead_ms = self._guess_ms()
+        self._ahead_ms = self._estimate_cluster_offset_ms()
         self.is_synchronized = False
         self._peer_clocks: dict[MemberId, _PeerClock] = {}
         self._reported_wall_ms = 0.0  # minus the steady clock, at the last report to the peers
 
-    def _guess_ms(self) -> float:
+    def _estimate_cluster_offset_ms(self) -> float:
         return max(self._last_stamp_ms, self._wall() - self.agreed_offset_ms) - self._steady()
 
     def now_ms(self) -> int:
@@ -120,11 +120,13 @@ class ClusterClock:
     def report(self, to: MemberId, term: int) -> ClockReport:
         """The report for another member."""
         if not self.is_synchronized:
-            self._ahead_ms = self._guess_ms()  # the wall clock may have been set since
+            self._ahead_ms = (
+                self._estimate_cluster_offset_ms()
+            )  # the wall clock may have been set since
         now_ms, wall = self.now_ms(), self._wall()
         return ClockReport(self._member_id, to, term, now_ms, wall, self.is_synchronized)
 
-    def has_jumped(self) -> bool:
+    def poll_wall_clock_jump(self) -> bool:
         """Whether the wall clock was stepped since this last returned True."""
         ahead_ms = self._wall() - self._steady()
         if abs(ahead_ms - self._reported_wall_ms) < STEP_MS:

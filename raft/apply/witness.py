@@ -66,10 +66,10 @@ class WitnessMachine(StateFile):
         return ChunkAssembler()
 
     def receive_snapshot(self) -> FileWriter:
-        return _PositionWriter(self)
+        return _WitnessSnapshotWriter(self)
 
 
-class _PositionWriter(FileWriter):
+class _WitnessSnapshotWriter(FileWriter):
     """Rejects a full snapshot, which a leader may send once it has removed this witness."""
 
     def write(self, data: bytes) -> None:
@@ -78,6 +78,6 @@ class _PositionWriter(FileWriter):
         super().write(data)
 
 
-def position_reader(position: Snapshot) -> FileReader:
+def witness_snapshot_reader(position: Snapshot) -> FileReader:
     """The snapshot for a witness: the position without the state."""
     return FileReader(encode_position_only(position))

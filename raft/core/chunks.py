@@ -144,7 +144,7 @@ class ChunkAssembler:
     ) -> Sequence[object]:
         """Apply a prefix of ``entries`` and return its results, using ``StateMachine``'s methods."""
         # An end needs all entries before it, so it is the first of a call (rule 3).
-        others = takewhile(lambda entry: not _is_end(entry), entries[1:])
+        others = takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])
         results = [*apply([self.reassemble(entries[0], set_timestamp), *others])]
         for at, (_, _, kind, data) in enumerate(entries[: len(results)]):
             if kind is EntryKind.CHUNK:
@@ -153,7 +153,7 @@ class ChunkAssembler:
 
     def reassemble(self, entry: Entry, set_timestamp: Callable[[bytes, int], bytes]) -> Entry:
         """The next entry as the state machine sees it: a complete end marker becomes its command."""
-        if not _is_end(entry):
+        if not _is_chunk_end_marker(entry):
             return entry
         if self._joined is None:
             _, write_id, offset, size_bytes = _HEADER.unpack_from(entry.data)
@@ -205,5 +205,5 @@ class ChunkAssembler:
         return ChunkOutcome.KEPT
 
 
-def _is_end(entry: Entry) -> bool:
+def _is_chunk_end_marker(entry: Entry) -> bool:
     return entry.kind is EntryKind.CHUNK and entry.data[0] == _END

@@ -7,7 +7,7 @@ pages that they follow.
 Calls and messages go in, values come out:
 
     tick()               time has passed      ready()                     write this, then send that
-    step(message)        a message arrived    leadership.append_for(x)    the next append to x
+    step(message)        a message arrived    leadership.next_append_for_follower(x)    the next append to x
     propose(payloads)    clients write        entries_to_apply(first)     what is committed
     read_index()         a client reads       leadership.confirmed_round  which reads may go on
 
@@ -33,7 +33,7 @@ import random
 from collections.abc import Container, Iterable, Sequence
 
 from raft.core.election_timer import ElectionTimer
-from raft.core.entries import Entry, EntryKind, HardState, kind_of
+from raft.core.entries import Entry, EntryKind, HardState, entry_kind_of
 from raft.core.errors import BusyError, NoLeaderError, NotLeaderError
 from raft.core.leadership import Leadership, ProgressState
 from raft.core.learners import next_learner_change
@@ -135,7 +135,7 @@ class RaftCore:
             self._become_follower(self.term, None)
             return
         if self.is_witness:
-            self._continue_transfer()
+            self._continue_leader_transfer()
         elif self._may_change_membership:
             self.leadership.expire_non_members(self._memberships.latest_index)
             if (changed := next_learner_change(self.leadership)) is not None:
@@ -491,7 +491,7 @@ class RaftCore:
     def _append(self, kind: EntryKind, payloads: Sequence[bytes]) -> int:
         first, term = self.log.last_index + 1, self.term
         entries = [
-            Entry(index, term, kind_of(data, kind), data)
+            Entry(index, term, entry_kind_of(data, kind), data)
             for index, data in enumerate(payloads, first)
         ]
         self.leadership.record_appended(entries)
@@ -508,7 +508,7 @@ class RaftCore:
     def _on_append_reply(self, message: AppendReply) -> None:
         if self.leadership.on_reply(message):
             self._advance_commit()
-            self._continue_transfer()
+            self._continue_leader_transfer()
 
     def _advance_commit(self) -> None:
         """Commit what a majority has on disk."""
@@ -624,7 +624,7 @@ class RaftCore:
 
     # ---- Leadership transfer (thesis 3.10) -----------------------------------------------------
 
-    def transfer_to(
+    def transfer_leadership_to(
         self, target: MemberId | None, *, unfit: Container[MemberId] = frozenset()
     ) -> None:
         """Hand the leadership to a voter, or (None) to the one whose log is furthest.
@@ -644,9 +644,9 @@ class RaftCore:
             transferee,
             self.leadership.now_ticks,
         )
-        self._continue_transfer()
+        self._continue_leader_transfer()
 
-    def _continue_transfer(self) -> None:
+    def _continue_leader_transfer(self) -> None:
         """Send TimeoutNow once everything is committed and the transferee has the whole log."""
         if self.is_witness:
             if (successor := self.leadership.pick_witness_successor()) is not None:
@@ -776,7 +776,7 @@ class RaftCore:
             self.log.stable_to(ready.entries[-1])
             if self.role is Role.LEADER:
                 self._advance_commit()
-                self._continue_transfer()
+                self._continue_leader_transfer()
 
     def entries_to_apply(self, first: int, bytes_max: int) -> tuple[Entry, ...] | None:
         """Committed entries from ``first`` on; None: read them from disk.

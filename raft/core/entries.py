@@ -39,7 +39,7 @@ class AgreedProtocol(bytes):
     kind = EntryKind.PROTOCOL
 
 
-def kind_of(data: bytes, usual: EntryKind = EntryKind.COMMAND) -> EntryKind:
+def entry_kind_of(data: bytes, usual: EntryKind = EntryKind.COMMAND) -> EntryKind:
     """The kind of the entry for this data."""
     return getattr(data, "kind", usual)
 

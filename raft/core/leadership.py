@@ -17,7 +17,7 @@ states:
 A witness has no state to send. It leaves such a follower in PROBE, *stranded*, and asks at each
 heartbeat whether the logs meet by now.
 
-After each change the driver calls ``append_for``. All entries accumulated by then are batched into
+After each change the driver calls ``next_append_for_follower``. All entries accumulated by then are batched into
 one message, and into one write to the follower's disk.
 
 Heartbeats come in *rounds*: a number goes to every follower, and its answer repeats it. If a
@@ -41,7 +41,7 @@ from raft.core.entries import Entry
 from raft.core.log import RaftLog, entry_bytes
 from raft.core.membership import Member, MemberId, Membership
 from raft.core.messages import AppendEntries, AppendReply, DiskSpace, ImpossibleMessageError
-from raft.core.ready import EntriesOnDisk, RaftConfig, SnapshotDue
+from raft.core.ready import DiskReadNeeded, RaftConfig, SnapshotDue
 
 # Appends with entries that may wait for their answer at one follower. While one waits, entries
 # gather for the next. With sixteen, most messages carried a single entry under load.
@@ -248,7 +248,7 @@ class Leadership:
         self._voters = [self.progress[v] for v in membership.voters if v != self._member_id]
         for member_id in self.progress:
             if membership.get(member_id) is None and member_id not in self._non_members:
-                self._extend_non_member(member_id)
+                self._extend_non_member_deadline(member_id)
         self._start_read_round()  # the servers that have not answered may no longer be needed
 
     def _add_follower(self, member_id: MemberId) -> None:
@@ -265,9 +265,9 @@ class Leadership:
         """
         if self.term and self.membership.get(member_id) is None:
             self._add_follower(member_id)
-            self._extend_non_member(member_id)
+            self._extend_non_member_deadline(member_id)
 
-    def _extend_non_member(self, member_id: MemberId) -> None:
+    def _extend_non_member_deadline(self, member_id: MemberId) -> None:
         until_ticks = self.now_ticks + 2 * self.config.election_ticks_max
         self._non_members[member_id] = (until_ticks, self.progress[member_id].match_index)
 
@@ -278,7 +278,7 @@ class Leadership:
             if self.now_ticks < until_ticks or progress.is_receiving_snapshot:
                 continue
             if match_before < progress.match_index < membership_index:
-                self._extend_non_member(member_id)  # it is far behind, but gets closer
+                self._extend_non_member_deadline(member_id)  # it is far behind, but gets closer
             else:
                 del self._non_members[member_id], self.progress[member_id]
 
@@ -327,9 +327,9 @@ class Leadership:
             self._include_all_in_round()  # the ones that a read round has asked do not answer
         self._round_at_tick = self.round
 
-    def append_for(
+    def next_append_for_follower(
         self, member_id: MemberId, *, send_commit: bool = True
-    ) -> AppendEntries | EntriesOnDisk | SnapshotDue | None:
+    ) -> AppendEntries | DiskReadNeeded | SnapshotDue | None:
         """The next append for this follower, with all entries accumulated for it.
 
         May instead return what the driver must do first, or None if there is nothing to send.
@@ -343,7 +343,7 @@ class Leadership:
         if progress.may_send_entries(self.log.last_index):
             entries = self.log.entries(progress.next_index, self.config.append_bytes_max)
             if entries is None:
-                return EntriesOnDisk(progress.next_index, self.log.stable_index)
+                return DiskReadNeeded(progress.next_index, self.log.stable_index)
             return self._append(member_id, progress, entries)
         if progress.needs_empty_append(self.log.commit_index if send_commit else 0):
             return self._append(member_id, progress, ())
@@ -351,8 +351,10 @@ class Leadership:
             return SnapshotDue(progress.next_index)
         return None
 
-    def append_with(self, member_id: MemberId, entries: Sequence[Entry]) -> AppendEntries | None:
-        """Like ``append_for``, with entries that the driver has read from disk.
+    def append_from_disk_entries(
+        self, member_id: MemberId, entries: Sequence[Entry]
+    ) -> AppendEntries | None:
+        """Like ``next_append_for_follower``, with entries that the driver has read from disk.
 
         None if the follower needs others by now: the term is new, or it has answered meanwhile.
         """
@@ -425,7 +427,7 @@ class Leadership:
                 self._on_entries_compacted(progress)
 
     def snapshot_started(self, member_id: MemberId) -> None:
-        """Record that a snapshot is being sent. Meanwhile ``append_for`` returns heartbeats."""
+        """Record that a snapshot is being sent. Meanwhile ``next_append_for_follower`` returns heartbeats."""
         self.progress[member_id].snapshot_due = False
 
     def snapshot_ended(self, member_id: MemberId, index: int | None) -> None:
@@ -532,11 +534,11 @@ class Leadership:
         if self.membership.witness_id is not None:
             # One full voter must remain that has everything, or can get it from the witness's log.
             # The leader does not know how far back that reaches.
-            whole = [each for each in self._full_voters if self._keeps_up(each)]
+            whole = [each for each in self._full_voters if self._is_follower_keeping_up(each)]
             tolerated = min(tolerated, len(whole))
         return max(0, tolerated)
 
-    def _keeps_up(self, member_id: MemberId) -> bool:
+    def _is_follower_keeping_up(self, member_id: MemberId) -> bool:
         progress = self.progress[member_id]
         is_sent_log = progress.state is not ProgressState.SNAPSHOT
         return is_sent_log and progress.match_index >= self._earlier_commits[0]

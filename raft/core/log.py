@@ -156,7 +156,7 @@ class RaftLog:
         self._run_starts[0] = base
         self.first_index = first_index
         if first_index > self._window_first:
-            self._shorten_window(first_index - self._window_first)
+            self._evict_cached_entries(first_index - self._window_first)
 
     def reset(self, index: int, term: int) -> None:
         """Empty the log. It goes on after ``index``, which a durable state covers."""
@@ -216,9 +216,9 @@ class RaftLog:
         while drop < droppable and left_bytes > self._window_bytes_max // 2:
             left_bytes -= entry_bytes(self._window[drop])
             drop += 1
-        self._shorten_window(drop)
+        self._evict_cached_entries(drop)
 
-    def _shorten_window(self, count: int) -> None:
+    def _evict_cached_entries(self, count: int) -> None:
         self._window_bytes -= sum(map(entry_bytes, self._window[:count]))
         del self._window[:count]
         self._window_first += count

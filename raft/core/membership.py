@@ -209,7 +209,7 @@ class MembershipLog:
         """
         if self.latest.get(self._member_id) is not None:
             return False
-        self._record_admission(commit_index)
+        self._record_own_join_index(commit_index)
         if self.admitted_index is None or self.admitted_index > commit_index:
             return False
         return self.at(commit_index)[1].get(self._member_id) is None
@@ -236,7 +236,7 @@ class MembershipLog:
     def compact(self, first_index: int) -> None:
         """Forget the memberships before ``first_index``, except the one in force there."""
         base_index, _ = self.at(first_index - 1)
-        self._record_admission(base_index)
+        self._record_own_join_index(base_index)
         self._changes = [change for change in self._changes if change[0] >= base_index]
 
     def restore(self, snapshot: Snapshot, commit_index: int) -> None:
@@ -244,11 +244,11 @@ class MembershipLog:
 
         ``commit_index`` says how much of the replaced log was committed.
         """
-        self._record_admission(commit_index)
+        self._record_own_join_index(commit_index)
         later = [change for change in self._changes if change[0] > snapshot.index]
         self._changes = [(snapshot.membership_index, snapshot.membership), *later]
 
-    def _record_admission(self, commit_index: int) -> None:
+    def _record_own_join_index(self, commit_index: int) -> None:
         if self.admitted_index is None:
             mine = (i for i, m in self._changes if i <= commit_index and m.get(self._member_id))
             self.admitted_index = next(mine, None)

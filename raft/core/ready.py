@@ -69,8 +69,8 @@ class Ready:
 
 
 @dataclass(frozen=True, slots=True)
-class EntriesOnDisk:
-    """Instead of an append: read the entries from ``first`` on, then call ``append_with``."""
+class DiskReadNeeded:
+    """Instead of an append: read the entries from ``first`` on, then call ``append_from_disk_entries``."""
 
     first: int
     last: int

@@ -13,7 +13,7 @@ from pathlib import Path
 from raft.apply import witness
 from raft.core.config import NodeConfig
 from raft.core.consensus import RaftCore
-from raft.core.entries import Entry, EntryKind, HardState, kind_of
+from raft.core.entries import Entry, EntryKind, HardState, entry_kind_of
 from raft.core.log import WINDOW_BYTES_MAX, RaftLog
 from raft.core.membership import Member, MemberId, Membership, Snapshot
 from raft.storage.wal import RecoveredLog, ReplicationLog
@@ -33,7 +33,7 @@ def open_log(
     """Open the write-ahead log, sized to stay at about ``log_bytes_max``.
 
     A directory is a witness's from its first start on, or never. Raises DataDirError if it is
-    damaged, in use, or of the other kind (RoleError); or OSError.
+    damaged, in use, or of the other kind (WitnessRoleMismatchError); or OSError.
     """
     segment_bytes, tail_bytes = log_bytes_max // 8, log_bytes_max // 4
     if is_witness:
@@ -59,7 +59,7 @@ def bootstrap_cluster(
     term = max(1, disk.hard_state.term)
     membership = Membership((first_member,)).encode()
     contents = [(EntryKind.MEMBERSHIP, membership)]
-    contents += [(kind_of(command), command) for command in commands]
+    contents += [(entry_kind_of(command), command) for command in commands]
     first = disk.last_index + 1
     entries = [Entry(first + i, term, *content) for i, content in enumerate(contents)]
     disk.append(HardState(term, None), entries)  # all or nothing

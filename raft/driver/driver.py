@@ -175,7 +175,7 @@ class Driver:
             self.tracker.flush_writes()
             next_s = self._replicate_locked()
             ready = self.core.ready()
-            links = self.links.take_due()
+            links = self.links.take_links_with_messages()
         for link in links:
             link.send()
         # The writer comes last, because it competes for the interpreter lock.
@@ -202,7 +202,7 @@ class Driver:
         """Send the commit index to waiting followers first, so they apply in parallel with us."""
         with self.lock:
             self._replicate_locked()
-            links = self.links.take_due()
+            links = self.links.take_links_with_messages()
         for link in links:
             link.send()
 
@@ -295,7 +295,7 @@ class Driver:
             self._replicate_locked()  # notify waiting followers now, before the loop wakes
         if self.callbacks or core.log.commit_index > self.applier.applied_index:
             self.loop.wake()
-        return self.links.take_due()
+        return self.links.take_links_with_messages()
 
     def _on_halt(self, why: str) -> None:
         """Step down permanently: this version can't apply the log any further.
@@ -318,7 +318,7 @@ class Driver:
         return {voter for voter in voters if self.links.version_of(voter).level < level}
 
     @property
-    def clock_alarm(self) -> str:
+    def clock_skew_warning(self) -> str:
         """A warning if this machine's wall clock is skewed and the clock is in use; otherwise ""."""
         return self.cluster_clock.alarm if self.machine.level > 1 else ""
 
@@ -339,10 +339,10 @@ class Driver:
     def begin_save(self) -> tuple[int, Callable[[], None]]:
         with self.applier.exclusive():
             with self.lock:
-                position = self._position_locked(self.applier.applied_index)
+                position = self._snapshot_metadata_locked(self.applier.applied_index)
             return position.index, self.machine.begin_save(position)
 
-    def _position_locked(self, index: int) -> Snapshot:
+    def _snapshot_metadata_locked(self, index: int) -> Snapshot:
         membership_index, membership = self.core.membership_at(index)
         return Snapshot(index, self.core.log.term_at(index), membership, membership_index)
 
@@ -350,7 +350,7 @@ class Driver:
         with self.lock:
             if member_id != self.core.membership.witness_id:
                 return None
-            return self._position_locked(max(index, self.core.log.first_index - 1))
+            return self._snapshot_metadata_locked(max(index, self.core.log.first_index - 1))
 
     def live_match_indexes(self) -> list[int]:
         with self.lock:
@@ -391,5 +391,5 @@ class Driver:
             replace_state()
             with self.core_lock:
                 self.core.restore(snapshot)
-                self.applier.restored_locked(snapshot.index)
+                self.applier.on_snapshot_restored_locked(snapshot.index)
         return True

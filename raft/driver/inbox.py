@@ -122,13 +122,13 @@ class Inbox:
                     self._dispatch_non_core_locked(message)
                     continue
                 if isinstance(message, AppendReference):
-                    message = self._resolve_reference_locked(message)
+                    message = self._resolve_append_reference_locked(message)
                 try:
                     core.step(message)
                 except ImpossibleMessageError as error:
                     raise FrameError(str(error)) from error
                 if not isinstance(message, AppendEntries | AppendReply):
-                    self._dispatch_transfer_locked(message)
+                    self._dispatch_chunk_message_locked(message)
 
     def _dispatch_non_core_locked(self, message: Message) -> None:
         match message:
@@ -150,7 +150,7 @@ class Inbox:
             case ClockReport():
                 self._driver.cluster_clock.on_report(message)
 
-    def _dispatch_transfer_locked(self, message: Message) -> None:
+    def _dispatch_chunk_message_locked(self, message: Message) -> None:
         """Route snapshot and legacy chunk messages, which the core only counts as signs of life."""
         if message.term != self._core.term:
             return
@@ -233,7 +233,7 @@ class Inbox:
             ids = core.member_id, core.leader_id, core.term
             self._links.put([LegacyChunkReply(*ids, digest, size_bytes, size_bytes)])
 
-    def _resolve_reference_locked(self, reference: AppendReference) -> AppendEntries:
+    def _resolve_append_reference_locked(self, reference: AppendReference) -> AppendEntries:
         """Turn an AppendReference into the AppendEntries with its data.
 
         If the data is no longer held, only a sign of life is left of the append, and the leader is

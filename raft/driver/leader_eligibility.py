@@ -93,7 +93,7 @@ class LeaderEligibility:
         ):
             return
         try:
-            core.transfer_to(transferee, unfit=self._driver.outdated_voters_locked())
+            core.transfer_leadership_to(transferee, unfit=self._driver.outdated_voters_locked())
         except BusyError:
             return  # not yet, or not now
         self._next_transfer_s = time.monotonic() + TRANSFER_RETRY_S

@@ -15,7 +15,7 @@ from raft.core.consensus import RaftCore
 from raft.core.entries import Entry
 from raft.core.membership import MemberId
 from raft.core.messages import AppendEntries
-from raft.core.ready import EntriesOnDisk, SnapshotDue
+from raft.core.ready import DiskReadNeeded, SnapshotDue
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLinks
 
@@ -59,7 +59,7 @@ class Replicator:
             if not link.is_up:
                 continue
             with_commit = send_commit or member_id in awaiting_commit
-            due = self._core.leadership.append_for(member_id, send_commit=with_commit)
+            due = self._core.leadership.next_append_for_follower(member_id, send_commit=with_commit)
             if isinstance(due, AppendEntries):
                 self._links.put([due])
             elif isinstance(due, SnapshotDue):
@@ -72,17 +72,17 @@ class Replicator:
 
     # ---- Thread state-mover --------------------------------------------------------------------
 
-    def _send_from_disk(self, member_id: MemberId, due: EntriesOnDisk) -> None:
+    def _send_from_disk(self, member_id: MemberId, due: DiskReadNeeded) -> None:
         """Send entries that are not in memory."""
         entries = self._read(due)
         with self._core_lock:
             self._reading_for.discard(member_id)
             # Nothing is sent if the follower needs other entries by now: the next iteration sends
             # those.
-            if append := self._core.leadership.append_with(member_id, entries):
+            if append := self._core.leadership.append_from_disk_entries(member_id, entries):
                 self._links.put([append])
 
-    def _read(self, wanted: EntriesOnDisk) -> list[Entry]:
+    def _read(self, wanted: DiskReadNeeded) -> list[Entry]:
         try:
             return self._disk.read(wanted.first, wanted.last, self._core.config.append_bytes_max)
         except IndexError:

@@ -34,7 +34,7 @@ from raft.core.membership import MemberId, Membership, Snapshot
 from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, SnapshotReply
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
 from raft.storage.wal import ReplicationLog
-from raft.storage.wal_format import FilesGoneError
+from raft.storage.wal_format import DataFilesDeletedError
 
 log = logging.getLogger(__name__)
 
@@ -370,7 +370,7 @@ class Snapshotter:
     def run(self) -> None:
         """The thread state-flusher: save, open and install snapshots until ``stop``; then save."""
         while not self._stopping:
-            self._check_files()
+            self._check_log_files_exist()
             with self._lock:
                 whole = self._incoming is not None and self._incoming.is_complete
                 if not (self._startable_transfers_locked() or self._finished or whole):
@@ -384,7 +384,7 @@ class Snapshotter:
             if self._is_save_due():
                 self.save()
             elif self._is_log_pinned:
-                self._drop_unpinned()
+                self._compact_unpinned_entries()
             for member_id in wanted:
                 self._begin_sending(member_id)
             self._check_transfer_timeouts()
@@ -392,10 +392,10 @@ class Snapshotter:
                 self.transfer_tasks.put(self._abort_stalled_incoming)
         self.save()
 
-    def _check_files(self) -> None:
-        """Raise FilesGoneError if the log was deleted: what is written to it would be lost."""
+    def _check_log_files_exist(self) -> None:
+        """Raise DataFilesDeletedError if the log was deleted: what is written to it would be lost."""
         if path := self._disk.missing_file():
-            raise FilesGoneError(path)
+            raise DataFilesDeletedError(path)
 
     def _startable_transfers_locked(self) -> list[MemberId]:
         # If a follower refuses a snapshot, because its disk is full perhaps, the next one has to
@@ -442,7 +442,7 @@ class Snapshotter:
         self._saved_log_bytes = self._disk.size_bytes
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
 
-    def _drop_unpinned(self) -> None:
+    def _compact_unpinned_entries(self) -> None:
         """Drop the entries that followers have received since the last save."""
         with self._saving:
             size_bytes = self._disk.size_bytes
@@ -482,7 +482,9 @@ class Snapshotter:
         try:
             position = self._host.position_for(member_id, self._saved_index)
             reader = (
-                witness.position_reader(position) if position else self._machine.open_snapshot()
+                witness.witness_snapshot_reader(position)
+                if position
+                else self._machine.open_snapshot()
             )
         except (OSError, StateError) as error:
             log.error("a snapshot can't be sent to=%s: %s", member_id, error)

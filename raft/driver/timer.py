@@ -51,7 +51,7 @@ class Ticker:
                 driver.leader_changed.wait(self._idle_sleep_s if self._is_idle_locked() else TICK_S)
                 if self._core.leader_id != leader_id:
                     last_s = time.monotonic()  # the time before counts for nothing that begins now
-            driver.loop.replace_if_blocked()
+            driver.loop.replace_thread_if_blocked()
             now_s = time.monotonic()
             # A pause of the process (SIGSTOP, suspend) counts as one heartbeat interval at most:
             # peers' messages may be waiting in the sockets, and must be read first.
@@ -92,13 +92,13 @@ class Ticker:
     def _report_clock_locked(self, now_s: float) -> None:
         """Send clock reports at the heartbeat interval, and when the wall clock was stepped."""
         driver, clock = self._driver, self._driver.cluster_clock
-        if now_s < self._next_clock_s and not clock.has_jumped():
+        if now_s < self._next_clock_s and not clock.poll_wall_clock_jump():
             return
         self._next_clock_s = now_s + driver.config.heartbeat_interval_s
         driver.send_clock_reports_locked(driver.links)
         if driver.tracker.disk_space is not DiskSpace.PLENTY and self._core.role is Role.LEADER:
             driver.tracker.broadcast_disk_space()
-        alarm = driver.clock_alarm
+        alarm = driver.clock_skew_warning
         if bool(alarm) != self._clock_is_wrong:
             self._clock_is_wrong = bool(alarm)
             text = alarm or "this machine's clock agrees with the other members' again"

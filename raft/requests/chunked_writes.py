@@ -151,7 +151,9 @@ class ChunkedWrites:
         self._sent = None
         return taken
 
-    def drops_for_stalled(self, progress: Mapping[int, int], ticks: int) -> Sequence[EntryChunk]:
+    def abort_markers_for_stalled(
+        self, progress: Mapping[int, int], ticks: int
+    ) -> Sequence[EntryChunk]:
         """Count ``ticks`` against each write's ``progress``; return drop markers for stalled ones."""
         idle = {each: self._idle_ticks.get(each, 0) + ticks for each in progress.items()}
         ticks_max = self._config.stalled_ticks_max

@@ -38,7 +38,7 @@ RESYNC_TICKS: Final = 50
 INFLIGHT_BATCHES_MAX: Final = 8
 
 
-class StreamState(Enum):
+class ForwardingState(Enum):
     """The state of the forwarding stream, which determines what may be sent to the leader."""
 
     OPEN = auto()  # batches
@@ -58,29 +58,29 @@ class Forwarder:
         self._term = 0  # of the leader that the numbers are for
         self._number = 0  # of the last batch
         self._stream = 0
-        self._state = StreamState.OPEN
+        self._state = ForwardingState.OPEN
         self._has_no_space = False  # why the leader rejected the last one
         self._silent_ticks = 0  # without news of a batch, or of the resync
 
     @property
     def is_open(self) -> bool:
         """Whether the leader accepts batches, as far as this node knows."""
-        return self._state is StreamState.OPEN or self._term != self._core.term
+        return self._state is ForwardingState.OPEN or self._term != self._core.term
 
     def tick(self, ticks: int) -> None:
         """Advance the timer, and resync after a rejection or a timeout."""
         self._silent_ticks += ticks
-        waits = self._state is not StreamState.OPEN or self._writes.forwarded_count
-        if self._state is StreamState.REFUSED or (waits and self._silent_ticks >= RESYNC_TICKS):
+        waits = self._state is not ForwardingState.OPEN or self._writes.forwarded_count
+        if self._state is ForwardingState.REFUSED or (waits and self._silent_ticks >= RESYNC_TICKS):
             self.resync()
 
     def resync(self) -> None:
         """Start a new stream, because a batch may have been lost or was rejected."""
-        self._close(StreamState.RESYNC_DUE)
+        self._close(ForwardingState.RESYNC_DUE)
         self._silent_ticks = 0
 
-    def _close(self, state: StreamState) -> None:
-        if self._state is StreamState.OPEN:
+    def _close(self, state: ForwardingState) -> None:
+        if self._state is ForwardingState.OPEN:
             self._stream += 1
         self._state = state
 
@@ -91,13 +91,13 @@ class Forwarder:
             return ()
         if core.term != self._term:
             self._term, self._number, self._stream = core.term, 0, 0
-            self._state, self._has_no_space = StreamState.OPEN, False
-        if self._state is StreamState.RESYNC_DUE:
-            self._state = StreamState.RESYNCING
+            self._state, self._has_no_space = ForwardingState.OPEN, False
+        if self._state is ForwardingState.RESYNC_DUE:
+            self._state = ForwardingState.RESYNCING
             return [self._proposal(0, ())]
         proposals = []
         while (
-            self._state is StreamState.OPEN
+            self._state is ForwardingState.OPEN
             and writes.has_queued
             and writes.forwarded_count < INFLIGHT_BATCHES_MAX
         ):
@@ -120,12 +120,12 @@ class Forwarder:
         """Handle the leader's reply. Returns the writes that fail because of it."""
         if (reply.term, reply.boot, reply.stream) != (self._term, self._boot, self._stream):
             return ()
-        if self._state is StreamState.OPEN:
+        if self._state is ForwardingState.OPEN:
             if reply.reject_reason is not RejectReason.NONE:
-                self._close(StreamState.REFUSED)
+                self._close(ForwardingState.REFUSED)
                 self._has_no_space = reply.reject_reason is RejectReason.NO_SPACE
             return ()
-        self._state = StreamState.OPEN
+        self._state = ForwardingState.OPEN
         self._number = reply.last_accepted
         self._writes.requeue_unaccepted(reply.term, reply.last_accepted)
         has_no_space, self._has_no_space = self._has_no_space, False

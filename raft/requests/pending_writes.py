@@ -14,7 +14,7 @@ Rule 2: nothing less decides. A new leader's heartbeat does not: its log may sti
 Nor does truncation of this node's log: another node may have the entry, and lead next.
 Rule 3: a snapshot hides what became of the writes among the entries that it replaces. Their outcome
 is unknown.
-Rule 4: a write that had to wait for a leader first returns to its caller (``return_held``), who may
+Rule 4: a write that had to wait for a leader first returns to its caller (``fail_held_writes_for_retry``), who may
 be gone by now.
 
 Guarded by the node's lock. ``raft/requests/forwarding.py`` does the forwarding.
@@ -213,7 +213,7 @@ class PendingWrites:
             refused.append(self.take_first())
         return _with_definite_error(refused, error)
 
-    def return_held(self) -> list[PendingRequest]:
+    def fail_held_writes_for_retry(self) -> list[PendingRequest]:
         """Fail the writes that waited for a leader with AskAgainError, so that live callers retry.
 
         A client that timed out may have sent the same request to another node, so this one must not
@@ -230,7 +230,7 @@ class PendingWrites:
             self._queued.remove(pending)
             self.queued_bytes -= pending.size_bytes
 
-    def reject_outdated(self, acl_index: int) -> list[PendingRequest]:
+    def reject_stale_acl_writes(self, acl_index: int) -> list[PendingRequest]:
         """Fail the queued writes whose ``acl_index`` is below this one."""
         outdated = [pending for pending in self._queued if pending.acl_index < acl_index]
         if not outdated:

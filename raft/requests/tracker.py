@@ -86,7 +86,7 @@ class RequestTracker:
         self._links = links
         self._applier = applier
         self._clock = clock
-        self._lease = lease
+        self._hold_lease = lease
         self._hash_check = hash_check
         self._disk_health = disk_health
         self._callbacks = callbacks
@@ -184,7 +184,7 @@ class RequestTracker:
         self._restart_reads(self.reads.take(lambda reader: reader.read_round == _NOT_BEGUN))
         leads = self._core.role is Role.LEADER
         begun = self._machine.parts.progress() if leads else {}
-        if drops := self._chunked_writes.drops_for_stalled(begun, ticks):
+        if drops := self._chunked_writes.abort_markers_for_stalled(begun, ticks):
             with suppress(RaftError):  # they come due again
                 self._core.propose(drops)
         text = "no majority has confirmed it in time"
@@ -232,7 +232,7 @@ class RequestTracker:
             raise NoLeaderError(self._hash_check.halt_reason)
         if not self._core.is_serving_leader:
             raise self._core.not_leader_error()
-        if self._lease.must_wait():
+        if self._hold_lease.must_wait():
             raise NoLeaderError("the last leader's lease has not run out; try again")
 
     def _check_can_serve(self) -> None:
@@ -293,7 +293,7 @@ class RequestTracker:
         core = self._core
         if core.role is not Role.LEADER:
             return core.serving_id is not None and self.forwarder.is_open
-        is_ready = self._clock.is_synchronized and not self._lease.must_wait()
+        is_ready = self._clock.is_synchronized and not self._hold_lease.must_wait()
         return is_ready and core.leadership.transferee is None and not core.leadership.is_full
 
     def _propose(self, pending: PendingRequest) -> None:
@@ -303,13 +303,13 @@ class RequestTracker:
         commands = pending.commands
         if pending.needs_timestamp:
             commands = self._with_timestamps(commands)
-        if pending.ack_before_apply and not self._is_success_certain:
+        if pending.ack_before_apply and not self._is_write_success_certain:
             pending.ack_before_apply = False
         self.writes.record_appended(pending, self._core.propose(commands), self._core.term)
         self._track_refusing_commands(commands)
 
     @property
-    def _is_success_certain(self) -> bool:
+    def _is_write_success_certain(self) -> bool:
         """Whether nothing in the log or the state may refuse a write that comes now."""
         # In this order: when an entry counts as applied, the state has what it says.
         return self._applier.applied_index >= self._refusing_index and not self._machine.refuses
@@ -356,9 +356,9 @@ class RequestTracker:
         if self._chunked_writes.waiting:
             self._finish_failed(self._chunked_writes.advance())
         if self.writes.has_queued:
-            self._finish_failed(self.writes.reject_outdated(self.min_acl_index))
+            self._finish_failed(self.writes.reject_stale_acl_writes(self.min_acl_index))
             if self._has_writable_leader:
-                self._finish_failed(self.writes.return_held())
+                self._finish_failed(self.writes.fail_held_writes_for_retry())
         if self._core.role is not Role.LEADER:
             self.proposals.clear()
             # A node that is far behind would answer late. Until it has caught up, its writes wait here.
@@ -414,7 +414,7 @@ class RequestTracker:
 
     def complete_applied_writes(self) -> None:
         """Acknowledge the applied writes, unless an earlier leader's lease may still be valid."""
-        if self._held_for_lease and not self._lease.must_wait():
+        if self._held_for_lease and not self._hold_lease.must_wait():
             done, self._held_for_lease = self._held_for_lease, []
             self.finish(done)
 
@@ -441,7 +441,7 @@ class RequestTracker:
         least = core.log.last_index if self._config.async_replication else core.read_index()
         reader.last_index = max(reader.last_index, least)
         # A follower's request may be as good as a round: see raft/requests/follower_reads.py.
-        needs_round = not self._lease.is_valid() and (
+        needs_round = not self._hold_lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )
         reader.read_round = core.leadership.round_for_read() if needs_round else 0
@@ -455,7 +455,7 @@ class RequestTracker:
         stamp = self._machine.stamp(self._clock.now_ms())
         return 0 if stamp is None else self._core.propose([stamp])
 
-    def read_anywhere(self, reader: PendingRequest) -> None:
+    def start_linearizable_read(self, reader: PendingRequest) -> None:
         """Start or restart a read: locally on the leader, or by a ReadIndex request on a follower.
 
         Raises NotLeaderError if only the leader can serve it. On the leader, raises like ``read``,
@@ -485,7 +485,7 @@ class RequestTracker:
             try:
                 if not reader.forward_to_leader:
                     raise self._core.not_leader_error()
-                self.read_anywhere(reader)
+                self.start_linearizable_read(reader)
             except RaftError as error:
                 self._finish_failed(with_error([reader], error))
 

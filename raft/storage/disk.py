@@ -106,7 +106,7 @@ class DiskOps:
 
 def disk_ops_for(directory: Path) -> DiskOps:
     """The best ``DiskOps`` for the file system of ``directory``, which need not exist yet."""
-    if not IS_LINUX or file_system_type(str(_nearest_existing(directory))) not in _HONORS_DSYNC:
+    if not IS_LINUX or file_system_type(str(_nearest_existing_dir(directory))) not in _HONORS_DSYNC:
         return DiskOps()
     if not hasattr(os, "RWF_DSYNC"):  # as the Pythons of conda-forge and uv
         return DiskOps(pwrite_durably=load_durable_pwrite())
@@ -127,7 +127,7 @@ def write_all(pwrite: Callable[[int, bytes, int], int], fd: int, data: bytes, of
             written += pwrite(fd, data[written:], offset + written)
 
 
-def create_private(path: Path) -> BinaryIO:
+def create_owner_only_file(path: Path) -> BinaryIO:
     """Create a file that only its owner may read, replacing whatever is there.
 
     Somebody else may have put a link there, if others can write to the directory. It is removed,
@@ -138,8 +138,8 @@ def create_private(path: Path) -> BinaryIO:
 
 
 def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:
-    """``create_private`` a file with this content, and sync the content. Raises OSError."""
-    with create_private(path) as file:
+    """``create_owner_only_file`` a file with this content, and sync the content. Raises OSError."""
+    with create_owner_only_file(path) as file:
         file.writelines(chunks)
         file.flush()
         sync(file.fileno())
@@ -151,10 +151,10 @@ def sync_directory(directory: Path, fsync: Callable[[int], None] = sync) -> None
     To sync a file saves its content, not its name: after a power failure the file could be missing.
     Shared folders of virtual machines, and some network disks, can't sync a directory.
     """
-    OpenDirectory(directory).sync(fsync)
+    DirectorySyncHandle(directory).sync(fsync)
 
 
-class OpenDirectory:
+class DirectorySyncHandle:
     """A directory whose names can be synced even when no more files can be opened.
 
     It closes when nobody uses it.
@@ -190,7 +190,7 @@ def log_once(level: int, text: str) -> None:
 # ---- Inspecting a disk -------------------------------------------------------------------------
 
 
-def file_bytes_max() -> int:
+def file_size_rlimit() -> int:
     """How large this process may make a file (``ulimit -f``)."""
     limit, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     return sys.maxsize if limit == resource.RLIM_INFINITY else limit
@@ -198,12 +198,12 @@ def file_bytes_max() -> int:
 
 def bytes_total(directory: Path) -> int:
     """The most that this process could ever keep in the directory, which need not exist yet."""
-    status = os.statvfs(_nearest_existing(directory))
+    status = os.statvfs(_nearest_existing_dir(directory))
     # The limit of a file's size counts too, because a node may keep most of its data in one file.
-    return min(status.f_blocks * status.f_frsize, file_bytes_max())
+    return min(status.f_blocks * status.f_frsize, file_size_rlimit())
 
 
-def _nearest_existing(directory: Path) -> Path:
+def _nearest_existing_dir(directory: Path) -> Path:
     """The directory, or the nearest one above it that exists."""
     return next(path for path in (directory, *directory.absolute().parents) if path.exists())
 

@@ -46,8 +46,8 @@ from raft.core.membership import Identity, Membership
 from raft.storage.disk import (
     NOT_SUPPORTED,
     SYNC_NAME,
+    DirectorySyncHandle,
     DiskOps,
-    OpenDirectory,
     RecoverableDiskError,
     bytes_total,
     disk_ops_for,
@@ -62,8 +62,8 @@ from raft.storage.wal_format import (
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
     DataDirLockedError,
-    RoleError,
     SegmentHeader,
+    WitnessRoleMismatchError,
     archived_path,
     decode_error,
     decode_identity,
@@ -74,7 +74,7 @@ from raft.storage.wal_format import (
     encode_segment_header,
     identity_fields,
     is_witness_identity,
-    record_start,
+    next_record_offset,
 )
 from raft.storage.wal_recovery import Segment, WalRecovery, torn_tail_path
 
@@ -137,7 +137,7 @@ class ReplicationLog:
         self._segments: dict[int, Segment] = {}
 
         self._make_directory(directory)
-        self._opened_directory = OpenDirectory(directory)
+        self._opened_directory = DirectorySyncHandle(directory)
         self._lock_fd = self._lock_directory()
         try:
             self.identity = self._load_identity()
@@ -193,7 +193,7 @@ class ReplicationLog:
             return None
         identity = decode_identity(path, data)
         if is_witness_identity(data) != self.is_witness:
-            raise RoleError(self._directory, is_witness=not self.is_witness)
+            raise WitnessRoleMismatchError(self._directory, is_witness=not self.is_witness)
         return identity
 
     def _read_tail(self, bytes_max: int) -> tuple[Entry, ...]:
@@ -255,7 +255,7 @@ class ReplicationLog:
         last = self._last_segment
         if not last.was_refused:
             return
-        self._begin_change()
+        self._mark_write_in_progress()
         with translate_disk_errors:
             self._disk.ftruncate(last.fd, last.records_end)
             self._disk.fsync(last.fd)
@@ -264,10 +264,10 @@ class ReplicationLog:
 
     def _append_record(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         data = encode_entries(entries)
-        self._begin_change()
+        self._mark_write_in_progress()
         first = entries[0].index if entries else self.last_index + 1
         last = self._last_segment
-        size_bytes = record_start(last.records_end) + RECORD_HEADER_BYTES + len(data)
+        size_bytes = next_record_offset(last.records_end) + RECORD_HEADER_BYTES + len(data)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
         # A segment holds no entry before its first. That can happen even if it is empty: its first
         # record may have been refused, and what replaces it may begin further back.
@@ -277,7 +277,7 @@ class ReplicationLog:
         # whole and an earlier one not, and damage looks just like that.
         record = encode_record(hard_state, data)
         assert len(record) <= RECORD_BYTES_MAX, f"a batch of {len(record)} bytes"
-        offset = record_start(last.records_end)
+        offset = next_record_offset(last.records_end)
         end, size_bytes = offset + len(record), last.size_bytes
         if end > size_bytes:
             size_bytes = max(end, min(end + -end % _PREALLOCATE_BYTES, self._segment_bytes_max))
@@ -294,7 +294,7 @@ class ReplicationLog:
 
         The last segment stays. A durable state has to cover the entries by now.
         """
-        self._begin_change()
+        self._mark_write_in_progress()
         kept = {}
         if self._keep_dropped:
             kept = {
@@ -317,7 +317,7 @@ class ReplicationLog:
         """
         assert self.identity is not None, "a log belongs to a member before it says anything"
         assert 0 <= term <= self._index.hard_state.term
-        self._begin_change()
+        self._mark_write_in_progress()
         older = list(self._segments)
         try:
             self._create_segment(index + 1, term, is_reset=True)
@@ -339,7 +339,7 @@ class ReplicationLog:
         temporary = path.with_suffix(".json.tmp")
         data = encode_identity(identity_fields(identity, is_witness=self.is_witness))
 
-        self._begin_change()
+        self._mark_write_in_progress()
         fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             write_all(self._disk.pwrite, fd, data, 0)
@@ -446,7 +446,7 @@ class ReplicationLog:
     def _last_segment(self) -> Segment:
         return self._segments[self._last_sequence]
 
-    def _begin_change(self) -> None:
+    def _mark_write_in_progress(self) -> None:
         """Raise if an earlier change failed; else mark the log broken until this one succeeds."""
         if self._broken:
             raise OSError(errno.EIO, "an earlier write to the log failed: restart the node")

@@ -44,7 +44,7 @@ class DataDirError(Exception):
     """The data directory can't be used; the message says why, and what to do."""
 
 
-class RoleError(DataDirError):
+class WitnessRoleMismatchError(DataDirError):
     """A witness's directory is opened for a full node, or the other way round. Nothing was changed."""
 
     def __init__(self, directory: Path, *, is_witness: bool) -> None:
@@ -60,7 +60,7 @@ class DataDirLockedError(DataDirError):
     """Another process uses the directory."""
 
 
-class FilesGoneError(DataDirError):
+class DataFilesDeletedError(DataDirError):
     """Files of a running node were deleted. All that it writes now is lost when the process ends."""
 
     def __init__(self, path: Path) -> None:
@@ -188,7 +188,7 @@ def decode_segment_header(path: Path, data: bytes) -> SegmentHeader:
     return header
 
 
-def record_start(end: int) -> int:
+def next_record_offset(end: int) -> int:
     """Where the next record begins after one that ends at ``end``: there, or at the next sector.
 
     A record's header never crosses the border of a sector. So after a power failure it is there, or
@@ -267,7 +267,7 @@ def scan_records(path: Path, fd: int, size_bytes: int) -> Iterator[tuple[int, in
             if crc32(payload) != payload_crc:
                 raise _classify_bad_payload(path, offset + at, payload, data_end)
             yield offset + at, end - at, kind, payload
-            at = record_start(offset + end) - offset
+            at = next_record_offset(offset + end) - offset
         if at == 0:  # no whole record: it is longer than what was read, or than the file
             if offset + len(buffer) >= size_bytes:
                 raise TornRecordError(offset, "the file ends within a record")

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from raft.core.entries import Entry, HardState
 
 
-class BatchRun(NamedTuple):
+class ContiguousBatches(NamedTuple):
     """Batches that lie in one segment, in file order, so that one read gets them all."""
 
     sequence: int  # of the segment
@@ -149,7 +149,7 @@ class WalIndex:
 
     # ---- Any thread ----
 
-    def locate(self, first: int, last: int, bytes_max: int) -> list[BatchRun]:
+    def locate(self, first: int, last: int, bytes_max: int) -> list[ContiguousBatches]:
         """Where to read ``first`` to ``last``: the first batch, and bytes_max on disk after it.
 
         IndexError if the log does not hold all of them.
@@ -172,7 +172,9 @@ class WalIndex:
                     bounds = self._firsts[row + 1 : end]
                     bounds.append(last + 1)
                 size_bytes = self._offsets[end - 1] + self._sizes[end - 1] - offset
-                runs.append(BatchRun(sequence, self._offsets[row:end], bounds, offset + size_bytes))
+                runs.append(
+                    ContiguousBatches(sequence, self._offsets[row:end], bounds, offset + size_bytes)
+                )
                 budget_bytes -= size_bytes
                 row = end
         return runs

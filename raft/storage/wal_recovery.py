@@ -129,7 +129,7 @@ class WalRecovery:
             self.index.hard_state = hard_state
         self.last_sequence = header.sequence
         if self._identity is None and hard_state.term > 0:
-            raise self._no_identity()
+            raise self._missing_identity_error()
         reason = None
         if first > self.index.last + 1:
             reason = f"it continues at entry {first} a log that ends at {self.index.last}"
@@ -142,7 +142,7 @@ class WalRecovery:
         if reason is not None:
             raise CorruptLogError(path, 0, reason)
 
-    def _no_identity(self) -> CorruptLogError:
+    def _missing_identity_error(self) -> CorruptLogError:
         return CorruptLogError(self._directory / "identity.json", 0, "the identity is missing")
 
     def _replay(self, *, is_last: bool) -> None:
@@ -187,7 +187,7 @@ class WalRecovery:
         except ValueError as error:
             raise decode_error(path, offset, error) from error
         if self._identity is None:
-            raise self._no_identity()
+            raise self._missing_identity_error()
         size_bytes = RECORD_HEADER_BYTES + len(payload)
         self.index.add(hard_state, entries, self.last_sequence, offset, size_bytes)
 

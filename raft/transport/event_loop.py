@@ -12,7 +12,7 @@ its lock, and call ``wake``.
 
 Rule: nothing here blocks on a disk, a peer or a client. Slow work gets another thread. Sometimes
 that can't be known in advance: a short log entry may take seconds to apply. So the thread marks
-such sections (``enter_blocking``). If one lasts, ``replace_if_blocked`` starts another thread,
+such sections (``enter_blocking``). If one lasts, ``replace_thread_if_blocked`` starts another thread,
 which takes over the loop.
 """
 
@@ -106,7 +106,7 @@ class EventLoop:
         """
         with self._dispatch_lock:
             if self._is_closed:
-                callback()  # as ``_free`` does
+                callback()  # as ``_release_loop_resources`` does
                 self.on_iteration()
                 return
             self._callbacks[fd] = callback
@@ -133,7 +133,7 @@ class EventLoop:
         """Whether any other sockets are registered than those of peers."""
         return bool(self._clients)
 
-    def replace_if_blocked(self) -> None:
+    def replace_thread_if_blocked(self) -> None:
         """Start a new loop thread if the current one has been blocked too long. Called periodically."""
         with self._blocking_lock:
             if (
@@ -153,9 +153,9 @@ class EventLoop:
         if self._thread.ident is not None and self._thread is not threading.current_thread():
             self._thread.join(timeout_s)
         if not self._thread.is_alive():
-            self._free()
+            self._release_loop_resources()
 
-    def _free(self) -> None:
+    def _release_loop_resources(self) -> None:
         with self._dispatch_lock, self._wakeup_lock:
             if not self._is_closed:
                 for callback in [*self._callbacks.values()]:

@@ -169,7 +169,7 @@ _IS_CHUNK: Final = 1 << 31  # added to such a length
 _legacy_chunk_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
 
-class _FixedBody(NamedTuple):
+class _NumericMessageCodec(NamedTuple):
     """The body of a message that has only numbers, in the order of its fields after the ids."""
 
     frame_type: FrameType
@@ -178,14 +178,14 @@ class _FixedBody(NamedTuple):
     make: Callable[[Iterable[object]], Message]  # raises ValueError for numbers that mean nothing
 
 
-def _append_reply(fields: Iterable[object]) -> AppendReply:
+def _decode_append_reply(fields: Iterable[object]) -> AppendReply:
     *others, disk_space = fields
     assert isinstance(disk_space, int)
     # DiskSpace() is slow, so the usual 0 goes without it.
     return AppendReply._make((*others, DiskSpace(disk_space) if disk_space else DiskSpace.PLENTY))
 
 
-def _maker_with_enum(
+def _enum_message_constructor(
     kind: type[IntEnum], message: type[Message]
 ) -> Callable[[Iterable[object]], Message]:
     """A constructor for ``message`` that converts its last field to the enum ``kind``."""
@@ -198,7 +198,7 @@ def _maker_with_enum(
     return make
 
 
-def _append_reference(fields: Iterable[object]) -> AppendReference:
+def _decode_append_reference(fields: Iterable[object]) -> AppendReference:
     reference = AppendReference._make(fields)
     if not reference.prev_term <= reference.entry_term <= reference.term:
         raise ValueError(f"terms that do not follow each other: {reference}")
@@ -206,9 +206,9 @@ def _append_reference(fields: Iterable[object]) -> AppendReference:
 
 
 _FIXED_BODIES = tuple(
-    _FixedBody(frame_type, message, struct.Struct(layout), make)
+    _NumericMessageCodec(frame_type, message, struct.Struct(layout), make)
     for frame_type, message, layout, make in (
-        (FrameType.APPEND_REPLY, AppendReply, ">Q?QQQQQB", _append_reply),
+        (FrameType.APPEND_REPLY, AppendReply, ">Q?QQQQQB", _decode_append_reply),
         (FrameType.VOTE_REQUEST, VoteRequest, ">QQQ??", VoteRequest._make),
         (FrameType.VOTE_REPLY, VoteReply, ">Q??", VoteReply._make),
         (FrameType.TIMEOUT_NOW, TimeoutNow, ">Q", TimeoutNow._make),
@@ -217,7 +217,7 @@ _FIXED_BODIES = tuple(
             FrameType.SNAPSHOT_REPLY,
             SnapshotReply,
             ">QQQB",
-            _maker_with_enum(SnapshotOutcome, SnapshotReply),
+            _enum_message_constructor(SnapshotOutcome, SnapshotReply),
         ),
         (FrameType.CLOCK_REPORT, ClockReport, ">QQQ?", ClockReport._make),
         (
@@ -226,20 +226,25 @@ _FIXED_BODIES = tuple(
             f">Q{DIGEST_BYTES}sQQ",
             LegacyChunkReply._make,
         ),
-        (FrameType.APPEND_REFERENCE, AppendReference, f">QQQQ{DIGEST_BYTES}sQQ", _append_reference),
+        (
+            FrameType.APPEND_REFERENCE,
+            AppendReference,
+            f">QQQQ{DIGEST_BYTES}sQQ",
+            _decode_append_reference,
+        ),
         (FrameType.READ_INDEX_REQUEST, ReadIndexRequest, ">QQ?", ReadIndexRequest._make),
         (FrameType.READ_INDEX_REPLY, ReadIndexReply, ">QQQQ", ReadIndexReply._make),
         (
             FrameType.DISK_SPACE_REPORT,
             DiskSpaceReport,
             ">QB",
-            _maker_with_enum(DiskSpace, DiskSpaceReport),
+            _enum_message_constructor(DiskSpace, DiskSpaceReport),
         ),
         (
             FrameType.PROPOSAL_REPLY,
             ProposalReply,
             ">QQQQB",
-            _maker_with_enum(RejectReason, ProposalReply),
+            _enum_message_constructor(RejectReason, ProposalReply),
         ),
     )
 )
@@ -478,7 +483,7 @@ def encode_admin_frame(
     return _build_frame(frame_type, ids, text)
 
 
-def admin_frame_bytes_after(prefix: bytes) -> int:
+def admin_frame_remaining_bytes(prefix: bytes) -> int:
     """The bytes that follow the first PREFIX_BYTES of an admin frame. Raises FrameError."""
     (length,) = _LENGTH.unpack(prefix)
     _check_length(length, ADMIN_FRAME_BYTES_MAX)
@@ -494,7 +499,7 @@ def decode_admin_frame(frame_type: FrameType, data: bytes) -> bytes:
     return frame[_HEADER.size :]
 
 
-def handshake_bytes_after(prefix: bytes) -> int:
+def handshake_remaining_bytes(prefix: bytes) -> int:
     """How many bytes follow the first PREFIX_BYTES of a handshake. Raises FrameError."""
     (length,) = _LENGTH.unpack(prefix)
     _check_length(length, HANDSHAKE_BYTES_MAX - _LENGTH.size)

@@ -16,10 +16,10 @@ from raft.transport.frames import (
     FrameType,
     Hello,
     Refused,
-    admin_frame_bytes_after,
+    admin_frame_remaining_bytes,
     decode_admin_frame,
     decode_handshake,
-    handshake_bytes_after,
+    handshake_remaining_bytes,
 )
 
 CONNECT_TIMEOUT_S: Final = 1.0
@@ -30,7 +30,7 @@ def receive_handshake(sock: socket.socket, timeout_s: float) -> Hello | Refused:
     """Read the first frame of a connection. Raises FrameError, or OSError (also on timeout)."""
     deadline_s = time.monotonic() + timeout_s
     prefix = _receive_exactly(sock, PREFIX_BYTES, deadline_s)
-    rest_bytes = handshake_bytes_after(prefix)
+    rest_bytes = handshake_remaining_bytes(prefix)
     return decode_handshake(prefix + _receive_exactly(sock, rest_bytes, deadline_s))
 
 
@@ -51,5 +51,5 @@ def receive_admin_frame(sock: socket.socket, frame_type: FrameType, timeout_s: f
     """Read an admin request or reply. Raises FrameError, or OSError (also on timeout)."""
     deadline_s = time.monotonic() + timeout_s
     prefix = _receive_exactly(sock, PREFIX_BYTES, deadline_s)
-    rest = _receive_exactly(sock, admin_frame_bytes_after(prefix), deadline_s)
+    rest = _receive_exactly(sock, admin_frame_remaining_bytes(prefix), deadline_s)
     return decode_admin_frame(frame_type, prefix + rest)

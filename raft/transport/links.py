@@ -418,7 +418,7 @@ class PeerLink:
     def _on_readable(self) -> None:
         """On raft-loop: the peer never sends here, so a readable socket means a broken link."""
         connection = self._connection
-        if connection is not None and (error_text := _why_readable(connection.sock)):
+        if connection is not None and (error_text := _disconnect_reason(connection.sock)):
             self._loop.unregister(connection.sock.fileno())
             self._broken_reason = error_text
             self._wakeup.set()
@@ -443,7 +443,7 @@ def backoff_s(failures: int) -> float:
     return min(doubled_s, BACKOFF_S_MAX) * random.uniform(0.5, 1.0)
 
 
-def _why_readable(sock: socket.socket) -> str:
+def _disconnect_reason(sock: socket.socket) -> str:
     """Why a send-only connection is readable; "" for a spurious event."""
     try:
         return "the peer sent what it must not" if sock.recv(1) else "the peer closed it"
@@ -518,7 +518,7 @@ class PeerLinks(dict[MemberId, PeerLink]):
                 link.put(message)
                 self._due.append(link)
 
-    def take_due(self) -> Sequence[PeerLink]:
+    def take_links_with_messages(self) -> Sequence[PeerLink]:
         """The links with queued messages. Call ``send`` on each, after letting go of the lock."""
         due, self._due = self._due, []
         return due

@@ -248,7 +248,7 @@ class PeerListener:
 
     def _run_handshake(self, inbound: _InboundConnection) -> None:
         with FatalErrorGuard(self._on_fatal):
-            hello = self._identify(inbound)
+            hello = self._handshake_with_peer(inbound)
             if hello is None or self._handler is None:
                 self._close_connection(inbound)
                 return
@@ -263,7 +263,7 @@ class PeerListener:
                     inbound.sock.fileno(), partial(self._read, inbound), is_peer=True
                 )
 
-    def _identify(self, inbound: _InboundConnection) -> Hello | None:
+    def _handshake_with_peer(self, inbound: _InboundConnection) -> Hello | None:
         """Do the handshake. Returns the caller's Hello if it is accepted as a peer, else None."""
         me, timeout_s = self._me, self._handshake_timeout_s
         try:

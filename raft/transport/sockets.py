@@ -15,7 +15,7 @@ import socket
 from typing import Any, Final, Protocol
 
 from raft.transport.tls import TlsSocket
-from raft.util.libc import DONT_WAIT, IS_LINUX, ReceiveBuffer, send_now
+from raft.util.libc import DONT_WAIT, IS_LINUX, ReceiveBuffer, send_without_blocking
 
 ACCEPT_TIMEOUT_S = 0.5
 # Connections that wait to be accepted. Python's default of 128 refuses a burst, such as the workers of
@@ -56,7 +56,7 @@ class AddressError(Exception):
     """Listening on this address failed; the message says why."""
 
 
-class AddressMissingError(AddressError):
+class AddressNotAvailableError(AddressError):
     """This host lacks the address, or does not know the name. At boot both may come late."""
 
 
@@ -74,7 +74,7 @@ def bind(host: str, port: int) -> socket.socket:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except socket.gaierror as error:
         text = f"can't listen on {host}: no address is known for that name ({error.strerror})"
-        raise AddressMissingError(text) from error
+        raise AddressNotAvailableError(text) from error
     # A name such as localhost may have addresses of both kinds. Then IPv4 is what people expect.
     family, _, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)
     sock = socket.socket(family, socket.SOCK_STREAM)
@@ -107,7 +107,7 @@ def _address_error(host: str, port: int, error: OSError) -> AddressError:
     if error.errno == errno.EADDRINUSE:
         return PortTakenError(f"{text}the port is in use", port)
     if error.errno == errno.EADDRNOTAVAIL:
-        return AddressMissingError(f"{text}this host does not have that address")
+        return AddressNotAvailableError(f"{text}this host does not have that address")
     return AddressError(f"{text}{error.strerror}")
 
 
@@ -230,7 +230,7 @@ def send_nonblocking(sock: socket.socket, data: bytes) -> int:
     """Send what the kernel takes at once; returns how many bytes. Raises OSError."""
     if sock.__class__ is TlsSocket:
         return sock.send(data, DONT_WAIT)
-    return send_now(sock, data)
+    return send_without_blocking(sock, data)
 
 
 class SocketReader:

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
-from raft.util.libc import DONT_WAIT, send_now
+from raft.util.libc import DONT_WAIT, send_without_blocking
 from raft.util.text_file import strip_bom
 
 RENEWAL_FRACTION: Final = 0.1  # warn when less than this of a certificate's lifetime is left
@@ -189,7 +189,7 @@ class TlsSocket(socket.socket):
     def _flush(self, flags: int) -> None:
         while self._rest:
             if flags == DONT_WAIT:
-                sent = send_now(self, self._rest)
+                sent = send_without_blocking(self, self._rest)
             else:
                 sent = super().send(self._rest, flags)
             self._rest = self._rest[sent:]
@@ -230,7 +230,7 @@ class Certificates:
 
     def __init__(self, files: TlsFiles, *, hint: str = "") -> None:
         """Read the files. Raises CertificateError. ``hint`` tells people how to create a CA."""
-        self._files = files
+        self._find_files_named = files
         self._hint = hint
         self._contents: object = None
         self._contexts: dict[_Kind, ssl.SSLContext] = {}
@@ -309,7 +309,7 @@ class Certificates:
             if name in own:
                 yield text
             elif left_s > 0:
-                yield f"{text}, or remove it from {self._files.authority} if it is not needed"
+                yield f"{text}, or remove it from {self._find_files_named.authority} if it is not needed"
         for each in self._authorities:
             if (
                 each is not latest[each["subject"]]
@@ -317,7 +317,7 @@ class Certificates:
             ):
                 yield (
                     f"the old CA certificate expires at {each['notAfter']}: clients that have no other can't "
-                    f"connect after that. Give them {self._files.authority}, then remove the old certificate "
+                    f"connect after that. Give them {self._find_files_named.authority}, then remove the old certificate "
                     "from it"
                 )
 
@@ -328,7 +328,7 @@ class Certificates:
 
     def _refresh(self) -> None:
         """Read the files if they have changed. Raises CertificateError."""
-        files = self._files
+        files = self._find_files_named
         try:
             paths = filter(None, (files.certificate, files.key, files.authority))
             contents = [_read_pem_file(Path(path)) for path in paths]
@@ -342,7 +342,7 @@ class Certificates:
     def _build_context(
         self, protocol: int, mode: ssl.VerifyMode, issues_tickets: bool
     ) -> ssl.SSLContext:
-        files = self._files
+        files = self._find_files_named
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION
@@ -358,7 +358,9 @@ class Certificates:
     def _read_authorities(self) -> list[dict[str, Any]]:
         """All CA certificates in the files. Some may follow the node's own certificate."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        for path in filter(None, (self._files.certificate, self._files.authority)):
+        for path in filter(
+            None, (self._find_files_named.certificate, self._find_files_named.authority)
+        ):
             context.load_verify_locations(path)
         return context.get_ca_certs()
 
@@ -382,7 +384,7 @@ def load_certificate(context: ssl.SSLContext, certificate: Path, key: Path | Non
         cause = (
             _missing_pem_block(certificate, "CERTIFICATE")
             or _missing_pem_block(key, "PRIVATE KEY")
-            or _reason(error)
+            or _describe_ssl_error(error)
         )
         text = f"{certificate} and {key} are not a certificate and its private key: {cause}"
         raise CertificateError(text) from error
@@ -393,7 +395,7 @@ def load_authority(context: ssl.SSLContext, path: Path) -> None:
     try:
         context.load_verify_locations(path)
     except OSError as error:
-        damaged = f"{path} holds no certificate that can be used: {_reason(error)}"
+        damaged = f"{path} holds no certificate that can be used: {_describe_ssl_error(error)}"
         raise CertificateError(_missing_pem_block(path, "CERTIFICATE") or damaged) from error
 
 
@@ -413,7 +415,7 @@ def _missing_pem_block(path: Path, label: str) -> str:
     return f"{path} holds no {label.lower()}{hint}"
 
 
-def _reason(error: OSError) -> str:
+def _describe_ssl_error(error: OSError) -> str:
     """Describe OpenSSL's error for files that have the right PEM blocks."""
     reason = getattr(error, "reason", None) or ""
     if reason in ("KEY_VALUES_MISMATCH", "KEY_TYPE_MISMATCH", "NO_CERTIFICATE_ASSIGNED"):

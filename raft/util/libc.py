@@ -23,10 +23,10 @@ IS_LINUX: Final = hasattr(select, "epoll")  # otherwise it is most likely macOS
 _STEP_BYTES: Final = 2048  # a socket of macOS is writable if it has room for this much
 
 
-def send_now(sock: socket.socket, data: bytes) -> int:
+def send_without_blocking(sock: socket.socket, data: bytes) -> int:
     """Send what the kernel takes at once; returns how many bytes. Raises OSError."""
     if not IS_LINUX:
-        return send_in_steps(sock, data)
+        return send_nonblocking_macos(sock, data)
     if _libc_send is None:
         return socket.socket.send(sock, data, DONT_WAIT)
     sent: int = _libc_send(sock.fileno(), data, len(data), DONT_WAIT)
@@ -36,8 +36,8 @@ def send_now(sock: socket.socket, data: bytes) -> int:
     return sent
 
 
-def send_in_steps(sock: socket.socket, data: bytes | memoryview) -> int:
-    """``send_now`` for macOS, which heeds MSG_DONTWAIT only when it receives.
+def send_nonblocking_macos(sock: socket.socket, data: bytes | memoryview) -> int:
+    """``send_without_blocking`` for macOS, which heeds MSG_DONTWAIT only when it receives.
 
     A client that does not read would stop the whole process. So ask before each step whether there is
     room for it.

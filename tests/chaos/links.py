@@ -34,7 +34,7 @@ from itertools import islice, takewhile
 from pathlib import Path
 from typing import Final
 
-from raft.transport.frames import PREFIX_BYTES, Hello, decode_handshake, handshake_bytes_after
+from raft.transport.frames import PREFIX_BYTES, Hello, decode_handshake, handshake_remaining_bytes
 
 log = logging.getLogger(__name__)
 
@@ -290,7 +290,7 @@ class Network:
             if isinstance(error, ConnectionRefusedError):
                 self._close_port(connection.port)
             self.broken.append((time.monotonic(), connection.port))
-            self._drop(connection)
+            self._remove_from_pattern_group(connection)
             return
         connection.callee = _End(sock)
 
@@ -315,12 +315,12 @@ class Network:
         except BlockingIOError:
             return
         except OSError:
-            self._drop(connection)
+            self._remove_from_pattern_group(connection)
             return
         other = connection.callee if end is connection.caller else connection.caller
         if not data:
             if other is None:
-                self._drop(connection)
+                self._remove_from_pattern_group(connection)
                 return
             other.ended = True
         elif connection.link is None:
@@ -340,18 +340,18 @@ class Network:
         if len(first) < PREFIX_BYTES:
             return
         try:
-            length = PREFIX_BYTES + handshake_bytes_after(first[:PREFIX_BYTES])
+            length = PREFIX_BYTES + handshake_remaining_bytes(first[:PREFIX_BYTES])
             if len(first) < length:
                 return
             hello = decode_handshake(first[:length])
             assert isinstance(hello, Hello)
         except Exception:
             log.exception("no node's connection to %s", connection.node_id)
-            self._drop(connection)
+            self._remove_from_pattern_group(connection)
             return
         connection.link = hello.node_id, connection.node_id
         if hello.node_id in self._refused:
-            self._drop(connection)
+            self._remove_from_pattern_group(connection)
             return
         self._dial(connection)
         if connection.callee is not None:
@@ -404,7 +404,7 @@ class Network:
                     wait_s = min(wait_s, 0.005)
                     break
                 except OSError:
-                    self._drop(connection)
+                    self._remove_from_pattern_group(connection)
                     return wait_s
                 end.waiting_bytes -= sent
                 if sent < len(data):
@@ -414,12 +414,14 @@ class Network:
             if end.waiting:
                 wait_s = min(wait_s, max(0.001, end.waiting[0][0] - now))
             elif end.ended:
-                self._drop(connection, with_reset=False)
+                self._remove_from_pattern_group(connection, with_reset=False)
                 return wait_s
         self._watch(connection)
         return wait_s
 
-    def _drop(self, connection: _Connection, *, with_reset: bool = True) -> None:
+    def _remove_from_pattern_group(
+        self, connection: _Connection, *, with_reset: bool = True
+    ) -> None:
         self._connections.discard(connection)
         for end in connection.ends:
             if end.events:
@@ -433,7 +435,7 @@ class Network:
     def _drop_all(self, wanted: Callable[[_Connection], bool]) -> None:
         for connection in [c for c in self._connections if wanted(c)]:
             self.broken.append((time.monotonic(), connection.port))
-            self._drop(connection)
+            self._remove_from_pattern_group(connection)
 
 
 def _listening_ports() -> set[int]:

@@ -20,7 +20,7 @@ import pytest
 
 from kvstore.client import KVStoreClient
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
 from raft.transport.frames import Hello, encode_handshake
@@ -342,7 +342,7 @@ class OneNodeNetwork:
         self.stack = stack
         self.network = Network(1)
         stack.callback(self.network.close)
-        (self.port,) = free_ports(1)
+        (self.port,) = find_free_ports(1)
         self.node = Echo(self.port)
         self.peers = Echo(self.port + PEER_PORT_OFFSET)
         stack.callback(self.node.close)

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.handlers.admin_commands import NO_WITNESS_YET
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import silent
 from kvstore.version import PROGRAM
 from tests.chaos.links import INSIDE, Network
@@ -117,7 +117,7 @@ def test_witness_when_started_before_the_upgrade_then_it_waits_and_later_replace
         plain = PlainClients(cluster, Observations(), SEED, {})
         plain.addresses = plain.addresses[:2]  # node3 will leave
         await_more = partial(await_answers, cluster, plain, 5)
-        (port,) = free_ports(1)
+        (port,) = find_free_ports(1)
         join = ",".join(map(str, cluster.manager.addresses))
         flags = ("--witness", f"--port={port}", f"--join={join}", "--data-dir=witness")
         witness = Process(cluster.directory, *flags, *SHORT_TIMERS)

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from tests.crash_points.failpoint_server import VARIABLE, points
 from tests.support.cluster import (
@@ -251,7 +251,7 @@ def test_restore_when_it_dies_at_a_step_then_the_same_command_goes_on(
     backup: Path, alone: SingleNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, point: str
 ) -> None:
     """A directory that is only half restored does no harm."""
-    port, peer_port = free_ports(2)
+    port, peer_port = find_free_ports(2)
     here = [f"--port={port}", f"--peer-port={peer_port}", f"--join=127.0.0.1:{port}"]
     command = [sys.executable, str(SERVER), "--primary", *here, f"--data-dir={tmp_path / 'data'}"]
     command.append(f"--restore-from={backup}")

@@ -9,7 +9,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, Self
 
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
 from tests.differential.histories import History, Request
@@ -34,7 +34,7 @@ def our_server(directory: Path) -> Iterator[Address]:
 @contextmanager
 def redis_server(directory: Path) -> Iterator[Address]:
     """A Redis of its own. Raises FileNotFoundError where it is not installed."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     options = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(directory), "--save", "")
     with (directory / "redis.log").open("wb") as log:
         process = subprocess.Popen(["redis-server", *options], stdout=log, stderr=log)

@@ -14,7 +14,12 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.commands.dispatch import validate
 from kvstore.data.dump import decode_dump
-from kvstore.data.rdb.serialization import RdbValue, StreamValue, canonical_form, for_redis_7
+from kvstore.data.rdb.serialization import (
+    RdbValue,
+    StreamValue,
+    canonical_form,
+    strip_field_expiries,
+)
 from kvstore.data.value_export import export_value
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
@@ -80,7 +85,7 @@ def _compare(store: KeyValueStore, redis: Connection, slack_ms: int) -> None:
             )
             assert dump != b"$-1\r\n", key
             theirs = decode_dump(dump[dump.index(b"\r\n") + 2 : -2])
-            ours = for_redis_7(export_value(keys, keys.peek(key)))
+            ours = strip_field_expiries(export_value(keys, keys.peek(key)))
             assert _without_times(theirs) == _without_times(ours), key
             deadline_ms = keys.expiry_ms(key)
             unix_ms = -1 if deadline_ms is None else deadline_ms + keys.context.clock_offset_ms

@@ -34,7 +34,7 @@ from kvstore.data.stream.ids import format_id
 from kvstore.errors import KVError
 from kvstore.manager.migration.key_copy import KeyCopy
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError
 from tests.support.cluster import eventually
 
@@ -164,7 +164,7 @@ def _put(redis: RedisConnection, key: bytes, content: RdbValue, ends_ms: int = 0
 @contextmanager
 def running(program: str, folder: Path) -> Iterator[RedisConnection]:
     """A server of its own, without any keys."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     options = ("--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), "--save", "")
     with (folder / "log").open("wb") as log:
         process = subprocess.Popen([program, *options, *_LIMITS], stdout=log, stderr=log)

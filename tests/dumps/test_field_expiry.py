@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import redis
 
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from tests.dumps.make_dumps import running
 from tests.dumps.test_servers import PROGRAMS
 from tests.support.cluster import eventually
@@ -24,7 +24,7 @@ def test_field_expiry_is_saved_and_replicated(
     program: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    node = SingleNode(tmp_path, free_ports(1)[0])
+    node = SingleNode(tmp_path, find_free_ports(1)[0])
     try:
         node.serves()
         here: Any = redis.Redis(port=node.address[1])

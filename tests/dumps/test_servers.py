@@ -16,7 +16,12 @@ import pytest
 import redis
 
 from kvstore.data.dump import decode_dump, encode_dump, with_trailer
-from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form, for_redis_7
+from kvstore.data.rdb.serialization import (
+    ExpiringHashValue,
+    RdbValue,
+    canonical_form,
+    strip_field_expiries,
+)
 from kvstore.manager.migration.redis_connection import RedisConnection
 from kvstore.progress_reports import ManagerError
 from tests.dumps.make_dumps import (
@@ -161,7 +166,7 @@ def test_another_server_as_a_replica_has_all(
     eventually(lambda: there.exists("later"), "the replica follows")
 
     contents[b"later"] = VALUES[new_dump]
-    kept_of = (lambda each: each) if other.has_command("HGETEX") else for_redis_7
+    kept_of = (lambda each: each) if other.has_command("HGETEX") else strip_field_expiries
     assert contents_of(there) == {
         key: canonical_form(kept_of(each)) for key, each in contents.items()
     }

@@ -35,7 +35,7 @@ from pathlib import Path
 from typing import ClassVar, Final, Self, cast
 
 from kvstore.access.access_control import AUTH_THROTTLE_WAIT_S_MAX
-from kvstore.access.command_rules import allowed_by
+from kvstore.access.command_rules import commands_allowed_by
 from kvstore.access.users import new_user, parse_stored_user, with_rules
 from kvstore.commands.dispatch import validate
 from kvstore.commands.request_parser import RequestParser
@@ -43,7 +43,7 @@ from kvstore.commands.text_protocol import encode_line, value_to_json
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_reply, encode_request
 from kvstore.settings.address import Address
@@ -76,7 +76,7 @@ from raft.transport.frames import (
     decode_handshake,
     encode_handshake,
     encode_message,
-    handshake_bytes_after,
+    handshake_remaining_bytes,
 )
 from raft.transport.tls import Certificates, TlsSocket
 from tests.fuzzing.mutations import mutated
@@ -363,7 +363,7 @@ class Handshakes(Target):
         if len(data) < PREFIX_BYTES:
             return
         try:
-            length = handshake_bytes_after(data[:PREFIX_BYTES])
+            length = handshake_remaining_bytes(data[:PREFIX_BYTES])
             if len(data) < PREFIX_BYTES + length:
                 return
             greeting = decode_handshake(data[: PREFIX_BYTES + length])
@@ -619,7 +619,9 @@ class Rules(Target):
         again = parse_stored_user("ann", user.stored_text)
         if user.stored_text == user.text:  # else added rules may replace others that mean the same
             assert again == user, (user.text, again.text)
-        assert allowed_by(again.command_rules) == allowed_by(user.command_rules), user.text
+        assert commands_allowed_by(again.command_rules) == commands_allowed_by(
+            user.command_rules
+        ), user.text
         for argv in ([b"GET", b"a:1"], [b"SET", b"b:1", b"x"], [b"CONFIG", b"GET", b"x"]):
             assert again.denial(validate(argv), argv) == user.denial(validate(argv), argv)
 
@@ -787,7 +789,7 @@ class HttpPort(ClientPort):
     )
 
     def open(self) -> None:
-        self._http_port = free_ports(1)[0]
+        self._http_port = find_free_ports(1)[0]
         self._ARGS = (*ClientPort._ARGS, f"--http-port={self._http_port}")
         super().open()
 

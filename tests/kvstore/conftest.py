@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import KVStoreClient
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.server.listener import TCPServer
 from raft.core import state_machine
 from tests.support.cluster import SHORT_TIMERS, Cluster
@@ -53,7 +53,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., SingleNode]]:
     nodes: list[SingleNode] = []
 
     def start(*flags: str, port: int = 0, **more: Any) -> SingleNode:
-        nodes.append(SingleNode(tmp_path, port or free_ports(1)[0], *flags, **more))
+        nodes.append(SingleNode(tmp_path, port or find_free_ports(1)[0], *flags, **more))
         return nodes[-1]
 
     yield start

@@ -26,7 +26,7 @@ from kvstore.data.dump import decode_dump, encode_dump
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbValue, canonical_form
 from kvstore.manager.migration import redis_connection, redis_import
 from kvstore.manager.migration.import_record import ImportRecord
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
 from raft.util.json_input import DEPTH_MAX
@@ -106,7 +106,7 @@ def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[redis.Re
     if program is None:
         pytest.skip("no redis-server here")
     monkeypatch.chdir(tmp_path)
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     flags = ["--port", str(port), "--requirepass", PASSWORD, "--save", "", "--databases", "64"]
     process = subprocess.Popen([program, *flags], stdout=subprocess.DEVNULL)
     try:

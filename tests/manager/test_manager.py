@@ -21,7 +21,7 @@ import pytest
 from cluster_manager import ClusterBusyError, ManagerError, main
 from kvstore.manager import processes
 from kvstore.manager.node_client import parse_reply
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import process_start_time
 from kvstore.manager.status import summarize
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
@@ -828,7 +828,7 @@ def test_nodes_when_started_from_elsewhere_then_status_and_stop_say_so(make, tmp
     remove = run("--action", "remove", "--node-id", "node1", *shape)
     start = run("--action", "start", *shape)
     # This one finds the processes even if the cluster has other ports.
-    stop = run("--action", "stop", "--base-port", free_ports(1)[0], "--data-dir", other)
+    stop = run("--action", "stop", "--base-port", find_free_ports(1)[0], "--data-dir", other)
 
     said = " ".join(status.stdout.split())
     assert f"There is no cluster in {other}. " in said
@@ -864,7 +864,7 @@ def test_start_when_nobody_reads_what_it_says_then_it_goes_on(make):
 
 def test_free_ports_when_asked_then_gives_a_range_with_space_for_peer_ports():
     """All are below the ports that the kernel gives to outgoing connections."""
-    ports = free_ports(5)
+    ports = find_free_ports(5)
 
     assert ports == list(range(ports[0], ports[0] + 5))
     assert ports[0] >= 10_000

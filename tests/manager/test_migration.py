@@ -25,7 +25,7 @@ from kvstore.manager.migration import migrate
 from kvstore.manager.migration.key_copy import NO_KEY, KeyCopy
 from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
 from kvstore.manager.migration.target_store import TargetStore
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError
 from kvstore.slot_map import SLOTS
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
@@ -167,7 +167,7 @@ def shared_target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.Re
     program = shutil.which("redis-server")
     if program is None:
         pytest.skip("redis-server is not installed")
-    ports = free_ports(2)
+    ports = find_free_ports(2)
     processes = []
     try:
         for port in ports:

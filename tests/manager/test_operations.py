@@ -20,7 +20,7 @@ from cluster_manager import ClusterManager, ManagerError, verify
 from kvstore.client import KVStoreClient
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import query_node
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from tests.support.cluster import ENDLESS_TIMERS, SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
@@ -163,7 +163,7 @@ def test_learner_when_it_was_added_then_it_has_the_data_and_never_a_vote(cluster
 
 def test_name_when_two_processes_live_under_it_then_the_second_is_refused(cluster, tmp_path):
     """A directory and ports of its own do not make it another node."""
-    [port] = free_ports(1)
+    [port] = find_free_ports(1)
     join = ",".join(map(str, cluster.manager.addresses))
     argv = ["--node-id", "node2", "--port", str(port), "--data-dir", str(tmp_path / "node2")]
 

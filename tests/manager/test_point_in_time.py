@@ -20,7 +20,7 @@ from kvstore.manager.node_records import LocalNodes
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.timestamps import format_time
 from kvstore.progress_reports import ManagerError, silent
-from kvstore.state.snapshots import load_copy
+from kvstore.state.snapshots import load_state_from_db_file
 from tests.kvstore.state.test_point_in_time import write_backup
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.member_directories import AHEAD_MS, entries, second, write_member
@@ -111,7 +111,7 @@ def test_restore_when_nothing_runs_then_writes_the_backup_of_that_time(
         f"The first write after it was at {format_time(second(21))}: SET.",
         f"{path} holds 1 key, the state after entry 20.",
     ]
-    assert load_copy(path)[1].keys.get(b"k") == b"20"
+    assert load_state_from_db_file(path)[1].keys.get(b"k") == b"20"
 
 
 def test_restore_when_another_cluster_has_the_usual_place_then_looks_only_at_its_own(
@@ -263,7 +263,7 @@ def test_restore_when_only_one_nodes_directory_is_at_hand_then_asks_the_cluster(
 
         assert restore("--at", datetime.now(UTC).isoformat(), "--to", path, *where, *more) == 0
 
-        assert load_copy(path)[1].keys.get(b"last") == node_id.encode()
+        assert load_state_from_db_file(path)[1].keys.get(b"last") == node_id.encode()
         assert "FLUSHALL deleted 6,004" in capsys.readouterr().out
 
 

@@ -30,7 +30,7 @@ READS_WITHOUT_A_LEASE: Final = Mutant(
     "reads-without-a-lease",
     "a primary answers reads by itself, though it has no lease",
     "raft/requests/tracker.py",
-    "        needs_round = not self._lease.is_valid() and (\n",
+    "        needs_round = not self._hold_lease.is_valid() and (\n",
     "        needs_round = False and (\n",
 )
 
@@ -605,7 +605,7 @@ MUTANTS: Final = (
         "transfer-forgets-own-disk",
         "a transfer stops when it is the leader's own disk that completes the majority",
         "raft/core/consensus.py",
-        "                self._continue_transfer()\n",
+        "                self._continue_leader_transfer()\n",
         "",
         "tests/raft/core/test_leadership_transfer.py::test_target_is_notified_when_the_leaders_own_disk_completes_the_majority",
     ),
@@ -1297,7 +1297,7 @@ MUTANTS: Final = (
         "end-within-a-batch",
         "what is joined depends on how many entries are applied at a time",
         "raft/core/chunks.py",
-        "takewhile(lambda entry: not _is_end(entry), entries[1:])",
+        "takewhile(lambda entry: not _is_chunk_end_marker(entry), entries[1:])",
         "entries[1:]",
         "tests/raft/core/test_chunks.py::test_result_depends_neither_on_batches_nor_on_a_restart",
     ),
@@ -1516,8 +1516,8 @@ MUTANTS: Final = (
         "waiters-asked-for-in-vain",
         "a node asks on behalf of all who wait, however few elements have come",
         "kvstore/feeds/blocking/wait_queues.py",
-        "                left = count_ready(keys, key, queue, incoming)\n",
-        "                left = 99 * count_ready(keys, key, queue, incoming)\n",
+        "                left = count_servable_clients(keys, key, queue, incoming)\n",
+        "                left = 99 * count_servable_clients(keys, key, queue, incoming)\n",
         "tests/kvstore/feeds/blocking/test_blocked_clients.py::"
         "test_many_who_wait_and_one_element_then_one_request_is_in_the_log",
     ),
@@ -1533,8 +1533,8 @@ MUTANTS: Final = (
         "unread-element-lost",
         "an element stays with a client that is gone and has not read it",
         "kvstore/service/unacked_pops.py",
-        "            if was_reset or not (delivery.is_settled or self._socket.is_output_acked()):\n",
-        "            if not (delivery.is_settled or self._socket.is_output_acked()):\n",
+        "            if was_reset or not (delivery.is_settled or self._socket.is_output_tcp_acked()):\n",
+        "            if not (delivery.is_settled or self._socket.is_output_tcp_acked()):\n",
         "tests/kvstore/feeds/blocking/test_pop_acks.py::test_reply_that_is_not_read_then_the_element_is_requeued",
     ),
     Mutant(

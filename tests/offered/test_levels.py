@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_level
+from kvstore.commands.registry import COMMANDS, INTERNAL_TABLE, required_cluster_level
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.version import PROGRAM
 from tests.support.usages import requests
@@ -28,7 +28,7 @@ def level_of(command: CommandSpec, option: str) -> int:
     if command in INTERNAL_TABLE:
         return command.level
     with_option = [argv for argv in requests(command.usage) if option in argv]
-    return min(required_level([*map(str.encode, argv)]) for argv in with_option)
+    return min(required_cluster_level([*map(str.encode, argv)]) for argv in with_option)
 
 
 @pytest.mark.parametrize("level", [6, 7])

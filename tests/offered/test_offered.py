@@ -30,7 +30,7 @@ import example_client
 from cluster_manager import ClusterManager
 from kvstore.client.login import Login
 from kvstore.commands.registry import COMMANDS
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
@@ -186,7 +186,7 @@ def earlier(
     killed_s = unpack(request.param, data_dir)
     clock_file(data_dir / "node1").write_text(str(killed_s - time.time()))
     record = data_dir / "cluster.json"
-    record.write_text(record.read_text().replace(str(PORT), str(free_ports(1)[0])))
+    record.write_text(record.read_text().replace(str(PORT), str(find_free_ports(1)[0])))
     manager = ClusterManager(base_port=None, data_dir=data_dir, server_script=CLOCKED_SERVER)
     try:
         manager.start(report=lambda _: None)
@@ -298,7 +298,7 @@ def test_backup_of_an_earlier_version_can_be_restored(commit: str, tmp_path: Pat
 
 @pytest.fixture(scope="module")
 def single() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, f"--http-port={free_ports(1)[0]}", nodes=1) as cluster:
+    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(1)[0]}", nodes=1) as cluster:
         yield cluster
 
 

@@ -17,7 +17,7 @@ import pytest
 
 import raft
 from tests.raft.support.keys import Keys
-from tests.raft.support.ports import free_ports
+from tests.raft.support.ports import find_free_ports
 from tests.raft.support.root import ROOT
 from tests.raft.support.waits import eventually
 
@@ -34,7 +34,7 @@ class Counters:
         self.directory = directory
         shutil.copytree(ROOT / "raft", directory / "raft")
         (directory / "counter.py").write_text(COUNTER)
-        self.ports = [str(port) for port in free_ports(3)]
+        self.ports = [str(port) for port in find_free_ports(3)]
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def start(self, port: str, *others: str) -> None:
@@ -121,7 +121,7 @@ def test_readme_certificates_let_nodes_talk(
     subprocess.run(["sh", "-ec", commands], cwd=tmp_path, check=True, capture_output=True)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("RAFT_SECRET", "ours")
-    addresses = [f"127.0.0.1:{port}" for port in free_ports(2)]
+    addresses = [f"127.0.0.1:{port}" for port in find_free_ports(2)]
 
     def start(address: str, more: str = "") -> raft.Replica:
         names: dict[str, Any] = {"raft": raft, "state": Keys()}

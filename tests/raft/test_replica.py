@@ -23,7 +23,7 @@ from raft.transport.frames import Hello
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import AddressError
 from tests.raft.support.certificates import make_certificates
-from tests.raft.support.ports import free_ports
+from tests.raft.support.ports import find_free_ports
 from tests.raft.support.trio import QUICK, Trio
 from tests.raft.support.waits import eventually
 
@@ -54,7 +54,7 @@ class ReplicaFactory:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+        self.addresses = [f"127.0.0.1:{port}" for port in find_free_ports(3)]
         self.failures: list[BaseException] = []
         self.replicas: list[raft.Replica] = []
 

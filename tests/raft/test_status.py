@@ -69,7 +69,7 @@ def test_outage_when_a_leader_can_not_serve_yet_then_says_why(state: str) -> Non
     core = elect(server()) if state == "elected" else lead()
     applied_index = core.log.commit_index
     if state == "hands over":
-        core.transfer_to("b")
+        core.transfer_leadership_to("b")
     elif state == "applies":
         applied_index -= APPLY_LAG_MAX + 1
 

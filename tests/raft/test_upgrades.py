@@ -11,7 +11,7 @@ from typing import Final
 import pytest
 
 from raft.core.version import PROTOCOL
-from tests.raft.support.ports import free_ports
+from tests.raft.support.ports import find_free_ports
 from tests.raft.support.released import RELEASED, older_tree
 from tests.raft.support.root import ROOT
 from tests.raft.support.waits import eventually
@@ -50,7 +50,7 @@ class Nodes:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self.ports = free_ports(4)
+        self.ports = find_free_ports(4)
         self.running: dict[int, subprocess.Popen[str]] = {}
         self.sum = 0
 

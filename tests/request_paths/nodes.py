@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Final, Self
 
 from kvstore.errors import KVError
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.replies import Reply
 from tests.support.cluster import ANSWER_S, ENDLESS_TIMERS, Cluster, RespConnection, eventually
 
@@ -45,7 +45,7 @@ class Nodes:
     """The cluster of a module."""
 
     def __init__(self) -> None:
-        self.cluster = Cluster(*ENDLESS_TIMERS, *_FLAGS, f"--http-port={free_ports(3)[0]}")
+        self.cluster = Cluster(*ENDLESS_TIMERS, *_FLAGS, f"--http-port={find_free_ports(3)[0]}")
 
     def __enter__(self) -> Self:
         self.cluster.__enter__()

@@ -31,7 +31,7 @@ from kvstore.errors import (
     NoSessionError,
     SerialReusedError,
 )
-from kvstore.protocol.replies import RepeatedReply, Reply
+from kvstore.protocol.replies import DeduplicatedReply, Reply
 from kvstore.state.entry_payload import decode_payload
 from raft.core.membership import MemberId
 from tests.simulation.clocks import STARTED_MS
@@ -247,7 +247,7 @@ class Client:
             self.on_refusal(attempt, self.home)
             return
         self._attempt += 1
-        if isinstance(reply, RepeatedReply):
+        if isinstance(reply, DeduplicatedReply):
             self._clients.counts["answered as the first time"] += 1
             place, revision = None, reply.revision
             reply = reply.reply

@@ -131,7 +131,7 @@ class Clocks:
         self.fix_if_single_voter(server.core)
         self.check_leader_time(server)
         server.clock_ticks += 1
-        if server.clock_ticks < cluster.config.heartbeat_ticks and not clock.has_jumped():
+        if server.clock_ticks < cluster.config.heartbeat_ticks and not clock.poll_wall_clock_jump():
             return
         server.clock_ticks = 0
         for other in [*cluster.servers.values()]:

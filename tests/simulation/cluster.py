@@ -60,7 +60,7 @@ from raft.core.messages import (
     SnapshotOutcome,
     SnapshotReply,
 )
-from raft.core.ready import EntriesOnDisk, RaftConfig, Ready, Role, SnapshotDue
+from raft.core.ready import DiskReadNeeded, RaftConfig, Ready, Role, SnapshotDue
 from raft.requests.read_index import Lease
 from tests.raft.support.raft_servers import Readers, SimDisk, SimState, membership
 from tests.simulation.clients import Clients
@@ -519,14 +519,14 @@ class SimCluster(World):
             # A link looks for entries by itself, or the core is asked what is due.
             told = self.chance(self.habits.looks) or self.chance(self.habits.commits_told)
             while peer not in server.reading:
-                append = core.leadership.append_for(peer, send_commit=told)
+                append = core.leadership.next_append_for_follower(peer, send_commit=told)
                 if append is None:
                     break
                 if isinstance(append, SnapshotDue):
                     self.add_trace(f"{server.name} has no entry {append.needed_index} for {peer}")
                     server.core.leadership.snapshot_started(peer)
                     self.later(self._sync_ticks(), server, self._open_state, peer, core.term)
-                elif isinstance(append, EntriesOnDisk):
+                elif isinstance(append, DiskReadNeeded):
                     self.counts["entries on disk"] += 1
                     server.reading.add(peer)
                     self.later(self._sync_ticks(), server, self._read_disk, peer, append)
@@ -534,14 +534,14 @@ class SimCluster(World):
                     assert isinstance(append, AppendEntries), append
                     self.send(server, append)
 
-    def _read_disk(self, server: SimServer, peer: MemberId, wanted: EntriesOnDisk) -> None:
+    def _read_disk(self, server: SimServer, peer: MemberId, wanted: DiskReadNeeded) -> None:
         entries = server.disk.read(wanted.first, wanted.last, self.config.append_bytes_max)
         ticks = self.rng.uniform(0, 20) if self.chance(self.fault_rates.slow_read) else 0
         self.later(ticks, server, self._send_read, peer, entries)
 
     def _send_read(self, server: SimServer, peer: MemberId, entries: list[Entry]) -> None:
         server.reading.discard(peer)
-        append = server.core.leadership.append_with(peer, entries)
+        append = server.core.leadership.append_from_disk_entries(peer, entries)
         if append is None:
             self.counts["read in vain"] += 1
         else:

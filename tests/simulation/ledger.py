@@ -19,7 +19,7 @@ from kvstore.errors import (
     NoSessionError,
     SerialReusedError,
 )
-from kvstore.protocol.replies import RepeatedReply, Reply
+from kvstore.protocol.replies import DeduplicatedReply, Reply
 from kvstore.state.entry_payload import decode_payload, with_timestamp
 from raft.core.entries import Entry
 from raft.core.ready import Role
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 Argv = Sequence[bytes]
 
 # Replies to commands that the log has, and that were not done this time.
-NOT_DONE = (RepeatedReply, NoSessionError, AnswerForgottenError, SerialReusedError, BusyError)
+NOT_DONE = (DeduplicatedReply, NoSessionError, AnswerForgottenError, SerialReusedError, BusyError)
 
 
 @dataclass(slots=True)
@@ -96,7 +96,7 @@ class Ledger:
             self.commands.setdefault(server.store.context.next_revision, []).append(args)
             self._check_once(argv)
             self._cluster.pipelines.on_command(argv)
-        if isinstance(reply, KVError | RepeatedReply):
+        if isinstance(reply, KVError | DeduplicatedReply):
             args = []  # it did nothing, but its timestamp counts
         revision = server.store.revision
         if args[:1] == [b"CAS"] and (row := server.rows_before[args[1]]) is not None:

@@ -135,7 +135,9 @@ class SimRequestTracker:
 
     def read(self, on_done: Callable[[PendingRequest], None], *, needs_timestamp: bool) -> None:
         """See ``RaftNode.read_later``."""
-        self.node.read_anywhere(self._pending(on_done, (), needs_timestamp=needs_timestamp))
+        self.node.start_linearizable_read(
+            self._pending(on_done, (), needs_timestamp=needs_timestamp)
+        )
 
     def _pending(
         self,

@@ -168,7 +168,7 @@ class Service:
         commands, check = server.program.commands, server.program.functions.validate
         try:
             check(argv)
-            return bool(commands.required_level(argv) <= server.store.cluster_level.level)
+            return bool(commands.required_cluster_level(argv) <= server.store.cluster_level.level)
         except BadRequestError:
             return False
 

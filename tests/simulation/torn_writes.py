@@ -24,7 +24,7 @@ from raft.storage.wal_format import (
     TornRecordError,
     decode_payload,
     encode_record,
-    record_start,
+    next_record_offset,
     scan_records,
 )
 
@@ -37,7 +37,7 @@ def is_torn(write: Written, rng: random.Random) -> bool:
     Raises CorruptLogError if the reader takes what is left for damage, which would stop a node.
     """
     earlier = encode_record(None, rng.randbytes(rng.randint(1, 2 * SECTOR_BYTES)))
-    start = record_start(SEGMENT_HEADER_BYTES + len(earlier))
+    start = next_record_offset(SEGMENT_HEADER_BYTES + len(earlier))
     record = encode_record(write[0], encode_entries(write[1]))
     end = start + len(record)
     with tempfile.TemporaryFile() as file:

@@ -13,7 +13,7 @@ class RecordedEffects:
     """Observes a store, and records the commands for replicas."""
 
     def __init__(self, store: KeyValueStore) -> None:
-        self._database = 0  # that a replica has selected
+        self._parse_database_index = 0  # that a replica has selected
         self._heard: list[Argv] = []
         self.follow(store)
 
@@ -36,9 +36,9 @@ class RecordedEffects:
         self._add(database, self._effects.rewrite(database, argv, reply, touched))
 
     def _add(self, database: int, commands: list[Argv]) -> None:
-        if commands and database != self._database:
+        if commands and database != self._parse_database_index:
             self._heard.append([b"SELECT", b"%d" % database])
-            self._database = database
+            self._parse_database_index = database
         self._heard += commands
 
     def on_transaction(self, *, begins: bool) -> None:

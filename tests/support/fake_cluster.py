@@ -31,7 +31,7 @@ from kvstore.errors import (
     NotPrimaryError,
     WrongPasswordError,
 )
-from kvstore.protocol.replies import OK, RepeatedReply, Reply, SimpleString
+from kvstore.protocol.replies import OK, DeduplicatedReply, Reply, SimpleString
 from kvstore.protocol.resp import encode_reply
 from kvstore.state.entry_payload import encode_payload, split_envelope
 from kvstore.state.internal_entries import purge_request
@@ -209,7 +209,7 @@ class FakeCluster:
         if argv[0] == b"EXEC":
             replies = self._apply(argv)
             assert isinstance(replies, list)
-            self.done["EXEC"] += not any(isinstance(reply, RepeatedReply) for reply in replies)
+            self.done["EXEC"] += not any(isinstance(reply, DeduplicatedReply) for reply in replies)
             return replies
         try:
             flags = validate(argv).flags
@@ -220,7 +220,7 @@ class FakeCluster:
             if argv == OPEN_SESSION:
                 argv = [*argv, b"%d" % next(self._session_ids)]
             reply = self._apply(argv)
-            if command != "SESSION" and not isinstance(reply, RepeatedReply):
+            if command != "SESSION" and not isinstance(reply, DeduplicatedReply):
                 self.done[command] += 1
             return reply
         self.done[command] += 1

@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from kvstore.startup import explain_errors
+from kvstore.startup import install_startup_excepthook
 
-explain_errors()
+install_startup_excepthook()

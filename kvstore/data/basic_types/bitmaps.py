@@ -11,9 +11,9 @@ from typing import Final, NamedTuple
 from kvstore.data.engine.block_strings import (
     VALUE_BYTES_MAX,
     LongString,
+    check_string_size_limit,
     edit_string,
     find_string,
-    require_length,
     save_string,
 )
 from kvstore.data.engine.command_declaration import CommandGroup
@@ -49,7 +49,7 @@ def parse_getbit(argv: Argv) -> int:
 @commands.read("GETBIT key offset", "2.2.0 fast", parse_getbit)
 def getbit(keys: Keyspace, key: bytes, offset: int) -> Reply:
     """Returns one bit of a value. Bit 0 is the highest of the first byte."""
-    return _get_field(find_string(keys, key) or b"", offset, 1)
+    return _read_bitfield(find_string(keys, key) or b"", offset, 1)
 
 
 def parse_setbit(argv: Argv) -> tuple[int, int]:
@@ -65,7 +65,7 @@ def setbit(keys: Keyspace, key: bytes, parsed: tuple[int, int]) -> Reply:
     """Sets one bit of a value. Returns the old bit."""
     offset, bit = parsed
     value = edit_string(keys, key)
-    old_bit = _get_field(value, offset, 1)
+    old_bit = _read_bitfield(value, offset, 1)
     _set_field(value, offset, 1, bit)
     _put_if_changed(keys, key, value)
     return old_bit
@@ -90,7 +90,7 @@ def _chunks(
     for start in span[:: 8 * _CHUNK_BYTES]:
         stop = min(start + 8 * _CHUNK_BYTES, span.stop)
         keys.blocks.charge_read((stop - start) // (8 * _ELEMENT_BYTES))
-        yield stop, stop - start, _get_field(value, start, stop - start)
+        yield stop, stop - start, _read_bitfield(value, start, stop - start)
 
 
 def _parse_bit_range(value: bytes | LongString, args: Sequence[bytes]) -> range:
@@ -195,7 +195,7 @@ def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
 _TYPE: Final = re.compile(rb"([iu])([1-9][0-9]?)")
 
 
-class _Operation(NamedTuple):
+class _BitfieldOperation(NamedTuple):
     """One operation of BITFIELD."""
 
     name: bytes  # GET, SET or INCRBY
@@ -219,7 +219,7 @@ class _Operation(NamedTuple):
         return None
 
 
-def parse_bitfield(argv: Argv) -> Sequence[_Operation]:
+def parse_bitfield(argv: Argv) -> Sequence[_BitfieldOperation]:
     """The operations of BITFIELD or BITFIELD_RO; raises BadRequestError."""
     operations = list(_parse_operations(argv[2:]))
     if argv[0].upper() == b"BITFIELD_RO" and any(each.name != b"GET" for each in operations):
@@ -230,7 +230,7 @@ def parse_bitfield(argv: Argv) -> Sequence[_Operation]:
 _OPERAND_COUNTS: Final = {b"GET": 2, b"SET": 3, b"INCRBY": 3, b"OVERFLOW": 1}
 
 
-def _parse_operations(args: Argv) -> Iterator[_Operation]:
+def _parse_operations(args: Argv) -> Iterator[_BitfieldOperation]:
     overflow = b"WRAP"
     for name, rest in iter_options(args, _OPERAND_COUNTS):
         if len(rest) != _OPERAND_COUNTS.get(name):
@@ -240,9 +240,9 @@ def _parse_operations(args: Argv) -> Iterator[_Operation]:
             if overflow not in {b"WRAP", b"SAT", b"FAIL"}:
                 raise BadRequestError("Invalid OVERFLOW type specified")
         elif name == b"GET":
-            yield _Operation(name, *_parse_field(*rest))
+            yield _BitfieldOperation(name, *_parse_field(*rest))
         else:
-            yield _Operation(name, *_parse_field(*rest[:2]), parse_int(rest[2]), overflow)
+            yield _BitfieldOperation(name, *_parse_field(*rest[:2]), parse_int(rest[2]), overflow)
 
 
 def _only_reads(argv: Argv) -> bool:
@@ -272,7 +272,7 @@ def _parse_field(kind: bytes, offset: bytes) -> tuple[bool, int, int]:
     only_reads=_only_reads,
 )
 @commands.read("BITFIELD_RO key [GET type offset ...]", "6.0.0 fast", parse_bitfield)
-def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Reply:
+def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_BitfieldOperation]) -> Reply:
     """Reads and changes integers of 1 to 64 bits within a value, such as u8 or i16.
 
     BITFIELD_RO: Like BITFIELD, but can only read.
@@ -284,7 +284,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Re
     value.extend(bytes(max(0, max(ends, default=0) - len(value))))
     replies: list[Reply] = []
     for each in operations:
-        number = _get_field(value, each.offset, each.bits)
+        number = _read_bitfield(value, each.offset, each.bits)
         if each.is_signed and number >> (each.bits - 1):
             number -= 1 << each.bits
         if each.name == b"GET":
@@ -306,7 +306,7 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_Operation]) -> Re
 # ---- Bits of a string --------------------------------------------------------------------------
 
 
-def _get_field(value: bytes | bytearray | LongString, offset: int, bits: int) -> int:
+def _read_bitfield(value: bytes | bytearray | LongString, offset: int, bits: int) -> int:
     """Read a bit field as an unsigned integer. The string is padded with zeros."""
     first, end = offset // 8, (offset + bits + 7) // 8
     number = int.from_bytes(value[first:end].ljust(end - first, b"\0"))
@@ -316,7 +316,7 @@ def _get_field(value: bytes | bytearray | LongString, offset: int, bits: int) ->
 def _set_field(value: bytearray | LongString, offset: int, bits: int, number: int) -> None:
     """Put a number into some bits. The string grows if it has to."""
     first, end = offset // 8, (offset + bits + 7) // 8
-    require_length(end)
+    check_string_size_limit(end)
     value.extend(bytes(max(0, end - len(value))))
     shift = 8 * end - offset - bits
     mask = ((1 << bits) - 1) << shift

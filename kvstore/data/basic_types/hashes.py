@@ -22,14 +22,14 @@ from kvstore.protocol.arguments import (
     INT64_MAX,
     INT64_MIN,
     Expiry,
-    canonical_int,
-    infinite_result,
+    decimal_overflow_error,
     invalid_expiry,
     is_infinite,
+    parse_canonical_int,
     parse_decimal,
     parse_expiry,
     parse_int,
-    parse_random_count,
+    parse_sample_count,
     printable,
     wrong_arity,
 )
@@ -112,7 +112,7 @@ def hstrlen(keys: Keyspace, key: bytes, field: bytes) -> Reply:
 
 def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
     """How many fields to draw, and whether with their values; raises BadRequestError."""
-    return parse_random_count(argv, b"WITHVALUES")
+    return parse_sample_count(argv, b"WITHVALUES")
 
 
 @commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0", parse_hrandfield)
@@ -216,7 +216,7 @@ def parse_hincrby(argv: Argv) -> int:
 def hincrby(keys: Keyspace, key: bytes, field: bytes, amount: int) -> Reply:
     """Adds to an integer in a field. Returns the result."""
     fields = open_hash(keys, key)
-    number = canonical_int(_value_or_zero(fields, field))
+    number = parse_canonical_int(_value_or_zero(fields, field))
     if number is None:
         raise BadRequestError("hash value is not an integer")
     number += amount
@@ -240,7 +240,7 @@ def hincrbyfloat(keys: Keyspace, key: bytes, field: bytes, amount: Decimal) -> R
     fields = open_hash(keys, key)
     old_value = _value_or_zero(fields, field)
     if is_infinite(old_value):
-        raise infinite_result()
+        raise decimal_overflow_error()
     try:
         number = parse_decimal(old_value)
     except BadRequestError:
@@ -271,7 +271,7 @@ def parse_field_names(argv: Argv) -> Argv:
     """The names in ``HTTL key FIELDS numfields field ...``. Raises BadRequestError."""
     if argv[2].upper() != b"FIELDS":
         raise BadRequestError("Mandatory argument FIELDS is missing or not at the right position")
-    count = canonical_int(argv[3])
+    count = parse_canonical_int(argv[3])
     if count is None or count < 1:
         raise BadRequestError("Number of fields must be a positive integer")
     if count != len(argv) - 4:
@@ -287,7 +287,7 @@ def _split_fields(flat: Argv, width: int = 1) -> tuple[Argv, Argv]:
     at = next((at for at, arg in enumerate(flat) if arg.upper() == b"FIELDS"), None)
     if at is None:
         raise BadRequestError("missing FIELDS argument")
-    count = canonical_int(flat[at + 1]) if at + 1 < len(flat) else None
+    count = parse_canonical_int(flat[at + 1]) if at + 1 < len(flat) else None
     if count is None or count < 1:
         raise BadRequestError("Parameter `numFields` should be greater than 0")
     end = at + 2 + count * width

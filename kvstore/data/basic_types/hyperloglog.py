@@ -132,7 +132,7 @@ def _to_dense(registers: bytes) -> bytes:
     return bytes(packed)
 
 
-def _max_registers(one: bytes, other: bytes) -> bytes:
+def _merge_registers_by_max(one: bytes, other: bytes) -> bytes:
     """The element-wise maximum of two register arrays."""
     first, second = int.from_bytes(one), int.from_bytes(other)
     # The top bit of a byte stays if nothing has to be borrowed from it.
@@ -252,10 +252,10 @@ class HyperLogLog:
     def registers(self) -> bytes:
         return _decode_registers(bytes(self._data))
 
-    def raise_register(self, index: int, value: int) -> bool:
+    def update_register_max(self, index: int, value: int) -> bool:
         """Raise a register to at least ``value``; returns whether it changed."""
         if self._data[_ENCODING_OFFSET] == _SPARSE:
-            return self._raise_sparse(index, value)
+            return self._update_sparse_register(index, value)
         byte, shift = divmod(index * 6, 8)
         byte += _HEADER_BYTES
         pair = int.from_bytes(self._data[byte : byte + 2], "little")
@@ -267,7 +267,7 @@ class HyperLogLog:
         self._data[byte : byte + size] = pair.to_bytes(size, "little")
         return True
 
-    def _raise_sparse(self, index: int, value: int) -> bool:
+    def _update_sparse_register(self, index: int, value: int) -> bool:
         data = self._data
         at, first, span, before = _find_opcode(data, index)
         old = _VALUES[data[at]][0] if data[at] & _IS_VALUE else 0
@@ -287,13 +287,13 @@ class HyperLogLog:
                 _merge_adjacent(data, before)
                 return True
         self.fill(self.registers())
-        return self.raise_register(index, value)
+        return self.update_register_max(index, value)
 
     def add(self, elements: Sequence[bytes]) -> bool:
         """Add elements; returns whether any register changed."""
         updates = [*map(_register_and_rank, elements)]
         if len(updates) <= _SPARSE_EDITS_MAX or self._data[_ENCODING_OFFSET] == _DENSE:
-            return sum([self.raise_register(*update) for update in updates]) > 0
+            return sum([self.update_register_max(*update) for update in updates]) > 0
         registers = bytearray(_REGISTERS)
         for index, value in updates:
             registers[index] = max(registers[index], value)
@@ -302,7 +302,7 @@ class HyperLogLog:
     def merge(self, registers: bytes) -> bool:
         """Merge other registers into this one; returns whether any changed."""
         own = self.registers()
-        highest = _max_registers(own, registers)
+        highest = _merge_registers_by_max(own, registers)
         if self._data[_ENCODING_OFFSET] == _SPARSE and max(highest) <= _SPARSE_VALUE_MAX:
             opcodes = _to_sparse(highest)
             if _HEADER_BYTES + len(opcodes) <= _SPARSE_BYTES_MAX:
@@ -333,7 +333,7 @@ def _union_registers(values: Iterable[bytes]) -> bytes:
     """The registers of the union of these HyperLogLogs."""
     registers = bytes(_REGISTERS)
     for data in values:
-        registers = _max_registers(registers, _decode_registers(data))
+        registers = _merge_registers_by_max(registers, _decode_registers(data))
     return registers
 
 

@@ -16,11 +16,11 @@ from kvstore.data.engine.scan_options import check_cursor, scan_collection
 from kvstore.data.engine.value_types import SET
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
-    canonical_int,
+    parse_canonical_int,
     parse_limit,
     parse_numkeys,
     parse_pop_count,
-    parse_random_count,
+    parse_sample_count,
     syntax_error,
 )
 from kvstore.protocol.replies import Argv, Reply, SetReply
@@ -48,7 +48,7 @@ def _as_reply(names: list[bytes]) -> Reply:
     if len(names) <= _INTSET_ENTRIES_MAX:
         numbers = []
         for name in names:
-            number = canonical_int(name)
+            number = parse_canonical_int(name)
             if number is None:
                 return SetReply(names)
             numbers.append(number)
@@ -99,7 +99,7 @@ def parse_srandmember(argv: Argv) -> int | None:
     """How many members to draw; None: one, and no list. Raises BadRequestError."""
     if len(argv) > 3:
         raise syntax_error()
-    return parse_random_count(argv, b"")[0]
+    return parse_sample_count(argv, b"")[0]
 
 
 @commands.read("SRANDMEMBER key [count]", "1.0.0", parse_srandmember)

@@ -12,9 +12,9 @@ from typing import Final, NamedTuple
 from kvstore.data.basic_types.conditions import CONDITIONS, NEW_CONDITIONS, Condition, hex_digest
 from kvstore.data.engine.block_strings import (
     VALUE_BYTES_MAX,
+    check_string_size_limit,
     edit_string,
     find_string,
-    require_length,
     save_string,
     string_reply,
 )
@@ -28,10 +28,10 @@ from kvstore.protocol.arguments import (
     INT64_MAX,
     INT64_MIN,
     Expiry,
-    canonical_int,
-    infinite_result,
+    decimal_overflow_error,
     is_infinite,
     iter_options,
+    parse_canonical_int,
     parse_decimal,
     parse_int,
     parse_positive_expiry,
@@ -146,7 +146,7 @@ def parse_set(argv: Argv) -> SetOptions:
     if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
         return SetOptions(expiry=parse_positive_expiry(argv[4], argv[3], b"SET"))
     flags, values = split_options(argv[3:], _SET_FLAGS, _SET_OPTIONS_WITH_VALUE)
-    return _set_options(flags, values, b"SET")
+    return _build_set_options(flags, values, b"SET")
 
 
 _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
@@ -169,7 +169,7 @@ def _option_names(argv: Argv) -> set[bytes]:
     }
 
 
-def _level_of_set(argv: Argv) -> int:
+def _cluster_level_for_set(argv: Argv) -> int:
     return CONDITIONS_LEVEL if _option_names(argv) & NEW_CONDITIONS else 1
 
 
@@ -192,7 +192,7 @@ def split_options(
     return found, values
 
 
-def _set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) -> SetOptions:
+def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) -> SetOptions:
     comparisons = [Condition(name, values.pop(name)) for name in values.keys() & CONDITIONS]
     conditions = (b"NX" in flags) + (b"XX" in flags) + len(comparisons)
     # The rest of ``values`` says when the key expires.
@@ -217,7 +217,7 @@ def _set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) 
     "1.0.0 plain",
     parse_set,
     acks_before_apply=_set_always_replies_ok,
-    level_of=_level_of_set,
+    level_of=_cluster_level_for_set,
     line_help=("SET key value...", "Sets a key to the rest of the line. Removes its expiry."),
     line_rest=2,
 )
@@ -346,14 +346,14 @@ class MsetexOptions(NamedTuple):
 
 def parse_msetex(argv: Argv) -> MsetexOptions:
     """Raises BadRequestError."""
-    count = canonical_int(argv[1])
+    count = parse_canonical_int(argv[1])
     if count is None or count < 1:
         raise BadRequestError("invalid numkeys value")
     end = 2 + 2 * count
     if end > len(argv):
         raise BadRequestError("wrong number of key-value pairs")
     flags, values = split_options(argv[end:], _SET_FLAGS - {b"GET"}, EXPIRY_OPTIONS)
-    return MsetexOptions(argv[2:end], _set_options(flags, values, b"MSETEX"))
+    return MsetexOptions(argv[2:end], _build_set_options(flags, values, b"MSETEX"))
 
 
 @commands.write(
@@ -404,7 +404,7 @@ def parse_delex(argv: Argv) -> Condition | None:
     return Condition(argv[2].upper(), argv[3])
 
 
-def _level_of_delex(argv: Argv) -> int:
+def _cluster_level_for_delex(argv: Argv) -> int:
     return CONDITIONS_LEVEL if len(argv) > 2 and argv[2].upper() in NEW_CONDITIONS else 1
 
 
@@ -412,7 +412,7 @@ def _level_of_delex(argv: Argv) -> int:
     "DELEX key [IFEQ value|IFNE value|IFDEQ digest|IFDNE digest]",
     "8.4.0 fast frees: RW delete",
     parse_delex,
-    level_of=_level_of_delex,
+    level_of=_cluster_level_for_delex,
 )
 def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
     """Deletes a key if the condition holds. Returns 1 or 0."""
@@ -476,7 +476,7 @@ def getex(keys: Keyspace, key: bytes, option: tuple[bytes, bytes] | None) -> Rep
 def append(keys: Keyspace, key: bytes, value: bytes) -> Reply:
     """Appends to a value. Returns its new length."""
     string = edit_string(keys, key)
-    require_length(len(string) + len(value))
+    check_string_size_limit(len(string) + len(value))
     string.extend(value)
     save_string(keys, key, string, "append")
     return len(string)
@@ -500,7 +500,7 @@ def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
     if not value:
         return len(string)
     end = offset + len(value)
-    require_length(end)
+    check_string_size_limit(end)
     string.extend(bytes(max(0, offset - len(string))))
     string[offset:end] = value
     save_string(keys, key, string, "setrange")
@@ -548,7 +548,7 @@ def add_decimals(number: decimal.Decimal, amount: decimal.Decimal) -> bytes:
     """The sum as Redis writes a long double. Raises BadRequestError if it is too large."""
     total = EXACT_CONTEXT.add(number, amount)
     if total.is_infinite() or total.adjusted() >= DECIMAL_DIGITS_MAX:
-        raise infinite_result()
+        raise decimal_overflow_error()
     text = f"{EXACT_CONTEXT.quantize(total, _LAST_DIGIT):f}".rstrip("0").rstrip(".")
     return b"0" if text == "-0" else text.encode()
 

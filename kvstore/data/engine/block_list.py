@@ -55,7 +55,7 @@ class BlockList(BlockCollection):
             return
         new = []
         for group in group_by_size(elements, BLOCK_BYTES_MAX):
-            first = _offset_boundary(first, -1 if left else 1)
+            first = _shift_boundary(first, -1 if left else 1)
             new.append(
                 (0 if left else at + 1, first + _encode_pushed(group, left=left), len(group))
             )
@@ -84,7 +84,7 @@ class BlockList(BlockCollection):
         if sum(map(len, elements)) + len(elements) <= INLINE_BYTES_MAX:
             self.part = b"".join([ELEMENT_MARK + element for element in elements])
         else:
-            self._fill(elements)
+            self._rebuild_in_blocks(elements)
 
     def insert(self, index: int, value: bytes) -> None:
         """Put an element before the one that has this index."""
@@ -163,7 +163,7 @@ class BlockList(BlockCollection):
         )
 
     def _initial_boundaries(self, groups: Sequence[Sequence[bytes]]) -> list[bytes]:
-        return [_offset_boundary(_FIRST_BOUNDARY, number) for number in range(len(groups))]
+        return [_shift_boundary(_FIRST_BOUNDARY, number) for number in range(len(groups))]
 
     def _new_boundary(self, at: int, before: bytes | None, after: bytes) -> bytes:
         assert self._directory is not None
@@ -171,7 +171,7 @@ class BlockList(BlockCollection):
         if not boundaries:
             return _FIRST_BOUNDARY
         if at == len(boundaries):
-            return _offset_boundary(boundaries[-1], 1)
+            return _shift_boundary(boundaries[-1], 1)
         first = _boundary_between(*boundaries[at - 1 : at + 1])
         if len(first) > BOUNDARY_DIGITS_MAX:
             self._renumber_blocks()
@@ -199,7 +199,7 @@ def _encode_pushed(elements: Sequence[bytes], *, left: bool) -> bytes:
     return encode_block(b"", elements[::-1] if left else elements)
 
 
-def _offset_boundary(boundary: bytes, step: int) -> bytes:
+def _shift_boundary(boundary: bytes, step: int) -> bytes:
     return b"%0*x" % (BOUNDARY_DIGITS, int(boundary[:BOUNDARY_DIGITS], 16) + step)
 
 

@@ -106,7 +106,7 @@ class BlockMap(BlockCollection):
     def put_all(self, pairs: Iterable[Pair]) -> int:
         """Set all pairs; returns how many names are new."""
         values = dict(pairs)
-        return len(values) - len(self.exchange_all(values))
+        return len(values) - len(self.put_all_returning_old(values))
 
     def remove_all(self, names: Sequence[bytes]) -> int:
         """Remove the names; returns how many existed."""
@@ -126,7 +126,7 @@ class BlockMap(BlockCollection):
         else:
             names = sorted(names)
             ordered = zip(names, map(encoded.__getitem__, names), strict=True)
-            self._fill([*map(VALUE_MARK.join, ordered)])
+            self._rebuild_in_blocks([*map(VALUE_MARK.join, ordered)])
 
     # ---- Many names, block by block ----
 
@@ -161,7 +161,7 @@ class BlockMap(BlockCollection):
         self._write_all(written)
         return found
 
-    def exchange_all(self, pairs: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
+    def put_all_returning_old(self, pairs: Mapping[bytes, bytes]) -> dict[bytes, bytes]:
         """Set all pairs; returns the old values of the names that existed."""
         if not self.part:
             self.fill(pairs.items())
@@ -177,7 +177,7 @@ class BlockMap(BlockCollection):
         ordered = encoded if self._directory is None else sorted(encoded)
         for at, block_names in self._group_by_block(ordered):
             before, old = len(found), self._block(at)
-            block = _exchange_in_block(old, block_names, new, found)
+            block = _upsert_in_block(old, block_names, new, found)
             if block != old:
                 written[at] = block, self._count(at) + len(block_names) - len(found) + before
         self._write_all(written)
@@ -213,7 +213,7 @@ class BlockMap(BlockCollection):
         self._blocks.charge_read(SINGLE_READ_COST * len(ranks))
         blocks: dict[int, list[bytes]] = {}
         found = []
-        for at, index in self._find_all(ranks):
+        for at, index in self._locate_ranks(ranks):
             if at not in blocks:
                 blocks[at] = self._block(at).split(ELEMENT_MARK)
             found.append(blocks[at][1 + index])
@@ -227,7 +227,7 @@ class BlockMap(BlockCollection):
             self.remove_all([name for name, _ in pairs])
             return pairs
         blocks: dict[int, list[int]] = {}
-        for at, index in self._find_all(sorted(ranks)):
+        for at, index in self._locate_ranks(sorted(ranks)):
             blocks.setdefault(at, []).append(index)
         found, written = [], {}
         for at, indexes in blocks.items():
@@ -307,24 +307,26 @@ class BlockMap(BlockCollection):
         self._blocks.charge_read(SINGLE_READ_COST * len(ranks))
         blocks: dict[int, list[Pair]] = {}
         found = []
-        for at, index in self._find_all(ranks):
+        for at, index in self._locate_ranks(ranks):
             if at not in blocks:
                 blocks[at] = _pairs_in_order(self._block(at))
             found.append(blocks[at][index])
         return found
 
-    def _find_all(self, ranks: Sequence[int]) -> Iterable[tuple[int, int]]:
+    def _locate_ranks(self, ranks: Sequence[int]) -> Iterable[tuple[int, int]]:
         if self._directory is None or len(ranks) <= _BATCH_RANKS_MIN:
             return map(self._find, ranks)
-        return self._directory.find_all(ranks)
+        return self._directory.locate_ranks(ranks)
 
     def pairs(self, start: bytes, stop: bytes) -> Iterator[Pair]:
         """The pairs with names in [start, stop). Do not change the map while iterating."""
-        for element in self._between(start, stop):
+        for element in self._elements_in_name_range(start, stop):
             name, _, value = element.partition(VALUE_MARK)
             yield unescape(name), unescape(value)
 
-    def _between(self, start: bytes, stop: bytes, *, is_reversed: bool = False) -> Iterator[bytes]:
+    def _elements_in_name_range(
+        self, start: bytes, stop: bytes, *, is_reversed: bool = False
+    ) -> Iterator[bytes]:
         """The encoded elements with names in [start, stop)."""
         start, stop = escape(start), escape(stop)
         first, last = self._block_index(start), self._block_index(stop)
@@ -421,7 +423,7 @@ def _pairs_in_order(block: bytes) -> list[Pair]:
 _LINEAR_SEARCH_MAX: Final = 8
 
 
-def _as_dict(block: bytes) -> tuple[bytes, dict[bytes, bytes]]:
+def _parse_block_to_dict(block: bytes) -> tuple[bytes, dict[bytes, bytes]]:
     """The boundary of a block, and its encoded names with their values."""
     if block.count(VALUE_MARK) == block.count(ELEMENT_MARK):
         first, *flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)
@@ -433,7 +435,7 @@ def _as_dict(block: bytes) -> tuple[bytes, dict[bytes, bytes]]:
 def _get_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) -> None:
     """Put the values of the names that a block has into ``found``."""
     if len(names) > _LINEAR_SEARCH_MAX:
-        _, values = _as_dict(block)
+        _, values = _parse_block_to_dict(block)
         found.update({name: values[name] for name in names if name in values})
         return
     for name in names:
@@ -445,7 +447,7 @@ def _get_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
 def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, bytes]) -> bytes:
     """Like ``_get_from_block``; returns the block without the names."""
     if len(names) > _LINEAR_SEARCH_MAX:
-        first, values = _as_dict(block)
+        first, values = _parse_block_to_dict(block)
         if values.keys() == {*names}:
             found.update(values)
             return first
@@ -459,12 +461,12 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
     return block
 
 
-def _exchange_in_block(
+def _upsert_in_block(
     block: bytes, names: Sequence[bytes], new: Mapping[bytes, bytes], found: dict[bytes, bytes]
 ) -> bytes:
     """Like ``_get_from_block``; returns the block with the names set to their new values."""
     if len(names) > _LINEAR_SEARCH_MAX:
-        first, values = _as_dict(block)
+        first, values = _parse_block_to_dict(block)
         found.update({name: values[name] for name in names if name in values})
         values.update({name: new[name] for name in names})
         return encode_block(first, [*map(VALUE_MARK.join, values.items())])

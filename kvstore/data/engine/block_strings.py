@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.data.engine.block_layout import STRING_CHUNK_BYTES
-from kvstore.data.engine.blocks import Blocks, chunk_key, string_length, with_length
+from kvstore.data.engine.blocks import Blocks, chunk_key, pointer_with_length, string_length
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LONG_STRING, Value
 from kvstore.errors import BadRequestError
@@ -56,7 +56,7 @@ class LongString:
 
     def save(self) -> bytes:
         """Write the changed chunks. Returns the value's new pointer."""
-        pointer = with_length(self._pointer, self._size)
+        pointer = pointer_with_length(self._pointer, self._size)
         for number, chunk in self._changed.items():
             self._blocks.put(chunk_key(pointer, number), chunk)
         return pointer
@@ -102,7 +102,7 @@ def save_string(keys: Keyspace, key: bytes, value: bytearray | LongString, event
         keys.put(key, bytes(value), keys.expiry_of(key), event)
 
 
-def require_length(length_bytes: int) -> None:
+def check_string_size_limit(length_bytes: int) -> None:
     """Raises BadRequestError if no value may be this long."""
     if length_bytes > VALUE_BYTES_MAX:
         raise BadRequestError("string exceeds maximum allowed size (proto-max-bulk-len)")

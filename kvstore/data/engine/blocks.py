@@ -190,7 +190,7 @@ class BlockDirectory(ValueBlocks):
     def count_before(self, at: int) -> int:
         """How many elements the blocks before this one have."""
         group = at // _GROUP
-        return sum(self._group_counts()[:group]) + sum(self.counts[group * _GROUP : at])
+        return sum(self._counts_per_block_group()[:group]) + sum(self.counts[group * _GROUP : at])
 
     def find(self, index: int) -> tuple[int, int]:
         """The block that has the element with this index, and the element's index there."""
@@ -199,18 +199,18 @@ class BlockDirectory(ValueBlocks):
         last = self.count - self.counts[-1]
         if index >= last:
             return len(self.counts) - 1, index - last
-        group, index = _locate(self._group_counts(), index)
+        group, index = _locate(self._counts_per_block_group(), index)
         at, index = _locate(self.counts[group * _GROUP : (group + 1) * _GROUP], index)
         return group * _GROUP + at, index
 
-    def find_all(self, indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
+    def locate_ranks(self, indexes: Iterable[int]) -> Iterator[tuple[int, int]]:
         """``find`` for many of them: all blocks are added up first."""
         ends = [0, *accumulate(self.counts)]
         for index in indexes:
             at = bisect_right(ends, index) - 1
             yield at, index - ends[at]
 
-    def _group_counts(self) -> list[int]:
+    def _counts_per_block_group(self) -> list[int]:
         if self._groups is None:
             starts = range(0, len(self.counts), _GROUP)
             self._groups = [sum(self.counts[start : start + _GROUP]) for start in starts]
@@ -313,7 +313,7 @@ class Blocks:
         keys = [_BLOCK_KEY.pack(number, each) for each in numbers]
         blocks = dict(zip(keys, map(old.blocks.__getitem__, old.keys), strict=True))
         new = BlockDirectory(number, [*zip(old.boundaries, keys, old.counts, strict=True)], blocks)
-        self.dirty.touch_new(keys)
+        self.dirty.mark_new_rows_dirty(keys)
         self._rows[number] = new
         self.memory_bytes += new.memory_bytes
         self.hash += new.hash
@@ -502,7 +502,7 @@ def string_length(pointer: bytes) -> int:
     return length
 
 
-def with_length(pointer: bytes, length: int) -> bytes:
+def pointer_with_length(pointer: bytes, length: int) -> bytes:
     """The pointer for when the string has become longer."""
     return _STRING_POINTER.pack(_STRING, _STRING_POINTER.unpack(pointer)[1], length)
 
@@ -525,7 +525,7 @@ def is_pointer(part: bytes) -> bool:
     return part.startswith((_COLLECTION, _STRING))
 
 
-def is_collection(part: bytes) -> bool:
+def is_collection_pointer(part: bytes) -> bool:
     """Whether a part of a value is the pointer to a collection in blocks."""
     return part.startswith(_COLLECTION)
 

@@ -51,15 +51,15 @@ def escape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
     if joined.isascii():
         return texts
     encoded = escape(joined)
-    return texts if encoded is joined else _split(encoded, texts, escape)
+    return texts if encoded is joined else _split_converted_batch(encoded, texts, escape)
 
 
 def unescape_all(texts: Sequence[bytes]) -> Sequence[bytes]:
     joined = _SEPARATOR.join(texts)
-    return _split(unescape(joined), texts, unescape) if ESCAPE in joined else texts
+    return _split_converted_batch(unescape(joined), texts, unescape) if ESCAPE in joined else texts
 
 
-def _split(
+def _split_converted_batch(
     joined: bytes, texts: Sequence[bytes], convert: Callable[[bytes], bytes]
 ) -> Sequence[bytes]:
     found = joined.split(_SEPARATOR)
@@ -165,7 +165,7 @@ class BlockCollection:
         if directory is None:
             self.part = block
             if len(block) > INLINE_BYTES_MAX:
-                self._fill(self._sorted_elements(block))
+                self._rebuild_in_blocks(self._sorted_elements(block))
             return
         count = directory.counts[at] + count_delta
         if not count:
@@ -235,7 +235,7 @@ class BlockCollection:
         """The boundary for a new block at ``at``, between two elements. ``before`` may be None."""
         raise NotImplementedError
 
-    def _fill(self, elements: Sequence[bytes]) -> None:
+    def _rebuild_in_blocks(self, elements: Sequence[bytes]) -> None:
         """Replace all elements with ``elements``, which are too many to be inline."""
         self._blocks.drop(self.part)
         self.part, self._directory = self._blocks.new_collection()
@@ -282,14 +282,16 @@ class BlockCollection:
                     stays, goes = left, left + 1
                     if directory.keys[goes] > directory.keys[stays]:
                         stays, goes = goes, stays
-                    self._blocks.write(directory, directory.keys[stays], one + _body(other))
+                    self._blocks.write(
+                        directory, directory.keys[stays], one + _block_without_boundary(other)
+                    )
                     directory.set_count(stays, sum(directory.counts[left : left + 2]))
                     directory.boundaries[stays] = directory.boundaries[left]
                     self._blocks.remove(directory, goes, goes + 1)
                     return
 
 
-def _body(block: bytes) -> bytes:
+def _block_without_boundary(block: bytes) -> bytes:
     return block[len(boundary(block)) :]
 
 
@@ -317,7 +319,7 @@ def encode_blocks(
             counts.append(len(group))
     if len(blocks) > 1 and not _is_worth_splitting(boundary(blocks[-1]), len(blocks[-1])):
         last = blocks.pop()
-        blocks[-1] += _body(last)
+        blocks[-1] += _block_without_boundary(last)
         counts[-2:] = [sum(counts[-2:])]
     return blocks, counts
 

@@ -37,7 +37,7 @@ from functools import partial
 from typing import Any, Final, Protocol, TypeVar, TypeVarTuple, cast, overload
 
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.protocol.arguments import canonical_int, parse_block_timeout_ms
+from kvstore.protocol.arguments import parse_block_timeout_ms, parse_canonical_int
 from kvstore.protocol.command_spec import NO_KEYS, CommandSpec, KeyPositions
 from kvstore.protocol.replies import Argv, Reply
 
@@ -167,16 +167,16 @@ def _parse_usage(usage: str, parse: ArgumentParser | None) -> dict[str, object]:
     }
     if "numkeys" in tokens:
         step = 2 if "value" in tokens else 1
-        found["more_keys"] = partial(_counted_keys, tokens.index("numkeys"), step)
+        found["more_keys"] = partial(_keys_after_numkeys, tokens.index("numkeys"), step)
     if "timeout" in tokens:
         at = -1 if tokens[-1] == "timeout" else tokens.index("timeout")
         found["wait_ms"] = lambda argv: parse_block_timeout_ms(argv[at])
     if parse is not None and ("EXAT" in usage or "unix-" in least):
-        found["has_absolute_expiry"] = lambda argv: _is_absolute(parse(argv))
+        found["has_absolute_expiry"] = lambda argv: _has_absolute_expiry(parse(argv))
     return found
 
 
-def _is_absolute(parsed: Any) -> bool:
+def _has_absolute_expiry(parsed: Any) -> bool:
     return parsed.expiry is not None and parsed.expiry.is_absolute
 
 
@@ -192,9 +192,9 @@ def _key_positions(usage: str) -> KeyPositions:
     return first, end + 1 - len(tokens) if tokens[end] == "..." else end - 1, 1
 
 
-def _counted_keys(at: int, step: int, argv: Argv) -> Argv:
+def _keys_after_numkeys(at: int, step: int, argv: Argv) -> Argv:
     """The keys that follow numkeys at index ``at``; none if it is not a number."""
-    count = max(canonical_int(argv[at]) or 0, 0)
+    count = max(parse_canonical_int(argv[at]) or 0, 0)
     return argv[at + 1 : at + 1 + count * step : step]
 
 

@@ -48,7 +48,7 @@ _K = TypeVar("_K", bound=bytes | int)
 COPIED_CHANGES_MAX: Final = 5000
 
 
-class CachedRows:
+class ScriptWorkerRowTracker:
     """The rows that the script worker has copies of, and which of them have changed since."""
 
     def __init__(self) -> None:
@@ -117,7 +117,7 @@ class DirtyTracker(Generic[_K]):
         # Keys of rows that were deleted together, and never come back.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
-        self.cached_rows: CachedRows | None = None  # None: nobody has a copy
+        self.cached_rows: ScriptWorkerRowTracker | None = None  # None: nobody has a copy
         # The keys that clients wait for, and which of them have changed, with the number of their
         # database. Both belong to ``kvstore/feeds/blocking/blocked_clients.py``.
         self.awaited: Mapping[_K, object] = {}
@@ -174,7 +174,7 @@ class DirtyTracker(Generic[_K]):
         else:
             self._keys.update(dict.fromkeys(keys))
 
-    def touch_new(self, keys: Iterable[_K]) -> None:
+    def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
         """Mark the rows of a new value as dirty. No row had their id before."""
         self._keys.update(dict.fromkeys(keys))
 
@@ -250,7 +250,7 @@ class TableFlush(Generic[_K]):
         self.dropped = dropped
         self.clear = clear
         self._table = table
-        self._database = database
+        self._parse_database_index = database
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left = chain(keys, also_gone)
@@ -273,7 +273,7 @@ class TableFlush(Generic[_K]):
     def batches(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowBatch]:
         """Yield all changes in batches. Each batch is read under ``lock``."""
         if self.clear:
-            yield RowBatch(self._table, (), (), clear=True, database=self._database)
+            yield RowBatch(self._table, (), (), clear=True, database=self._parse_database_index)
         while True:
             with lock:
                 part = self._next_batch(rows_max)
@@ -296,4 +296,4 @@ class TableFlush(Generic[_K]):
         if not rows and not gone:
             self._is_taken = True
             return None
-        return RowBatch(self._table, rows, gone, database=self._database)
+        return RowBatch(self._table, rows, gone, database=self._parse_database_index)

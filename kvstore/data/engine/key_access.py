@@ -103,7 +103,7 @@ class KeyAccessTracker:
                 used.update(dict.fromkeys(fingerprints, now_ms))
         self.merge_recent(used)
         self._closed = defaultdict(self._new_key_set)
-        if self._should_swap_buffers(now_ms):
+        if self._should_merge_pending(now_ms):
             self._closed, self._pending = self._pending, self._closed
             self._closed_ms = now_ms
         if (
@@ -114,7 +114,7 @@ class KeyAccessTracker:
             self._end_generation(now_ms, keys_count)
         return used
 
-    def _should_swap_buffers(self, now_ms: int) -> bool:
+    def _should_merge_pending(self, now_ms: int) -> bool:
         """Whether the pending keys are to be merged at the next ``flush``."""
         count = size_bytes = 0
         for keys in [*self._pending.values()]:
@@ -152,7 +152,12 @@ class KeyAccessTracker:
 
     def export_history(self, fingerprints: Iterable[int]) -> Sequence[int]:
         """The time or count of each fingerprint, for a peer's ``merge_history``."""
-        return [*map(self._flushed_count if self.is_lfu else self._flushed_ms, fingerprints)]
+        return [
+            *map(
+                self._weighted_access_count if self.is_lfu else self._flushed_last_access_ms,
+                fingerprints,
+            )
+        ]
 
     def merge_history(self, fingerprints: Iterable[int], known: Iterable[int]) -> None:
         """Merge the history of a peer that has the same policy (LRU or LFU)."""
@@ -169,24 +174,24 @@ class KeyAccessTracker:
 
     # ---- What is known of a key ----
 
-    def _flushed_ms(self, fingerprint: int) -> int:
+    def _flushed_last_access_ms(self, fingerprint: int) -> int:
         return max(self._recent.get(fingerprint, 0), self._older.get(fingerprint, 0))
 
-    def _flushed_count(self, fingerprint: int) -> int:
+    def _weighted_access_count(self, fingerprint: int) -> int:
         """Twice the number of accesses. Those of the older generation count half."""
         return 2 * self._recent.get(fingerprint, 0) + self._older.get(fingerprint, 0)
 
-    def _pending_count(self, database: int, key: bytes) -> int:
+    def _unflushed_access_count(self, database: int, key: bytes) -> int:
         """The number of unflushed accesses under LFU; under LRU, above 0 if there were any."""
         noted = (self._pending.get(database, ()), self._closed.get(database, ()))
         return sum(keys[key] if isinstance(keys, Counter) else key in keys for keys in noted)
 
     def eviction_rank(self, database: int, key: bytes, version: int) -> tuple[int, int]:
         """A key's sort key for eviction: the lowest is evicted first."""
-        fingerprint, new_count = crc32(key, database), self._pending_count(database, key)
+        fingerprint, new_count = crc32(key, database), self._unflushed_access_count(database, key)
         if self.is_lfu:
-            return self._flushed_count(fingerprint) + 2 * new_count, 0
-        last_ms = JUST_NOW if new_count else self._flushed_ms(fingerprint)
+            return self._weighted_access_count(fingerprint) + 2 * new_count, 0
+        last_ms = JUST_NOW if new_count else self._flushed_last_access_ms(fingerprint)
         # With high churn many keys have the same time: keep those that were read.
         return max(last_ms, self.revision_times.time_of(version)), last_ms
 

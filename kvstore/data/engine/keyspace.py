@@ -43,7 +43,7 @@ from typing import Any, Final, TypeVar
 from zlib import crc32
 
 from kvstore.data.engine.block_layout import STRING_BYTES_MAX
-from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection
+from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection_pointer
 from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
@@ -261,7 +261,11 @@ class Keyspace:
             return found
         parts = unpack(value)
         made = make(self, parts)
-        if opened is not None and parts[0][:1] != ELEMENT_MARK and all(map(is_collection, parts)):
+        if (
+            opened is not None
+            and parts[0][:1] != ELEMENT_MARK
+            and all(map(is_collection_pointer, parts))
+        ):
             if len(opened) == _OPEN_COLLECTIONS_MAX:
                 opened.clear()
             opened[value] = made
@@ -458,8 +462,8 @@ class Keyspace:
             known = [name for name, value in zip(new, old, strict=True) if value is not None]
             old, old_versions = [v for v in old if v is not None], [v for v in old_versions if v]
         self.memory_bytes += sum(map(len, new.values())) - sum(map(len, old))
-        self.hash += _hash_of_strings(new, new.values(), versions.values())
-        self.hash -= _hash_of_strings(known, old, old_versions)
+        self.hash += _sum_string_record_hashes(new, new.values(), versions.values())
+        self.hash -= _sum_string_record_hashes(known, old, old_versions)
         for name in self._expiries.keys() & new.keys():
             self.hash -= self._expiries[name]
             self._clear_expiry(name)
@@ -512,7 +516,7 @@ class Keyspace:
         self.dirty.touch(key)
         context, old_version = self.context, self._versions[key]
         version = self._versions[key] = context.revision = context.next_revision
-        self.hash += (version - old_version) * _version_weight(key)
+        self.hash += (version - old_version) * _version_hash_multiplier(key)
         if context.events is not None:
             self.notify(event, key)
 
@@ -693,7 +697,7 @@ class Keyspace:
             pairs = self._expired_in_heap(self._heaps[sign < 0], sign, now_ms + ahead_ms, limit)
             found += ((ms - ahead_ms, key, ExpiryTime(sign * ms)) for ms, key in pairs)
         found.sort()
-        return _limit_to_one_entry((key, expires_at) for _, key, expires_at in found[:limit])
+        return _fit_into_one_log_entry((key, expires_at) for _, key, expires_at in found[:limit])
 
     def _expired_in_heap(self, heap: Heap, sign: int, now_ms: int, limit: int) -> Heap:
         found: Heap = []
@@ -770,7 +774,7 @@ class Keyspace:
                 pairs = zip(names, expiries, strict=True)
                 self._expiries.update((name, ExpiryTime(ms)) for name, ms in pairs if ms)
             if self._record_hash is _record_hash and {*map(type, values)} == {bytes}:
-                self.hash += _hash_of_strings(names, values, versions) + sum(expiries)
+                self.hash += _sum_string_record_hashes(names, values, versions) + sum(expiries)
                 size_bytes += sum(map(len, values))
             else:
                 self.hash += sum(map(self._record_hash, names, values, versions, expiries))
@@ -829,7 +833,7 @@ def _row(
     return key, versions[key], expiries.get(key, _NO_EXPIRY), value
 
 
-def _limit_to_one_entry(
+def _fit_into_one_log_entry(
     pairs: Iterable[tuple[bytes, ExpiryTime]],
 ) -> list[tuple[bytes, ExpiryTime]]:
     """The leading pairs that fit into one log entry, but at least one."""
@@ -853,12 +857,12 @@ def _record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
     same.
     """
     if type(value) is str:  # the version enters linearly, so that it is cheap to update
-        weight = _version_weight(key)
+        weight = _version_hash_multiplier(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + expires_at
     return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + expires_at
 
 
-def _hash_of_strings(
+def _sum_string_record_hashes(
     names: Collection[bytes], values: Iterable[Any], versions: Collection[int]
 ) -> int:
     """The sum of ``_record_hash`` of strings that never expire."""
@@ -867,7 +871,7 @@ def _hash_of_strings(
     return sum(map(crc32, values, hashes)) + sum(versions)
 
 
-def _version_weight(key: bytes) -> int:
+def _version_hash_multiplier(key: bytes) -> int:
     """An odd number for each key, so that two versions that were mixed up show."""
     return crc32(key, len(key)) | 1
 

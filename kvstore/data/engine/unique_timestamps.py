@@ -28,12 +28,12 @@ ASK_FOR_TIME: Final = -1
 CLOCK_STEP_BACK_US: Final = 1_000_000
 
 
-def digit_of_term(term: int) -> int:
+def timestamp_digit_for_term(term: int) -> int:
     """The last digit of what scripts get from TIME in this term."""
     return term % _SCRIPT_DIGITS
 
 
-def node_time_residue(position: int, members_count: int) -> tuple[int, int]:
+def node_timestamp_slot(position: int, members_count: int) -> tuple[int, int]:
     """The remainder and the modulus of a node's timestamps, by its position among the members.
 
     With up to seven members these are a last digit and 10, as in older versions.

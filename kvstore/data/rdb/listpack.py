@@ -24,7 +24,7 @@ _SIZE: Final = struct.Struct("<I")
 _UNCOUNTED: Final = 0xFFFF  # so many elements, or more
 
 
-def _signed_digits(data: bytes) -> bytes:
+def _signed_bytes_to_decimal(data: bytes) -> bytes:
     return b"%d" % int.from_bytes(data, "little", signed=True)
 
 
@@ -66,7 +66,7 @@ def read_listpack(data: bytes) -> list[bytes]:
             found.append(data[start + 5 : at])
         elif first in _INTEGER_BYTES:
             at += 1 + _INTEGER_BYTES[first]
-            found.append(_signed_digits(data[start + 1 : at]))
+            found.append(_signed_bytes_to_decimal(data[start + 1 : at]))
         else:
             raise ValueError
         at += 1 if at - start < 0x80 else _backlen_bytes(at - start)
@@ -135,7 +135,7 @@ def read_ziplist(data: bytes) -> list[bytes]:
             at += size_bytes
         elif first in _ZIPLIST_INTEGER_BYTES:
             size_bytes = _ZIPLIST_INTEGER_BYTES[first]
-            found.append(_signed_digits(_slice_exactly(data, at + 1, size_bytes)))
+            found.append(_signed_bytes_to_decimal(_slice_exactly(data, at + 1, size_bytes)))
             at += 1 + size_bytes
         elif 0xF1 <= first <= 0xFD:
             found.append(b"%d" % (first - 0xF1))

@@ -29,7 +29,7 @@ from kvstore.data.rdb.listpack import (
     read_zipmap,
     write_listpack,
 )
-from kvstore.protocol.arguments import canonical_int
+from kvstore.protocol.arguments import parse_canonical_int
 
 
 class RdbError(ValueError):
@@ -127,7 +127,7 @@ def canonical_form(content: RdbValue) -> RdbValue:
     return content
 
 
-def for_redis_7(content: RdbValue) -> RdbValue:
+def strip_field_expiries(content: RdbValue) -> RdbValue:
     """The value without field expiries, which Redis 7.0 lacks."""
     if isinstance(content, ExpiringHashValue):
         return HashValue((field, value) for field, value, _ in content)
@@ -249,7 +249,7 @@ def write_string(value: bytes) -> bytes:
 
 def _write_string_or_int(value: bytes) -> bytes:
     """A string, in a shorter form if it is a small integer."""
-    number = canonical_int(value) if len(value) <= 11 else None
+    number = parse_canonical_int(value) if len(value) <= 11 else None
     if number is not None:
         for kind, size_bytes in enumerate(_INTEGER_BYTES):
             if -(1 << 8 * size_bytes - 1) <= number < 1 << 8 * size_bytes - 1:
@@ -321,7 +321,7 @@ def _reject_module_value(reader: RdbReader) -> RdbValue:
 _STRINGS, _NUMBERS = (0, 3), (1, 2)
 
 
-def _reject_array(reader: RdbReader) -> RdbValue:
+def _reject_array_type(reader: RdbReader) -> RdbValue:
     count = reader.read_length()
     if reader.read_length():
         reader.read_length()  # where the next element goes
@@ -501,7 +501,7 @@ def _read_stream(reader: RdbReader, version: int) -> StreamValue:
         reader.read_stream_id()  # that of the first entry
         deleted_id_max, entries_added = (
             reader.read_stream_id(),
-            _check_counter(reader.read_length()),
+            _check_counter_overflow(reader.read_length()),
         )
     groups = [_read_group(reader, version) for _ in range(reader.read_length())]
     if version == 1:
@@ -575,7 +575,7 @@ def _stream_entries(first_id: StreamId, elements: Iterator[bytes]) -> Iterator[S
         raise ValueError
 
 
-def _check_counter(number: int) -> int:
+def _check_counter_overflow(number: int) -> int:
     """Return a counter that nodes will increment. Raises ValueError if it could overflow."""
     if number > _COUNT_MAX:
         raise ValueError
@@ -594,7 +594,7 @@ def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
     delivered: dict[StreamId, tuple[int, int]] = {}
     for _ in range(reader.read_length()):
         entry_id = reader.read_raw_stream_id()
-        delivered[entry_id] = reader.read_uint(8), _check_counter(reader.read_length())
+        delivered[entry_id] = reader.read_uint(8), _check_counter_overflow(reader.read_length())
     consumers: dict[bytes, int] = {}
     pending = []
     for number in range(1, reader.read_length() + 1):
@@ -615,7 +615,7 @@ def _read_group(reader: RdbReader, version: int) -> RdbConsumerGroup:
         pending = [e._replace(deliveries=min(e.deliveries, _DELIVERIES_MAX)) for e in pending]
     if delivered:
         raise ValueError
-    known = None if entries_read == _UNKNOWN else _check_counter(entries_read)
+    known = None if entries_read == _UNKNOWN else _check_counter_overflow(entries_read)
     return RdbConsumerGroup(name, last_id, known, consumers, sorted(pending))
 
 
@@ -646,7 +646,7 @@ _READERS: Final[dict[int, Callable[[RdbReader], RdbValue]]] = {
     25: _read_expiring_hash_listpack,
     26: lambda reader: _read_stream(reader, 4),
     27: lambda reader: _read_stream(reader, 5),
-    28: _reject_array,
+    28: _reject_array_type,
     29: lambda reader: _read_inline_template_hash(reader, is_packed=True),
     30: lambda reader: _read_shared_template_hash(reader, is_packed=True),
     31: lambda reader: _read_inline_template_hash(reader, is_packed=False),
@@ -670,12 +670,12 @@ def write_value(value: RdbValue) -> bytes:
         case HashValue():
             return b"\x04" + _write_strings(len(value), chain.from_iterable(value))
         case ExpiringHashValue():
-            return b"\x18" + b"".join(_expiring_hash_parts(value))
+            return b"\x18" + b"".join(_serialize_expiring_hash(value))
         case SortedSetValue():
             pairs = [write_string(member) + _pack_score(score) for member, score in value]
             return b"\x05" + write_length(len(value)) + b"".join(pairs)
         case StreamValue():
-            return b"\x13" + b"".join(_stream_parts(value))
+            return b"\x13" + b"".join(_serialize_stream(value))
 
 
 _JOIN_BATCH: Final = 10_000  # a join holds the GIL
@@ -703,7 +703,7 @@ def write_value_for_valkey(value: RdbValue) -> bytes:
     return b"\x16" + write_length(len(value)) + b"".join(fields)
 
 
-def _expiring_hash_parts(value: ExpiringHashValue) -> Iterator[bytes]:
+def _serialize_expiring_hash(value: ExpiringHashValue) -> Iterator[bytes]:
     earliest_ms = min([expires_at_ms for _, _, expires_at_ms in value if expires_at_ms], default=0)
     yield earliest_ms.to_bytes(8, "little") + write_length(len(value))
     for field, its_value, expires_at_ms in value:
@@ -714,7 +714,7 @@ def _expiring_hash_parts(value: ExpiringHashValue) -> Iterator[bytes]:
 _NODE_ENTRIES: Final = 100  # as many as Redis puts into one listpack
 
 
-def _stream_parts(stream: StreamValue) -> Iterator[bytes]:
+def _serialize_stream(stream: StreamValue) -> Iterator[bytes]:
     entries = stream.entries
     nodes = [entries[at : at + _NODE_ENTRIES] for at in range(0, len(entries), _NODE_ENTRIES)]
     yield write_length(len(nodes))
@@ -727,7 +727,7 @@ def _stream_parts(stream: StreamValue) -> Iterator[bytes]:
         yield _write_stream_id(entry_id)
     yield write_length(stream.entries_added) + write_length(len(stream.groups))
     for group in stream.groups:
-        yield from _group_parts(group)
+        yield from _serialize_consumer_group(group)
 
 
 def _write_raw_stream_id(entry_id: StreamId) -> bytes:
@@ -760,7 +760,7 @@ def _stream_node_elements(entries: Sequence[StreamEntry]) -> Iterator[bytes | in
         yield len(elements) + 3
 
 
-def _group_parts(group: RdbConsumerGroup) -> Iterator[bytes]:
+def _serialize_consumer_group(group: RdbConsumerGroup) -> Iterator[bytes]:
     yield write_string(group.name) + _write_stream_id(group.last_id)
     entries_read = _UNKNOWN if group.entries_read is None else group.entries_read
     yield write_length(entries_read) + write_length(len(group.pending))

@@ -110,7 +110,7 @@ class ConsumerGroup:
         return _count_rows(self.rows, _CONSUMER_ROW, self.number)
 
     def find_consumer(self, name: bytes) -> Consumer | None:
-        value = self.rows.get(self._consumer_row(name))
+        value = self.rows.get(self._consumer_row_key(name))
         return None if value is None else self._decode_consumer(name, value)
 
     def _decode_consumer(self, name: bytes, value: bytes) -> Consumer:
@@ -124,8 +124,8 @@ class ConsumerGroup:
     def touch_consumer(self, name: bytes, seen_ms: int) -> tuple[int, bool]:
         """Set a consumer's seen time, creating it if needed. Returns (its number, whether it is new)."""
         known = self.find_consumer(name)
-        number = known.number if known else _allocate_number(self.rows, name)
-        self.rows.put(self._consumer_row(name), pack_int(number) + self._pack_time(seen_ms))
+        number = known.number if known else _allocate_group_or_consumer_id(self.rows, name)
+        self.rows.put(self._consumer_row_key(name), pack_int(number) + self._pack_time(seen_ms))
         return number, known is None
 
     def remove_consumer(self, consumer: Consumer) -> int:
@@ -150,10 +150,10 @@ class ConsumerGroup:
             if self.sequence is not None:
                 self._unindex(found.values())
         self.rows.remove(_NUMBER_ROW + pack_int(consumer.number))
-        self.rows.remove(self._consumer_row(consumer.name))
+        self.rows.remove(self._consumer_row_key(consumer.name))
         return count
 
-    def _consumer_row(self, name: bytes) -> bytes:
+    def _consumer_row_key(self, name: bytes) -> bytes:
         return _CONSUMER_ROW + pack_int(self.number) + name
 
     # ---- Pending entries -----------------------------------------------------------------------
@@ -194,7 +194,7 @@ class ConsumerGroup:
 
     def find_pending(self, number: int) -> PendingEntry | None:
         """The pending entry with this id."""
-        value = self.rows.get(self._pending_row(number))
+        value = self.rows.get(self._pending_row_key(number))
         return None if value is None else self._decode_pending(number, value)
 
     def find_all_pending(self, entry_ids: Iterable[int]) -> list[PendingEntry]:
@@ -214,7 +214,11 @@ class ConsumerGroup:
         """Store ``delivered`` as pending. ``former`` has those that were pending already."""
         owners = {pending.id: pending.consumer for pending in delivered}
         self.rows.remove_all(
-            [_owned_row(old) for old in former if owners.get(old.id, old.consumer) != old.consumer]
+            [
+                _consumer_pel_row_key(old)
+                for old in former
+                if owners.get(old.id, old.consumer) != old.consumer
+            ]
         )
         prefix = _PENDING_ROW + pack_int(self.number)
         rows: dict[bytes, bytes] = {}
@@ -225,14 +229,14 @@ class ConsumerGroup:
             if consumer != NO_CONSUMER:
                 rows[_OWNED_ROW + owner + name] = b""
         if self.sequence is None:
-            self.rows.exchange_all(rows)
+            self.rows.put_all_returning_old(rows)
             return
         for number in dict.fromkeys(pending.id for pending in delivered):
             self.sequence += 1
             name = pack_id(number)
             rows[prefix + name] += pack_int(self.sequence)
-            rows[self._idle_row(rows[prefix + name])] = name
-        replaced = self.rows.exchange_all(rows)
+            rows[self._idle_index_row_key(rows[prefix + name])] = name
+        replaced = self.rows.put_all_returning_old(rows)
         self._unindex(value for row, value in replaced.items() if row.startswith(prefix))
         self.save()
 
@@ -251,7 +255,7 @@ class ConsumerGroup:
             self._unindex(found.values())
         return len(found)
 
-    def _pending_row(self, number: int) -> bytes:
+    def _pending_row_key(self, number: int) -> bytes:
         return _PENDING_ROW + pack_int(self.number) + pack_id(number)
 
     # ---- The idle index ------------------------------------------------------------------------
@@ -272,12 +276,12 @@ class ConsumerGroup:
 
     def remove_from_idle_index(self, entry_ids: Iterable[int]) -> None:
         """Take pending entries out of the idle index, because they were deleted from the stream."""
-        self._unindex(self.rows.get_all(map(self._pending_row, entry_ids)).values())
+        self._unindex(self.rows.get_all(map(self._pending_row_key, entry_ids)).values())
 
     def _unindex(self, values: Iterable[bytes]) -> None:
-        self.rows.remove_all([*map(self._idle_row, values)])
+        self.rows.remove_all([*map(self._idle_index_row_key, values)])
 
-    def _idle_row(self, value: bytes) -> bytes:
+    def _idle_index_row_key(self, value: bytes) -> bytes:
         """The name of the ``t`` row for the value of a ``p`` row."""
         _, time, _, *sequence = unpack_ints(value)
         return _IDLE_ROW + b"".join(map(pack_int, (self.number, time, *sequence)))
@@ -295,7 +299,7 @@ class ConsumerGroup:
         return min(max(time - _CLUSTER_TIME_BASE + self.context.clock_offset_ms, 0), _TIME_MAX)
 
 
-def _owned_row(pending: PendingEntry) -> bytes:
+def _consumer_pel_row_key(pending: PendingEntry) -> bytes:
     return _OWNED_ROW + pack_int(pending.consumer) + pack_id(pending.id)
 
 
@@ -306,7 +310,7 @@ def create_group(
     stream: Stream, name: bytes, last_id: int, read_count: int | None
 ) -> ConsumerGroup:
     """Add a group that is not there yet."""
-    number = _allocate_number(stream.groups, name)
+    number = _allocate_group_or_consumer_id(stream.groups, name)
     group = ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count)
     group.save()
     return group
@@ -319,7 +323,7 @@ def find_group(stream: Stream, name: bytes) -> ConsumerGroup | None:
 
 def all_groups(stream: Stream) -> list[ConsumerGroup]:
     """The stream's groups, sorted by name."""
-    pairs = stream.groups.pairs(_GROUP_ROW, _kind_end(_GROUP_ROW))
+    pairs = stream.groups.pairs(_GROUP_ROW, _row_kind_upper_bound(_GROUP_ROW))
     return [_decode_group(stream, name[len(_GROUP_ROW) :], value) for name, value in pairs]
 
 
@@ -330,9 +334,9 @@ def _decode_group(stream: Stream, name: bytes, value: bytes) -> ConsumerGroup:
     return ConsumerGroup(stream.groups, stream.context, name, number, last_id, read_count, *index)
 
 
-def _allocate_number(rows: BlockMap, name: bytes) -> int:
+def _allocate_group_or_consumer_id(rows: BlockMap, name: bytes) -> int:
     """Allocate the next group or consumer number for ``name``."""
-    end = rows.rank(_kind_end(_NUMBER_ROW))
+    end = rows.rank(_row_kind_upper_bound(_NUMBER_ROW))
     ((last, _),) = rows.slice(end - 1, end) or [(b"", b"")]
     number = 1 + (unpack_ints(last[len(_NUMBER_ROW) :])[0] if last.startswith(_NUMBER_ROW) else 0)
     rows.put(_NUMBER_ROW + pack_int(number), name)
@@ -391,7 +395,7 @@ class EntriesReadEstimator:
 # ---- Rows --------------------------------------------------------------------------------------
 
 
-def _kind_end(kind: bytes) -> bytes:
+def _row_kind_upper_bound(kind: bytes) -> bytes:
     """Where the rows of this kind end."""
     return bytes((kind[0] + 1,))
 

@@ -14,7 +14,13 @@ from kvstore.data.stream.group_references import DELETE_POLICIES, GroupReference
 from kvstore.data.stream.ids import parse_id
 from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import INT64_MAX, canonical_int, parse_int, printable, syntax_error
+from kvstore.protocol.arguments import (
+    INT64_MAX,
+    parse_canonical_int,
+    parse_int,
+    printable,
+    syntax_error,
+)
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.version import STREAM_CLAIMS_LEVEL
 
@@ -49,7 +55,7 @@ def _parse_deletion(argv: Argv, at: int) -> DeleteArgs:
             policy = option
             at += 1
         elif option == b"IDS" and at + 1 < len(argv):
-            ids = _counted_ids(
+            ids = _parse_ids_clause(
                 argv,
                 at,
                 "Number of IDs must be a positive integer",
@@ -63,9 +69,9 @@ def _parse_deletion(argv: Argv, at: int) -> DeleteArgs:
     return policy or b"KEEPREF", [*map(parse_id, ids)]
 
 
-def _counted_ids(argv: Argv, at: int, not_positive: str, too_few: str) -> Argv:
+def _parse_ids_clause(argv: Argv, at: int, not_positive: str, too_few: str) -> Argv:
     """The ids of the ``IDS numids id ...`` at this index. Raises BadRequestError with one of the texts."""
-    count = canonical_int(argv[at + 1])
+    count = parse_canonical_int(argv[at + 1])
     if count is None or count < 1:
         raise BadRequestError(not_positive)
     if at + 2 + count > len(argv):
@@ -83,7 +89,7 @@ def xdelex(keys: Keyspace, key: bytes, parsed: DeleteArgs) -> Reply:
     policy, entry_ids = parsed
     stream = Stream(keys, key)
     kept, deleted = _delete_entries(stream, policy, entry_ids, is_changed=False)
-    return _delete_results(entry_ids, dict.fromkeys(deleted, _DELETED), kept)
+    return _deletion_reply_codes(entry_ids, dict.fromkeys(deleted, _DELETED), kept)
 
 
 @commands.write(
@@ -103,7 +109,7 @@ def xackdel(keys: Keyspace, key: bytes, group: bytes, parsed: DeleteArgs) -> Rep
         return [_MISSING] * len(entry_ids)
     found.acknowledge(pending)
     kept, _ = _delete_entries(stream, policy, pending, is_changed=True)
-    return _delete_results(
+    return _deletion_reply_codes(
         entry_ids, {each: _REFERENCED if each in kept else _DELETED for each in pending}
     )
 
@@ -121,7 +127,7 @@ def _delete_entries(
     return kept, deleted
 
 
-def _delete_results(
+def _deletion_reply_codes(
     entry_ids: Sequence[int], first: dict[int, int], kept: Collection[int] = ()
 ) -> Reply:
     """The result for each id. A result in ``first`` applies only to an id's first occurrence."""
@@ -162,7 +168,7 @@ def parse_xnack(argv: Argv) -> NackOptions:
             options.is_forced = True
             at += 1
         elif option == b"IDS" and has_value:
-            ids = _counted_ids(
+            ids = _parse_ids_clause(
                 argv, at, "numids must be a positive integer", "number of IDs doesn't match numids"
             )
             at += 2 + len(ids)

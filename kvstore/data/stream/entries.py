@@ -71,7 +71,7 @@ class StreamEntries(BlockMap):
             for layout in self.layouts.split(ELEMENT_MARK)[1:]
         ]
         stop = pack_id(last) + b"\0"
-        for element in self._between(pack_id(first), stop, is_reversed=latest_first):
+        for element in self._elements_in_name_range(pack_id(first), stop, is_reversed=latest_first):
             name, layout, *fields = element.split(VALUE_MARK)
             if ESCAPE in element:
                 name, fields = unescape(name), [*map(unescape, fields)]

@@ -23,15 +23,15 @@ from kvstore.data.stream.ids import (
     ID_MAX,
     format_id,
     parse_id,
-    parse_id_or_end,
+    parse_id_or_min_max,
     parse_range,
     parse_start,
 )
 from kvstore.data.stream.stream_commands import (
     XreadOptions,
     block_ms,
+    cluster_level_for_xreadgroup,
     entries_reply,
-    level_of_xreadgroup,
     parse_xread,
     xread_keys,
 )
@@ -144,7 +144,7 @@ def parse_xgroup(argv: Argv) -> XgroupOptions:
     if len(argv) > 8:
         raise wrong_subcommand(argv)
     if argv[4] != b"$":
-        parse = parse_id if options.subcommand == b"CREATE" else parse_id_or_end
+        parse = parse_id if options.subcommand == b"CREATE" else parse_id_or_min_max
         options.last_id = parse(argv[4])
     return options
 
@@ -238,11 +238,11 @@ def parse_xreadgroup(argv: Argv) -> XreadOptions:
     """Raises BadRequestError."""
     options = parse_xread(argv)
     for _, text in options.streams:
-        _parse_after(text)
+        _parse_xreadgroup_start_id(text)
     return options
 
 
-def _parse_after(text: bytes) -> int:
+def _parse_xreadgroup_start_id(text: bytes) -> int:
     """The id after which a consumer reads its own entries; ID_MAX if it wants new ones."""
     if text == b"$":
         raise BadRequestError(
@@ -260,7 +260,7 @@ def _parse_after(text: bytes) -> int:
     parse_xreadgroup,
     more_keys=xread_keys,
     wait_ms=block_ms,
-    level_of=level_of_xreadgroup,
+    level_of=cluster_level_for_xreadgroup,
 )
 def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
     """Returns entries for a consumer of a group. The id > asks for new ones, and with CLAIM for idle ones too.
@@ -273,9 +273,9 @@ def xreadgroup(keys: Keyspace, options: XreadOptions) -> Reply:
     found = MapReply()
     for key, text in options.streams:  # a key may come again
         stream, group = opened[key]
-        number = _parse_after(text)
+        number = _parse_xreadgroup_start_id(text)
         if number < ID_MAX:
-            found.append((key, _read_history(stream, group, options, number)))
+            found.append((key, _redeliver_pending(stream, group, options, number)))
         elif options.claim_ms is not None:
             if claimed := _read_with_claim(stream, group, options, options.claim_ms):
                 found.append((key, claimed))
@@ -347,7 +347,7 @@ def _next_delivery_count(stream: Stream, pending: PendingEntry) -> int:
     return pending.deliveries + (not is_highest)
 
 
-def _read_history(
+def _redeliver_pending(
     stream: Stream, group: ConsumerGroup, options: XreadOptions, after: int
 ) -> list[Reply]:
     """The pending entries of a consumer, which are delivered once more."""
@@ -528,7 +528,7 @@ def xclaim(
     """Assigns pending entries to another consumer."""
     entry_ids, options = parsed
     stream, found = open_group(keys, key, group)
-    claim = _Claim(stream, found, options)
+    claim = _ClaimBatch(stream, found, options)
     for number in entry_ids:
         claim.add(number, found.find_pending(number))
     if options.last_id > found.last_id:
@@ -538,7 +538,7 @@ def xclaim(
     return claim.assign_to(consumer)
 
 
-class _Claim:
+class _ClaimBatch:
     """Collects the pending entries that XCLAIM or XAUTOCLAIM moves to another consumer."""
 
     def __init__(self, stream: Stream, group: ConsumerGroup, options: ClaimOptions) -> None:
@@ -628,7 +628,7 @@ def xautoclaim(
     """Assigns entries that have been pending for long to another consumer."""
     start, count, options = parsed
     stream, found = open_group(keys, key, group)
-    claim = _Claim(stream, found, options)
+    claim = _ClaimBatch(stream, found, options)
     pending = found.pending(start)
     for each in islice(pending, count * _AUTOCLAIM_ATTEMPTS_FACTOR):
         claim.add(each.id, each)

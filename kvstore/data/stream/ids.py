@@ -45,7 +45,7 @@ def parse_id(text: bytes, missing: int = 0) -> int:
     return first_id_at(_parse_part(time)) + (_parse_part(number) if dash else missing)
 
 
-def parse_id_or_end(text: bytes, missing: int = 0) -> int:
+def parse_id_or_min_max(text: bytes, missing: int = 0) -> int:
     """Like ``parse_id``, and accept ``-`` and ``+`` for the lowest and the highest id."""
     if text in {b"-", b"+"}:
         return 0 if text == b"-" else ID_MAX
@@ -87,7 +87,7 @@ def _parse_bound(text: bytes, missing: int) -> tuple[int, bool]:
     """Parse a range bound into its id, and whether it is exclusive."""
     if text.startswith(b"(") and len(text) > 1:
         return parse_id(text[1:], missing), True
-    return parse_id_or_end(text, missing), False
+    return parse_id_or_min_max(text, missing), False
 
 
 # ---- In names of a ``BlockMap`` ----------------------------------------------------------------

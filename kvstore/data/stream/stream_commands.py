@@ -59,7 +59,7 @@ class TrimOptions:
         return self.count_max is not None or self.first_id is not None
 
     @property
-    def examined_max(self) -> int | None:
+    def max_entries_to_examine(self) -> int | None:
         """How many entries one command may examine, and so remove; None: all."""
         if not self.is_approximate:
             return None
@@ -203,13 +203,15 @@ def _trim(keys: Keyspace, stream: Stream, trimming: TrimOptions) -> int:
         count = entries.count_before(trimming.first_id)
     else:
         count = len(entries) - (trimming.count_max or 0)
-    count = max(min(count, trimming.examined_max or count), 0)
+    count = max(min(count, trimming.max_entries_to_examine or count), 0)
     if count and trimming.policy in (b"DELREF", b"ACKED"):
         entry_ids = _trim_with_policy(stream, trimming, count)
         keys.dirty.record_trimmed(entry_ids)
         count = len(entry_ids)
     else:
-        count = max(_round_down_to_nodes(stream, count), 0) if trimming.is_approximate else count
+        count = (
+            max(_round_trim_to_radix_nodes(stream, count), 0) if trimming.is_approximate else count
+        )
         entries.delete(0, count)
     stream.removed_count += count
     return count
@@ -220,14 +222,16 @@ def _trim_with_policy(stream: Stream, trimming: TrimOptions, count: int) -> list
     references = GroupReferences(stream)
     last_id = ID_MAX if trimming.first_id is None else trimming.first_id - 1
     if trimming.policy == b"ACKED":
-        entry_ids = [*islice(references.acknowledged(last_id, trimming.examined_max), count)]
+        entry_ids = [
+            *islice(references.acknowledged(last_id, trimming.max_entries_to_examine), count)
+        ]
     else:
         entry_ids = [entry_id for entry_id, _ in islice(stream.entries.between(0, last_id), count)]
         references.remove(entry_ids)
     return stream.entries.discard(entry_ids)
 
 
-def _round_down_to_nodes(stream: Stream, count: int) -> int:
+def _round_trim_to_radix_nodes(stream: Stream, count: int) -> int:
     """Round an approximate trim down to whole nodes, so that most commands trim nothing."""
     entries = stream.entries
     if count == len(entries) or entries.has_large_entries:
@@ -334,42 +338,42 @@ class XreadOptions:
     streams: Sequence[tuple[bytes, bytes]] = ()
 
 
-def _read_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
+def _iter_xread_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
     widths = {b"COUNT": 1, b"BLOCK": 1, b"CLAIM": 1, b"GROUP": 2, b"STREAMS": len(argv)}
     return iter_options(argv[1:], widths)
 
 
-def level_of_xreadgroup(argv: Argv) -> int:
+def cluster_level_for_xreadgroup(argv: Argv) -> int:
     """The level at which all members know the options of an XREADGROUP."""
-    claims = any(option == b"CLAIM" for option, _ in _read_options(argv))
+    claims = any(option == b"CLAIM" for option, _ in _iter_xread_options(argv))
     return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
 
 
 def xread_keys(argv: Argv) -> Argv:
     """The keys of XREAD or XREADGROUP."""
-    rest = next((rest for option, rest in _read_options(argv) if option == b"STREAMS"), ())
+    rest = next((rest for option, rest in _iter_xread_options(argv) if option == b"STREAMS"), ())
     return rest[: len(rest) // 2]
 
 
 def block_ms(argv: Argv) -> int | None:
     """How long XREAD or XREADGROUP may wait. The last BLOCK counts. Raises BadRequestError."""
-    blocks = [b"".join(rest) for option, rest in _read_options(argv) if option == b"BLOCK"]
+    blocks = [b"".join(rest) for option, rest in _iter_xread_options(argv) if option == b"BLOCK"]
     return parse_timeout_ms(blocks[-1]) if blocks else None
 
 
 def parse_xread(argv: Argv) -> XreadOptions:
     """The options of XREAD and XREADGROUP. Raises BadRequestError."""
     options = XreadOptions()
-    for option, rest in _read_options(argv):
+    for option, rest in _iter_xread_options(argv):
         _apply_read_option(argv, option, rest, options)
     if not options.streams:
         raise syntax_error()
-    if _has_group(argv) and options.group is None:
+    if _is_xreadgroup(argv) and options.group is None:
         raise BadRequestError("Missing GROUP option for XREADGROUP")
     return options
 
 
-def _has_group(argv: Argv) -> bool:
+def _is_xreadgroup(argv: Argv) -> bool:
     return argv[0].upper() == b"XREADGROUP"
 
 
@@ -388,7 +392,7 @@ def _apply_read_option(argv: Argv, option: bytes, rest: Argv, options: XreadOpti
         options.count = max(parse_int(rest[0]), 0) or None
     elif len(rest) != {b"NOACK": 0, b"CLAIM": 1, b"GROUP": 2}.get(option):
         raise syntax_error()
-    elif not _has_group(argv):
+    elif not _is_xreadgroup(argv):
         raise BadRequestError(
             f"The {option.decode()} option is only supported by XREADGROUP. You called XREAD instead."
         )

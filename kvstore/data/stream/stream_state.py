@@ -80,7 +80,7 @@ class Stream:
         self.removed_count = count - len(self.entries)
 
     @property
-    def node_count(self) -> int:
+    def radix_node_count(self) -> int:
         """In how many nodes Redis would keep the entries."""
         first = self.removed_count // NODE_ENTRIES
         return -(-self.added_count // NODE_ENTRIES) - first if len(self.entries) else 0

@@ -88,9 +88,9 @@ def _group_info(group: ConsumerGroup, counts: EntriesReadEstimator) -> dict[byte
 
 
 def _stream_info(stream: Stream, argv: Argv) -> Reply:
-    count = _parse_full(argv)
+    count = _parse_full_option_count(argv)
     first = stream.first()
-    nodes = stream.node_count
+    nodes = stream.radix_node_count
     about: dict[bytes, Reply] = {
         b"length": len(stream.entries),
         b"radix-tree-keys": nodes,
@@ -116,7 +116,7 @@ def _stream_info(stream: Stream, argv: Argv) -> Reply:
     }
 
 
-def _parse_full(argv: Argv) -> int | None:
+def _parse_full_option_count(argv: Argv) -> int | None:
     """How many entries of anything XINFO STREAM FULL shows, 0 for all; None without FULL."""
     options = [arg.upper() for arg in argv[3:]]
     if not options:

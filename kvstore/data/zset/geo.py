@@ -136,14 +136,14 @@ def _with_option(search: GeoSearchOptions, arg: bytes, rest: Iterator[bytes]) ->
     raise syntax_error()
 
 
-def _require_no_fields(search: GeoSearchOptions, storing: str) -> None:
+def _reject_with_flags_on_store(search: GeoSearchOptions, storing: str) -> None:
     if search.target is not None and search.fields:
         raise BadRequestError(
             f"{storing} is not compatible with WITHDIST, WITHHASH and WITHCOORD options"
         )
 
 
-def _require_limit(search: GeoSearchOptions) -> None:
+def _require_count_with_any(search: GeoSearchOptions) -> None:
     if search.is_any and search.limit is None:
         raise BadRequestError("the ANY argument requires COUNT argument")
 
@@ -172,8 +172,8 @@ def parse_georadius(argv: Argv) -> GeoSearchOptions:
             search = search._replace(target=rest[0], stores_distances=arg == b"STOREDIST")
         else:
             search = _with_option(search, arg, iter(rest))
-    _require_no_fields(search, "STORE option in GEORADIUS")
-    _require_limit(search)
+    _reject_with_flags_on_store(search, "STORE option in GEORADIUS")
+    _require_count_with_any(search)
     return search._replace(event="georadiusstore")
 
 
@@ -205,7 +205,7 @@ def parse_geosearch(argv: Argv) -> GeoSearchOptions:
                 search = search._replace(stores_distances=True)
             case _:
                 search = _with_option(search, arg, rest)
-    _require_no_fields(search, "GEOSEARCHSTORE")
+    _reject_with_flags_on_store(search, "GEOSEARCHSTORE")
     for part, args in (
         (search.center, "FROMMEMBER or FROMLONLAT"),
         (search.area, "BYRADIUS and BYBOX"),
@@ -214,7 +214,7 @@ def parse_geosearch(argv: Argv) -> GeoSearchOptions:
             raise BadRequestError(
                 f"exactly one of {args} can be specified for {printable(argv[0])}"
             )
-    _require_limit(search)
+    _require_count_with_any(search)
     return search
 
 

@@ -154,7 +154,7 @@ class _Axis(NamedTuple):
         return not step or self.edge(self.number + 1) <= self.high
 
 
-def _cell_steps(center: GeoPoint, area: SearchArea) -> int:
+def _estimate_geohash_precision(center: GeoPoint, area: SearchArea) -> int:
     """After how many halvings a cell is about as large as the area."""
     half_width, half_height = area.half_width_m, area.half_height_m
     radius_m = half_width
@@ -244,7 +244,7 @@ def bounding_box(center: GeoPoint, area: SearchArea) -> BoundingBox | None:
 
 def covering_cells(center: GeoPoint, area: SearchArea) -> list[Cell]:
     """The cells to scan for the points in an area."""
-    steps = _cell_steps(center, area)
+    steps = _estimate_geohash_precision(center, area)
     north, east = _extent_degrees(center, area) if steps > 1 else (inf, inf)
     rows = _axis(center.latitude, LATITUDE_MAX, steps, north)
     columns = _axis(center.longitude, LONGITUDE_MAX, steps, east)

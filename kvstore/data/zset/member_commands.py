@@ -25,7 +25,7 @@ from kvstore.protocol.arguments import (
     parse_doubles,
     parse_multi_pop,
     parse_pop_count,
-    parse_random_count,
+    parse_sample_count,
     syntax_error,
 )
 from kvstore.protocol.replies import NULL_ARRAY, Argv, Double, Pairs, Reply
@@ -71,7 +71,7 @@ def zrevrank(keys: Keyspace, key: bytes, member: bytes) -> Reply:
 
 def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
     """How many members to draw, and whether with their scores; raises BadRequestError."""
-    return parse_random_count(argv, b"WITHSCORES")
+    return parse_sample_count(argv, b"WITHSCORES")
 
 
 @commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0", parse_zrandmember)
@@ -240,7 +240,7 @@ def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     return popped.flat() if count is None else popped
 
 
-def _pop_first(
+def _pop_from_first_nonempty(
     keys: Keyspace, names: Argv, end: bytes, count: int = 1
 ) -> tuple[bytes, Pairs] | None:
     """The first key that has any members, and those removed from it."""
@@ -277,7 +277,7 @@ def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
 
     BZMPOP: Like ZMPOP, but waits as BLPOP does.
     """
-    found = _pop_first(keys, pop.keys, pop.end, pop.limit)
+    found = _pop_from_first_nonempty(keys, pop.keys, pop.end, pop.limit)
     return NULL_ARRAY if found is None else [found[0], [*found[1]]]
 
 
@@ -296,5 +296,5 @@ def bzpop(keys: Keyspace, argv: Argv) -> Reply:
 
     BZPOPMAX: Like ZPOPMAX, from the first sorted set that is not empty. Waits as BLPOP does.
     """
-    found = _pop_first(keys, argv[1:-1], argv[0][-3:].upper())
+    found = _pop_from_first_nonempty(keys, argv[1:-1], argv[0][-3:].upper())
     return NULL_ARRAY if found is None else [found[0], *found[1].flat()]

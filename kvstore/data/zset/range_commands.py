@@ -21,7 +21,7 @@ from kvstore.data.zset.sorted_set import (
     with_scores,
 )
 from kvstore.errors import BadRequestError
-from kvstore.protocol.arguments import parse_int, read_double, syntax_error
+from kvstore.protocol.arguments import parse_int, syntax_error, try_parse_double
 from kvstore.protocol.replies import Argv, Reply
 
 commands: Final = CommandGroup("sorted-set", level=6)
@@ -54,7 +54,7 @@ def _score_bound(text: bytes, is_end: bool) -> RangeBound:
     is_open = text.startswith(b"(")
     # Redis reads this as a C string, and takes an empty one for 0.
     digits = text[is_open:].partition(b"\0")[0]
-    score = read_double(digits.lstrip()) if digits else 0.0
+    score = try_parse_double(digits.lstrip()) if digits else 0.0
     if score is None:
         raise BadRequestError("min or max is not a float")
     return partial(SortedSet.count_below, score=score, or_equal=is_open != is_end)

@@ -75,7 +75,7 @@ class SortedSet:
     def put_all(self, scores: Mapping[bytes, float]) -> tuple[int, int]:
         """Set all scores; returns how many members are new, and how many changed their score."""
         codes = dict(zip(scores, _encode_scores([*scores.values()]), strict=True))
-        old = self._scores.exchange_all(codes)
+        old = self._scores.put_all_returning_old(codes)
         moved = {member: code for member, code in old.items() if code != codes[member]}
         if moved:
             self._order.remove_all([code + member for member, code in moved.items()])

@@ -32,7 +32,7 @@ from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import ref
 
-from kvstore.commands.blocking import WaitTargets, claim_wait_ms, wait_targets, would_block
+from kvstore.commands.blocking import WaitTargets, ms_until_claimable, wait_targets, would_block
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft
@@ -285,7 +285,7 @@ class BlockedClients:
     def _set_claim_timer(self, keys: Keyspace, key: bytes) -> None:
         """Schedule a recheck for when time alone makes entries claimable by this key's blocked clients."""
         queues = self._queues[keys.number].by_key.get(key, ())
-        waits_ms = [ms for queue in queues if (ms := claim_wait_ms(keys, key, queue) or 0) > 0]
+        waits_ms = [ms for queue in queues if (ms := ms_until_claimable(keys, key, queue) or 0) > 0]
         if waits_ms:
             due_s = self._claim_timers[keys.number, key] = time.monotonic() + min(waits_ms) / 1000
             self._next_claim_s = min(self._next_claim_s, due_s)
@@ -466,14 +466,14 @@ class BlockedClients:
         in_flight = InFlightPops(pops)
         with self._in_flight_lock:
             self._in_flight.append(in_flight)
-        writes = [self._pop_command(*each) for each in pops]
+        writes = [self._build_pop_command(*each) for each in pops]
         propose = partial(
             self._propose_pops, [each for each, _ in pops], writes, in_flight, acl_index
         )
         if not self._defer_if_closed(propose):
             propose()
 
-    def _pop_command(self, client: BlockedClient, request: Argv) -> Write:
+    def _build_pop_command(self, client: BlockedClient, request: Argv) -> Write:
         if client.cache is not None:  # hold invalidations until its own changes are known
             self._tracking.begin_reply(client.cache)
         if lookup(request).group != "stream":  # a consumer group tracks its own pending entries
@@ -531,7 +531,7 @@ class BlockedClients:
                 is_final = client.delivery is None or self._pop_acks.is_pending(client.delivery)
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:
                 if is_error:
-                    self._forget_delivery(client)
+                    self._disown_pop_delivery(client)
                 elif client.delivery is not None:
                     client.delivery.reply = result[0]
                 if client.cache is not None:
@@ -539,7 +539,7 @@ class BlockedClients:
                     self._tracking.skip_own_writes(client.cache, own)
                 self._finish(client, result, end.last_index)
                 continue
-            self._forget_delivery(client)
+            self._disown_pop_delivery(client)
             self._keep_waiting(client)  # another client was faster
 
     def _on_pops_failed(self, clients: Sequence[BlockedClient], error: RaftError) -> None:
@@ -550,7 +550,7 @@ class BlockedClients:
         for client in clients:
             self._clear_in_flight(client)
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None
-            self._forget_delivery(client)
+            self._disown_pop_delivery(client)
             # Only a client that is already queued waits for a primary, until its timeout.
             may_wait = client.wait_entries and client.last_result is None
             is_final = not (may_wait or isinstance(error, TRANSIENT_ERRORS))
@@ -565,7 +565,7 @@ class BlockedClients:
         client.has_request_in_flight = False
         self._queues[client.database].release_reservation(client)
 
-    def _forget_delivery(self, client: BlockedClient) -> None:
+    def _disown_pop_delivery(self, client: BlockedClient) -> None:
         if client.delivery is not None:
             self._pop_acks.disown(client.delivery)
             client.delivery = None
@@ -579,7 +579,7 @@ class BlockedClients:
 
     def _schedule_recheck(self, client: BlockedClient) -> None:
         if client.cache is not None:  # it gets others' invalidations meanwhile
-            self._tracking.end_reply(client.cache)
+            self._tracking.stop_holding_invalidations(client.cache)
         if client.wait_entries and not client.is_cancelled:
             self._mark_keys_ready(client)  # it is queued, and others may be ahead of it
         else:

@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, TypeVar
 
-from kvstore.commands.requeue import undo_command
+from kvstore.commands.requeue import undo_pop_command
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
 from kvstore.state.state_machine import StoreMachine
@@ -93,10 +93,10 @@ class PopAcks:
 
     def new_delivery(self, database: int, request: Argv) -> tuple[Delivery, Argv]:
         """Return a new delivery, and the DELIVER command that wraps the pop."""
-        name = self._new_name()
+        name = self._new_delivery_name()
         return Delivery(name, database, request), [b"DELIVER", name, *request]
 
-    def _new_name(self) -> bytes:
+    def _new_delivery_name(self) -> bytes:
         name = delivery_name(self._owner, next(self._numbers))
         self._known.add(name)
         return name
@@ -148,7 +148,7 @@ class PopAcks:
         """Requeue an element whose reply the client will never read."""
         if delivery.is_settled:
             # The state may have dropped it by now. A new name makes the requeue safe to retry.
-            redelivery = Delivery(self._new_name(), delivery.database, delivery.request)
+            redelivery = Delivery(self._new_delivery_name(), delivery.database, delivery.request)
             redelivery.reply = delivery.reply
             self._lost.append(redelivery)
             self._node.loop.schedule_iteration()
@@ -176,7 +176,7 @@ class PopAcks:
             write = NO_ENVELOPE, [b"DELIVERED", *(delivery.name for delivery in arrived)]
             self._propose_or_retry(write, arrived, self._acked)
         for delivery in _drain_queue(self._lost):
-            undo = undo_command(delivery.request, delivery.reply)
+            undo = undo_pop_command(delivery.request, delivery.reply)
             write = IN_DATABASE[delivery.database], [b"UNREAD", delivery.name, *undo]
             self._propose_or_retry(write, [delivery], self._lost)
         return POLL_S
@@ -235,12 +235,12 @@ class PopAcks:
     def drain(self) -> None:
         """After all connections have closed, wait until every delivery is acknowledged or requeued."""
         until_s = time.monotonic() + DRAIN_S
-        while self._has_unsettled and time.monotonic() < until_s:
+        while self._has_outstanding_deliveries and time.monotonic() < until_s:
             self.cron()
             time.sleep(POLL_S / 5)
 
     @property
-    def _has_unsettled(self) -> bool:
+    def _has_outstanding_deliveries(self) -> bool:
         """Whether this node has any delivery or requeue outstanding."""
         names = self._machine.store.deliveries.copy()
         return bool(self._known) or self._owner in map(delivery_owner, names)

@@ -12,9 +12,9 @@ from typing import Final, Generic, TypeVar
 from kvstore.commands.blocking import (
     WaitCondition,
     WaitTargets,
-    count_ready,
+    count_servable_clients,
     destination_of,
-    popped_end,
+    list_pop_side,
 )
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.databases import Databases
@@ -45,7 +45,7 @@ class WaitQueues(Generic[W]):
         """Append a client to the queues of its keys."""
         for key, (queue, request) in wait_entries.items():
             self.by_key.setdefault(key, {}).setdefault(queue, {})[client] = request
-            self.ends[key, popped_end(request)] += 1
+            self.ends[key, list_pop_side(request)] += 1
             if (target := destination_of(request)) is not None:
                 self.targets[target] += 1
 
@@ -53,7 +53,7 @@ class WaitQueues(Generic[W]):
         """Remove a client from all its queues."""
         self.release_reservation(client)
         for key, (queue, request) in wait_entries.items():
-            _decrement(self.ends, (key, popped_end(request)))
+            _decrement(self.ends, (key, list_pop_side(request)))
             if (target := destination_of(request)) is not None:
                 _decrement(self.targets, target)
             queues = self.by_key[key]
@@ -84,7 +84,7 @@ class WaitQueues(Generic[W]):
         """
         for queue, waiting in self.by_key.get(key, {}).items():
             try:
-                left = count_ready(keys, key, queue, incoming)
+                left = count_servable_clients(keys, key, queue, incoming)
             except KVError as error:
                 yield from ((client, error) for client in waiting)
                 continue

@@ -34,7 +34,7 @@ from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import EXPIRING_HASH, LONG_STRING, type_of
-from kvstore.data.rdb.serialization import for_redis_7
+from kvstore.data.rdb.serialization import strip_field_expiries
 from kvstore.data.stream.consumer_groups import all_groups, find_group
 from kvstore.data.stream.delete_and_nack import parse_xackdel, parse_xdelex, parse_xnack
 from kvstore.data.stream.group_commands import parse_xclaim, parse_xreadgroup
@@ -99,7 +99,7 @@ class CommandRewriter:
         else:
             return self._recreate_keys(database, touched)
         if touched.expired:
-            return [*_deletions(database, touched.expired), *found]
+            return [*_del_commands_by_database(database, touched.expired), *found]
         return found
 
     def _are_all_deleted(self, touched: ModifiedKeys) -> bool:
@@ -117,25 +117,25 @@ class CommandRewriter:
             if not keys.is_alive(key):
                 gone.append((number, key))
             elif fields := touched.expired_fields.get((number, key)):
-                found += _in_database(database, number, [b"HDEL", key, *fields])
+                found += _wrap_in_select(database, number, [b"HDEL", key, *fields])
             else:
-                found += _in_database(database, number, _recreate_key(keys, key))
-                for command in _field_expiry(keys, key):
-                    found += _in_database(database, number, command)
-        return [*_deletions(database, gone), *found]
+                found += _wrap_in_select(database, number, _recreate_key(keys, key))
+                for command in _field_expiry_commands(keys, key):
+                    found += _wrap_in_select(database, number, command)
+        return [*_del_commands_by_database(database, gone), *found]
 
 
 # ---- Keys ----------------------------------------------------------------------------------------
 
 
-def _in_database(selected: int, database: int, argv: Argv) -> list[Argv]:
+def _wrap_in_select(selected: int, database: int, argv: Argv) -> list[Argv]:
     """Wrap a command in SELECTs if ``database`` is not the selected one."""
     if database == selected:
         return [argv]
     return [[b"SELECT", b"%d" % database], argv, [b"SELECT", b"%d" % selected]]
 
 
-def _deletions(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
+def _del_commands_by_database(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
     """Return one DEL per database.
 
     The keys are sorted, because the order in which a CLOCK entry finds them depends on how this
@@ -144,7 +144,7 @@ def _deletions(selected: int, gone: Iterable[tuple[int, bytes]]) -> list[Argv]:
     return [
         command
         for number, pairs in groupby(sorted(gone), itemgetter(0))
-        for command in _in_database(selected, number, [b"DEL", *(key for _, key in pairs)])
+        for command in _wrap_in_select(selected, number, [b"DEL", *(key for _, key in pairs)])
     ]
 
 
@@ -160,7 +160,7 @@ def _recreate_key(keys: Keyspace, key: bytes) -> Argv:
     if isinstance(value, bytes) or type_of(value) is LONG_STRING:
         expiry = [] if unix_ms is None else [b"PXAT", b"%d" % unix_ms]
         return [b"SET", key, keys.string_bytes(value), *expiry]
-    dump = encode_dump(for_redis_7(export_value(keys, value)))
+    dump = encode_dump(strip_field_expiries(export_value(keys, value)))
     return [b"RESTORE", key, b"%d" % (unix_ms or 0), dump, b"REPLACE", b"ABSTTL"]
 
 
@@ -242,11 +242,13 @@ def _rewrite_hash_fields(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]
         else:
             pairs += [name, value]
     found: list[Argv] = [[b"HSET", key, *pairs]] if pairs else []
-    found += _field_expiry(keys, key, pairs[::2])
+    found += _field_expiry_commands(keys, key, pairs[::2])
     return [*found, [b"HDEL", key, *gone]] if gone else found
 
 
-def _field_expiry(keys: Keyspace, key: bytes, names: Sequence[bytes] | None = None) -> list[Argv]:
+def _field_expiry_commands(
+    keys: Keyspace, key: bytes, names: Sequence[bytes] | None = None
+) -> list[Argv]:
     """Return the command that sets the expiries of these fields, or of all fields, if any."""
     value, context = keys.peek(key), keys.context
     if context.level < FIELD_EXPIRY_LEVEL or not next_field_expiries(value):
@@ -298,7 +300,7 @@ def _rewrite_xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     """Send the entry's actual id, and express any trimming as the resulting length."""
     options, key = parse_xadd(argv), argv[1]
     entry = [reply, *argv[options.id_at + 1 :]]
-    if trimmed := _trimmed_by_id(keys, key):
+    if trimmed := _rewrite_policy_trim(keys, key):
         return [[b"XADD", key, *entry], *trimmed]
     trimming = [b"MAXLEN", b"=", _stream_length(keys, key)] if options.trimming.is_given else []
     return [[b"XADD", key, *trimming, *entry]]
@@ -306,12 +308,12 @@ def _rewrite_xadd(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
 
 def _rewrite_xtrim(keys: Keyspace, argv: Argv, reply: Reply) -> list[Argv]:
     key = argv[1]
-    return _trimmed_by_id(keys, key) or [
+    return _rewrite_policy_trim(keys, key) or [
         [b"XTRIM", key, b"MAXLEN", b"=", _stream_length(keys, key)]
     ]
 
 
-def _trimmed_by_id(keys: Keyspace, key: bytes) -> list[Argv]:
+def _rewrite_policy_trim(keys: Keyspace, key: bytes) -> list[Argv]:
     """The commands for a trim under DELREF or ACKED, which may have skipped entries."""
     touched = keys.dirty.modified
     if touched is None or not touched.trimmed_ids:
@@ -321,7 +323,7 @@ def _trimmed_by_id(keys: Keyspace, key: bytes) -> list[Argv]:
     inner = [format_id(number) for number in numbers if first and number > first[0]]
     found: list[Argv] = [[b"XDEL", key, *inner]] if inner else []
     found.append([b"XTRIM", key, b"MAXLEN", b"=", _stream_length(keys, key)])
-    return [*found, *_acknowledgments(stream, key, numbers)]
+    return [*found, *_xack_commands(stream, key, numbers)]
 
 
 def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
@@ -333,13 +335,13 @@ def _rewrite_xdelex(keys: Keyspace, argv: Argv, reply: Any) -> list[Argv]:
     if deleted := [format_id(number) for number, result in results if result == 1]:
         found.append([b"XDEL", key, *deleted])
     if policy == b"DELREF":
-        found += _acknowledgments(Stream(keys, key), key, numbers)
+        found += _xack_commands(Stream(keys, key), key, numbers)
     elif is_xackdel:
         found.append([b"XACK", key, argv[2], *map(format_id, numbers)])
     return found
 
 
-def _acknowledgments(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[Argv]:
+def _xack_commands(stream: Stream, key: bytes, numbers: Sequence[int]) -> list[Argv]:
     """An XACK for each group, with those of these ids that are not pending there."""
     found: list[Argv] = []
     for group in all_groups(stream):

@@ -24,7 +24,7 @@ from typing import BinaryIO, Final
 from kvstore.client.rdb_file import END, MAGIC
 from kvstore.data.dump import VERSION
 from kvstore.state import rdb_writer
-from kvstore.state.function_libraries import decode_libraries, rdb_records
+from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
@@ -67,7 +67,7 @@ def temporary_rdb(reader: SnapshotReader, directory: Path, dialect: Dialect) -> 
 
 def rdb_without_keys(libraries: bytes | None) -> bytes:
     """An RDB file with only the function libraries, given as the state stores them."""
-    records = rdb_records(decode_libraries(libraries)) if libraries else b""
+    records = libraries_to_rdb_records(decode_libraries(libraries)) if libraries else b""
     no_checksum = bytes(8)
     return MAGIC + b"%03d" % VERSION + records + bytes((END,)) + no_checksum
 

@@ -33,7 +33,7 @@ from kvstore.feeds.psync.stream_writer import StreamWriter
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import NO_ENVELOPE, Write
 from kvstore.state.rdb_writer import Dialect
-from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamMark
+from kvstore.state.replica_stream import REPLICA_STREAM, ReplicaStream, StreamOffsetChecksum
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES
 from kvstore.version import REPLICAS_LEVEL
@@ -133,7 +133,7 @@ class ReplicaServer:
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer: StreamWriter | None = None
         # The last heartbeat and when it was seen, and the time of the last proposal.
-        self._beat: tuple[StreamMark | None, float] = None, time.monotonic()
+        self._beat: tuple[StreamOffsetChecksum | None, float] = None, time.monotonic()
         self._proposed_s = 0.0
         with machine.lock:
             machine.store.on_stream = self._attach_writer
@@ -230,7 +230,7 @@ class ReplicaServer:
     def _begin_stream(self) -> None:
         """Give the stream a new id, unless another node is faster. Raises a RaftError."""
         done = threading.Event()
-        if self._propose_update(_start_if_needed, lambda _: done.set()):
+        if self._propose_update(_new_stream_id_if_needed, lambda _: done.set()):
             done.wait()
 
     def _send_full_sync(
@@ -321,8 +321,8 @@ class ReplicaServer:
         stream, now_s = self.stream, time.monotonic()
         if stream is None:
             return
-        if stream.last_heartbeat is not self._beat[0]:
-            self._beat = stream.last_heartbeat, now_s
+        if stream.mark_before_last_heartbeat is not self._beat[0]:
+            self._beat = stream.mark_before_last_heartbeat, now_s
         silent_s = now_s - self._beat[1]
         if now_s < self._proposed_s + PROPOSE_PAUSE_S:
             return
@@ -330,11 +330,11 @@ class ReplicaServer:
         change: StreamUpdate | None = None
         if stream.is_invalid:
             log.error("the stream for replicas has a fault: all get another copy")
-            change = _start_if_needed
+            change = _new_stream_id_if_needed
         elif self.attached and silent_s > HEARTBEAT_S + HEARTBEAT_GRACE_S * (not is_leader):
-            change = _with_heartbeat
+            change = _stream_state_with_heartbeat
         elif is_leader and silent_s > IDLE_S_MAX:
-            change = _end_stream
+            change = _ended_stream_state
         if change is not None:
             self._proposed_s = now_s
             propose = partial(self._try_propose_update, change)
@@ -361,16 +361,20 @@ class ReplicaServer:
 # ---- Updates of the stream's system key ----
 
 
-def _start_if_needed(stream: ReplicaStream | None) -> bytes | None:
+def _new_stream_id_if_needed(stream: ReplicaStream | None) -> bytes | None:
     is_good = stream is not None and not stream.is_invalid
     return None if is_good else secrets.token_hex(20).encode()
 
 
-def _with_heartbeat(stream: ReplicaStream | None) -> bytes | None:
-    return b"%b %d %d" % (stream.id, *stream.last_heartbeat) if stream is not None else None
+def _stream_state_with_heartbeat(stream: ReplicaStream | None) -> bytes | None:
+    return (
+        b"%b %d %d" % (stream.id, *stream.mark_before_last_heartbeat)
+        if stream is not None
+        else None
+    )
 
 
-def _end_stream(stream: ReplicaStream | None) -> bytes:
+def _ended_stream_state(stream: ReplicaStream | None) -> bytes:
     return b""
 
 

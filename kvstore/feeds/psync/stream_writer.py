@@ -26,7 +26,7 @@ _MULTI: Final = encode_request([b"MULTI"])
 _EXEC: Final = encode_request([b"EXEC"])
 
 
-def _select(database: int) -> bytes:
+def _encode_select(database: int) -> bytes:
     return encode_request([b"SELECT", b"%d" % database])
 
 
@@ -57,7 +57,7 @@ class StreamWriter(ApplyObserver):
             return
         commands = [*map(encode_request, self._rewriter.rewrite(database, argv, reply, touched))]
         if database and commands:
-            commands = [_select(database), *commands, _select(0)]
+            commands = [_encode_select(database), *commands, _encode_select(0)]
         self._group += commands
         if not self._depth:
             self._flush_group()

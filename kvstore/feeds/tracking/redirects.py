@@ -254,7 +254,7 @@ class Redirects:
         text = text if len(text) <= MESSAGE_BYTES_MAX else b""
         self._send(outgoing.member_id, _INVALIDATE, outgoing.name, b"%d" % outgoing.count, text)
 
-    def flush_pending(self, target: RedirectTarget) -> None:
+    def send_missed_flush(self, target: RedirectTarget) -> None:
         """Send a full flush to a target that missed messages before it could receive pushes."""
         for each in self._incoming.get(target.id, {}).values():
             if each.needs_flush:

@@ -127,7 +127,7 @@ class Tracker:
         cache.has_lost_target = False
 
     def begin_reply(self, cache: ClientCache, keys: Iterable[bytes] = ()) -> None:
-        """Track the keys about to be read, and hold the client's invalidations until ``end_reply``."""
+        """Track the keys about to be read, and hold the client's invalidations until ``stop_holding_invalidations``."""
         with self.lock:
             cache.awaits_reply, self._is_all_invalidated = True, False
         left = iter(() if cache.mode.broadcasts else keys)
@@ -157,7 +157,7 @@ class Tracker:
         with self.lock:
             return self._encode_pending(cache, self._clients[cache])
 
-    def end_reply(self, cache: ClientCache) -> None:
+    def stop_holding_invalidations(self, cache: ClientCache) -> None:
         """Stop holding invalidations, now that all replies are sent."""
         cache.awaits_reply = False
         if cache.has_invalidations:  # otherwise the next invalidation is sent by whoever causes it
@@ -184,12 +184,12 @@ class Tracker:
         """Whether the client is a redirect target."""
         return client.id in self._targets or self.redirects.has_target(client.id)
 
-    def flush_to_target(self, target: RedirectTarget) -> None:
+    def send_pending_to_target(self, target: RedirectTarget) -> None:
         """Send any waiting invalidations to a target that can now receive pushes."""
         if self.is_target(target):
             with self.lock:
                 self._send_invalidations(c for c in self._clients if c.mode.redirect == target.id)
-                self.redirects.flush_pending(target)
+                self.redirects.send_missed_flush(target)
 
     def on_target_closed(self, target: RedirectTarget) -> None:
         """Handle a target's disconnect. Its last invalidations may not have arrived."""

@@ -26,7 +26,7 @@ from kvstore.errors import KVError, MismatchError
 from kvstore.manager.migration.key_copy import KeyCopy, format_key_names
 from kvstore.manager.migration.preflight import other_databases_problem, run_preflight
 from kvstore.manager.migration.redis_import import progress_bar
-from kvstore.manager.migration.source_cluster import CompareAgainError, SourceCluster
+from kvstore.manager.migration.source_cluster import SourceCluster, StaleComparisonError
 from kvstore.manager.migration.target_store import MARKER_KEY, TargetStore
 from kvstore.progress_reports import ManagerError, Report, pluralize
 
@@ -99,7 +99,7 @@ def roll_back_migration(url: str, source: SourceCluster, report: Report) -> None
             if target.writes_count() != writes:
                 raise ManagerError("the target is being written to, so the keys stay there")
             source.ask("HANDOVER", "RETURN")
-        except (OSError, KVError, CompareAgainError) as error:
+        except (OSError, KVError, StaleComparisonError) as error:
             raise _interrupted_error(error) from error
     report("This cluster serves its keys again. Nobody may write to the target any more.")
 
@@ -130,7 +130,10 @@ class _Migration:
                 self._recopy_differing()
                 stopped_s = self._cut_over(processes)
                 break
-            except (CompareAgainError, OSError) as error:  # the latter comes from the target alone
+            except (
+                StaleComparisonError,
+                OSError,
+            ) as error:  # the latter comes from the target alone
                 why = f"the target fails: {error}" if isinstance(error, OSError) else error
                 self._report(f"All keys are compared again, as {why}.")
         self._report(
@@ -201,7 +204,7 @@ class _Migration:
     def _cut_over(self, processes: Collection[str]) -> float:
         """Pause writes, copy the last changes, and switch to the target. Returns the pause's length.
 
-        Raises CompareAgainError if the target's run ids are no longer ``processes``: new masters
+        Raises StaleComparisonError if the target's run ids are no longer ``processes``: new masters
         may lack keys.
         """
         for _ in range(CUTOVER_ATTEMPTS_MAX):
@@ -217,7 +220,7 @@ class _Migration:
                 ):  # they have come meanwhile
                     raise ManagerError(others)
                 if self._target.run_ids() != processes:
-                    raise CompareAgainError("a shard has another master, which may lack some")
+                    raise StaleComparisonError("a shard has another master, which may lack some")
                 if self._target.is_replicated(WRITE_PAUSE_MS):
                     shards = json.dumps(self._target.shards)
                     self._source.ask("HANDOVER", "FINISH", stop, shards)

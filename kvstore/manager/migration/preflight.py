@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, cast
 
 from kvstore import manual_links
-from kvstore.client.pool import json_object
+from kvstore.client.pool import parse_json_reply
 from kvstore.errors import KVError
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.migration.target_store import TargetStore
@@ -41,7 +41,7 @@ def run_preflight(
             f"The target has {pluralize(there, 'key')} already, such as {some.decode(errors='replace')!r}: "
             "it has to be empty"
         )
-    here = str(json_object(source.ask("STATUS"))["host"])
+    here = str(parse_json_reply(source.ask("STATUS"))["host"])
     if wrong := unreachable_target_host(here, (shard.master.host for shard in target.shards)):
         problems.append(
             f"Programs on other hosts would be sent to {wrong}, which is their own: the target needs an "

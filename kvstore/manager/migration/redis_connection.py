@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple, cast
 
 from kvstore.client.login import Login, parse_nodes
-from kvstore.client.pool import NodeConnection, json_object
+from kvstore.client.pool import NodeConnection, parse_json_reply
 from kvstore.data.rdb.serialization import (
     RdbError,
     RdbReader,
@@ -200,7 +200,7 @@ class RedisConnection(KeyReader):
     def cluster_id(self) -> object:
         """The cluster id if the server is a KV Store node; None for Redis."""
         (reply,) = self.pipeline([[b"STATUS"]])
-        return json_object(reply)["cluster_id"] if isinstance(reply, bytes) else None
+        return parse_json_reply(reply)["cluster_id"] if isinstance(reply, bytes) else None
 
     def scan_pages(self) -> Iterator[list[bytes]]:
         """All keys of the selected database, in pages."""

@@ -28,7 +28,7 @@ from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
 from kvstore.client.terminal import escaped_line, safe_console, safe_printer
-from kvstore.client.value_to_commands import Request, dump_in_chunks
+from kvstore.client.value_to_commands import Request, split_restore_payload
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import (
     ListValue,
@@ -51,7 +51,7 @@ from kvstore.protocol.replies import Reply
 from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.settings.address import Address
 from raft.core.entries import DATA_BYTES_MAX
-from raft.storage.disk import create_private
+from raft.storage.disk import create_owner_only_file
 
 BATCH_BYTES_MAX: Final = 1 << 20  # of values that are read and written together, or a single one
 NAMED_MAX: Final = 5  # on the screen, for each reason
@@ -92,7 +92,7 @@ def import_keys(
                 _check_first_import(redis, client, path, databases)
             record = to_close.enter_context(closing(ImportRecord(path, redis.run_ids_text())))
             left = to_close.enter_context(closing(SkippedKeys(path.with_suffix(".left-out.jsonl"))))
-            _check_not_emptied(client, record, path)
+            _check_imported_keys_remain(client, record, path)
             if not record.has_imported_keys():
                 _import_functions(redis, client, report)
             evicted = redis.evicted_count()
@@ -186,7 +186,7 @@ def _import_functions(redis: ImportSource, client: KVStoreClient, report: Report
             report(f"The functions of Redis were not copied: {error}")
 
 
-def _check_not_emptied(client: KVStoreClient, record: ImportRecord, path: Path) -> None:
+def _check_imported_keys_remain(client: KVStoreClient, record: ImportRecord, path: Path) -> None:
     """Raises ManagerError if nothing is here any more: what was deleted here would not come again."""
     if not record.has_imported_keys():
         return
@@ -222,7 +222,7 @@ class SkippedKeys:
             return
         self._seen.add(name_hash)
         name = key.decode(errors="backslashreplace")
-        self._file = self._file or create_private(self._path)
+        self._file = self._file or create_owner_only_file(self._path)
         row = {"key": name, "database": database, "why": why}
         self._file.write(escaped_line(json.dumps(row, ensure_ascii=False)).encode() + b"\n")
         self._counts[why] += 1
@@ -559,7 +559,7 @@ def _conditional_writes(key: bytes, found: SourceKey, local: LocalKey) -> list[R
     # value, set again in the milliseconds since it was read.
     content, expires_at_ms = found.content, found.expires_at_ms
     if not isinstance(content, bytes) or not isinstance(local.content, bytes):
-        data, others = dump_in_chunks(key, content, expires_at_ms)
+        data, others = split_restore_payload(key, content, expires_at_ms)
         if local.version:
             return [
                 (

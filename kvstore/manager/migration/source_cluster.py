@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any, Final, cast
 
 from kvstore.client.login import Login
-from kvstore.client.pool import NodeConnection, json_object
+from kvstore.client.pool import NodeConnection, parse_json_reply
 from kvstore.errors import BusyError, KVError, MovedAwayError, NoPrimaryError, NotPrimaryError
 from kvstore.manager.migration.key_copy import KeyCopy, to_bytes
 from kvstore.protocol.replies import Reply
@@ -33,7 +33,7 @@ _Argv = tuple[str | bytes | int, ...]
 _TRANSIENT_ERRORS: Final = (BusyError, NoPrimaryError, NotPrimaryError)
 
 
-class CompareAgainError(Exception):
+class StaleComparisonError(Exception):
     """The earlier comparison of the keys may be out of date; ``str(error)`` says why."""
 
 
@@ -108,7 +108,7 @@ class SourceCluster:
 
     def migration_info(self) -> dict[str, Any]:
         """The reply of HANDOVER SHOW: what there is to migrate, and whether it has migrated."""
-        return json_object(self.ask("HANDOVER", "SHOW"))
+        return parse_json_reply(self.ask("HANDOVER", "SHOW"))
 
     # ---- Keys ----
 
@@ -174,14 +174,14 @@ class SourceCluster:
         raise NoPrimaryError(_NO_CHANGES_ERROR)
 
     def take_changed_keys(self) -> set[bytes]:
-        """The keys that were changed since the last call, deleted ones too. Raises CompareAgainError."""
+        """The keys that were changed since the last call, deleted ones too. Raises StaleComparisonError."""
         self._fetch_changes()
         keys, self._changed = self._changed, set()
         self._polled_s = time.monotonic()  # so no node that hangs is asked while writes stop
         return keys
 
     def _poll_changes(self) -> None:
-        """Fetch the changes if it is time, and keep all nodes tracking. Raises CompareAgainError."""
+        """Fetch the changes if it is time, and keep all nodes tracking. Raises StaleComparisonError."""
         if self._revision and time.monotonic() - self._polled_s > CHANGE_POLL_INTERVAL_S:
             self._fetch_changes()
             for node in self._nodes:
@@ -201,7 +201,7 @@ class SourceCluster:
                 knows_less |= revision > 0
                 self._nodes.append(self._nodes.pop(0))
             if knows_less:
-                raise CompareAgainError("no node knows all that has changed")
+                raise StaleComparisonError("no node knows all that has changed")
             time.sleep(RETRY_DELAY_S)
         raise NoPrimaryError(_NO_CHANGES_ERROR)
 

@@ -58,7 +58,7 @@ class Server(Protocol):
     def add_client(self, client: Client, slot: ConnectionSlot) -> bool: ...
 
 
-class HttpRequest(BaseHTTPRequestHandler):
+class BaseHttpHandler(BaseHTTPRequestHandler):
     """The base of the HTTP handler: authentication, authorization and responses."""
 
     protocol_version = "HTTP/1.0"  # one request for each connection
@@ -103,7 +103,7 @@ class HttpRequest(BaseHTTPRequestHandler):
         is_verified = client.socket.has_certificate or (
             login is not None and user is not None and user.has_password(login[1])
         )
-        if user is not None and not is_verified and not self._is_host_an_address():
+        if user is not None and not is_verified and not self._is_host_header_ip_or_local():
             text = "without a password, ask for this page by an address or by localhost"
             raise HttpError(HTTPStatus.FORBIDDEN, text)
         return client
@@ -118,7 +118,7 @@ class HttpRequest(BaseHTTPRequestHandler):
             raise HttpError(HTTPStatus.BAD_REQUEST, "the login is not Base64") from None
         return user or b"default", password
 
-    def _is_host_an_address(self) -> bool:
+    def _is_host_header_ip_or_local(self) -> bool:
         name = self.headers.get("Host", "").rpartition(":")[0] or self.headers.get("Host", "")
         if name in ("localhost", self.server.settings.advertise_host):
             return True
@@ -164,7 +164,11 @@ class HttpRequest(BaseHTTPRequestHandler):
         if self.server.service is None:  # the ACL is not loaded yet
             settings = self.server.settings
             is_open = settings.password_file is None and not settings.tls_auth_clients
-            return is_open and is_loopback(self.client_address[0]) and self._is_host_an_address()
+            return (
+                is_open
+                and is_loopback(self.client_address[0])
+                and self._is_host_header_ip_or_local()
+            )
         try:
             self.authorize(b"STATUS")
         except HttpError:

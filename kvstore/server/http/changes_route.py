@@ -13,7 +13,7 @@ from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.handlers.follow_commands import create_watcher, parse_since, start_watching
 from kvstore.protocol.arguments import parse_database
 from kvstore.server.executor import Executor
-from kvstore.server.http.base_handler import HttpError, HttpRequest
+from kvstore.server.http.base_handler import BaseHttpHandler, HttpError
 from kvstore.service.client import Client
 
 STREAM_HEADERS: Final = (
@@ -22,7 +22,7 @@ STREAM_HEADERS: Final = (
 )
 
 
-def handle(request: HttpRequest, query: str) -> None:
+def handle(request: BaseHttpHandler, query: str) -> None:
     last_id = request.headers.get("Last-Event-ID", "")
     try:
         client = request.authorize(b"FOLLOW", b"*")
@@ -60,7 +60,7 @@ def _parse_query(client: Client, query: str, last_id: str) -> tuple[list[bytes],
 
 
 def _stream_changes(
-    request: HttpRequest, client: Client, patterns: list[bytes], since: int | None
+    request: BaseHttpHandler, client: Client, patterns: list[bytes], since: int | None
 ) -> None:
     """Stream changes until the client disconnects. Raises HttpError."""
     service = request.service
@@ -80,11 +80,11 @@ def _stream_changes(
     except KVError as late:  # the client read so slowly that changes were dropped from the history
         client.output_buffer.send(encode_error(MessageFormat.EVENTS, late))
     finally:
-        client.stop_listening()
+        client.cancel_push_feeds()
         client.output_buffer.close()
 
 
-def _is_connected(request: HttpRequest) -> bool:
+def _is_connected(request: BaseHttpHandler) -> bool:
     """Whether the client is still connected. Blocks for up to the socket's timeout."""
     try:
         return bool(request.connection.recv(1024))

@@ -20,19 +20,19 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.feeds.output_buffers import DuplexSocket, Sendable, rechunk
-from kvstore.protocol.json_reply import JsonReply
+from kvstore.protocol.json_reply import RespToJsonConverter
 from kvstore.protocol.replies import ChunkedBytes, Encoded
 from kvstore.server.accounting import record_arrival
 from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
-from kvstore.server.http.base_handler import READ_S, HttpError, HttpRequest
+from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 
 BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
 
 
-def handle(request: HttpRequest) -> None:
+def handle(request: BaseHttpHandler) -> None:
     """Execute the posted command. Raises HttpError, or OSError if the client is gone."""
     body = _read_body(request)
     client = request.authenticate()
@@ -47,7 +47,7 @@ def handle(request: HttpRequest) -> None:
         _execute(request, client, argv)
 
 
-def _read_body(request: HttpRequest) -> bytes:
+def _read_body(request: BaseHttpHandler) -> bytes:
     if request.is_cross_site():
         raise HttpError(HTTPStatus.FORBIDDEN, "a page of another site may not ask this")
     if request.headers.get_content_type() != "application/json":
@@ -76,7 +76,7 @@ def _parse_argv(body: bytes) -> list[bytes]:
     return argv
 
 
-def _execute(request: HttpRequest, client: Client, argv: list[bytes]) -> None:
+def _execute(request: BaseHttpHandler, client: Client, argv: list[bytes]) -> None:
     request.connection.settimeout(None)  # a blocking command may take long
     was_reset = False
     try:
@@ -94,21 +94,21 @@ def _execute(request: HttpRequest, client: Client, argv: list[bytes]) -> None:
         client.unacked_pops.on_disconnect(was_reset=was_reset)
 
 
-class _JsonSocket:
+class _RespToJsonSocket:
     """A socket wrapper that converts a RESP reply to JSON."""
 
     def __init__(self, sock: Sendable) -> None:
         self._sock = sock
-        self._reply = JsonReply()
+        self._reply = RespToJsonConverter()
 
     def sendall(self, data: bytes | memoryview, /) -> None:
         self._sock.sendall(self._reply.feed(data))
 
 
-def _send_reply(request: HttpRequest, client: Client, reply: Encoded) -> None:
-    replies, measured = request.service.replies, JsonReply()
+def _send_reply(request: BaseHttpHandler, client: Client, reply: Encoded) -> None:
+    replies, measured = request.service.replies, RespToJsonConverter()
     pieces = reply if isinstance(reply, ChunkedBytes) else (reply,)
     size_bytes = sum(len(measured.feed(part)) for part in rechunk(pieces))
     request.send_head(HTTPStatus.OK, size_bytes, "application/json")
     sock = DuplexSocket(request.connection, replies, STALL_S, lambda: False)
-    replies.send(_JsonSocket(sock), reply, client.socket.disconnect)
+    replies.send(_RespToJsonSocket(sock), reply, client.socket.disconnect)

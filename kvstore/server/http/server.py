@@ -34,7 +34,7 @@ from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
 from kvstore.server.http import changes_route, command_route
-from kvstore.server.http.base_handler import READ_S, HttpError, HttpRequest
+from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
@@ -108,7 +108,7 @@ class HttpServer(LimitedTCPServer):
             _Router(slot, encrypted, client_address, self)
 
 
-class _Router(HttpRequest):
+class _Router(BaseHttpHandler):
     """Routes each HTTP path to its handler."""
 
     # ``http.server`` dispatches on these names.

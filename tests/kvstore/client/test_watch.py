@@ -14,7 +14,7 @@ import pytest
 
 from kvstore.client import Change, Changes, KVStoreClient
 from kvstore.errors import ChangesGoneError
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.cluster import SHORT_TIMERS, Cluster
 
@@ -26,7 +26,7 @@ KILLS = int(os.environ.get("KV_TEST_KILLS", "8"))
 
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS, f"--http-port={free_ports(3)[0]}") as cluster:
+    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(3)[0]}") as cluster:
         yield cluster
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from raft.core.membership import Identity, new_id
 from raft.storage.wal import ReplicationLog
 from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
@@ -25,7 +25,7 @@ class Nodes:
 
     def __init__(self, directory: Path, count: int = 3) -> None:
         self.directory = directory
-        self.ports = free_ports(count)
+        self.ports = find_free_ports(count)
         self.processes: dict[int, Process] = {}
 
     def start(self, number: int, *flags: str, join: Sequence[int] | None = None) -> Process:
@@ -101,7 +101,7 @@ def test_unauthenticated_peer_when_it_offers_a_cluster_then_a_waiting_node_does_
                 self.wfile.write(json.dumps(answer).encode() + b"\n")
 
     asked: list[bytes] = []
-    (closed,) = free_ports(1)
+    (closed,) = find_free_ports(1)
     with socketserver.ThreadingTCPServer(
         ("127.0.0.1", nodes.ports[1]), UnauthenticatedPeer
     ) as stranger:
@@ -205,7 +205,7 @@ def test_new_node_when_unreachable_then_is_notified_and_joins_once_that_is_fixed
 ) -> None:
     """Else it would be a member that never hears from a primary, and would not say why."""
     nodes.start(1, "--primary", join=[1])
-    nobody = str(free_ports(1)[0])
+    nobody = str(find_free_ports(1)[0])
     text = f"node2 can't be reached by its peers at 127.0.0.1:{nobody} (Connection refused)"
 
     nodes.start(2, "--advertise-peer-port", nobody).await_output(text)
@@ -225,7 +225,7 @@ def test_member_when_it_returns_at_a_wrong_address_then_reports_it_until_fixed(
         nodes.start(number, "--primary")
     nodes.await_one_cluster()
     nodes.kill(2)
-    nobody = str(free_ports(1)[0])
+    nobody = str(find_free_ports(1)[0])
 
     nodes.start(2, "--advertise-peer-port", nobody).await_output("can't be reached by its peers")
 

@@ -17,7 +17,7 @@ from cluster_manager import ClusterManager, ManagerError
 from kvstore import manual_links
 from kvstore.client import KVStoreClient
 from kvstore.errors import BadRequestError, NotPrimaryError
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.manager.status_table import health_summary
 from kvstore.node.backup_schedule import is_backup_node
 from kvstore.progress_reports import silent
@@ -34,7 +34,7 @@ FULL = "node1", "node2"
 @pytest.fixture(scope="module")
 def shared() -> Iterator[Cluster]:
     """No test changes who runs."""
-    with Cluster(*SHORT_TIMERS, f"--http-port={free_ports(3)[0]}", witness=True) as cluster:
+    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(3)[0]}", witness=True) as cluster:
         yield cluster
 
 

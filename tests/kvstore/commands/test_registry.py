@@ -15,7 +15,7 @@ from kvstore.commands.registry import (
     crc16_slot,
     help_entries,
     lookup,
-    required_level,
+    required_cluster_level,
     unwrap_session,
 )
 from kvstore.commands.request_parser import RequestParser
@@ -308,11 +308,11 @@ def test_restore_of_a_string_needs_no_newer_members() -> None:
     """It works during an upgrade, as it did before there were collections."""
     string, members = encode_dump(b"x"), b"\x02\x01\x01a" + bytes(10)
 
-    levels = [required_level([b"RESTORE", b"k", b"0", dump]) for dump in (string, members)]
+    levels = [required_cluster_level([b"RESTORE", b"k", b"0", dump]) for dump in (string, members)]
 
     assert levels == [USERS_LEVEL, BLOCKS_LEVEL]
 
 
 def test_restore_of_a_dump_that_old_members_do_not_know_waits_for_the_last_of_them() -> None:
     for command in (b"RESTORE", b"restore-asking"):
-        assert required_level([command, b"k", b"0", b"\x1a" + bytes(10)]) == NEW_DUMPS_LEVEL
+        assert required_cluster_level([command, b"k", b"0", b"\x1a" + bytes(10)]) == NEW_DUMPS_LEVEL

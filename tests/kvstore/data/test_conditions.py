@@ -9,7 +9,7 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.access.command_rules import categories_of
 from kvstore.commands.dispatch import can_ack_before_apply
-from kvstore.commands.registry import COMMANDS, required_level
+from kvstore.commands.registry import COMMANDS, required_cluster_level
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol.replies import OK, LazyReply
 from kvstore.server.listener import TCPServer
@@ -31,7 +31,7 @@ from tests.support.states import NOW, read_one, write, write_lines
     ],
 )
 def test_only_new_conditions_need_the_new_level(line: str, level: int) -> None:
-    assert required_level(line.encode().split()) == level
+    assert required_cluster_level(line.encode().split()) == level
 
 
 def test_set_with_a_condition_is_not_answered_before_it_is_applied() -> None:

@@ -74,7 +74,7 @@ def test_registers_keep_their_highest_value(values_max: int) -> None:
     counter, expected = HyperLogLog(None), [0] * 16384
     for _ in range(3000):
         index, register = rng.randrange(16384), rng.randint(1, values_max)
-        assert counter.raise_register(index, register) == (register > expected[index])
+        assert counter.update_register_max(index, register) == (register > expected[index])
         expected[index] = max(expected[index], register)
 
     assert [*counter.registers()] == expected

@@ -39,7 +39,7 @@ def test_map_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
         match rng.choice(("exchange", "exchange", "exchange", "take", "remove", "draw")):
             case "exchange":
                 new = {name: rng.choice(_ENDS) + b"%d" % rng.randrange(3) for name in some}
-                assert names.exchange_all(new) == there
+                assert names.put_all_returning_old(new) == there
                 expected |= new
             case "take":
                 assert names.pop_all([*some, *some]) == there

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.commands.blocking import WaitCondition, claim_wait_ms
-from kvstore.commands.registry import required_level
+from kvstore.commands.blocking import WaitCondition, ms_until_claimable
+from kvstore.commands.registry import required_cluster_level
 from kvstore.data.engine.value_types import STREAM
 from kvstore.data.stream.stream_state import Stream
 from kvstore.protocol.replies import NULL_ARRAY
@@ -55,7 +55,7 @@ def _claim(store: KeyValueStore, idle_ms: int, after_ms: int) -> list[tuple[byte
     ],
 )
 def test_only_new_options_need_the_new_level(line: str, level: int) -> None:
-    assert required_level(line.encode().split()) == level
+    assert required_cluster_level(line.encode().split()) == level
 
 
 def test_claim_takes_the_longest_idle_entries_first(store: KeyValueStore) -> None:
@@ -143,7 +143,7 @@ def test_blocked_claim_knows_when_the_next_entry_is_idle_enough(store: KeyValueS
     _claim(store, 100, after_ms=0)
 
     with store.viewed_at(NOW + 30):
-        assert claim_wait_ms(store.keys, b"s", WaitCondition(STREAM, b"g", claim_ms=100)) == 70
+        assert ms_until_claimable(store.keys, b"s", WaitCondition(STREAM, b"g", claim_ms=100)) == 70
 
 
 @pytest.mark.slow

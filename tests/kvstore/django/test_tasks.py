@@ -228,7 +228,7 @@ def test_lease_is_renewed_while_the_task_runs(backend: TaskBackend, store: redis
     backend.lease_s = 0.3
     began_s, _ = store.time()
 
-    with backend._lease(taken):
+    with backend._hold_lease(taken):
         end_ms = eventually(lambda: store.zscore(taken.later, taken.task_id), "it is renewed")
 
     assert float(end_ms) >= began_s * 1000 + 300
@@ -244,7 +244,7 @@ def test_two_workers_have_done_a_task_then_the_first_outcome_counts(
     second = take(backend, "worker-2")
 
     for taken, value in (slow, "first"), (second, "second"):
-        backend._finish(taken, tasks._success(value))
+        backend._finish(taken, tasks._encode_success_outcome(value))
 
     result.refresh()
     assert result.return_value == "first"
@@ -263,7 +263,7 @@ def test_slow_worker_ends_before_another_has_begun_then_none_begins(
     assert backend.run_next(QUEUES, "worker-1")
     assert store.zcard(slow.ready) == 1
 
-    backend._finish(slow, tasks._success(0))
+    backend._finish(slow, tasks._encode_success_outcome(0))
 
     assert not backend.run_next(QUEUES, "worker-1")
 

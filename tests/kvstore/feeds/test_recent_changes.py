@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from kvstore.commands.follow_messages import Change, MessageFormat, encode_changes
-from kvstore.feeds.recent_changes import RecentChanges, writes_in
+from kvstore.feeds.recent_changes import RecentChanges, iter_changes_by_revision
 from kvstore.feeds.watcher_index import PREFIX_BYTES_MAX, WatchIndex
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.resp import encode_request
@@ -52,7 +52,7 @@ def test_change_when_larger_than_all_that_may_be_kept_then_it_alone_is_known() -
 def test_sets_when_they_came_together_then_each_has_its_revision() -> None:
     data = b"".join(encode_request([b"SET", key, b"x"]) for key in (b"a", b"b", b"a"))
 
-    assert [*writes_in(9, data)] == [
+    assert [*iter_changes_by_revision(9, data)] == [
         (7, (change(b"a", 7),)),
         (8, (change(b"b", 8),)),
         (9, (change(b"a", 9),)),

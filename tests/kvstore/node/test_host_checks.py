@@ -24,8 +24,13 @@ import pytest
 
 from kv_store_server import EXIT_FAULT
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.ports import free_ports
-from kvstore.node.host_checks import data_dir_at, logout_warning, port_owner, root_warning
+from kvstore.manager.ports import find_free_ports
+from kvstore.node.host_checks import (
+    data_dir_of_port_owner,
+    logout_data_loss_warning,
+    port_owner,
+    root_warning,
+)
 from kvstore.settings.config import PEER_PORT_OFFSET
 from tests.manager.managed import command
 from tests.support.cluster import WAIT_TIMEOUT_S, RespConnection, ask, eventually
@@ -97,7 +102,7 @@ def test_start_when_another_process_has_the_port_then_it_waits_for_its_exit(
     start: Callable[..., SingleNode], offset: int
 ) -> None:
     """A node may be restarted before the old process has exited."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     with socket.create_server(("127.0.0.1", port + offset)):
         node = start(port=port)
         node.await_output(f"127.0.0.1:{port + offset}: the port is in use by pid {os.getpid()} ")
@@ -126,7 +131,7 @@ def test_start_when_the_port_stays_taken_then_the_exit_status_allows_another_try
     start: Callable[..., SingleNode],
 ) -> None:
     """With 78 a supervisor would never start the node again."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     with socket.create_server(("127.0.0.1", port)):
         node = start(port=port)
 
@@ -207,15 +212,15 @@ def test_memory_when_a_logout_would_clear_it_then_the_user_is_warned(tmp_path: P
     nobody = pwd.getpwnam("nobody")
     (tmp_path / "run/systemd/seats").mkdir(parents=True)
 
-    assert "loginctl enable-linger" in logout_warning(nobody.pw_uid, tmp_path)
-    assert logout_warning(999, tmp_path) == ""
+    assert "loginctl enable-linger" in logout_data_loss_warning(nobody.pw_uid, tmp_path)
+    assert logout_data_loss_warning(999, tmp_path) == ""
     (tmp_path / "var/lib/systemd/linger/nobody").mkdir(parents=True)
-    assert logout_warning(nobody.pw_uid, tmp_path) == ""
+    assert logout_data_loss_warning(nobody.pw_uid, tmp_path) == ""
 
 
 def test_data_dir_at_when_no_process_is_seen_then_none() -> None:
     """So it is for an ordinary user, if another one has started the node."""
-    assert data_dir_at(free_ports(1)[0]) is None
+    assert data_dir_of_port_owner(find_free_ports(1)[0]) is None
 
 
 @pytest.mark.cluster
@@ -339,7 +344,7 @@ def test_manager_when_its_standard_streams_are_closed_then_it_works(
 ) -> None:
     """Cron jobs and daemons may start it like that."""
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
-    shape = ("--nodes", 1, "--base-port", free_ports(1)[0], "--data-dir", tmp_path / "data")
+    shape = ("--nodes", 1, "--base-port", find_free_ports(1)[0], "--data-dir", tmp_path / "data")
 
     def manage(action: str) -> int:
         line = f"{shlex.join(command('--action', action, *shape))} {closed}"

@@ -20,12 +20,12 @@ from kvstore.handlers.admin_commands import update_member_address
 from kvstore.node import joining
 from kvstore.node.joining import (
     AdminClient,
-    BootstrapListener,
     JoinError,
     UnjoinedNode,
+    UnjoinedNodeListener,
     check_no_running_cluster,
     join_cluster,
-    open_identity,
+    load_or_create_identity,
     reason_not_to_bootstrap,
 )
 from kvstore.settings.address import Address
@@ -52,12 +52,12 @@ def test_identity_when_a_learner_is_named_by_its_address_then_a_new_one_renames_
 ) -> None:
     """Any other name is a mistake: the directory is another node's."""
     with closing(ReplicationLog(tmp_path)) as disk:
-        before = open_identity(disk, "10.0.0.8-6379")
+        before = load_or_create_identity(disk, "10.0.0.8-6379")
         with pytest.raises(JoinError, match="belongs to 10"):
-            open_identity(disk, "10.0.0.9-6379")
+            load_or_create_identity(disk, "10.0.0.9-6379")
         assert disk.identity == before
 
-        after = open_identity(disk, "10.0.0.9-6379", may_be_renamed=True)
+        after = load_or_create_identity(disk, "10.0.0.9-6379", may_be_renamed=True)
 
         assert after == disk.identity == before._replace(node_id="10.0.0.9-6379")
 
@@ -170,7 +170,9 @@ def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> Non
     trust = PeerAuth(certificates=Mock(alarm=lambda now_s: "its certificate is for servers only"))
     settings = parse_settings(["--join", "127.0.0.1:1"], {})
     me = Member("m", "node1", "127.0.0.1", 6379, 1, voter=False)
-    lobby = BootstrapListener(me, AdminClient(Identity("", "m", "node1"), "boot", trust), settings)
+    lobby = UnjoinedNodeListener(
+        me, AdminClient(Identity("", "m", "node1"), "boot", trust), settings
+    )
 
     with pytest.raises(Killed):
         join_cluster(lobby, Mock(side_effect=Killed))
@@ -195,7 +197,7 @@ def test_learner_when_there_is_no_cluster_then_only_primary_creates_one(
         ["--learner", flag, "--join=127.0.0.1:1", f"--data-dir={tmp_path}"], {}
     )
 
-    objection = BootstrapListener(me, caller, settings).evaluate_answers({})
+    objection = UnjoinedNodeListener(me, caller, settings).bootstrap_blocker_from_peers({})
 
     assert waits_for in objection
     assert bool(objection) == bool(waits_for)
@@ -298,7 +300,7 @@ class Node:
         caller = AdminClient(
             Identity("", self.me.member_id, settings.node_id), self.boot_id, PeerAuth()
         )
-        self.lobby = BootstrapListener(self.me, caller, settings)
+        self.lobby = UnjoinedNodeListener(self.me, caller, settings)
         self.cluster_id: str | None = None
         self.is_killed = False
         self.has_turn = threading.Semaphore(0)

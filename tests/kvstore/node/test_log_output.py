@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.node.log_output import FLUSH_S, RECORDS_MAX, LogQueue, formatter_for
 from kvstore.settings.parsing import parse_settings
 from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, ask, eventually
@@ -189,7 +189,7 @@ def test_server_when_nobody_reads_its_log_then_it_serves_and_exits_cleanly(
 ) -> None:
     """The program that starts a node may keep its stderr and never read it."""
     pipe.fill()
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     process = unread(port)
     eventually(lambda: _says_ok(port, "SET k v"), "it serves")
 
@@ -205,7 +205,7 @@ def test_server_when_a_fault_stops_it_then_its_last_message_is_written_if_possib
     pipe: Pipe, unread: Callable[..., subprocess.Popen[bytes]], tmp_path: Path, is_full: bool
 ) -> None:
     """The last message says what to do."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     process = unread(port)
     eventually(lambda: _says_ok(port, "SET k v"), "it serves")
     if is_full:

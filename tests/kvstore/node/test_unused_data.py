@@ -14,16 +14,16 @@ from typing import Any
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.node.joining import (
     AdminClient,
-    BootstrapListener,
     JoinError,
     UnjoinedNode,
+    UnjoinedNodeListener,
     check_address_unchanged,
 )
-from kvstore.node.unused_data import sibling_warning
+from kvstore.node.unused_data import data_dir_naming_warning
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG
 from kvstore.settings.parsing import parse_settings
@@ -48,10 +48,10 @@ def open_member(name: str, *, cluster_id: str = "c" * 16, directory: str = "") -
     return disk
 
 
-def lobby_of(*flags: str) -> BootstrapListener:
+def lobby_of(*flags: str) -> UnjoinedNodeListener:
     settings = parse_settings(flags, {})
     me = Member("m", settings.node_id, "127.0.0.1", 1, 1, voter=False)
-    return BootstrapListener(
+    return UnjoinedNodeListener(
         me, AdminClient(Identity("", "m", settings.node_id), "boot", PeerAuth()), settings
     )
 
@@ -69,7 +69,9 @@ def test_stopped_peer_on_the_same_machine_is_waited_for() -> None:
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
     assert (
-        lobby_of(*BY_ADDRESS).evaluate_answers({OTHER: None}).startswith("waiting for 127.0.0.1:2")
+        lobby_of(*BY_ADDRESS)
+        .bootstrap_blocker_from_peers({OTHER: None})
+        .startswith("waiting for 127.0.0.1:2")
     )
 
 
@@ -79,7 +81,7 @@ def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> No
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
     with pytest.raises(JoinError, match=r"\.broken"):
-        lobby_of(*BY_ADDRESS).evaluate_answers(
+        lobby_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
             {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
         )
 
@@ -95,7 +97,7 @@ def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
     open_member("127.0.0.1-2").close()
 
     with pytest.raises(JoinError, match=re.escape("data/127.0.0.1-2")):
-        lobby_of(*BY_ADDRESS).evaluate_answers(
+        lobby_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
             {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
         )
 
@@ -104,7 +106,7 @@ def test_renamed_primary_stops_and_names_the_directory() -> None:
     open_member("old", directory="moved here").close()
 
     with pytest.raises(JoinError, match="--node-id old --data-dir 'data/moved here'"):
-        lobby_of("--primary", "--node-id=new").evaluate_answers({})
+        lobby_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({})
 
 
 def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
@@ -112,28 +114,37 @@ def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
     lobby = lobby_of("--node-id=new")
     founder = UnjoinedNode("first", "b", may_found=True)
 
-    lobby.evaluate_answers({OTHER: founder, Address("127.0.0.1", 3): None})
+    lobby.bootstrap_blocker_from_peers({OTHER: founder, Address("127.0.0.1", 3): None})
     assert not lobby._describe_self_locked().heard  # which the bootstrap node waits for
     with pytest.raises(JoinError, match="data/old"):
-        lobby.evaluate_answers({OTHER: founder})
+        lobby.bootstrap_blocker_from_peers({OTHER: founder})
 
 
 def test_node_that_only_joins_waits_for_the_stopped_cluster() -> None:
     open_member("node1").close()
 
-    assert lobby_of("--node-id=node2").evaluate_answers({}).startswith("waiting for a cluster")
+    assert (
+        lobby_of("--node-id=node2")
+        .bootstrap_blocker_from_peers({})
+        .startswith("waiting for a cluster")
+    )
 
 
 def test_running_nodes_and_directories_without_a_cluster_are_no_obstacle() -> None:
     open_member("never-joined", cluster_id="").close()
     with closing(open_member("running")):
-        assert lobby_of("--primary", "--node-id=new").evaluate_answers({}) == ""
+        assert lobby_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({}) == ""
 
 
 def test_explicit_data_directory_creates_a_second_cluster() -> None:
     open_member("old").close()
 
-    assert lobby_of("--primary", "--node-id=new", "--data-dir=data/new").evaluate_answers({}) == ""
+    assert (
+        lobby_of("--primary", "--node-id=new", "--data-dir=data/new").bootstrap_blocker_from_peers(
+            {}
+        )
+        == ""
+    )
 
 
 @pytest.mark.parametrize(
@@ -149,11 +160,11 @@ def test_primary_stops_if_its_data_is_one_level_above_or_below(
     open_member("old", directory=directory).close()
 
     with pytest.raises(JoinError, match=rf"start it with {way_back}\. ") as stopped:
-        lobby_of("--primary", "--node-id=old", *flags).evaluate_answers({})
+        lobby_of("--primary", "--node-id=old", *flags).bootstrap_blocker_from_peers({})
 
     assert "rebuild" not in str(stopped.value)
-    assert lobby_of("--primary", *way_back.split()).evaluate_answers({}) == ""
-    assert lobby_of("--primary", "--node-id=old", way_out).evaluate_answers({}) == ""
+    assert lobby_of("--primary", *way_back.split()).bootstrap_blocker_from_peers({}) == ""
+    assert lobby_of("--primary", "--node-id=old", way_out).bootstrap_blocker_from_peers({}) == ""
 
 
 def test_advice_for_data_that_was_moved_aside_offers_the_rebuild() -> None:
@@ -169,10 +180,12 @@ def test_sibling_is_named_only_for_a_directory_named_after_a_node_without_a_mana
     open_member("a").close()
     named = parse_settings(["--node-id=b", "--data-dir=data/b"], {})
 
-    assert "--node-id a --data-dir data/a. " in sibling_warning(named)
-    assert not sibling_warning(parse_settings(["--node-id=b", "--data-dir=data/second"], {}))
+    assert "--node-id a --data-dir data/a. " in data_dir_naming_warning(named)
+    assert not data_dir_naming_warning(
+        parse_settings(["--node-id=b", "--data-dir=data/second"], {})
+    )
     Path("data", RECORD_NAME).touch()
-    assert not sibling_warning(named)
+    assert not data_dir_naming_warning(named)
 
 
 @pytest.mark.cluster
@@ -180,7 +193,7 @@ def test_node_that_creates_a_cluster_beside_a_sibling_warns(
     tmp_path: Path, processes: list[Process]
 ) -> None:
     open_member("a").close()
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     flags = f"--port={port}", f"--join=127.0.0.1:{port}", "--node-id=b", "--data-dir=data/b"
     processes.append(node := Process(tmp_path, "--primary", *flags))
 
@@ -224,7 +237,7 @@ def test_cluster_whose_addresses_all_change_continues_as_the_message_says(
         except ConnectionError:  # a node that has just joined closes the connections that it had
             return False
 
-    ports = free_ports(6)
+    ports = find_free_ports(6)
     old, new = ports[:3], ports[3:]
     nodes = start_all(old, [[]] * 3)
     eventually(lambda: at_primary(old, "SET order paid"), "the cluster serves")

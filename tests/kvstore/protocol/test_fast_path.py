@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from benchmarks.blocks import new_store
 from kvstore.commands.request_parser import RequestParser
-from kvstore.data.engine.dirty_rows import CachedRows, RowBatch
+from kvstore.data.engine.dirty_rows import RowBatch, ScriptWorkerRowTracker
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.errors import KVError
@@ -36,10 +36,10 @@ from kvstore.service.client import Client
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     NO_ENVELOPE,
+    batch_fast_path_sets,
     decode_payload,
     encode_payload,
-    encode_sets,
-    group_sets,
+    encode_set_commands,
 )
 from kvstore.state.store import KeyValueStore, Result
 from tests.support.states import NOW, small_blocks, state
@@ -94,7 +94,7 @@ def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
     """The commands of a few clients fit into one entry, and no client's commands are split."""
     runs = [sets_of([(b"%d" % n, b"x" * 1000)] * n) for n in (1, 10, 30, 30, 60, 1)]
 
-    payloads = [encode_sets(NOW, group) for group in group_sets(runs)]
+    payloads = [encode_set_commands(NOW, group) for group in batch_fast_path_sets(runs)]
 
     assert [len(decode_payload(payload)[1]) for payload in payloads] == [41, 30, 60, 1]
     assert max(map(len, payloads[:2])) <= BATCH_BYTES_MAX
@@ -105,7 +105,7 @@ def test_sets_when_logged_then_in_entries_of_limited_size() -> None:
 
 def test_payload_when_changed_then_refused() -> None:
     """What is cut short or goes on must not pass for other commands."""
-    payload = encode_sets(NOW, sets_of([(b"a", b"1"), (b"b", b"2")]))
+    payload = encode_set_commands(NOW, sets_of([(b"a", b"1"), (b"b", b"2")]))
 
     for data in (*(payload[:end] for end in range(len(payload))), payload + b"x", payload * 2):
         with pytest.raises(ValueError, match="payload"):
@@ -135,7 +135,9 @@ class Node:
     def __init__(self, *, has_events: bool, is_copied: bool) -> None:
         self.store = new_store()
         self.store.context.events = [] if has_events else None
-        self.copied = self.store.keys.dirty.cached_rows = CachedRows() if is_copied else None
+        self.copied = self.store.keys.dirty.cached_rows = (
+            ScriptWorkerRowTracker() if is_copied else None
+        )
         self.watch = WatchedKeys()
         self.saved: list[RowBatch] = []
         self.flush: Iterator[RowBatch] = iter(())
@@ -234,8 +236,8 @@ def test_strings_when_they_are_long_then_are_left_to_a_thread_that_may_wait() ->
 
 def test_sets_when_the_node_has_proposed_them_itself_then_its_state_is_that_of_the_others() -> None:
     runs = [sets_of([(b"a", b"1")]), sets_of([(b"b", b"2"), (b"a", b"3")])]
-    (sets,), stores = group_sets(runs), (new_store(), new_store())
-    data = encode_sets(NOW, sets)
+    (sets,), stores = batch_fast_path_sets(runs), (new_store(), new_store())
+    data = encode_set_commands(NOW, sets)
 
     stores[0].cache_decoded_sets(sets)
     results = [store.apply(store.applied_index + 1, data) for store in stores]
@@ -260,7 +262,7 @@ def test_sets_when_done_together_then_all_is_as_after_one_by_one(seed: int) -> N
             other = encode_payload(now_ms, line.split())
             names = rng.choices(KEYS, k=rng.choice((1, 3, 5, 20, 100)))
             runs = [sets_of([(name, b"%d" % rng.randrange(10**6)) for name in names])]
-            sets = encode_sets(now_ms, FastPathSets.concat(runs))
+            sets = encode_set_commands(now_ms, FastPathSets.concat(runs))
 
             seen = []
             for node, together in zip(nodes, (True, False), strict=True):

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from kvstore.errors import BadRequestError, NotPrimaryError
-from kvstore.protocol.json_reply import JsonReply
+from kvstore.protocol.json_reply import RespToJsonConverter
 from kvstore.protocol.replies import NULL_ARRAY, OK, Double, Pairs, Reply
 from kvstore.protocol.resp import encode_reply
 
@@ -52,6 +52,6 @@ def test_error_is_an_object_of_its_own() -> None:
 
 def fed(data: bytes, size: int) -> bytes:
     """The JSON, if the reply comes in chunks of this size."""
-    reply = JsonReply()
+    reply = RespToJsonConverter()
     pieces = [data[at : at + size] for at in range(0, len(data), size)]
     return b"".join(map(reply.feed, pieces))

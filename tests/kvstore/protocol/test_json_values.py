@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.protocol.json_values import SpelledFloat, json_or_text, text_or_json_bytes
+from kvstore.protocol.json_values import FloatWithSourceText, json_or_text, text_or_json_bytes
 from tests.kvstore.commands.test_request_parser import is_linear
 
 JSON_VALUES = st.recursive(
@@ -111,7 +111,7 @@ def test_decimal_when_read_within_a_document_then_is_a_plain_float() -> None:
 def test_decimal_when_json_has_no_such_number_then_cannot_be_made(text: str) -> None:
     """``float`` takes all of these."""
     with pytest.raises(ValueError):
-        SpelledFloat(text)
+        FloatWithSourceText(text)
 
 
 def nested(depth: int, value: object) -> object:
@@ -129,7 +129,7 @@ def nested(depth: int, value: object) -> object:
         (b"-7", -7),
         (b"1.5", 1.5),
         (b"1e+16", 1e16),
-        (b"1.10", SpelledFloat("1.10")),
+        (b"1.10", FloatWithSourceText("1.10")),
         (b"-0.0", -0.0),
         (b"1e3", "1e3"),
         (b"007", "007"),

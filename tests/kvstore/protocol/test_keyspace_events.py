@@ -5,7 +5,11 @@ from __future__ import annotations
 import pytest
 
 from kvstore.data.engine.execution_context import KeyspaceEvent
-from kvstore.protocol.keyspace_events import event_messages, format_classes, parse_classes
+from kvstore.protocol.keyspace_events import (
+    event_messages,
+    format_event_classes,
+    parse_event_classes,
+)
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import PromptNode, RawClient, agree_on
@@ -17,15 +21,15 @@ from tests.support.prompt_node import PromptNode, RawClient, agree_on
 )
 def test_letters_are_shown_in_the_order_of_redis(text: str, shown: str) -> None:
     """CONFIG GET answers with them."""
-    assert format_classes(parse_classes(text)) == shown
+    assert format_event_classes(parse_event_classes(text)) == shown
 
 
 def test_unknown_letter_is_refused() -> None:
     """Redis takes ``m`` too; a client that asks for it has to know that nothing will come."""
     with pytest.raises(ValueError, match="Invalid event class character"):
-        parse_classes("KEQ")
+        parse_event_classes("KEQ")
     with pytest.raises(ValueError, match="m is not supported"):
-        parse_classes("KEAm")
+        parse_event_classes("KEAm")
 
 
 def test_event_goes_to_the_chosen_channels() -> None:
@@ -36,11 +40,13 @@ def test_event_goes_to_the_chosen_channels() -> None:
         KeyspaceEvent("expired", 0, b"b"),
     ]
 
-    assert list(event_messages(events, parse_classes("K$x"))) == [
+    assert list(event_messages(events, parse_event_classes("K$x"))) == [
         (b"__keyspace@3__:a", b"set"),
         (b"__keyspace@0__:b", b"expired"),
     ]
-    assert list(event_messages(events, parse_classes("Eg"))) == [(b"__keyevent@3__:del", b"a")]
+    assert list(event_messages(events, parse_event_classes("Eg"))) == [
+        (b"__keyevent@3__:del", b"a")
+    ]
 
 
 # What Redis 7.0.15 sends for these, one after the other, when the classes are KAn.

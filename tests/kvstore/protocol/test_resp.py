@@ -27,8 +27,8 @@ from kvstore.protocol import resp
 from kvstore.protocol.parser import LINE_BYTES_MAX
 from kvstore.protocol.replies import (
     OK,
+    DeduplicatedReply,
     Pairs,
-    RepeatedReply,
     Reply,
     SimpleString,
     Verbatim,
@@ -59,8 +59,8 @@ from tests.kvstore.commands.test_request_parser import is_linear, split_into_chu
          b"-CLUSTERDOWN no primary is known\r\n"),
         ([NotPrimaryError("n2", "::1", 6380)], b"*1\r\n-MOVED 99 ::1:6380\r\n",
          b"*1\r\n-MOVED 99 ::1:6380\r\n"),
-        (RepeatedReply(None, 7), b"$-1\r\n", b"_\r\n"),
-        (RepeatedReply(MismatchError("x", 7), 9), b"-MISMATCH 7 x\r\n", b"-MISMATCH 7 x\r\n"),
+        (DeduplicatedReply(None, 7), b"$-1\r\n", b"_\r\n"),
+        (DeduplicatedReply(MismatchError("x", 7), 9), b"-MISMATCH 7 x\r\n", b"-MISMATCH 7 x\r\n"),
     ],
 )  # fmt: skip
 def test_reply_when_encoded_then_as_redis_writes_it(
@@ -277,4 +277,4 @@ def test_size_of_a_reply_counts_values_wherever_they_are() -> None:
     """A repeated answer has the size of the first one."""
     values: Reply = [b"12345", 7, None, [b"678"]]
 
-    assert reply_size_bytes(values) == reply_size_bytes(RepeatedReply(values, 9)) == 8
+    assert reply_size_bytes(values) == reply_size_bytes(DeduplicatedReply(values, 9)) == 8

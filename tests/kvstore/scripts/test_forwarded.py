@@ -17,7 +17,7 @@ from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
-from kvstore.state.forwarded_scripts import ScriptResult, decode_result, encode_result
+from kvstore.state.forwarded_scripts import ScriptResult, decode_script_result, encode_script_result
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM
@@ -68,7 +68,7 @@ def test_answer_when_it_comes_again_then_nothing_is_done(store: KeyValueStore) -
     """Two primaries may run the same script request."""
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
     assert store.forwarded_scripts == {b"name": b"text"}
-    answer = encode_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
+    answer = encode_script_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
 
     assert [write(store, *answer, stamp_ms=0) for _ in range(2)] == [1, 0]
 
@@ -83,7 +83,7 @@ def test_answer_when_it_lists_the_calls_then_they_reach_the_node_that_has_asked(
     store: KeyValueStore,
 ) -> None:
     write(store, b"JOB", b"name", b"text", stamp_ms=0)
-    answer = encode_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
+    answer = encode_script_result(b"name", [b":1\r\n"], [(NO_ENVELOPE, [b"INCR", b"n"])])
 
     write(store, b"CALLED", b"name", b"the calls", stamp_ms=0)
     write(store, *answer, stamp_ms=0)
@@ -172,7 +172,7 @@ def test_request_when_no_primary_has_begun_it_in_time_then_its_client_learns_tha
     for _ in range(3):
         forwarded.cron()
 
-    (replies, written), again = map(decode_result, answers)
+    (replies, written), again = map(decode_script_result, answers)
     assert again == (replies, written)
     assert replies[0] == b""
     assert replies[1].startswith(b"BUSY ")
@@ -189,7 +189,7 @@ def test_request_when_no_primary_can_read_it_then_it_is_refused() -> None:
         propose=lambda writes, _: answers.extend(argv for _, argv in writes),
     ).cron()
 
-    replies, *_ = decode_result(answers[0])
+    replies, *_ = decode_script_result(answers[0])
     assert b"Nothing of it was done" in replies[1]
 
 
@@ -212,7 +212,7 @@ def test_kill_from_another_node_when_a_function_runs_then_is_done_at_once() -> N
         kill=kill,
     ).cron()
 
-    assert [decode_result(each)[0] for each in answers] == [
+    assert [decode_script_result(each)[0] for each in answers] == [
         [b"", b"NOTBUSY nothing runs"],
         [b"+OK\r\n"],
     ]

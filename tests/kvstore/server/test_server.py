@@ -23,7 +23,7 @@ import pytest
 import redis
 
 from kvstore.errors import BadRequestError, KVError
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.node.health import FIRST_CONTACT_S, HealthChecks
 from kvstore.server.connection import lingering_close
 from raft.core.membership import Identity, Member, Membership
@@ -162,7 +162,7 @@ def test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wro
 
 def test_start_when_the_host_is_of_ipv6_then_clients_and_peers_reach_it(start: Start) -> None:
     """The settings accept such a host, so it has to work."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     start("--host=::1", f"--join=[::1]:{port}", port=port).await_output("serving")
 
     assert ask(("::1", port), "SET k 1")["status"] == "OK"
@@ -215,7 +215,7 @@ def test_signal_when_the_server_waits_for_a_cluster_then_it_exits_cleanly_too(
     start: Start, number: signal.Signals
 ) -> None:
     """Until then it says what it waits for."""
-    (nobody,) = free_ports(1)
+    (nobody,) = find_free_ports(1)
     node = start(f"--join=127.0.0.1:{nobody}", founds=False)
     node.await_output(f"waiting for a cluster at 127.0.0.1:{nobody}")
 
@@ -248,7 +248,7 @@ def test_address_when_the_primarys_changed_then_the_cluster_knows_the_new_one(st
 
 def test_ports_when_they_are_mapped_then_the_external_ones_are_advertised(start: Start) -> None:
     """Clients and other nodes get the addresses where they can reach the node."""
-    port, peer_port = free_ports(2)
+    port, peer_port = find_free_ports(2)
     node = start(
         *(f"--advertise-port={port}", f"--advertise-peer-port={peer_port}"),
         f"--join=127.0.0.1:{port}",
@@ -262,7 +262,7 @@ def test_ports_when_they_are_mapped_then_the_external_ones_are_advertised(start:
 
 def test_address_when_all_have_moved_then_they_find_each_other_by_join(start: Start) -> None:
     """No address in their logs is right any more, but --join has the new ones."""
-    ports = free_ports(6)
+    ports = find_free_ports(6)
     for after in (ports[:3], ports[3:]):
         expected = {f"node{number}": port for number, port in enumerate(after, 1)}
         join = ",".join(f"127.0.0.1:{port}" for port in after)

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore import client_sockets
-from kvstore.client_sockets import closes_with_unread_data
+from kvstore.client_sockets import half_close_and_detect_unread
 from raft.transport.sockets import listen
 
 
@@ -41,4 +41,4 @@ def test_client_that_is_disconnected_has_read_all_if_it_asks_for_more(
         sock.shutdown(socket.SHUT_RD)
         monkeypatch.setattr(client_sockets, "time", Mock(sleep=lambda _: ends(other)))
 
-        assert closes_with_unread_data(sock, 1.0) == is_unread
+        assert half_close_and_detect_unread(sock, 1.0) == is_unread

@@ -17,7 +17,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.client_sockets import closes_with_unread_data
+from kvstore.client_sockets import half_close_and_detect_unread
 from kvstore.feeds.blocking import pop_acks
 from kvstore.manager.node_records import LocalNodes
 from kvstore.protocol.resp import encode_request
@@ -250,7 +250,7 @@ def test_leaves_unread_then_a_client_that_ends_has_missed_what_it_did_not_read(
             assert there.recv(100) == b"element"
         there.close()
 
-        assert closes_with_unread_data(here, within_s=0) is not reads
+        assert half_close_and_detect_unread(here, within_s=0) is not reads
 
 
 # ---- A node --------------------------------------------------------------------------------------

@@ -146,7 +146,7 @@ def test_save_points_when_enough_has_changed_then_the_file_is_written(
     client.set("a", 1)
     saves.last_save_s -= 61
     saves.cron()
-    assert saves.running_s == -1
+    assert saves.current_save_duration_s == -1
 
     client.set("b", 1)
     writer.may_end.clear()

@@ -13,8 +13,14 @@ from hypothesis import strategies as st
 
 from kv_store_server import node_config
 from kvstore.settings.address import Address
-from kvstore.settings.config import SETTINGS, AddressNotHereError, ConfigError, Settings
-from kvstore.settings.parsing import FIELDS, merged_flags, parse_settings, parse_size, service_links
+from kvstore.settings.config import SETTINGS, ConfigError, OwnAddressUnknownError, Settings
+from kvstore.settings.parsing import (
+    FIELDS,
+    kubernetes_service_variables,
+    merged_flags,
+    parse_settings,
+    parse_size,
+)
 from kvstore.settings.validation import check_files
 from raft.core.config import TICK_S
 from tests.raft.support.certificates import make_certificates
@@ -166,7 +172,7 @@ def test_learner_when_there_is_no_route_to_the_cluster_yet_then_may_start_again(
     ways: dict[str, str], first: str
 ):
     """So it is while a machine boots. Its own voter is there already, and says nothing about the others."""
-    with pytest.raises(AddressNotHereError, match=r"no route to 10\.0\.0\.3:1 yet: Net"):
+    with pytest.raises(OwnAddressUnknownError, match=r"no route to 10\.0\.0\.3:1 yet: Net"):
         settings("--learner", f"--join={first},10.0.0.3:1")
 
 
@@ -190,7 +196,7 @@ def test_advertised_host_when_join_does_not_tell_it_then_it_is_asked_for(join: s
     with pytest.raises(ConfigError, match="--advertise-host") as caught:
         settings("--host", "0.0.0.0", "--join", join)
 
-    assert isinstance(caught.value, AddressNotHereError) == may_come
+    assert isinstance(caught.value, OwnAddressUnknownError) == may_come
 
 
 def test_table_when_compared_with_settings_then_each_row_has_a_field():
@@ -360,7 +366,7 @@ def test_environment_when_kubernetes_describes_a_service_then_it_is_no_setting()
     }
 
     assert settings(**environ) == settings(KV_NODE_ID="a")
-    assert service_links(environ) == ["KV_PORT", "KV_PEER_PORT"]
+    assert kubernetes_service_variables(environ) == ["KV_PORT", "KV_PEER_PORT"]
 
 
 def test_environment_when_a_value_is_wrong_then_names_the_variable():

@@ -10,7 +10,12 @@ from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.errors import BadRequestError
 from kvstore.protocol.fast_path import FastPathSets, parse_fast_path_sets
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.entry_payload import NO_ENVELOPE, encode_batch, encode_payload, encode_sets
+from kvstore.state.entry_payload import (
+    NO_ENVELOPE,
+    encode_batch,
+    encode_payload,
+    encode_set_commands,
+)
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import encode_exec
@@ -92,7 +97,7 @@ def test_fast_path_sets_are_observed_together(followed: ObservedStore) -> None:
     data = b"".join(b"*3\r\n$3\r\nSET\r\n$1\r\n%b\r\n$1\r\n1\r\n" % key for key in (b"a", b"b"))
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
-    entry = encode_sets(1, sets)
+    entry = encode_set_commands(1, sets)
 
     before = followed.machine.store.revision
     assert followed.apply_entry(entry) == [(2, [b"a", b"b"], before + 2), 2]
@@ -178,7 +183,10 @@ def test_entries_are_still_applied_when_an_observer_fails(
         data := b"*3\r\n$3\r\nSET\r\n$1\r\nb\r\n$1\r\n1\r\n", data.split(b"\r\n")
     )
     assert sets is not None
-    for entry in (encode_batch(1, [(NO_ENVELOPE, args)], PROGRAM.level), encode_sets(1, sets)):
+    for entry in (
+        encode_batch(1, [(NO_ENVELOPE, args)], PROGRAM.level),
+        encode_set_commands(1, sets),
+    ):
         assert other.apply_entry(entry) == followed.apply_entry(entry)
 
     assert other.machine.store.state_hash == followed.machine.store.state_hash

@@ -12,7 +12,7 @@ import pytest
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.log_replay import apply_entry, apply_log
 from kvstore.state.point_in_time import Replay, find_histories
-from kvstore.state.snapshots import load_copy
+from kvstore.state.snapshots import load_state_from_db_file
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
@@ -78,7 +78,7 @@ def test_backup_from_survivor_joins_chunks_in_the_backup_with_those_in_the_log(
     for entry in log()[7:]:
         apply_log(halfway / "backup", [encode_entries([entry._replace(term=TERM)])])
 
-    assert load_copy(halfway / "backup")[1].keys.get(b"k") == VALUE
+    assert load_state_from_db_file(halfway / "backup")[1].keys.get(b"k") == VALUE
 
 
 def test_cluster_that_is_restored_has_no_chunks(halfway: Path) -> None:
@@ -99,7 +99,7 @@ def test_restore_has_a_long_command_from_the_time_of_its_end(
     for name in "ab":
         write_member(tmp_path, name, log())
     (past,) = find_histories([tmp_path], second(100), pytest.fail)
-    base = past.base_for(unix_ms)
+    base = past.base_backup_for_time(unix_ms)
     assert base is not None
     replay, (header, store) = Replay(past, base, unix_ms, lambda _: None), base.load()
 

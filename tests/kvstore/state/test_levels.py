@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.errors import BusyError, KVError, SerialReusedError
-from kvstore.protocol.replies import OK, RepeatedReply, Reply
+from kvstore.protocol.replies import OK, DeduplicatedReply, Reply
 from kvstore.server.listener import TCPServer
 from kvstore.state import sessions, state_schema
 from kvstore.state.entry_payload import encode_argvs
@@ -44,7 +44,7 @@ def begin(store: KeyValueStore, floor: int = FLOOR) -> None:
 def do(store: KeyValueStore, serial: int, *argv: bytes, first: int = 1) -> Reply:
     numbers = (b"%d" % number for number in (SESSION, serial, first))
     reply = write(store, b"SESSION", b"DO", *numbers, *argv)
-    return ("again", reply.reply) if isinstance(reply, RepeatedReply) else reply
+    return ("again", reply.reply) if isinstance(reply, DeduplicatedReply) else reply
 
 
 def version(store: KeyValueStore, key: bytes) -> object:
@@ -176,7 +176,7 @@ def test_serials_of_one_session_when_in_one_entry_then_each_is_done_once(
 
     first, second, again, reused, last = replies[1:]
     assert (first, second, last) == (1, 2, 3)
-    assert isinstance(again, RepeatedReply)
+    assert isinstance(again, DeduplicatedReply)
     assert (again.reply, again.revision) == (1, FLOOR + 1)
     assert isinstance(reused, SerialReusedError)
 

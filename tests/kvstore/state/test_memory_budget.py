@@ -12,10 +12,10 @@ import pytest
 from kvstore.errors import KVError
 from kvstore.state.memory_budget import (
     data_bytes_max,
-    memory_of_host,
     memory_warnings,
     peak_bytes,
-    physical_bytes,
+    physical_memory_bytes,
+    process_memory_limit_bytes,
 )
 from tests.support.cluster import Cluster
 
@@ -85,9 +85,9 @@ def test_memory_of_host_when_a_group_has_less_is_the_least(
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
 
-    found = memory_of_host(own_groups, tmp_path)
+    found = process_memory_limit_bytes(own_groups, tmp_path)
 
-    assert found == (physical_bytes() if mib is None else mib * MIB)
+    assert found == (physical_memory_bytes() if mib is None else mib * MIB)
 
 
 @pytest.mark.cluster

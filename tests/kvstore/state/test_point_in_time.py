@@ -13,13 +13,13 @@ from kvstore.state.log_replay import transform_backup
 from kvstore.state.point_in_time import (
     BaseBackup,
     ClusterHistory,
-    GapError,
+    LogGapError,
     Replay,
     find_histories,
     find_manual_backups,
     last_backups,
 )
-from kvstore.state.snapshots import load_copy
+from kvstore.state.snapshots import load_state_from_db_file
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import KeyValueStore
 from tests.support.member_directories import command, entries, second, write_member
@@ -47,7 +47,7 @@ def found(
     directories: Path, unix_ms: int
 ) -> tuple[ClusterHistory, BaseBackup, int, Callable[[int], object]]:
     past = only(directories)
-    base = past.base_for(unix_ms)
+    base = past.base_backup_for_time(unix_ms)
     assert base is not None
     return past, base, unix_ms, lambda _: None
 
@@ -71,8 +71,8 @@ def test_state_when_a_log_is_whole_then_has_the_writes_up_to_the_target_time(
     assert value_at(tmp_path, second(20)) == b"20"
     assert value_at(tmp_path, second(20) + 999) == b"20"
     assert value_at(tmp_path, LATER_MS) == b"30"
-    assert only(tmp_path).base_for(LATER_MS + 1) is None
-    assert only(tmp_path).base_for(NOW - 1) is None
+    assert only(tmp_path).base_backup_for_time(LATER_MS + 1) is None
+    assert only(tmp_path).base_backup_for_time(NOW - 1) is None
 
 
 def test_state_when_the_log_begins_later_then_a_backup_is_needed(tmp_path: Path) -> None:
@@ -90,11 +90,15 @@ def test_state_when_the_log_begins_later_then_a_backup_is_needed(tmp_path: Path)
     (begin, gap), (again, end) = past.spans()
     assert (again, end) == (second(12), LATER_MS)
     assert begin < gap
-    assert past.base_for(second(25)) == BaseBackup(20, second(20), backups / "kv-20-c.backup")
-    assert past.base_for(second(19)) == BaseBackup(12, second(12), backups / "kv-12-c.backup")
+    assert past.base_backup_for_time(second(25)) == BaseBackup(
+        20, second(20), backups / "kv-20-c.backup"
+    )
+    assert past.base_backup_for_time(second(19)) == BaseBackup(
+        12, second(12), backups / "kv-12-c.backup"
+    )
     replay = Replay(past, past.bases[-1], second(25), lambda _: None)
     transform_backup(past.bases[-1].path, tmp_path / "made", replay)
-    header, store = load_copy(tmp_path / "made")
+    header, store = load_state_from_db_file(tmp_path / "made")
     assert (header.applied_index, store.keys.get(b"k")) == (25, b"25")
 
 
@@ -115,7 +119,7 @@ def test_state_when_a_backup_has_any_name_then_a_restore_begins_with_it(tmp_path
 
     [past] = find_histories([directories, backups], LATER_MS, pytest.fail)
 
-    assert past.base_for(second(25)) == BaseBackup(20, second(20), path)
+    assert past.base_backup_for_time(second(25)) == BaseBackup(20, second(20), path)
     assert find_manual_backups([directories, backups]).damaged == [backups / "cut.kv"]
     assert last_backups([backups], second(25)) == [path]
     assert last_backups([backups], second(15)) == []
@@ -146,7 +150,7 @@ def test_replay_when_entries_are_missing_before_the_target_time_then_refuses(
         write_member(tmp_path, name, entries(1, 10), entries(13, 40))
     past = only(tmp_path)
 
-    with pytest.raises(GapError, match="missing"):
+    with pytest.raises(LogGapError, match="missing"):
         Replay(past, past.bases[0], second(30), lambda _: None)(*past.bases[0].load())
 
 
@@ -161,7 +165,7 @@ def test_state_when_a_gap_can_only_be_filled_with_what_others_replaced_then_refu
     ]
     write_member(tmp_path, "b", entries(1, 12) + lost)
 
-    with pytest.raises(GapError, match="missing"):
+    with pytest.raises(LogGapError, match="missing"):
         value_at(tmp_path, second(20))
 
 
@@ -170,9 +174,9 @@ def test_replay_when_most_members_are_elsewhere_then_only_what_is_sure_counts(
 ) -> None:
     """They may have later writes, or others in the place of those that this one has."""
     write_member(tmp_path, "a", entries(1, 30))
-    with pytest.raises(GapError, match="other nodes may have later writes"):
+    with pytest.raises(LogGapError, match="other nodes may have later writes"):
         value_at(tmp_path, second(31))
-    with pytest.raises(GapError, match="not sure yet"):
+    with pytest.raises(LogGapError, match="not sure yet"):
         value_at(tmp_path, second(20))
 
     write_backup(tmp_path / "elsewhere", 25)

@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from kvstore.state import replica_stream
-from kvstore.state.replica_stream import PING, ReplicaStream, StreamMark
+from kvstore.state.replica_stream import PING, ReplicaStream, StreamOffsetChecksum
 
 
 @pytest.fixture(autouse=True)
@@ -82,7 +82,7 @@ def test_loaded_stream_goes_on_as_the_saved_one_with_its_last_bytes() -> None:
     stream = ReplicaStream(b"id")
     for number in range(10):
         stream.append(b"%010d" % number)
-    stream.append_heartbeat(StreamMark())
+    stream.append_heartbeat(StreamOffsetChecksum())
 
     loaded = ReplicaStream.load(stream.save())
     for each in (stream, loaded):
@@ -95,7 +95,7 @@ def test_loaded_stream_goes_on_as_the_saved_one_with_its_last_bytes() -> None:
 
 def test_heartbeat_is_a_part_of_the_stream() -> None:
     stream = ReplicaStream(b"id")
-    stream.append_heartbeat(StreamMark())
+    stream.append_heartbeat(StreamOffsetChecksum())
 
     assert stream.read(0, 100) == PING
 
@@ -108,7 +108,7 @@ def test_heartbeat_shows_a_fault_when_the_proposer_had_other_bytes(other: bytes)
     node.append(other)
     found = []
     for _ in range(2):
-        mark = proposer.last_heartbeat
+        mark = proposer.mark_before_last_heartbeat
         for each in (proposer, node):
             each.append_heartbeat(mark)
         found.append((proposer.is_invalid, node.is_invalid))

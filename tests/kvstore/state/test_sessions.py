@@ -15,7 +15,7 @@ import pytest
 
 from benchmarks.blocks import new_store
 from kvstore.errors import AnswerForgottenError, KVError
-from kvstore.protocol.replies import OK, RepeatedReply, Reply
+from kvstore.protocol.replies import OK, DeduplicatedReply, Reply
 from kvstore.protocol.resp import encode_reply
 from kvstore.state import sessions
 from kvstore.state.entry_payload import NO_ENVELOPE, encode_payload, split_envelope
@@ -67,7 +67,7 @@ def to_argv(line: str) -> list[bytes]:
 
 
 def comparable(reply: Reply) -> Reply:
-    if isinstance(reply, RepeatedReply):
+    if isinstance(reply, DeduplicatedReply):
         return ["again", comparable(reply.reply)]
     return f"{reply.code} {reply}" if isinstance(reply, KVError) else reply
 
@@ -132,7 +132,7 @@ def test_mismatch_when_it_comes_again_then_still_reports_the_version_it_had_foun
     first = apply_one(node.store, encode_payload(NOW, argv))
     again = apply_one(node.store, encode_payload(NOW, argv))
 
-    assert isinstance(again, RepeatedReply)
+    assert isinstance(again, DeduplicatedReply)
     assert vars(again.reply) == vars(first) == {"version": 2}
     assert again.revision == node.store.applied_index - 1
 
@@ -223,7 +223,7 @@ def test_answer_with_elements_comes_again_in_the_same_form(line: str) -> None:
     if "long" in line:
         assert isinstance(again, AnswerForgottenError)
     else:
-        assert isinstance(again, RepeatedReply)
+        assert isinstance(again, DeduplicatedReply)
         assert encode_reply(again) == encode_reply(first)
 
 

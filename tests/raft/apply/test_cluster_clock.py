@@ -177,14 +177,14 @@ def test_offset_to_agree_on_is_the_median_of_a_majority_of_the_wall_clocks(
 def test_has_jumped_says_so_once() -> None:
     """The others learn it at once, because the next expiry in Unix time may depend on it."""
     server = Server()
-    assert server.clock.has_jumped()  # it was never told
-    assert not server.clock.has_jumped()
+    assert server.clock.poll_wall_clock_jump()  # it was never told
+    assert not server.clock.poll_wall_clock_jump()
 
     server.passed_ms += HOUR_MS
-    assert not server.clock.has_jumped()
+    assert not server.clock.poll_wall_clock_jump()
     server.wall_ms += STEP_MS
-    assert server.clock.has_jumped()
-    assert not server.clock.has_jumped()
+    assert server.clock.poll_wall_clock_jump()
+    assert not server.clock.poll_wall_clock_jump()
 
 
 def test_offset_when_a_report_was_long_on_its_way_then_stays() -> None:

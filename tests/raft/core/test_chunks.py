@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from raft.core import chunks
 from raft.core.chunks import ChunkAssembler, ChunkOutcome
-from raft.core.entries import Entry, EntryChunk, EntryKind, kind_of
+from raft.core.entries import Entry, EntryChunk, EntryKind, entry_kind_of
 from raft.core.errors import NewerProgramNeededError
 
 LONG = b"0123456789"
@@ -38,7 +38,7 @@ class Server:
         return [each.data if each.kind is EntryKind.COMMAND else None for each in entries]
 
     def apply(self, log: Sequence[bytes], at_a_time: int = 100) -> list[object]:
-        entries = [Entry(index, 1, kind_of(data), data) for index, data in enumerate(log, 1)]
+        entries = [Entry(index, 1, entry_kind_of(data), data) for index, data in enumerate(log, 1)]
         results: list[object] = []
         while batch := entries[len(results) :][:at_a_time]:
             results += self.parts.apply(batch, self.machine, stamped)

@@ -35,7 +35,7 @@ def sent(core: RaftCore) -> list[Message]:
 def test_target_that_has_everything_is_notified_at_once() -> None:
     core = lead()
 
-    core.transfer_to("b")
+    core.transfer_leadership_to("b")
 
     assert sent(core) == [TimeoutNow("a", "b", core.term)]
     assert core.role is Role.LEADER, "until the other is elected"
@@ -46,11 +46,11 @@ def test_target_when_one_voter_would_not_stand_is_the_other() -> None:
     for unfit, fit in ("b", "c"), ("c", "b"):
         core = lead()
 
-        core.transfer_to(None, unfit={unfit})
+        core.transfer_leadership_to(None, unfit={unfit})
 
         assert core.leadership.transferee == fit
         with pytest.raises(BusyError):
-            lead().transfer_to(unfit, unfit={unfit})
+            lead().transfer_leadership_to(unfit, unfit={unfit})
 
 
 def test_target_is_notified_only_when_it_has_everything_and_all_is_committed() -> None:
@@ -61,7 +61,7 @@ def test_target_is_notified_only_when_it_has_everything_and_all_is_committed() -
     appends(core, "b")
     appends(core, "c")
 
-    core.transfer_to("b")
+    core.transfer_leadership_to("b")
     assert sent(core) == []
     acknowledge(core, "c")
     assert sent(core) == [], "committed, but b does not have it yet"
@@ -76,7 +76,7 @@ def test_target_is_notified_when_the_leaders_own_disk_completes_the_majority() -
     core.propose([b"x"])
     ready = core.ready()
     assert ready is not None
-    core.transfer_to("b")
+    core.transfer_leadership_to("b")
     appends(core, "b")
     acknowledge(core, "b")
     assert core.log.commit_index < core.log.last_index, "b alone is no majority"
@@ -89,20 +89,20 @@ def test_target_is_notified_when_the_leaders_own_disk_completes_the_majority() -
 def test_nothing_new_is_accepted_while_it_lasts() -> None:
     """Otherwise the target might never catch up."""
     core = lead()
-    core.transfer_to("b")
+    core.transfer_leadership_to("b")
 
     with pytest.raises(NoLeaderError, match="handed over"):
         core.propose([b"x"])
     with pytest.raises(BusyError):
         put_member(core, member("d", voter=False))
     with pytest.raises(BusyError):
-        core.transfer_to("c")
+        core.transfer_leadership_to("c")
 
 
 def test_leader_goes_on_if_the_target_does_not_take_over() -> None:
     """It accepts writes again after a minimum election timeout. Reads were never refused."""
     core = lead()
-    core.transfer_to("b")
+    core.transfer_leadership_to("b")
 
     for _ in range(CONFIG.election_ticks_min):
         core.tick()
@@ -121,7 +121,7 @@ def test_target_that_is_not_named_is_the_one_whose_log_is_furthest() -> None:
     appends(core, "c")
     acknowledge(core, "c")
 
-    core.transfer_to(None)
+    core.transfer_leadership_to(None)
 
     assert core.leadership.transferee == "c"
 
@@ -129,13 +129,13 @@ def test_target_that_is_not_named_is_the_one_whose_log_is_furthest() -> None:
 def test_who_is_no_voter_or_silent_is_not_a_target() -> None:
     core = lead()
     with pytest.raises(BusyError):
-        core.transfer_to("stranger")
+        core.transfer_leadership_to("stranger")
     for _ in range(CONFIG.election_ticks_min):
         core.tick()
         flush(core)
         acknowledge(core, "c")
     with pytest.raises(BusyError):
-        core.transfer_to("b")
+        core.transfer_leadership_to("b")
 
 
 def test_target_campaigns_at_once_without_asking_first() -> None:

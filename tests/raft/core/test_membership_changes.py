@@ -134,7 +134,7 @@ def test_votes_and_appends_are_taken_from_servers_outside_the_own_membership() -
 def test_learner_waits_for_its_vote_while_the_leadership_is_handed_over() -> None:
     """No change is proposed then. Proposing one once ended the leader's process."""
     core = leader_with_learner()
-    core.transfer_to("b")
+    core.transfer_leadership_to("b")
     acknowledge(core, "b", "c", "d")
 
     core.tick()
@@ -541,7 +541,7 @@ def test_removed_server_is_notified_for_a_while_only() -> None:
     tick_heard(core, 1, "b")
 
     assert "c" not in core.leadership.progress
-    assert not core.leadership.append_for("c")
+    assert not core.leadership.next_append_for_follower("c")
 
 
 def test_removed_server_is_notified_until_it_is_committed() -> None:
@@ -602,7 +602,7 @@ def test_removed_server_that_is_behind_the_log_is_notified_by_a_snapshot() -> No
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(1)
     core.leadership.on_connected("c")
-    assert isinstance(core.leadership.append_for("c"), SnapshotDue)
+    assert isinstance(core.leadership.next_append_for_follower("c"), SnapshotDue)
     core.leadership.snapshot_started("c")
 
     tick_heard(core, CONFIG.election_ticks_max * 4, "b")

@@ -107,7 +107,7 @@ def test_leader_sends_heartbeats_to_all_at_each_interval() -> None:
 
     for _ in range(CONFIG.heartbeat_ticks - 1):
         core.tick()
-        assert not core.leadership.append_for("b")
+        assert not core.leadership.next_append_for_follower("b")
     core.tick()
 
     for follower in "bc":
@@ -309,7 +309,7 @@ def test_follower_refuses_what_only_a_leader_can_do() -> None:
     for request in (
         lambda: core.propose([b"x"]),
         core.read_index,
-        lambda: core.transfer_to("b"),
+        lambda: core.transfer_leadership_to("b"),
         lambda: put_member(core, member("d", voter=False)),
     ):
         with pytest.raises(NoLeaderError):

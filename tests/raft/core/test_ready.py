@@ -15,7 +15,7 @@ from raft.core.entries import Entry, EntryKind, HardState
 from raft.core.errors import BusyError
 from raft.core.log import RaftLog, entry_bytes
 from raft.core.messages import AppendEntries, AppendReply, VoteReply, VoteRequest
-from raft.core.ready import EntriesOnDisk, RaftConfig, Role
+from raft.core.ready import DiskReadNeeded, RaftConfig, Role
 from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,
@@ -171,7 +171,7 @@ def test_follower_is_sent_no_more_than_a_window_ahead_of_its_answers(window: int
     first = core.propose([b"x"] * 100)
 
     assert len(appends(core, "b")) == window
-    assert not core.leadership.append_for("b")
+    assert not core.leadership.next_append_for_follower("b")
     acknowledge(core, "b", index=first + 2)
 
     assert len(appends(core, "b")) == 3
@@ -188,9 +188,9 @@ def test_new_commit_index_may_wait_for_entries() -> None:
     flush(core)
 
     assert core.log.commit_index == newer
-    assert not core.leadership.append_for("b", send_commit=False)
+    assert not core.leadership.next_append_for_follower("b", send_commit=False)
     core.propose([b"z"])
-    append = core.leadership.append_for("b", send_commit=False)
+    append = core.leadership.next_append_for_follower("b", send_commit=False)
     assert isinstance(append, AppendEntries)
     assert append.commit_index == newer
 
@@ -262,16 +262,18 @@ def test_entries_that_left_memory_are_read_from_disk_by_the_driver() -> None:
     appends(core, "b")
     core.step(AppendReply("b", "a", core.term, False, 0, 0, 3, 0, 0))
 
-    assert core.leadership.append_for("b") == EntriesOnDisk(1, 4)
-    assert core.leadership.append_with("b", []) is None
-    assert core.leadership.append_with("z", entries[:1]) is None
-    assert core.leadership.append_with("b", entries[1:2]) is None  # not what comes next
+    assert core.leadership.next_append_for_follower("b") == DiskReadNeeded(1, 4)
+    assert core.leadership.append_from_disk_entries("b", []) is None
+    assert core.leadership.append_from_disk_entries("z", entries[:1]) is None
+    assert (
+        core.leadership.append_from_disk_entries("b", entries[1:2]) is None
+    )  # not what comes next
     # Another log's.
-    assert core.leadership.append_with("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
-    message = core.leadership.append_with("b", entries[:2])
+    assert core.leadership.append_from_disk_entries("b", [Entry(1, 9, EntryKind.NOOP, b"")]) is None
+    message = core.leadership.append_from_disk_entries("b", entries[:2])
     assert message is not None
     assert (message.prev_index, message.entries) == (0, tuple(entries[:2]))
-    assert core.leadership.append_with("b", entries[:2]) is None  # one probe at a time
+    assert core.leadership.append_from_disk_entries("b", entries[:2]) is None  # one probe at a time
 
 
 def test_proposals_wait_when_too_much_is_uncommitted() -> None:

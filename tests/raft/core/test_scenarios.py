@@ -133,7 +133,7 @@ class Stage:
         if server.stalled and server.writing is None:
             server.writing = core.ready()
         for peer in core.leadership.progress:
-            while (append := core.leadership.append_for(peer)) is not None:
+            while (append := core.leadership.next_append_for_follower(peer)) is not None:
                 if isinstance(append, SnapshotDue):
                     self._start_sending(server, core, peer)
                 else:

@@ -23,7 +23,7 @@ from raft.core.messages import (
     VoteReply,
     VoteRequest,
 )
-from raft.core.ready import EntriesOnDisk, Role, SnapshotDue
+from raft.core.ready import DiskReadNeeded, Role, SnapshotDue
 from tests.raft.support.raft_servers import (
     CONFIG,
     SimDisk,
@@ -352,7 +352,7 @@ def test_follower_that_needs_what_is_gone_from_the_log_is_to_be_sent_the_state(
 
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, *hint))
 
-    assert isinstance(core.leadership.append_for("c", send_commit=False), SnapshotDue)
+    assert isinstance(core.leadership.next_append_for_follower("c", send_commit=False), SnapshotDue)
 
 
 def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_state() -> None:
@@ -361,12 +361,12 @@ def test_follower_that_is_overtaken_by_the_end_of_the_log_is_to_be_sent_the_stat
     index = core.propose([b"x", b"y"])
     flush(core)
     acknowledge(core, "b")
-    assert core.leadership.append_for("c") is not None  # in flight, and lost
+    assert core.leadership.next_append_for_follower("c") is not None  # in flight, and lost
 
     core.compacted_to(index + 2)
     core.leadership.on_connected("c")
 
-    assert core.leadership.append_for("c") == SnapshotDue(index)
+    assert core.leadership.next_append_for_follower("c") == SnapshotDue(index)
 
 
 def test_answers_to_chunks_keep_the_leader_in_office() -> None:
@@ -390,7 +390,7 @@ def test_state_that_took_longer_than_the_log_lasts_is_followed_by_another() -> N
 
     core.leadership.snapshot_ended("c", 4)
 
-    assert core.leadership.append_for("c") == SnapshotDue(5)
+    assert core.leadership.next_append_for_follower("c") == SnapshotDue(5)
 
 
 def test_after_a_failed_transfer_the_follower_is_probed_again() -> None:
@@ -399,7 +399,7 @@ def test_after_a_failed_transfer_the_follower_is_probed_again() -> None:
     core.leadership.snapshot_started("c")
 
     core.leadership.snapshot_ended("c", None)
-    assert core.leadership.append_for("c") is None
+    assert core.leadership.next_append_for_follower("c") is None
     for _ in range(CONFIG.heartbeat_ticks):
         core.tick()
 
@@ -426,7 +426,7 @@ def test_log_that_becomes_shorter_does_not_interrupt_the_transfer() -> None:
 
     core.compacted_to(6)
 
-    assert core.leadership.append_for("c") is None
+    assert core.leadership.next_append_for_follower("c") is None
 
 
 def test_new_connection_and_late_refusal_do_not_interrupt_the_transfer() -> None:
@@ -457,9 +457,9 @@ def test_entries_read_from_disk_are_of_no_use_once_the_log_begins_after_them() -
     core.leadership.progress["c"].match_index = 0
     core.leadership.progress["c"].probe_from(6)
     core.step(AppendReply("c", "a", 2, False, 0, 0, 5, 0, 0))
-    assert core.leadership.append_for("c") == EntriesOnDisk(1, 5)
+    assert core.leadership.next_append_for_follower("c") == DiskReadNeeded(1, 5)
 
     core.compacted_to(4)
 
-    assert core.leadership.append_with("c", entries) is None
-    assert core.leadership.append_for("c") == SnapshotDue(1)
+    assert core.leadership.append_from_disk_entries("c", entries) is None
+    assert core.leadership.next_append_for_follower("c") == SnapshotDue(1)

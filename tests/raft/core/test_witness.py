@@ -31,7 +31,7 @@ from raft.core.ready import Role
 from raft.driver.bootstrap import open_log
 from raft.status import failures_tolerated, outage_reason, stranded_voters
 from raft.storage.wal import ReplicationLog
-from raft.storage.wal_format import RoleError
+from raft.storage.wal_format import WitnessRoleMismatchError
 from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,
@@ -149,7 +149,7 @@ def test_nobody_hands_over_to_a_witness() -> None:
 
     for target in (None, "w"):
         with pytest.raises(BusyError, match="no other voter"):
-            core.transfer_to(target)
+            core.transfer_leadership_to(target)
 
 
 def test_nobody_names_a_witness_as_the_leader() -> None:
@@ -211,7 +211,7 @@ def with_stranded_follower() -> RaftCore:
 def test_witness_sends_no_state_and_says_which_node_to_start() -> None:
     core = with_stranded_follower()
 
-    assert core.leadership.append_for("b") is None
+    assert core.leadership.next_append_for_follower("b") is None
     assert stranded_voters(core) == ["b"]
     assert outage_reason(core, {"a": REFUSED}, 0) == (
         "b lacks writes that the witness no longer has in its log: start a"
@@ -265,7 +265,9 @@ def test_directory_when_opened_in_the_other_role_then_is_refused_and_stays(
     disk.save_identity(identity)
     disk.close()
 
-    with pytest.raises(RoleError, match="belongs to a witness" if is_witness else "a full node:"):
+    with pytest.raises(
+        WitnessRoleMismatchError, match="belongs to a witness" if is_witness else "a full node:"
+    ):
         open_log(tmp_path, 1 << 20, is_witness=not is_witness)
 
     disk = open_log(tmp_path, 1 << 20, is_witness=is_witness)

@@ -150,7 +150,7 @@ def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
 
     for kept.host.matched in ([29, 15], [29, 27]):
         assert kept.keeper._is_log_pinned
-        kept.keeper._drop_unpinned()
+        kept.keeper._compact_unpinned_entries()
 
     assert kept.host.dropped == [6, 16, 25]
     assert not kept.keeper._is_log_pinned

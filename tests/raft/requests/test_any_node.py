@@ -118,11 +118,11 @@ def test_reads_when_the_leader_hands_over_and_one_needs_a_timestamp_then_each_en
             forward_to_leader=True,
             needs_timestamp=needs_timestamp,
         )
-        callers.read_anywhere(reader)
+        callers.start_linearizable_read(reader)
         return reader
 
     with leader.driver.core_lock:
-        core.transfer_to(target.member.member_id)
+        core.transfer_leadership_to(target.member.member_id)
         in_round, waiting = read(), read()
         stamped = read(needs_timestamp=True)
         callers.tick(1, 0.0)

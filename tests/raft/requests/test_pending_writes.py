@@ -353,7 +353,7 @@ def test_write_whose_acl_index_is_too_old_ends_unless_a_leader_has_it() -> None:
     writes.add(new)
     writes.record_forwarded(ForwardedBatch(3, 1, [on_its_way]))
 
-    assert writes.reject_outdated(9) == [half, old]
+    assert writes.reject_stale_acl_writes(9) == [half, old]
 
     assert isinstance(half.error, OutcomeUnknownError), "a part of it was done"
     assert isinstance(old.error, OutdatedError)

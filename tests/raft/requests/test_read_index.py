@@ -15,7 +15,7 @@ def leader() -> RaftCore:
     core = server()
     lead(core)
     for name in ("b", "c"):
-        core.leadership.append_for(name)
+        core.leadership.next_append_for_follower(name)
         reply(core, name)
     assert asked(core) == []
     return core
@@ -28,7 +28,9 @@ def reply(core: RaftCore, name: str) -> None:
 
 def asked(core: RaftCore) -> list[str]:
     """The followers that are sent something now."""
-    return [name for name in ("b", "c") if core.leadership.append_for(name) is not None]
+    return [
+        name for name in ("b", "c") if core.leadership.next_append_for_follower(name) is not None
+    ]
 
 
 def test_read_asks_no_more_followers_than_a_majority_needs() -> None:

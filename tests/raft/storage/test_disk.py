@@ -22,7 +22,7 @@ def test_new_file_when_somebody_has_put_a_link_there_then_it_is_not_followed(
     path = tmp_path / "backup.partial"
     path.symlink_to("theirs")
 
-    with disk.create_private(path) as file:
+    with disk.create_owner_only_file(path) as file:
         file.write(b"all data")
 
     assert path.lstat().st_mode & 0o177777 == 0o100600

@@ -79,7 +79,7 @@ def record_ends(segment: Path) -> list[int]:
 def append_raw(directory: Path, hard_state: HardState | None, batch: list[Entry]) -> int:
     """Write a whole record that ``append`` would refuse, and return where it begins."""
     segment = segments(directory)[-1]
-    start = wal_format.record_start(record_ends(segment)[-1])
+    start = wal_format.next_record_offset(record_ends(segment)[-1])
     with segment.open("r+b") as file:
         file.seek(start)
         file.write(wal_format.encode_record(hard_state, encode_entries(batch)))

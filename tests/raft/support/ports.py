@@ -7,7 +7,7 @@ import secrets
 from raft.transport.sockets import PortTakenError, listen
 
 
-def free_ports(count: int) -> list[int]:
+def find_free_ports(count: int) -> list[int]:
     """``count`` consecutive ports of this host that are free now."""
     for _ in range(1000):
         # Below 32,768: from there on Linux gives ports to outgoing connections, and one of those

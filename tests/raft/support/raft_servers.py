@@ -316,7 +316,7 @@ def append(
 def appends(core: RaftCore, to: MemberId) -> list[AppendEntries]:
     """All messages that the leader has for this follower now."""
     found: list[AppendEntries] = []
-    while (message := core.leadership.append_for(to)) is not None:
+    while (message := core.leadership.next_append_for_follower(to)) is not None:
         assert isinstance(message, AppendEntries), message
         found.append(message)
     return found

@@ -28,7 +28,7 @@ from raft.status import NodeStatus
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerHandler, PeerListener
 from tests.raft.support.keys import KeysMachine, command
-from tests.raft.support.ports import free_ports
+from tests.raft.support.ports import find_free_ports
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 S = TypeVar("S", bound="BaseServer")
@@ -163,7 +163,7 @@ class BaseTrio(Generic[S]):
         self.directory = directory
         self.network = Network()
         self.cluster_id = new_id()
-        self._ports = iter(free_ports(PORTS))
+        self._ports = iter(find_free_ports(PORTS))
         members = [self.new_member(f"n{number}", voter=True) for number in range(1, count + 1)]
         founding = Entry(1, 1, EntryKind.MEMBERSHIP, Membership(tuple(members)).encode())
         for member in members:

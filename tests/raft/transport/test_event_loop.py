@@ -160,7 +160,7 @@ def test_iteration_when_it_is_held_up_then_another_thread_takes_over(loop: Event
     loop.wake()
 
     def relieved() -> bool:
-        loop.replace_if_blocked()
+        loop.replace_thread_if_blocked()
         return turned.wait(0.01)
 
     eventually(relieved, "another thread has the loop")

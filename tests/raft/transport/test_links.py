@@ -49,7 +49,7 @@ from raft.transport.links import (
 )
 from raft.transport.listener import UNIDENTIFIED_MAX, PeerListener
 from raft.transport.peer_auth import PeerAuth
-from raft.transport.sockets import KEEP_IDLE, AddressMissingError, PortTakenError
+from raft.transport.sockets import KEEP_IDLE, AddressNotAvailableError, PortTakenError
 
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
 NODE_A, NODE_B = Identity(CLUSTER, A, "node-a"), Identity(CLUSTER, B, "node-b")
@@ -842,7 +842,7 @@ def test_port_in_use_is_reported_with_the_address(peers: Peers, heard: Recorder)
 
     with pytest.raises(PortTakenError, match=f"127.0.0.1:{port}: the port is in use"):
         peers.listener(heard, port=port)
-    with pytest.raises(AddressMissingError, match=r"192.0.2.1:0: this host does not have"):
+    with pytest.raises(AddressNotAvailableError, match=r"192.0.2.1:0: this host does not have"):
         PeerListener("192.0.2.1", 0, boot_id=B, lease_reads=False, on_fatal=heard.on_fatal)
 
 

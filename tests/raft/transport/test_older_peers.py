@@ -20,7 +20,7 @@ from raft.core.messages import (
     PeerVersion,
     Proposal,
 )
-from raft.requests.forwarding import StreamState
+from raft.requests.forwarding import ForwardingState
 from raft.transport.frames import encode_message
 from raft.transport.links import PeerLink
 from tests.raft.support.released import RELEASED, older_tree
@@ -130,7 +130,7 @@ def test_node_when_the_leaders_version_is_older_then_it_is_not_asked_what_it_can
     with follower.driver.core_lock:
         forwarding.resync()
 
-    eventually(lambda: forwarding._state is StreamState.RESYNCING, "it wants to ask")
+    eventually(lambda: forwarding._state is ForwardingState.RESYNCING, "it wants to ask")
 
     trio.await_applied(trio.leader().set("k", "v"))
     assert [message for message in sent if isinstance(message, Proposal)] == []

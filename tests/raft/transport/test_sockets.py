@@ -8,7 +8,7 @@ import pytest
 
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import listen
-from raft.util.libc import send_in_steps
+from raft.util.libc import send_nonblocking_macos
 
 
 def test_listen_when_the_name_has_an_address_of_ipv6_only_then_takes_that(
@@ -38,10 +38,10 @@ def test_send_in_steps_when_nobody_reads_then_sends_what_fits_and_does_not_wait(
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 64 << 10)
         data = bytes(range(256)) * (64 << 10)
 
-        sent = send_in_steps(sock, data)
+        sent = send_nonblocking_macos(sock, data)
 
         assert 0 < sent < len(data)
         with pytest.raises(BlockingIOError):
             while True:
-                sent += send_in_steps(sock, data[sent:])
+                sent += send_nonblocking_macos(sock, data[sent:])
         assert other.recv(sent, socket.MSG_WAITALL) == data[:sent]

@@ -276,7 +276,7 @@ def test_directory_finds_an_element_among_many_blocks() -> None:
     places = [(at, i) for at, count in enumerate(directory.counts) for i in range(count)]
 
     assert [directory.find(index) for index in range(directory.count)] == places
-    assert [*directory.find_all(range(directory.count))] == places
+    assert [*directory.locate_ranks(range(directory.count))] == places
     assert all(directory.count_before(at) + i == index for index, (at, i) in enumerate(places))
 
 

@@ -9,8 +9,8 @@ import pytest
 from kvstore.data.engine.unique_timestamps import (
     CLOCK_STEP_BACK_US,
     UniqueTimestamps,
-    digit_of_term,
-    node_time_residue,
+    node_timestamp_slot,
+    timestamp_digit_for_term,
 )
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
@@ -30,7 +30,10 @@ def test_timestamps_when_the_clock_is_frozen_then_still_differ() -> None:
 
 def test_timestamps_of_two_primaries_when_the_next_ones_clock_is_behind_then_differ() -> None:
     """Also if the lead is lost again at once. Nodes that answer TIME are sources too."""
-    digits = [*map(digit_of_term, (7, 8, 9)), *(node_time_residue(node, 7)[0] for node in range(7))]
+    digits = [
+        *map(timestamp_digit_for_term, (7, 8, 9)),
+        *(node_timestamp_slot(node, 7)[0] for node in range(7)),
+    ]
 
     found = {
         UniqueTimestamps().next(NOW_US - delay_us, d) for d in digits for delay_us in (0, 10, 20)
@@ -43,8 +46,8 @@ def test_timestamps_of_two_primaries_when_the_next_ones_clock_is_behind_then_dif
 def test_timestamps_of_any_number_of_members_when_clocks_agree_then_differ(
     members_count: int,
 ) -> None:
-    slots = [node_time_residue(node, members_count) for node in range(members_count)]
-    slots += [(digit_of_term(term), 10) for term in range(3)]
+    slots = [node_timestamp_slot(node, members_count) for node in range(members_count)]
+    slots += [(timestamp_digit_for_term(term), 10) for term in range(3)]
     sources = [(UniqueTimestamps(), slot) for slot in slots]
 
     found = {times.next(NOW_US, *slot) for times, slot in sources for _ in range(50)}
@@ -53,7 +56,7 @@ def test_timestamps_of_any_number_of_members_when_clocks_agree_then_differ(
 
 
 def test_timestamps_of_seven_members_when_some_run_0_6_then_keep_their_digits() -> None:
-    assert [node_time_residue(node, 7) for node in range(7)] == [
+    assert [node_timestamp_slot(node, 7) for node in range(7)] == [
         (digit, 10) for digit in range(3, 10)
     ]
 

@@ -292,7 +292,7 @@ def test_node_without_contact_to_a_primary_then_its_clients_wait_elsewhere(
 ) -> None:
     talk = wait("BLPOP q 0")
 
-    server.service.disconnect_listeners()
+    server.service.disconnect_waiting_clients()
 
     assert talk.file.readline() == b""
 
@@ -301,7 +301,7 @@ def test_primary_that_may_come_soon_then_clients_wait_on(server: TCPServer, wait
     """Here the first election has failed, so that it is repeated."""
     talk = wait("BLPOP q 0")
 
-    server.service.disconnect_listeners(is_sure=False)
+    server.service.disconnect_waiting_clients(is_sure=False)
     client_of(server).rpush("q", 1)
 
     talk.expect("*2 $1 q $1 1")

@@ -18,9 +18,9 @@ from kvstore.state.entry_payload import (
     Write,
     encode_batch,
     encode_payload,
-    encode_sets,
+    encode_set_commands,
 )
-from kvstore.state.function_libraries import Library, encode_libraries, library_codes_in_dump
+from kvstore.state.function_libraries import Library, encode_libraries, library_sources_in_dump
 from kvstore.state.replica_stream import PING, REPLICA_STREAM
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine, restore_backup
@@ -107,7 +107,7 @@ def test_fast_path_sets_are_written_as_their_clients_sent_them(node: Written) ->
     sets = parse_fast_path_sets(data, data.split(b"\r\n"))
     assert sets is not None
 
-    node.apply_entry(encode_sets(1, sets))
+    node.apply_entry(encode_set_commands(1, sets))
 
     assert node.text.split("\n") == ["", "*3 set a 1 ", "*3 set b 1 "]
 
@@ -154,7 +154,7 @@ def test_libraries_of_functions_come_whole_when_one_has_changed(node: Written) -
     parser.feed(store.stream.read(0, 1000) or b"")
     restore, flush = cast("list[list[bytes]]", parser.take())
     assert (restore[:2], restore[3:]) == ([b"FUNCTION", b"RESTORE"], [b"FLUSH"])
-    assert library_codes_in_dump(restore[2]) == [code]
+    assert library_sources_in_dump(restore[2]) == [code]
     assert flush == [b"FUNCTION", b"FLUSH"]
 
 

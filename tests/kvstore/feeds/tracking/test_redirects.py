@@ -130,7 +130,7 @@ def test_target_that_can_not_receive_yet_then_it_drops_everything_later(wire: Wi
 
     wire.listener.receives_pushes = True
     for _ in range(2):
-        wire.two.flush_pending(wire.listener)
+        wire.two.send_missed_flush(wire.listener)
 
     assert wire.listener.heard == [encode_push([b"invalidate", None], 3)]
 

@@ -343,8 +343,8 @@ def test_node_when_it_loses_contact_to_the_primary_then_its_clients_drop_everyth
     reader.send_lines("CLIENT TRACKING ON", "GET a")
     reader.expect("+OK _")
 
-    server.service.disconnect_listeners()
-    server.service.disconnect_listeners()
+    server.service.disconnect_waiting_clients()
+    server.service.disconnect_waiting_clients()
 
     reader.send_lines("PING")
     reader.expect(">2 $10 invalidate _ +PONG")
@@ -384,7 +384,7 @@ def test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it() -> 
     tracking.start(reader, TrackingMode())
     cache = reader.cache
     assert cache is not None
-    tracking.end_reply(cache)
+    tracking.stop_holding_invalidations(cache)
     touched = ModifiedKeys()
     touched.keys[0, b"a"] = None
 
@@ -393,7 +393,7 @@ def test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it() -> 
     tracking.on_applied(1)
 
     assert not reader.heard
-    tracking.end_reply(cache)
+    tracking.stop_holding_invalidations(cache)
     assert reader.heard == [b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\na\r\n"]
 
 
@@ -402,7 +402,7 @@ def test_state_of_another_node_when_it_is_installed_then_everything_is_dropped()
     tracking, reader = Tracker(State(), PromptNode(), lambda _: None), Reader()
     tracking.start(reader, TrackingMode())
     assert reader.cache is not None
-    tracking.end_reply(reader.cache)
+    tracking.stop_holding_invalidations(reader.cache)
 
     tracking.on_state_replaced()
 

@@ -14,7 +14,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.access.users import new_user, with_rules
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from kvstore.server.connection_limit import SLOTS_MAX, ConnectionSlot
 from kvstore.server.http.server import HttpServer
 from kvstore.service.client import Client
@@ -38,7 +38,7 @@ WRONG_LOGIN = "GET / HTTP/1.1\r\nAuthorization: Basic ZGVmYXVsdDp4\r\n\r\n"  # w
 @contextmanager
 def http_port(directory: Path, *flags: str) -> Iterator[HttpServer]:
     """The port of a node that is started with ``flags``."""
-    given = (*flags, f"--http-port={free_ports(1)[0]}")
+    given = (*flags, f"--http-port={find_free_ports(1)[0]}")
     settings = parse_settings(["--port", "1", *given], {})
     certificates = None if settings.tls is None else Certificates(settings.tls)
     with serving(PromptNode(), directory, *given) as server:

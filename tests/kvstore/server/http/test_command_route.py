@@ -12,7 +12,7 @@ from http.client import HTTPResponse
 import pytest
 
 from kvstore.access.users import new_user, with_rules
-from kvstore.client_sockets import stays_connected
+from kvstore.client_sockets import sleep_unless_disconnected
 from kvstore.feeds.blocking import pop_acks
 from kvstore.server.connection_limit import SLOTS_MAX
 from kvstore.server.http.server import HttpServer
@@ -121,7 +121,7 @@ def test_element_when_it_was_read_then_it_does_not_come_back(
     monkeypatch.setattr(pop_acks, "ASSUME_READ_S", 3600.0)
 
     def has_arrived(sock: socket.socket) -> bool:
-        return sock.fileno() >= 0 and stays_connected(sock, 0.0)
+        return sock.fileno() >= 0 and sleep_unless_disconnected(sock, 0.0)
 
     monkeypatch.setattr("kvstore.service.client_socket.is_all_delivered", has_arrived)
     sock = wait(port, "BLPOP", "jobs3", "0")

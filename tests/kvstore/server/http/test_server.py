@@ -12,7 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.manager.backups import verify
-from kvstore.manager.ports import free_ports
+from kvstore.manager.ports import find_free_ports
 from tests.kvstore.server.test_server import exchange
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.cluster import SHORT_TIMERS, Cluster
@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 @pytest.fixture(scope="module")
 def shared_trio() -> Iterator[Cluster]:
     """The page of a node is as far from its client port as that of node1."""
-    with Cluster(*SHORT_TIMERS, f"--http-port={free_ports(3)[0]}") as cluster:
+    with Cluster(*SHORT_TIMERS, f"--http-port={find_free_ports(3)[0]}") as cluster:
         yield cluster
 
 
