@@ -37,11 +37,17 @@ from rich.live import Live
 from rich.text import Text
 
 from kvstore.client.login import parse_addresses
-from kvstore.client.terminal import ArgumentParser, escaped, print_error, print_text, safe_printer
+from kvstore.client.terminal_output import (
+    ArgumentParser,
+    escaped,
+    print_error,
+    print_text,
+    safe_printer,
+)
 from kvstore.manager.backups import verify
+from kvstore.manager.local_node_registry import NODES_DEFAULT, ClusterRecord
 from kvstore.manager.manager import BASE_PORT_DEFAULT, SERVER_SCRIPT, ClusterManager
 from kvstore.manager.node_client import current_login, use_login
-from kvstore.manager.node_records import NODES_DEFAULT, ClusterRecord
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.remote_cluster import START_TIMEOUT_S, ClusterOperator
 from kvstore.manager.status import ClusterStatus

@@ -36,7 +36,7 @@ from kvstore.client import DEFAULT_NODES, JSONValue, KVStoreClient
 from kvstore.client.loader import LoadError, load
 from kvstore.client.login import Login, parse_addresses
 from kvstore.client.repl import interact
-from kvstore.client.terminal import ArgumentParser, print_error, print_text
+from kvstore.client.terminal_output import ArgumentParser, print_error, print_text
 from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
 from kvstore.manual_links import MANUAL, HelpFormatter
 from kvstore.startup import explain_import_error

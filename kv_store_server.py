@@ -41,13 +41,12 @@ from typing import Final, TypeVar
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
 from kvstore import manual_links
-from kvstore.handlers import cluster_config
+from kvstore.handlers import replicated_config
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import MasterAdvertiser
 from kvstore.node import log_output
 from kvstore.node.backup_schedule import BackupSchedule
 from kvstore.node.cluster_secret import PeerAuthPolicy, SecretFile, SecretFileError
-from kvstore.node.health import HealthChecks
 from kvstore.node.host_checks import (
     clamp_settings_to_host,
     foreign_files_hint,
@@ -67,6 +66,7 @@ from kvstore.node.joining import (
     load_or_create_identity,
     wrong_role_error,
 )
+from kvstore.node.watchdog import HealthChecks
 from kvstore.server.executor import answer_admin_request
 from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
@@ -284,7 +284,7 @@ class Server:
             upkeep=lambda: self._service.proposer.cron_payloads(self._announcer.due_master),
         )
         self._service = Service(settings, self._node, machine)
-        cluster_config.start(self._service)
+        replicated_config.start(self._service)
         self._service.certificates = certificates
         self._service.query_node = self._admin_client.request
         self._announcer = MasterAdvertiser(self._service)

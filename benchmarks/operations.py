@@ -45,8 +45,8 @@ from benchmarks.harness.workload import LoadError, percentile
 from cluster_manager import ClusterManager, ManagerError, verify
 from kvstore.client import KVStoreClient
 from kvstore.errors import KVError
+from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.node_client import query_node
-from kvstore.manager.node_records import LocalNode
 from kvstore.protocol.resp import encode_request
 
 KEYS = 1_000_000

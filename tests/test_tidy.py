@@ -53,7 +53,7 @@ SHARED: Final = (
         "kvstore.startup",
         "kvstore.version",
         "kvstore.node.host_checks",
-        "kvstore.node.unused_data",
+        "kvstore.node.unused_data_dirs",
     ),
     *(
         "kvstore.state.snapshots",
@@ -66,7 +66,7 @@ SHARED: Final = (
         "kvstore.data.engine.keyspace",
     ),  # for restores
     *(
-        "kvstore.data.value_export",
+        "kvstore.data.rdb_value_conversion",
         "kvstore.data.dump",
         "kvstore.data.rdb.serialization",
     ),  # for exports of those, and imports from Redis
@@ -366,7 +366,11 @@ def test_no_module_imports_pickle() -> None:
 
 # What they read with ``json.loads`` was written by this program, and lies in a file of its own.
 READS_OWN_JSON: Final = {
-    *("raft.storage.wal_format", "kvstore.manager.node_records", "kvstore.manager.processes"),
+    *(
+        "raft.storage.wal_format",
+        "kvstore.manager.local_node_registry",
+        "kvstore.manager.processes",
+    ),
     "kvstore.client.loader",  # its position
     "kvstore.commands.text_protocol",  # the reply of a command of this process
 }

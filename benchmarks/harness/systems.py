@@ -44,9 +44,9 @@ from benchmarks.harness.workload import (
     percentile,
 )
 from cluster_manager import ClusterManager
+from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import query_node
-from kvstore.manager.node_records import LocalNode
 from kvstore.manager.ports import find_free_ports
 
 ROOT = Path(__file__).resolve().parents[2]

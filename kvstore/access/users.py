@@ -3,7 +3,7 @@
 A ``User`` is an immutable value, built from rules such as ``on >secret ~cached:* +@read -keys``.
 Its ``text`` has the same rules in canonical order, with hashes in place of passwords. The log and
 the state hold its ``stored_text``, which means the same to nodes of all versions
-(``kvstore/access/stored_rules.py``).
+(``kvstore/access/rule_format_compat.py``).
 
 Rule 1: what no rule allows is forbidden.
 Rule 2: the last command rule that covers a command decides.
@@ -34,7 +34,7 @@ from kvstore.access.command_rules import (
     parse_rule,
     simplify_rules,
 )
-from kvstore.access.stored_rules import from_stored, to_stored
+from kvstore.access.rule_format_compat import from_stored, to_stored
 from kvstore.commands import registry
 from kvstore.data.basic_types.strings import set_needs_read_permission
 from kvstore.data.sort import iter_sort_options
@@ -42,8 +42,8 @@ from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import encode_arg, printable
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import Matcher, compile_glob, split_at_stars
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.version import NEWER_RULES_LEVEL, SELECTORS_LEVEL, USERS_LEVEL
 

@@ -7,7 +7,7 @@
 Bytes that are not UTF-8 are written as ``{"base64": "..."}``. An object can't have such names, nor
 one name twice: it is then written as a list of pairs, ``[[name, value], ...]``.
 
-``kvstore/manager/import_export.py`` writes these fields, and ``kvstore/client/json_lines.py`` reads them.
+``kvstore/manager/import_export.py`` writes these fields, and ``kvstore/client/jsonl_record_parser.py`` reads them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterable, Iterator
 from math import isfinite
 from typing import Final, TypeVar, cast
 
-from kvstore.client.json_fields import (
+from kvstore.client.lenient_json_parsers import (
     UNIX_MS_MIN,
     all_pairs,
     from_base64,

@@ -20,12 +20,12 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
 
-from kvstore.client import KVStoreClient, rdb_file
-from kvstore.client.aof_file import find_aof
-from kvstore.client.input_file import LoadError as LoadError
-from kvstore.client.input_file import open_input
-from kvstore.client.json_lines import parse_entry
-from kvstore.client.terminal import escaped_line, safe_console, safe_printer
+from kvstore.client import KVStoreClient, rdb_file_reader
+from kvstore.client.aof_detection import find_aof
+from kvstore.client.jsonl_record_parser import parse_entry
+from kvstore.client.load_input_decoding import LoadError as LoadError
+from kvstore.client.load_input_decoding import open_input
+from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import Request, requests_to_set
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
@@ -99,12 +99,12 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
     databases = database_count(status)
     with ExitStack() as to_close:
         file = to_close.enter_context(open_input(path))
-        is_dump = rdb_file.has_rdb_magic(file.read(len(rdb_file.MAGIC)))
+        is_dump = rdb_file_reader.has_rdb_magic(file.read(len(rdb_file_reader.MAGIC)))
         file.seek(0)
         if is_dump and (log := find_aof(path)):
             report(
                 f"Warning: {path} may lack writes that only the append-only file {log.path} has. If Redis ran "
-                f"with appendonly yes, {rdb_file.AOF_IMPORT_ADVICE}."
+                f"with appendonly yes, {rdb_file_reader.AOF_IMPORT_ADVICE}."
             )
         position, digest = _seek_to_checkpoint(file, path, saved, report)
         started_s, stored_before = time.monotonic(), position.stored
@@ -207,13 +207,13 @@ def _rdb_items(file: BinaryIO, position: LoadPosition) -> Iterator[_LoadItem]:
     """The remaining keys of an RDB file. Raises RdbError if it can't be read to its end."""
     start = file.tell()
     with mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        rdb_file.verify_checksum(data)
-        for record in rdb_file.read_records(data, start, position.database):
+        rdb_file_reader.verify_checksum(data)
+        for record in rdb_file_reader.read_records(data, start, position.database):
             yield _item_from_record(record, data[start : record.end])
             start = record.end
 
 
-def _item_from_record(record: rdb_file.Record, raw: bytes) -> _LoadItem:
+def _item_from_record(record: rdb_file_reader.Record, raw: bytes) -> _LoadItem:
     line = _LoadItem(
         *(raw, record.key),
         database=record.database,
@@ -222,7 +222,7 @@ def _item_from_record(record: rdb_file.Record, raw: bytes) -> _LoadItem:
     )
     if isinstance(record.content, str):
         return line._replace(error_text=record.content)
-    if isinstance(record.content, rdb_file.LibraryCode):
+    if isinstance(record.content, rdb_file_reader.LibraryCode):
         request = b"FUNCTION", b"LOAD", b"REPLACE", record.content.code
         return line._replace(requests=[request], name="a library of functions", keys=0)
     try:

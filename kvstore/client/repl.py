@@ -22,7 +22,7 @@ from typing import Final
 
 from kvstore import manual_links
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
-from kvstore.client.terminal import escaped, print_error
+from kvstore.client.terminal_output import escaped, print_error
 from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS, matches_help_topic, redact_secrets, unwrap_session
 from kvstore.commands.text_protocol import PROMPT_ARG, split_line

@@ -24,11 +24,11 @@ from kvstore.data import keys
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.stream import group_commands
 from kvstore.errors import BadRequestError, KVError, TooLargeError
-from kvstore.protocol import request_checks
+from kvstore.protocol import keyless_command_checks
 from kvstore.protocol.arguments import printable, wrong_arity
 from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX, SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import KEY_BYTES_MAX, SESSION_PREFIX_ARGS
 from kvstore.version import PROGRAM
 from raft.core.errors import NewerProgramNeededError
 
@@ -144,7 +144,7 @@ _SIMPLE_COMMANDS: Final = {
 _SIMPLE_COMMANDS[b"XREADGROUP"] = 9, "write", _check_xreadgroup  # with COUNT
 # A write inside SESSION DO is simple if the write itself is.
 _IN_SESSION: Final = -1
-_SIMPLE_COMMANDS[b"SESSION"] = _IN_SESSION, "write", request_checks.check_session
+_SIMPLE_COMMANDS[b"SESSION"] = _IN_SESSION, "write", keyless_command_checks.check_session
 _NOT_SIMPLE: Final = (0, "", None)
 
 

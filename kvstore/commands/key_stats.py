@@ -4,7 +4,7 @@ As in Redis, a key counts each time that a command names it to read it. The func
 ``kvstore/data/`` know nothing of this, but for the most frequent ones: GET, MGET and SET count for
 themselves.
 
-The keys that requests access are recorded in ``kvstore/data/engine/key_access.py``.
+The keys that requests access are recorded in ``kvstore/data/engine/lru_lfu_tracking.py``.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from kvstore.commands.registry import SPECS_BY_NAME, keys_of, lookup, only_reads, unwrap_session
-from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.protocol.command_spec import ALL_KEYS, CommandSpec
 from kvstore.protocol.fast_path import SET_ARGC, SET_NAMES, FastPathGets, FastPathSets
 from kvstore.protocol.replies import Argv, Reply

@@ -15,28 +15,31 @@ from itertools import pairwise
 from types import MappingProxyType
 from typing import Final, Literal
 
-from kvstore.commands import server_table
+from kvstore.commands import server_command_specs
 from kvstore.data import dump, gets_command, keys, sort
 from kvstore.data.basic_types import bitmaps, hashes, hyperloglog, increx, lcs, lists, sets, strings
 from kvstore.data.stream import delete_and_nack, group_commands, stream_commands, xinfo
-from kvstore.data.zset import geo, member_commands, range_commands, union_commands
+from kvstore.data.zset import geo, member_commands, range_commands, set_algebra_commands
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import matches_arity, printable, wrong_arity
 from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS, validate_eval_numkeys
 from kvstore.protocol.unsupported_commands import module_hint
 
 # The modules that declare commands on keys, in the order of HELP and the docs.
 _MODULES: Final = (
     *(strings, gets_command, increx, lcs, bitmaps, keys, dump, sort, hashes, lists, sets),
-    *(member_commands, range_commands, union_commands, geo, hyperloglog),
+    *(member_commands, range_commands, set_algebra_commands, geo, hyperloglog),
     *(stream_commands, group_commands, delete_and_nack, xinfo),
 )
 DECLARED: Final = tuple(each for module in _MODULES for each in module.commands.declared)
-TABLE: Final = (*(row for row, _ in DECLARED), *server_table.TABLE)
+TABLE: Final = (*(row for row, _ in DECLARED), *server_command_specs.TABLE)
 # No client may send these.
-INTERNAL_TABLE: Final = (*(row for row, _ in keys.internal.declared), *server_table.INTERNAL_TABLE)
+INTERNAL_TABLE: Final = (
+    *(row for row, _ in keys.internal.declared),
+    *server_command_specs.INTERNAL_TABLE,
+)
 
 COMMANDS: Final[Mapping[str, CommandSpec]] = MappingProxyType({row.name: row for row in TABLE})
 assert not (_twice := [row.name for row in TABLE if COMMANDS[row.name] is not row]), (

@@ -35,6 +35,7 @@ from kvstore.errors import (
     WitnessError,
 )
 from kvstore.protocol.json_values import read_json
+from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.parser import (
     LINE_BYTES_MAX,
     ParsedRequest,
@@ -53,7 +54,6 @@ from kvstore.protocol.replies import (
     Reply,
     reply_size_bytes,
 )
-from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS
 
 Fields = Mapping[str, object]
 

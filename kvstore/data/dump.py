@@ -22,7 +22,7 @@ from kvstore.data.rdb.serialization import (
     read_value,
     write_value,
 )
-from kvstore.data.value_export import export_value, import_value
+from kvstore.data.rdb_value_conversion import export_value, import_value
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, Expiry, parse_expiry, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply

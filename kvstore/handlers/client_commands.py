@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.commands.blocking import UNBLOCKED, UnblockedError
+from kvstore.commands.blocking_conditions import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError
 from kvstore.handlers.subcommands import check_max_args
 from kvstore.protocol.arguments import decode_arg, parse_int, printable, syntax_error

@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvstore.errors import BadRequestError, NotYetKnownError
-from kvstore.handlers import cluster_config
+from kvstore.handlers import replicated_config
 from kvstore.handlers.config_parameters import (
     FOR_ALL_NODES,
     PARAMETERS,
@@ -26,7 +26,7 @@ from kvstore.protocol.glob_patterns import glob_match
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
-from kvstore.service.redis_compat_config import ALIASES
+from kvstore.service.noop_redis_settings import ALIASES
 from kvstore.service.service import Service
 
 log = logging.getLogger(__name__)
@@ -85,7 +85,7 @@ def _config_set(client: Client, argv: Argv) -> Reply:
 def _set_cluster_wide(client: Client, new: Mapping[str, bytes | None]) -> bool:
     """Set values on all nodes. Returns False if a member is too old, so that they must stay local."""
     try:
-        if cluster_config.set_cluster_wide(client.service, new):
+        if replicated_config.set_cluster_wide(client.service, new):
             by = client.user.name if client.user else ""
             names, host = " ".join(new), client.socket.address
             log.info("settings of all nodes changed names=%s by=%s from=%s", names, by, host)
@@ -141,7 +141,7 @@ def _reset_statistics(client: Client, argv: Argv) -> Reply:
 
 def _rewrite(client: Client, argv: Argv) -> Reply:
     """CONFIG REWRITE: nothing to write, as cluster-wide settings are always persisted."""
-    if names := cluster_config.unpersisted_names(client.service):
+    if names := replicated_config.unpersisted_names(client.service):
         raise BadRequestError(
             f"{', '.join(names)}: the new value holds until this node stops. To keep it, set it where "
             "the node is started. All else that CONFIG SET has changed is kept"

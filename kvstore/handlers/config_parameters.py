@@ -1,7 +1,7 @@
 """The CONFIG parameter table: how each setting is read and changed, under its Redis name.
 
-``kvstore/service/redis_compat_config.py`` has those without effect here.
-``kvstore/handlers/cluster_config.py`` replicates new values to all nodes.
+``kvstore/service/noop_redis_settings.py`` has those without effect here.
+``kvstore/handlers/replicated_config.py`` replicates new values to all nodes.
 """
 
 from __future__ import annotations
@@ -19,8 +19,7 @@ from kvstore.protocol.arguments import printable
 from kvstore.protocol.keyspace_events import format_event_classes, parse_event_classes
 from kvstore.scripts.worker_process import SCRIPT_S_MAX
 from kvstore.service.buffer_limits import format_limits, parse_limits
-from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
-from kvstore.service.redis_compat_config import (
+from kvstore.service.noop_redis_settings import (
     ALIASES,
     FIXED,
     IMMUTABLE,
@@ -32,9 +31,10 @@ from kvstore.service.redis_compat_config import (
     parse_bytes,
     parse_number,
 )
+from kvstore.service.rdb_saves import FILE_NAME, parse_save_points
 from kvstore.service.service import Service
 from kvstore.settings.config import MEMORY_POLICIES, SOCKET_MODE
-from kvstore.settings.open_files import fit_clients_to_fd_limit
+from kvstore.settings.fd_limit import fit_clients_to_fd_limit
 from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 
 log = logging.getLogger(__name__)

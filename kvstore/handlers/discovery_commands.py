@@ -11,7 +11,7 @@ master.
 Rule 3: the witness is only a Sentinel. It appears in no list of replicas or cluster nodes.
 
 The replies match Redis 7.0. Pure functions build them from a status in which the master is the
-leader, and the two tables at the end supply that status. ``kvstore/server/request_runner.py`` holds a
+leader, and the two tables at the end supply that status. ``kvstore/server/retrying_runner.py`` holds a
 request while no primary is known.
 """
 
@@ -27,8 +27,8 @@ from kvstore.handlers import admin_commands
 from kvstore.handlers.advertised_master import advertised_status, await_advertised_status
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.arguments import parse_int, printable
+from kvstore.protocol.keyless_command_checks import SWITCH_CHANNEL
 from kvstore.protocol.replies import Argv, Reply, SimpleString, Verbatim
-from kvstore.protocol.request_checks import SWITCH_CHANNEL
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.address import Address

@@ -1,6 +1,6 @@
 """Maps the name of each command that does not touch keys to its handler.
 
-Their specs are in ``kvstore/commands/server_table.py``.
+Their specs are in ``kvstore/commands/server_command_specs.py``.
 """
 
 from __future__ import annotations

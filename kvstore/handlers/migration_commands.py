@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, cast
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS as KEY_FUNCTIONS
 from kvstore.data.dump import encode_dump
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.value_export import export_value
+from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import BadRequestError, BusyError, MismatchError, NotYetKnownError
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.arguments import parse_int

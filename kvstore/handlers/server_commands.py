@@ -2,10 +2,10 @@
 
 A handler takes the client and ``argv``, and returns the reply or raises a KVError. It runs on the
 client's own thread, so it may block. If it raises Raft's NoLeaderError, it is called again once
-there is a primary (``kvstore/server/request_runner.py``).
+there is a primary (``kvstore/server/retrying_runner.py``).
 
 FUNCTIONS, at the end, maps command names to handlers. Their syntax is in
-``kvstore/commands/server_table.py``.
+``kvstore/commands/server_command_specs.py``.
 """
 
 from __future__ import annotations

@@ -14,12 +14,12 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
 from typing import Any, Final, cast
 
-from kvstore.commands.blocking import UNBLOCKED, UnblockedError
+from kvstore.commands.blocking_conditions import UNBLOCKED, UnblockedError
 from kvstore.errors import BadRequestError
 from kvstore.handlers.discovery_commands import guaranteed_copies
 from kvstore.protocol.arguments import parse_int, parse_timeout_ms
+from kvstore.protocol.keyless_command_checks import parse_waitaof
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.protocol.request_checks import parse_waitaof
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service

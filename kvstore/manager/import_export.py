@@ -9,7 +9,7 @@ key:
     {"key": "jobs", "list": ["a", "b"]}                 a collection, see ``kvstore/client/json_collections.py``
     {..., "database": 3, "expires_ms": 1797850757000}   if it is not 0; if it expires, in Unix time
 
-``kvstore/client/json_lines.py`` reads these lines, for ``--action import`` and ``example_client.py
+``kvstore/client/jsonl_record_parser.py`` reads these lines, for ``--action import`` and ``example_client.py
 --load``.
 """
 
@@ -21,12 +21,12 @@ from collections.abc import Iterator, Sequence
 from io import TextIOWrapper
 from pathlib import Path
 
-from kvstore.client import KVStoreClient, rdb_file
-from kvstore.client.aof_file import find_aof
+from kvstore.client import KVStoreClient, rdb_file_reader
+from kvstore.client.aof_detection import find_aof
 from kvstore.client.json_collections import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
-from kvstore.data.value_export import export_value
+from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
 from kvstore.manager import backups
 from kvstore.manager.migration import redis_import
@@ -121,7 +121,7 @@ def import_data(
     if "://" not in source and path.is_dir():
         raise ManagerError(
             f"{path} is a directory: name a file in it, such as dump.rdb. For an append-only file, "
-            f"{rdb_file.AOF_IMPORT_ADVICE}"
+            f"{rdb_file_reader.AOF_IMPORT_ADVICE}"
         )
     if "://" in source or not path.is_file():
         redis_import.import_keys(source, nodes, login, report, force=force)
@@ -144,9 +144,9 @@ def import_data(
 def _check_dump_is_current(path: Path) -> None:
     """Raises ManagerError for a dump of Redis that lacks what was written later. Raises OSError."""
     with path.open("rb") as file:
-        is_dump = rdb_file.has_rdb_magic(file.read(len(rdb_file.MAGIC)))
+        is_dump = rdb_file_reader.has_rdb_magic(file.read(len(rdb_file_reader.MAGIC)))
     if is_dump and (log := find_aof(path)) and log.seems_newer:
         raise ManagerError(
             f"{path} seems outdated: the append-only file {log.path} is newer, and Redis would read that. "
-            f"So {rdb_file.AOF_IMPORT_ADVICE}. To import the dump all the same, add --force"
+            f"So {rdb_file_reader.AOF_IMPORT_ADVICE}. To import the dump all the same, add --force"
         )

@@ -30,8 +30,8 @@ import psutil
 
 from kvstore.aliases import MANAGER_MEMBERS
 from kvstore.manager import backups
+from kvstore.manager.local_node_registry import LocalNode, LocalNodes
 from kvstore.manager.node_client import query_node
-from kvstore.manager.node_records import LocalNode, LocalNodes
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.ports import is_port_free
 from kvstore.manager.processes import NodeProcesses, RestartBackoff, Spawn, describe_exit
@@ -50,7 +50,7 @@ from kvstore.node.host_checks import (
     port_owner,
     root_warning,
 )
-from kvstore.node.unused_data import unused_data_in
+from kvstore.node.unused_data_dirs import unused_data_in
 from kvstore.progress_reports import ClusterBusyError, ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED, PEER_PORT_OFFSET

@@ -23,7 +23,7 @@ from kvstore.client.value_to_commands import Request, requests_to_set
 from kvstore.data.dump import decode_dump
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.rdb.serialization import RdbValue, canonical_form
-from kvstore.data.value_export import export_value
+from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import BadRequestError, KVError, TooLargeError
 from kvstore.manager.migration.redis_import import batch_by_size
 from kvstore.manager.recovery_queries import nodes_able_to_restore, reread_confirmed_history

@@ -21,8 +21,8 @@ from typing import Final
 import psutil
 
 from kvstore.client.login import Login
+from kvstore.manager.local_node_registry import LocalNode, node_environment, write_durably
 from kvstore.manager.node_client import LoginError, query_node, use_login
-from kvstore.manager.node_records import LocalNode, node_environment, write_durably
 from kvstore.manager.ports import is_port_free
 from kvstore.manager.status import NodeReport
 from kvstore.node.host_checks import describe_process

@@ -16,10 +16,10 @@ from typing import Final
 from kvstore import manual_links
 from kvstore.aliases import OPERATOR_MEMBERS
 from kvstore.manager import backups, import_export, point_in_time
+from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.node_client import RefusedError, current_login, query_node
-from kvstore.manager.node_records import LocalNode
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
 from kvstore.manager.status_table import health_summary

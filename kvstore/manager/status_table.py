@@ -10,7 +10,7 @@ from rich.table import Table
 from rich.text import Text
 
 from kvstore import manual_links
-from kvstore.client.terminal import escaped, escaped_line
+from kvstore.client.terminal_output import escaped, escaped_line
 from kvstore.manager.status import NOT_JOINED, ClusterStatus, NodeReport
 from kvstore.manager.timestamps import local_datetime
 

@@ -20,7 +20,7 @@ from typing import Final
 
 from kvstore.node.thread_limit import TaskLimit, reserved_tasks
 from kvstore.settings.config import LOG_BYTES_MIN, MEMORY_DIR, Settings
-from kvstore.settings.open_files import fit_clients_to_fd_limit, open_files_limit
+from kvstore.settings.fd_limit import fit_clients_to_fd_limit, open_files_limit
 from kvstore.state.memory_budget import memory_warnings, process_memory_limit_bytes
 from raft.storage.disk import bytes_total
 from raft.util.json_input import parse_json

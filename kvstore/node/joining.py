@@ -9,7 +9,7 @@ an unmounted disk looks like a first start.
 Rule 3: a waiting node reports its status. It answers in both protocols on its client port
 (``UnjoinedNodeListener``), and identifies itself on its peer port (``raft/transport/listener.py``).
 Rule 4: a node neither bootstraps a cluster nor lets another one do so while a stopped node's data
-lies beside or inside its own directory (``kvstore/node/unused_data.py``). It exits once nothing
+lies beside or inside its own directory (``kvstore/node/unused_data_dirs.py``). It exits once nothing
 else is in the way.
 
 Thread ``main`` joins; meanwhile ``answer-waiting`` answers. Used by ``kv_store_server.py``.
@@ -35,7 +35,7 @@ from kvstore.commands.request_parser import RequestParser
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
-from kvstore.node import unused_data
+from kvstore.node import unused_data_dirs
 from kvstore.node.host_checks import is_being_restored, recorded_ports
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.resp import encode_reply
@@ -290,7 +290,7 @@ class UnjoinedNodeListener:
         Raises JoinError: see rule 4.
         """
         nodes = [node for node in answers.values() if node is not None]
-        unused = unused_data.unused_data_beside(self.settings)
+        unused = unused_data_dirs.unused_data_beside(self.settings)
         with self._lock:
             # No node bootstraps before all others have heard from it.
             self._heard = () if unused else tuple(node.boot_id for node in nodes)
@@ -298,7 +298,7 @@ class UnjoinedNodeListener:
                 self._known.update(node.known)
             me = self._describe_self_locked()
         if unused and len(nodes) == len(answers) and any(each.may_found for each in (me, *nodes)):
-            raise JoinError(unused_data.explain_empty_start_refusal(self.settings, unused))
+            raise JoinError(unused_data_dirs.explain_empty_start_refusal(self.settings, unused))
         if not me.may_found:
             addresses = ", ".join(map(str, self.settings.join))
             if self.settings.learner or self.settings.witness:
@@ -454,8 +454,8 @@ def check_no_restore_in_progress(data_dir: Path) -> None:
 
 def check_address_unchanged(settings: Settings) -> None:
     """Raises JoinError if the node would start empty because its name follows a new address."""
-    if found := unused_data.data_of_former_address(settings):
-        raise JoinError(unused_data.explain_empty_start_refusal(settings, found))
+    if found := unused_data_dirs.data_of_former_address(settings):
+        raise JoinError(unused_data_dirs.explain_empty_start_refusal(settings, found))
 
 
 def check_no_running_cluster(settings: Settings) -> None:
@@ -527,7 +527,7 @@ def enter_cluster(
             bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
             log.info("founded cluster=%s", cluster_id)
-            if warning := unused_data.data_dir_naming_warning(listener.settings):
+            if warning := unused_data_dirs.data_dir_naming_warning(listener.settings):
                 log.warning("%s", warning)
     identity = Identity(cluster_id or new_id(), me.member_id, me.node_id)
     disk.save_identity(identity)

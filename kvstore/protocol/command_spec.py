@@ -1,7 +1,7 @@
 """``CommandSpec``: one entry of the command table.
 
 Commands on keys are declared through ``kvstore/data/engine/command_declaration.py``, the others in
-``kvstore/commands/server_table.py``.
+``kvstore/commands/server_command_specs.py``.
 """
 
 from __future__ import annotations

@@ -197,7 +197,7 @@ def _parse_count(arg: bytes) -> int:
 
 
 def encode_monitored_calls(calls: Iterable[Call]) -> bytes:
-    """Encode calls for the log entry that answers a request: see ``kvstore/state/forwarded_scripts.py``."""
+    """Encode calls for the log entry that answers a request: see ``kvstore/state/forwarded_script_entries.py``."""
     return encode_argvs(0, [[b"%d" % database, *argv] for database, argv in calls])
 
 

@@ -10,7 +10,7 @@ its previous prefetch. If none was used, it stops until scripts access keys sequ
 Rule 2: a reply costs nothing until a key misses, and then only a fraction of the fetch, however
 long it is.
 
-No I/O: ``kvstore/scripts/worker_state.py`` does the fetching.
+No I/O: ``kvstore/scripts/worker_store_cache.py`` does the fetching.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ This is optimistic concurrency control.
 
 Rule 1: safety rests on the read version. If anything changed between the batch's reads and its
 entry, the entry is a no-op on every node and the scripts rerun. The worker may have cached rows in
-an earlier batch: ``kvstore/scripts/row_sync.py`` explains why they still match the read version.
+an earlier batch: ``kvstore/scripts/worker_cache_sync.py`` explains why they still match the read version.
 Rule 2: the write gate ensures progress. While it is closed, other clients' writes wait instead of
 causing a conflict. It always reopens, after a short timeout even if the script is still running: an
 endless loop must not block others.
@@ -46,15 +46,15 @@ from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text
 from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
-from kvstore.scripts.row_sync import WorkerCacheSync
 from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
 from kvstore.scripts.speculative_reads import SpeculativeRun
+from kvstore.scripts.worker_cache_sync import WorkerCacheSync
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
 from kvstore.scripts.write_gate import WriteGate
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch
-from kvstore.state.forwarded_scripts import encode_script_result
+from kvstore.state.forwarded_script_entries import encode_script_result
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.transactions import (
     COMMANDS_BYTES_MAX,
@@ -82,7 +82,7 @@ OVERLAP_S_MIN: Final = 0.002
 # How long overlapping stays off after it has failed.
 OVERLAP_BACKOFF_S: Final = 0.1
 # How much scripts may write before the worker must discard its changes: see
-# ``kvstore/scripts/row_sync.py``.
+# ``kvstore/scripts/worker_cache_sync.py``.
 UNSYNCED_BYTES_MAX: Final = 2 * 1024 * 1024
 _COMMAND_OVERHEAD_BYTES: Final = 500
 # How long a row fetch waits for the previous batch to commit. It counts toward the script's time.

@@ -19,12 +19,12 @@ from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_request import Outcome
-from kvstore.server import accounting, store_operations
+from kvstore.server import request_stats, store_operations
 from kvstore.server.admission import admit
 from kvstore.server.connection import RECEIVE_BYTES, Connection, ConnectionState
 from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.server.request import Request
-from kvstore.server.request_runner import BLOCKING_ARGS_MAX, PRIMARY_WAIT_S
+from kvstore.server.retrying_runner import BLOCKING_ARGS_MAX, PRIMARY_WAIT_S
 from kvstore.server.store_operations import ReadRetryReason
 from kvstore.service.service import Service
 from raft.core.entries import DATA_BYTES_MAX
@@ -366,7 +366,7 @@ def _send_replies(requests: Iterable[Request]) -> None:
             request.reply_target.send_fast_path_results(request)
             continue
         if request.error is not None:
-            accounting.record_rejection(request.client, request.failed_commands(), request.error)
+            request_stats.record_rejection(request.client, request.failed_commands(), request.error)
         request.reply_target.send_results(request.sent_commands(), request.replies())
 
 
@@ -379,7 +379,7 @@ def _finish_writes(
     done = store_operations.assign_write_results(writes, pending)
     if len(done) < len(writes):  # writes are briefly stopped
         _return_to_client_threads([request for request in writes if request not in done])
-    accounting.record_completion(service, done, began_s, pending.last_index)
+    request_stats.record_completion(service, done, began_s, pending.last_index)
     for request in done:
         request.client.last_write_index = pending.last_index
     if pending.ack_before_apply:
@@ -420,7 +420,7 @@ def _finish_reads(
     # reads without a result to the client's thread, including those that hit a just-expired key or
     # need a new barrier.
     _send_replies(reads)
-    accounting.record_completion(service, reads, began_s)
+    request_stats.record_completion(service, reads, began_s)
 
 
 def _finish_script(began_s: float, request: Request, outcome: Outcome, last_index: int) -> None:
@@ -431,5 +431,5 @@ def _finish_script(began_s: float, request: Request, outcome: Outcome, last_inde
             _return_to_client_threads([request])
             return
     if request.error is None:
-        accounting.record_completion(request.client.service, [request], began_s, last_index)
+        request_stats.record_completion(request.client.service, [request], began_s, last_index)
     _send_replies([request])

@@ -59,12 +59,12 @@ from kvstore.protocol.replies import (
     join_encoded,
     reply_size_bytes,
 )
-from kvstore.server import accounting, store_operations
-from kvstore.server.accounting import record_arrival
+from kvstore.server import request_stats, store_operations
 from kvstore.server.admission import admit
 from kvstore.server.executor import Executor
 from kvstore.server.pipeline import unfinished_multi_length
 from kvstore.server.request import Request
+from kvstore.server.request_stats import record_arrival
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.store import Result
@@ -404,7 +404,7 @@ class Connection:
             self._finish_batch()
             return
         self._delivery = request.delivery
-        accounting.record_completion(self._service, [request], began_s, last_index)
+        request_stats.record_completion(self._service, [request], began_s, last_index)
         self.send_results(request.argvs, request.results)
 
     # ---- The thread that completes a batch: it must not block ----

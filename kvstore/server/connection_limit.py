@@ -20,7 +20,7 @@ from typing import Final
 
 from kvstore.node.thread_limit import TaskLimit
 from kvstore.service.client import Client
-from kvstore.settings.open_files import is_reserved_fd
+from kvstore.settings.fd_limit import is_reserved_fd
 from raft.transport.sockets import LISTEN_BACKLOG, bind, shutdown_socket
 from raft.transport.tls import TlsSocket
 

@@ -1,6 +1,6 @@
 """The server's periodic tasks, like Redis' ``serverCron``. They run on the thread ``server-cron``.
 
-A task must not block. Tasks that use the disk are in ``kvstore/node/health.py``, and Raft's own are in
+A task must not block. Tasks that use the disk are in ``kvstore/node/watchdog.py``, and Raft's own are in
 ``raft/driver/cron.py``.
 """
 

@@ -16,9 +16,9 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, SimpleString
 from kvstore.protocol.resp import error_text
-from kvstore.server import accounting, admission
+from kvstore.server import admission, request_stats
 from kvstore.server.request import Request, Transaction
-from kvstore.server.request_runner import RequestRunner
+from kvstore.server.retrying_runner import RequestRunner
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
 from kvstore.state.entry_payload import IN_DATABASE
@@ -229,7 +229,7 @@ class TransactionHandler:
             self._client.feed_monitors([argv])
             return next(replies)
         reply, busy_s = caller.call_handler(spec.name, argv)
-        accounting.record_local_command(self._client, argv, reply, busy_s)
+        request_stats.record_local_command(self._client, argv, reply, busy_s)
         return reply
 
 

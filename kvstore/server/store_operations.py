@@ -3,7 +3,7 @@
 Each has two halves. The first submits the work with a callback, to the log, the primary, the script
 worker or the wait queues. The second (``finish_*``) turns the outcome into results. The event loop
 runs the second half in the callback, for many clients at once (``batch.py``). A client thread
-sleeps between the halves and runs the second itself (``request_runner.py``).
+sleeps between the halves and runs the second itself (``retrying_runner.py``).
 """
 
 from __future__ import annotations

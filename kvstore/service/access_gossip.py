@@ -19,7 +19,7 @@ from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Final
 
-from kvstore.data.engine.key_access import KeyAccessTracker
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from kvstore.version import KEY_ACCESS_LEVEL

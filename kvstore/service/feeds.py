@@ -15,9 +15,9 @@ from kvstore.feeds.monitor import Monitors
 from kvstore.feeds.pubsub import PubSub, SubscriptionKind
 from kvstore.feeds.tracking.redirects import RedirectTarget
 from kvstore.feeds.tracking.tracker import Tracker
+from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.protocol.keyspace_events import event_messages
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import CHANNEL_BYTES_MAX
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvstore.protocol.arguments import printable
 from kvstore.service.buffer_limits import DEFAULT_LIMITS, BufferLimits
-from kvstore.service.redis_compat_config import SETTABLE
+from kvstore.service.noop_redis_settings import SETTABLE
 
 SILENCE_S_MAX: Final = 12 * 3600
 CONFIG_SET_WAIT_S_MAX: Final = 5.0  # in case the primary has just died

@@ -25,8 +25,8 @@ from typing import Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_path_sets
+from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
-from kvstore.protocol.request_checks import SESSION_PREFIX_ARGS
 from kvstore.version import ENVELOPES_LEVEL
 
 # The session, the serial of a command in it, and the first serial whose answer the client has not

@@ -1,7 +1,7 @@
 """Chooses the keys to evict when the data reaches ``--max-memory``.
 
 The primary chooses, and log entries delete (EVICT, see ``kvstore/data/keys.py``). So all nodes
-evict the same keys. All nodes track key accesses (``kvstore/data/engine/key_access.py``).
+evict the same keys. All nodes track key accesses (``kvstore/data/engine/lru_lfu_tracking.py``).
 
 As in Redis, a few keys are sampled at random, and the one that the policy ranks lowest is evicted.
 They are sampled from a list of all candidates, because a dict has no random key. The list is
@@ -20,8 +20,8 @@ from operator import itemgetter
 from random import Random
 from typing import Final
 
-from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import IN_DATABASE, Write
 

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 
 from kvstore.commands.registry import INTERNAL
 from kvstore.state.entry_payload import decode_payload, payload_timestamp, with_timestamp
-from kvstore.state.forwarded_scripts import decode_script_result
+from kvstore.state.forwarded_script_entries import decode_script_result
 from kvstore.state.log_replay import apply_entry
 from kvstore.state.snapshots import load_state_from_db_file, read_backup_header, read_header
 from kvstore.state.state_schema import StateDbError, StateHeader

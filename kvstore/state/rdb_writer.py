@@ -8,7 +8,7 @@ holds no more than one value at a time.
 
 Redis 7.0 and later read the file, unless a hash field has an expiry. Then the ``Dialect`` decides:
 the file is for Redis 7.4 or Valkey 9, or it has the expiry in auxiliary fields that only this store
-reads (``kvstore/client/rdb_file.py``).
+reads (``kvstore/client/rdb_file_reader.py``).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from enum import StrEnum
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.client.rdb_file import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
+from kvstore.client.rdb_file_reader import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
 from kvstore.data.dump import VERSION
 from kvstore.data.engine.blocks import Blocks, block_key_range, is_pointer
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
@@ -41,7 +41,7 @@ from kvstore.data.rdb.serialization import (
     write_value,
     write_value_for_valkey,
 )
-from kvstore.data.value_export import export_value
+from kvstore.data.rdb_value_conversion import export_value
 from kvstore.state import state_schema
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.snapshots import SnapshotReader

@@ -18,13 +18,13 @@ from typing import Final
 from weakref import finalize
 
 from kvstore.data.engine.execution_context import KeyspaceEvent
-from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.data.engine.keyspace import WatchedKeys
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import from_raft
 from kvstore.protocol.replies import OK, Argv
 from kvstore.state.apply_observers import ApplyObserver, notify_observers
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
-from kvstore.state.forwarded_scripts import ScriptResult
+from kvstore.state.forwarded_script_entries import ScriptResult
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.migration import MIGRATION_KEY, WritesPausedError
 from kvstore.state.slow_log import SlowLog

@@ -26,7 +26,7 @@ from zlib import crc32
 from kvstore.aliases import STORE_FIELDS, STORE_KEYWORDS, STORE_MEMBERS
 from kvstore.commands.dispatch import ENTRY_HANDLERS, find_handler, require_known_command, validate
 from kvstore.commands.registry import keys_of, lookup
-from kvstore.commands.requeue import requeue, undo_pop_command
+from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
@@ -48,7 +48,7 @@ from kvstore.state.entry_payload import (
     decode_payload,
     decode_set_commands,
 )
-from kvstore.state.forwarded_scripts import ScriptResult, decode_script_result
+from kvstore.state.forwarded_script_entries import ScriptResult, decode_script_result
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.replica_stream import (
     REPLICA_STREAM,
@@ -108,7 +108,7 @@ CHANGES_KEPT: Final = b"changes kept"
 DATABASE_COUNT: Final = b"databases"
 # The node number of each member, for client ids (``kvstore/state/node_numbers.py``).
 NODE_NUMBERS: Final = b"client places"
-# What CONFIG SET has set for all nodes (``kvstore/handlers/cluster_config.py``).
+# What CONFIG SET has set for all nodes (``kvstore/handlers/replicated_config.py``).
 SETTINGS: Final = b"settings"
 # The prefix of a script request that another node has forwarded to the primary.
 SCRIPT_REQUEST: Final = b"job "
@@ -750,7 +750,7 @@ class KeyValueStore:
             self.stream = ReplicaStream(stream_id) if stream_id else None
             self.on_stream()
 
-    # ---- Forwarded script requests (``kvstore/state/forwarded_scripts.py``) -------------------
+    # ---- Forwarded script requests (``kvstore/state/forwarded_script_entries.py``) -------------------
 
     def take_script_results(self) -> Sequence[ScriptResult] | None:
         """The script results since the last call; None if there are no new results or requests."""

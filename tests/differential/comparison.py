@@ -17,7 +17,7 @@ from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import BadRequestError, KVError
-from kvstore.protocol.request_checks import KEY_BYTES_MAX
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from tests.differential.histories import History, Request
 from tests.differential.servers import reply_end
 

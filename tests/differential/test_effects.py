@@ -20,7 +20,7 @@ from kvstore.data.rdb.serialization import (
     canonical_form,
     strip_field_expiries,
 )
-from kvstore.data.value_export import export_value
+from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request

@@ -32,7 +32,7 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.data.stream.ids import format_id
 from kvstore.errors import KVError
-from kvstore.manager.migration.key_copy import KeyCopy
+from kvstore.manager.migration.key_value_record import KeyCopy
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
 from kvstore.manager.ports import find_free_ports
 from kvstore.progress_reports import ManagerError

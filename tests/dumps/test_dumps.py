@@ -9,7 +9,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.client.rdb_file import LibraryCode, read_records, verify_checksum
+from kvstore.client.rdb_file_reader import LibraryCode, read_records, verify_checksum
 from kvstore.data.rdb.serialization import RdbValue, canonical_form
 from tests.dumps.make_dumps import (
     ELSEWHERE,

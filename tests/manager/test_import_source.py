@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.client.login import Login
 from kvstore.errors import BadRequestError
-from kvstore.manager.migration import import_source, redis_connection, redis_shards
+from kvstore.manager.migration import import_source, redis_connection, shard_router
 from kvstore.manager.migration.import_record import ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.redis_connection import read_dump, value_digest
@@ -84,7 +84,7 @@ def servers(monkeypatch: pytest.MonkeyPatch) -> list[FakeRedis]:
     for server in found:
         server.cluster = found
     by_address = {server.address: server for server in found}
-    monkeypatch.setattr(redis_shards, "RedisConnection", lambda place, login: by_address[place])
+    monkeypatch.setattr(shard_router, "RedisConnection", lambda place, login: by_address[place])
     monkeypatch.setattr(import_source, "connect_redis", lambda url, option: found[0])
     return found
 

@@ -23,8 +23,8 @@ import psutil
 import pytest
 
 from cluster_manager import ClusterManager, ManagerError
-from kvstore.manager import manager, node_records, processes
-from kvstore.manager.node_records import ClusterRecord, LocalNodes, NodeRecord
+from kvstore.manager import local_node_registry, manager, processes
+from kvstore.manager.local_node_registry import ClusterRecord, LocalNodes, NodeRecord
 from kvstore.node.host_checks import is_being_restored
 from kvstore.progress_reports import silent
 from kvstore.settings import parsing
@@ -113,7 +113,7 @@ def killed_at(step: int) -> Iterator[None]:
         for name in ("rename", "replace", "mkdir", "rmdir", "unlink"):
             patch.setattr(os, name, killable(getattr(os, name)))
         patch.setattr(os, "fsync", killable(lambda fd: None))  # nothing here loses its power
-        patch.setattr(node_records, "sync_directory", killable(lambda directory: None))
+        patch.setattr(local_node_registry, "sync_directory", killable(lambda directory: None))
         yield
 
 

@@ -22,7 +22,7 @@ from kvstore.data.dump import encode_dump, with_trailer
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
 from kvstore.errors import MovedAwayError
 from kvstore.manager.migration import migrate
-from kvstore.manager.migration.key_copy import NO_KEY, KeyCopy
+from kvstore.manager.migration.key_value_record import NO_KEY, KeyCopy
 from kvstore.manager.migration.preflight import PreflightReport, unreachable_target_host
 from kvstore.manager.migration.target_store import TargetStore
 from kvstore.manager.ports import find_free_ports

@@ -16,7 +16,7 @@ import pytest
 from cluster_manager import ClusterManager, main
 from kvstore.client import KVStoreClient
 from kvstore.manager import recovery_queries
-from kvstore.manager.node_records import LocalNodes
+from kvstore.manager.local_node_registry import LocalNodes
 from kvstore.manager.point_in_time import PointInTimeRestore
 from kvstore.manager.timestamps import format_time
 from kvstore.progress_reports import ManagerError, silent

@@ -14,7 +14,7 @@ import pytest
 import cluster_manager
 from cluster_manager import ManagerError, main
 from kvstore.client.login import Login
-from kvstore.manager import node_records
+from kvstore.manager import local_node_registry
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.address import Address
 from tests.manager.managed import Cluster, FakeTimeoutClock, command, eventually, run
@@ -140,7 +140,7 @@ def test_backup_when_a_survivor_is_named_then_the_login_is_the_callers(
     monkeypatch.setenv("KV_TLS_CA", "missing.pem")
     monkeypatch.chdir(tmp_path)
     used: list[Login] = []
-    monkeypatch.setattr(node_records, "use_login", used.append)
+    monkeypatch.setattr(local_node_registry, "use_login", used.append)
 
     assert main(["--action", "backup", "--to", "b", "--from-node", nobody]) == 1
 

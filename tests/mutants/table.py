@@ -1271,7 +1271,7 @@ MUTANTS: Final = (
     Mutant(
         "overlap-on-another-copy",
         "a turn of scripts goes on though the store has not come to the state of the copy",
-        "kvstore/scripts/row_sync.py",
+        "kvstore/scripts/worker_cache_sync.py",
         "before.worker_version[1] == sent.last_id()",
         "True",
         "tests/kvstore/scripts/test_scheduler.py::test_scripts_that_overlap_see_what_those_before_them_have_written",

@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.data.engine import block_layout
+from kvstore.data.engine import block_constants
 from kvstore.data.stream import entries
 from kvstore.state.store import KeyValueStore
 from tests.offered.make_log import recorded
@@ -39,12 +39,12 @@ def test_log_of_an_earlier_version_gives_the_same_state(log: Path) -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("name", [name for name in vars(block_layout) if name.isupper()])
+@pytest.mark.parametrize("name", [name for name in vars(block_constants) if name.isupper()])
 def test_recorded_log_shows_any_change_of_the_layout(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries._intern_layout_cached.cache_clear()
-    number: float = vars(block_layout)[name]
+    number: float = vars(block_constants)[name]
     for module in [m for m in sys.modules.values() if m.__name__.startswith("kvstore.data")]:
         for attribute in (name, "_fill_factor"):
             for owner in (

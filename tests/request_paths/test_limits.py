@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import KVError
-from kvstore.protocol.request_checks import KEY_BYTES_MAX
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from tests.request_paths.nodes import REQUEST_BYTES_MAX, Nodes, fresh, soon
 from tests.request_paths.paths import BasicPath
 

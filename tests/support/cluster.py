@@ -28,8 +28,8 @@ import psutil
 
 from cluster_manager import ClusterManager
 from kvstore.client import KVStoreClient
+from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.manager import SERVER_SCRIPT
-from kvstore.manager.node_records import LocalNode
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address

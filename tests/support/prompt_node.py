@@ -14,7 +14,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.handlers import cluster_config
+from kvstore.handlers import replicated_config
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.service.service import Service
@@ -206,7 +206,7 @@ def serving(node: PromptNode, directory: Path, *flags: str) -> Iterator[TCPServe
         if settings.unix_socket is not None:
             server.open_unix_socket(settings.unix_socket)
         service = Service(settings, node, node.machine)
-        cluster_config.start(service)
+        replicated_config.start(service)
         server.serve(service, failures.append)
         yield server
         server.close_clients()

@@ -9,7 +9,12 @@ import decimal
 from collections.abc import Set
 from typing import Final, NamedTuple
 
-from kvstore.data.basic_types.conditions import CONDITIONS, NEW_CONDITIONS, Condition, hex_digest
+from kvstore.data.basic_types.string_conditions import (
+    CONDITIONS,
+    NEW_CONDITIONS,
+    Condition,
+    hex_digest,
+)
 from kvstore.data.engine.block_strings import (
     VALUE_BYTES_MAX,
     check_string_size_limit,

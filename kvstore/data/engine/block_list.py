@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
-from kvstore.data.engine.block_layout import (
+from kvstore.data.engine.block_constants import (
     BLOCK_BYTES_MAX,
     BOUNDARY_DIGITS,
     BOUNDARY_DIGITS_MAX,

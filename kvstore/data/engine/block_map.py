@@ -14,7 +14,7 @@ from itertools import pairwise
 from operator import itemgetter
 from typing import Final
 
-from kvstore.data.engine.block_layout import (
+from kvstore.data.engine.block_constants import (
     BLOCK_BYTES_MAX,
     INLINE_BYTES_MAX,
     MAP_FILL_FACTOR,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.data.engine.block_layout import STRING_CHUNK_BYTES
+from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
 from kvstore.data.engine.blocks import Blocks, chunk_key, pointer_with_length, string_length
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LONG_STRING, Value

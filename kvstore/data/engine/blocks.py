@@ -27,7 +27,7 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_layout import STRING_CHUNK_BYTES
+from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
 from kvstore.protocol.replies import ChunkedList, Reply
 

@@ -14,7 +14,7 @@ from itertools import count as numbers_from
 from operator import add
 from typing import Final, TypeVar
 
-from kvstore.data.engine.block_layout import (
+from kvstore.data.engine.block_constants import (
     BLOCK_BYTES_MAX,
     BOUNDARY_RATIO_MIN,
     FILL_FACTOR,

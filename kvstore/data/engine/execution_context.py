@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, NewType
 
-from kvstore.data.engine.key_access import KeyAccessTracker
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.version import IDLE_TIMES_LEVEL, UNIX_EXPIRY_LEVEL
 
 # When a key expires: in cluster time, or, if negative, minus the Unix time.

@@ -42,7 +42,7 @@ from types import NoneType
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_layout import STRING_BYTES_MAX
+from kvstore.data.engine.block_constants import STRING_BYTES_MAX
 from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection_pointer
 from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush

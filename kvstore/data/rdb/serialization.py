@@ -21,7 +21,7 @@ from math import isnan
 from mmap import mmap
 from typing import Final, NamedTuple
 
-from kvstore.data.rdb.listpack import (
+from kvstore.data.rdb.compact_encodings import (
     lzf_decompress,
     read_intset,
     read_listpack,

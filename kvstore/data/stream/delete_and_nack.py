@@ -9,8 +9,8 @@ from typing import Final
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.stream.consumer_groups import NO_CONSUMER, PendingEntry, find_group
+from kvstore.data.stream.delete_policies import DELETE_POLICIES, GroupReferences
 from kvstore.data.stream.group_commands import open_group
-from kvstore.data.stream.group_references import DELETE_POLICIES, GroupReferences
 from kvstore.data.stream.ids import parse_id
 from kvstore.data.stream.stream_state import Stream
 from kvstore.errors import BadRequestError

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 
-from kvstore.data.engine.block_layout import (
+from kvstore.data.engine.block_constants import (
     BLOCK_BYTES_MAX,
     FILL_FACTOR,
     LAYOUTS_BYTES_MAX,

@@ -9,8 +9,8 @@ from typing import Final
 
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.stream.delete_policies import DELETE_POLICIES, GroupReferences
 from kvstore.data.stream.entries import StreamEntry
-from kvstore.data.stream.group_references import DELETE_POLICIES, GroupReferences
 from kvstore.data.stream.ids import (
     ID_MAX,
     first_id_at,

@@ -1,7 +1,7 @@
 """Sorted set commands on single members.
 
 The commands on ranges are in ``kvstore/data/zset/range_commands.py``, those on several sorted sets
-in ``kvstore/data/zset/union_commands.py``.
+in ``kvstore/data/zset/set_algebra_commands.py``.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.data.engine.block_layout import UNBATCHED_SCORES_MAX
+from kvstore.data.engine.block_constants import UNBATCHED_SCORES_MAX
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import random_ranks_for_read

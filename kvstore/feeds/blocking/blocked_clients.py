@@ -32,7 +32,12 @@ from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import ref
 
-from kvstore.commands.blocking import WaitTargets, ms_until_claimable, wait_targets, would_block
+from kvstore.commands.blocking_conditions import (
+    WaitTargets,
+    ms_until_claimable,
+    wait_targets,
+    would_block,
+)
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft

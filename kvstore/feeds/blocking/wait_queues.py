@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Generic, TypeVar
 
-from kvstore.commands.blocking import (
+from kvstore.commands.blocking_conditions import (
     WaitCondition,
     WaitTargets,
     count_servable_clients,

@@ -35,13 +35,13 @@ from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expir
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import EXPIRING_HASH, LONG_STRING, type_of
 from kvstore.data.rdb.serialization import strip_field_expiries
+from kvstore.data.rdb_value_conversion import export_value
 from kvstore.data.stream.consumer_groups import all_groups, find_group
 from kvstore.data.stream.delete_and_nack import parse_xackdel, parse_xdelex, parse_xnack
 from kvstore.data.stream.group_commands import parse_xclaim, parse_xreadgroup
 from kvstore.data.stream.ids import format_id, parse_id
 from kvstore.data.stream.stream_commands import parse_xadd
 from kvstore.data.stream.stream_state import Stream
-from kvstore.data.value_export import export_value
 from kvstore.data.zset.geo import parse_geoadd
 from kvstore.data.zset.sorted_set import open_sorted_set
 from kvstore.errors import KVError

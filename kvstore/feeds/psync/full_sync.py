@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
-from kvstore.client.rdb_file import END, MAGIC
+from kvstore.client.rdb_file_reader import END, MAGIC
 from kvstore.data.dump import VERSION
 from kvstore.state import rdb_writer
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple, cast
 
 from kvstore.errors import KVError
 from kvstore.manager.migration.redis_connection import KeyReader, RedisConnection, connect_redis
-from kvstore.manager.migration.redis_shards import ShardRouter, is_transient
+from kvstore.manager.migration.shard_router import ShardRouter, is_transient
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request

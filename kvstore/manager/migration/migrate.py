@@ -21,9 +21,9 @@ from contextlib import ExitStack, closing
 from itertools import chain
 from typing import Final, cast
 
-from kvstore.client.terminal import safe_printer
+from kvstore.client.terminal_output import safe_printer
 from kvstore.errors import KVError, MismatchError
-from kvstore.manager.migration.key_copy import KeyCopy, format_key_names
+from kvstore.manager.migration.key_value_record import KeyCopy, format_key_names
 from kvstore.manager.migration.preflight import other_databases_problem, run_preflight
 from kvstore.manager.migration.redis_import import progress_bar
 from kvstore.manager.migration.source_cluster import SourceCluster, StaleComparisonError

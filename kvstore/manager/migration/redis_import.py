@@ -27,7 +27,7 @@ from rich.progress import Progress
 from kvstore.client import KVStoreClient
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, database_count
 from kvstore.client.login import Login
-from kvstore.client.terminal import escaped_line, safe_console, safe_printer
+from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import Request, split_restore_payload
 from kvstore.data.dump import encode_dump
 from kvstore.data.rdb.serialization import (
@@ -47,8 +47,8 @@ from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.redis_connection import SourceKey, read_dump, value_digest
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.arguments import DATABASES_MAX
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Reply
-from kvstore.protocol.request_checks import KEY_BYTES_MAX
 from kvstore.settings.address import Address
 from raft.core.entries import DATA_BYTES_MAX
 from raft.storage.disk import create_owner_only_file

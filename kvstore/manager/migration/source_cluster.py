@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 from kvstore.client.login import Login
 from kvstore.client.pool import NodeConnection, parse_json_reply
 from kvstore.errors import BusyError, KVError, MovedAwayError, NoPrimaryError, NotPrimaryError
-from kvstore.manager.migration.key_copy import KeyCopy, to_bytes
+from kvstore.manager.migration.key_value_record import KeyCopy, to_bytes
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.settings.address import Address

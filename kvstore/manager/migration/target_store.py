@@ -1,6 +1,6 @@
 """The target of a migration: a Redis or Valkey Cluster, or a single server.
 
-Every request must be idempotent: see ``kvstore/manager/migration/redis_shards.py``.
+Every request must be idempotent: see ``kvstore/manager/migration/shard_router.py``.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Final, cast
 
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import KVError, NoPrimaryError
-from kvstore.manager.migration.key_copy import KeyCopy, format_key_names
+from kvstore.manager.migration.key_value_record import KeyCopy, format_key_names
 from kvstore.manager.migration.redis_connection import RedisConnection, connect_redis
-from kvstore.manager.migration.redis_shards import ShardRouter, address_of
+from kvstore.manager.migration.shard_router import ShardRouter, address_of
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request

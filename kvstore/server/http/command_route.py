@@ -3,7 +3,7 @@
 Rule 1: until it has read the response, the caller is a client like those on the client port. CLIENT
 can list and kill it, and it does not take a slot from health checks.
 Rule 2: a command's result has status 200, even if it is an error: see
-``kvstore/protocol/json_reply.py``. Any other status means that nothing was executed.
+``kvstore/protocol/resp_to_json.py``. Any other status means that nothing was executed.
 Rule 3: an executed command always gets its response, which may have any length and is encoded while
 it is sent.
 Rule 4: the element of a blocking pop is requeued if the client disconnects without reading the
@@ -20,12 +20,12 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.feeds.output_buffers import DuplexSocket, Sendable, rechunk
-from kvstore.protocol.json_reply import RespToJsonConverter
 from kvstore.protocol.replies import ChunkedBytes, Encoded
-from kvstore.server.accounting import record_arrival
+from kvstore.protocol.resp_to_json import RespToJsonConverter
 from kvstore.server.connection import STALL_S
 from kvstore.server.executor import Executor
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
+from kvstore.server.request_stats import record_arrival
 from kvstore.service.client import Client
 from raft.util.json_input import parse_json
 

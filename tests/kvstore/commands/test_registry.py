@@ -24,7 +24,7 @@ from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, INT64_MIN, parse_int
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import PATTERN_BYTES_MAX
-from kvstore.protocol.request_checks import KEY_BYTES_MAX
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.version import BLOCKS_LEVEL, NEW_DUMPS_LEVEL, PROGRAM, USERS_LEVEL
 from tests.support.usages import least, requests
 

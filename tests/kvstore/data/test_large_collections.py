@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from kvstore.data.engine.block_layout import BLOCK_BYTES_MAX
+from kvstore.data.engine.block_constants import BLOCK_BYTES_MAX
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import Blocks

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.rdb.listpack import lzf_decompress, read_listpack, write_listpack
+from kvstore.data.rdb.compact_encodings import lzf_decompress, read_listpack, write_listpack
 from kvstore.data.rdb.serialization import (
     HashValue,
     ListValue,

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.commands.blocking import WaitCondition, ms_until_claimable
+from kvstore.commands.blocking_conditions import WaitCondition, ms_until_claimable
 from kvstore.commands.registry import required_cluster_level
 from kvstore.data.engine.value_types import STREAM
 from kvstore.data.stream.stream_state import Stream

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.errors import TooLargeError
 from kvstore.feeds.pubsub import PubSub, SubscriptionKind
-from kvstore.protocol.request_checks import CHANNEL_BYTES_MAX
+from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection

@@ -17,7 +17,11 @@ from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
-from kvstore.state.forwarded_scripts import ScriptResult, decode_script_result, encode_script_result
+from kvstore.state.forwarded_script_entries import (
+    ScriptResult,
+    decode_script_result,
+    encode_script_result,
+)
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM

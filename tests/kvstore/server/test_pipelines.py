@@ -28,7 +28,7 @@ from kvstore.server.batch import Batch
 from kvstore.server.connection import Connection, ConnectionState
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
-from kvstore.server.request_runner import PRIMARY_WAIT_S
+from kvstore.server.retrying_runner import PRIMARY_WAIT_S
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_payload
@@ -230,7 +230,7 @@ def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
     monkeypatch.setattr(
-        "kvstore.server.request_runner.time", Mock(wraps=time, monotonic=lambda: clock_s[0])
+        "kvstore.server.retrying_runner.time", Mock(wraps=time, monotonic=lambda: clock_s[0])
     )
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "GET a") * 50))
@@ -308,7 +308,7 @@ def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(node, "propose", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
-    monkeypatch.setattr("kvstore.server.request_runner.PRIMARY_WAIT_S", -1.0)
+    monkeypatch.setattr("kvstore.server.retrying_runner.PRIMARY_WAIT_S", -1.0)
     lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
         sent = requests(*lines) if language == "resp" else [f"{line}\n".encode() for line in lines]

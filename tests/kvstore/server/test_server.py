@@ -24,7 +24,7 @@ import redis
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.manager.ports import find_free_ports
-from kvstore.node.health import FIRST_CONTACT_S, HealthChecks
+from kvstore.node.watchdog import FIRST_CONTACT_S, HealthChecks
 from kvstore.server.connection import lingering_close
 from raft.core.membership import Identity, Member, Membership
 from tests.support.cluster import (

@@ -19,7 +19,7 @@ from redis.retry import Retry
 
 from kvstore.client_sockets import half_close_and_detect_unread
 from kvstore.feeds.blocking import pop_acks
-from kvstore.manager.node_records import LocalNodes
+from kvstore.manager.local_node_registry import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import SocketTakenError, UnixSocketListener, listen_at

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 import redis
 
-from kvstore.client.rdb_file import read_records
+from kvstore.client.rdb_file_reader import read_records
 from kvstore.server.listener import TCPServer
 from kvstore.service.rdb_saves import parse_save_points
 from kvstore.state import rdb_writer
@@ -127,7 +127,7 @@ def test_bgsave_when_there_is_no_majority_then_info_says_that_it_failed(
 ) -> None:
     """A script that looks at nothing else would copy the file from before."""
     client.save()
-    monkeypatch.setattr("kvstore.server.request_runner.PRIMARY_WAIT_S", 0.0)
+    monkeypatch.setattr("kvstore.server.retrying_runner.PRIMARY_WAIT_S", 0.0)
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError()))
 
     for save in (client.bgsave, client.save):

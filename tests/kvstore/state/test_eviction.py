@@ -8,7 +8,7 @@ from random import Random
 import pytest
 import redis
 
-from kvstore.data.engine.key_access import KeyAccessTracker
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.server.listener import TCPServer
 from kvstore.settings.config import MemoryPolicy
 from kvstore.state.entry_payload import inline_envelope

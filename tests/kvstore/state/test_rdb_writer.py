@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.blocks import new_store
-from kvstore.client.rdb_file import LibraryCode, Record, read_records
+from kvstore.client.rdb_file_reader import LibraryCode, Record, read_records
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,

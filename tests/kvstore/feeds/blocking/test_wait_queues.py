@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.commands.blocking import wait_targets
+from kvstore.commands.blocking_conditions import wait_targets
 from kvstore.errors import KVError
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.state.store import KeyValueStore

@@ -22,7 +22,7 @@ from contextlib import suppress
 from mmap import mmap
 from typing import Final, NamedTuple
 
-from kvstore.client.terminal import escaped_line
+from kvstore.client.terminal_output import escaped_line
 from kvstore.commands.registry import crc16_slot
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import (

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import io
 
-from kvstore.client.terminal import safe_console, safe_printer
+from kvstore.client.terminal_output import safe_console, safe_printer
 
 
 class ClosedTerminal(io.StringIO):

@@ -21,7 +21,7 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import BinaryIO, Final
 
-from kvstore.client import rdb_file
+from kvstore.client import rdb_file_reader
 
 _CHUNK_BYTES: Final = 1024**2
 _BEGINNING_BYTES: Final = 16
@@ -65,7 +65,7 @@ def _read_head(file: BinaryIO) -> bytes:
 def _check_format(path: Path, beginning: bytes) -> None:
     """Raises LoadError for a file that has to be brought in another way."""
     if _APPEND_ONLY_FILE.match(beginning) or path.suffix in (".aof", ".manifest"):
-        raise LoadError(f"{path} is a log of Redis: {rdb_file.AOF_IMPORT_ADVICE}.")
+        raise LoadError(f"{path} is a log of Redis: {rdb_file_reader.AOF_IMPORT_ADVICE}.")
     if beginning == _BACKUP:
         raise LoadError(f"{path} is a backup: create a new cluster from it with --action restore.")
     for magic, what in _ARCHIVES.items():

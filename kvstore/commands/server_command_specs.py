@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.protocol.command_spec import ALL_KEYS, NO_KEYS, ONE_KEY, CommandSpec
-from kvstore.protocol.request_checks import (
+from kvstore.protocol.keyless_command_checks import (
     check_bgsave,
     check_channel,
     check_channels,
@@ -233,10 +233,10 @@ INTERNAL_TABLE: Final = (
             "version.",
             level=4),
     _scripting("JOB name text", 3, "write", NO_KEYS, _KV_VERSION,
-               "Forwards a script request to the primary, see kvstore/state/forwarded_scripts.py.",
+               "Forwards a script request to the primary, see kvstore/state/forwarded_script_entries.py.",
                level=6),
     _scripting("CALLED name text", 3, "write", NO_KEYS, _KV_VERSION,
-               "Reports the commands that a script request has called, see kvstore/state/forwarded_scripts.py.",
+               "Reports the commands that a script request has called, see kvstore/state/forwarded_script_entries.py.",
                level=7),
     _scripting("ANSWER name count [reply ...] [EXEC ...]", -3, "write", NO_KEYS, _KV_VERSION,
                "Completes a script request with its replies and its writes.",

@@ -16,9 +16,9 @@ from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply
-from kvstore.scripts import row_sync
-from kvstore.scripts.row_sync import SentRows
-from kvstore.scripts.worker_state import WorkerState
+from kvstore.scripts import worker_cache_sync
+from kvstore.scripts.worker_cache_sync import SentRows
+from kvstore.scripts.worker_store_cache import WorkerState
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, decode_payload
 from kvstore.state.store import KeyValueStore
@@ -148,7 +148,7 @@ def test_copy_while_others_write_and_entries_get_lost_stays_true(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The copy has the store's rows, and gives scripts the replies that the store would."""
-    monkeypatch.setattr(row_sync, "ROWS_BYTES_MAX", 400_000)
+    monkeypatch.setattr(worker_cache_sync, "ROWS_BYTES_MAX", 400_000)
     rng, turns = random.Random(seed), StoreAndWorker()
     for _ in range(150):
         others, ours = ([some_command(rng) for _ in range(rng.randrange(20))] for _ in "ab")

@@ -1,7 +1,7 @@
 """The script worker's partial copy of the store.
 
 Commands run on the copy as they do on the store, and missing rows are fetched from the server.
-``kvstore/scripts/row_sync.py`` is the server's side, which keeps the copy consistent.
+``kvstore/scripts/worker_cache_sync.py`` is the server's side, which keeps the copy consistent.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from kvstore.data.engine.blocks import (
 from kvstore.data.engine.databases import BLOCK_TABLE, Databases
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.expiring_fields import next_field_expiries
-from kvstore.data.engine.key_access import KeyAccessTracker
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.data.engine.scan_order import ScanOrder
 from kvstore.data.engine.value_types import Value, WrongTypeError
 from kvstore.errors import BadRequestError

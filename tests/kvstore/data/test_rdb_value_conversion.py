@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from kvstore.client import value_to_commands
 from kvstore.client.json_collections import from_json, to_json
-from kvstore.client.json_lines import parse_entry
+from kvstore.client.jsonl_record_parser import parse_entry
 from kvstore.data.dump import decode_dump
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,

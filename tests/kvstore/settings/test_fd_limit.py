@@ -9,7 +9,7 @@ import pytest
 import redis
 
 from kvstore.server.listener import TCPServer
-from kvstore.settings import open_files
+from kvstore.settings import fd_limit
 from tests.support.prompt_node import client_of
 
 
@@ -31,11 +31,11 @@ def test_clients_allowed_when_the_system_can_give_more_files_then_they_are_taken
     limits: list[int],
 ) -> None:
     """And when it can't, the answer is how many clients there may be."""
-    assert open_files.fit_clients_to_fd_limit(10) == 10
+    assert fd_limit.fit_clients_to_fd_limit(10) == 10
     assert limits == [300, 1000]
-    assert open_files.fit_clients_to_fd_limit(100) == 100
+    assert fd_limit.fit_clients_to_fd_limit(100) == 100
     assert limits == [356, 1000]
-    assert open_files.fit_clients_to_fd_limit(10_000) == 744
+    assert fd_limit.fit_clients_to_fd_limit(10_000) == 744
     assert limits == [1000, 1000]
 
 
@@ -53,15 +53,15 @@ def test_clients_allowed_when_the_system_refuses_so_many_files_then_asks_for_few
     monkeypatch.setattr(resource, "setrlimit", refuse)
     limits[:] = [256, 1 << 20]
 
-    assert open_files.fit_clients_to_fd_limit(10_000) == 9_984
+    assert fd_limit.fit_clients_to_fd_limit(10_000) == 9_984
     assert limits == [10_240, 1 << 20]
 
 
 def test_clients_allowed_when_the_limit_has_no_end_then_all(limits: list[int]) -> None:
     limits[:] = [resource.RLIM_INFINITY, resource.RLIM_INFINITY]
 
-    assert open_files.fit_clients_to_fd_limit(10_000) == 10_000
-    assert not open_files.is_reserved_fd(10_000)
+    assert fd_limit.fit_clients_to_fd_limit(10_000) == 10_000
+    assert not fd_limit.is_reserved_fd(10_000)
 
 
 def test_config_set_maxclients_when_there_are_not_enough_files_then_refused(

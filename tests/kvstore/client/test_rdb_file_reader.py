@@ -11,8 +11,8 @@ from typing import cast
 
 import pytest
 
-from kvstore.client.aof_file import find_aof
-from kvstore.client.rdb_file import LibraryCode, read_records, verify_checksum
+from kvstore.client.aof_detection import find_aof
+from kvstore.client.rdb_file_reader import LibraryCode, read_records, verify_checksum
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import HashValue, RdbError
 from tests.support.rdb_values import VALUES

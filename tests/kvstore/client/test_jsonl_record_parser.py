@@ -6,7 +6,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.client.json_lines import ParsedLine, parse_entry
+from kvstore.client.jsonl_record_parser import ParsedLine, parse_entry
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     HashValue,

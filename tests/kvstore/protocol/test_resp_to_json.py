@@ -7,9 +7,9 @@ import json
 import pytest
 
 from kvstore.errors import BadRequestError, NotPrimaryError
-from kvstore.protocol.json_reply import RespToJsonConverter
 from kvstore.protocol.replies import NULL_ARRAY, OK, Double, Pairs, Reply
 from kvstore.protocol.resp import encode_reply
+from kvstore.protocol.resp_to_json import RespToJsonConverter
 
 
 @pytest.mark.parametrize("size", [1, 2, 7, 1000])

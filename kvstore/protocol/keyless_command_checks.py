@@ -1,6 +1,6 @@
 """Checks of commands that are not about keys.
 
-Each raises BadRequestError or TooLargeError. ``kvstore/commands/server_table.py`` says which command has which.
+Each raises BadRequestError or TooLargeError. ``kvstore/commands/server_command_specs.py`` says which command has which.
 """
 
 from __future__ import annotations

@@ -20,7 +20,7 @@ from typing import Final
 
 from kvstore.commands import registry
 from kvstore.commands.key_stats import record_key_access
-from kvstore.data.engine.key_access import KeyAccessTracker
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest

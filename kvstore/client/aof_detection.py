@@ -13,7 +13,7 @@ from mmap import ACCESS_READ, mmap
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvstore.client import rdb_file
+from kvstore.client import rdb_file_reader
 
 # One file up to Redis 6. From Redis 7 on a directory with a base, which may be in RDB format, and increments.
 _PATTERNS: Final = ("*.aof", "*.aof.gz", "*/*.aof", "*/*.base.rdb")
@@ -46,5 +46,5 @@ def _seems_newer(log: Path, written_s: float, dump: Path) -> bool:
     if log.suffix != ".aof":
         return False  # a rewrite of the log, or its compression, adds no writes
     with dump.open("rb") as file, mmap(file.fileno(), 0, access=ACCESS_READ) as data:
-        began_s = rdb_file.creation_time_s(data)
+        began_s = rdb_file_reader.creation_time_s(data)
     return written_s > dump.stat().st_mtime or 0 < began_s < int(written_s)

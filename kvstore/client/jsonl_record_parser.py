@@ -17,8 +17,8 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvstore.client import json_collections, json_fields
-from kvstore.client.json_fields import all_pairs, is_blank, preview
+from kvstore.client import json_collections, lenient_json_parsers
+from kvstore.client.lenient_json_parsers import all_pairs, is_blank, preview
 from kvstore.data.rdb.serialization import RdbValue
 from kvstore.errors import BadRequestError
 from kvstore.protocol.json_values import FloatWithSourceText, text_or_json_bytes
@@ -62,7 +62,7 @@ def parse_entry(raw: bytes, key_field: str | None, now_ms: int) -> ParsedLine:
     """
     try:
         text = raw.decode("utf-8-sig").strip()
-        found = json_fields.parse_line(text)
+        found = lenient_json_parsers.parse_line(text)
         if not isinstance(found, dict) or (key_field is not None and key_field not in found):
             raise BadRequestError(f"no object with {key_field or 'key and value'}")
         if key_field is None:
@@ -89,7 +89,9 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         return ParsedLine(key, value, notes=frozenset(notes))
     fields, names = _extract_known_fields(found, notes)
     keys = {_parse_key(fields["key"])} if "key" in fields else set()
-    if (binary_key := _optional_field(fields, "key_base64", json_fields.from_base64)) is not None:
+    if (
+        binary_key := _optional_field(fields, "key_base64", lenient_json_parsers.from_base64)
+    ) is not None:
         keys.add(binary_key)
     kinds = [kind for kind in _TYPES if kind in fields]
     # A table has a column for each kind, and all but one are empty.
@@ -114,7 +116,7 @@ def _parse_object(found: dict[str, Any], text: str, now_ms: int) -> ParsedLine:
         content: RdbValue = _parse_value(fields[kind], text, names[kind], notes)
     else:
         content = _parse_exported_value(fields, kind)
-    database = _optional_field(fields, "database", json_fields.parse_whole_number)
+    database = _optional_field(fields, "database", lenient_json_parsers.parse_whole_number)
     return ParsedLine(
         keys.pop(), content, _expiry_ms(fields, now_ms, notes), database, frozenset(notes)
     )
@@ -174,7 +176,7 @@ def _optional_field(fields: dict[str, Any], name: str, parse: Callable[[object],
 
 def _expiry_ms(fields: dict[str, Any], now_ms: int, notes: set[str]) -> int:
     """When the key expires, in Unix time; 0: never."""
-    expires_ms = _optional_field(fields, "expires_ms", json_fields.parse_unix_ms) or 0
+    expires_ms = _optional_field(fields, "expires_ms", lenient_json_parsers.parse_unix_ms) or 0
     if 0 < expires_ms <= now_ms:
         notes.add("Some keys have expired already. They are deleted at once.")
     if expires_ms >= _YEAR_10000_MS:
@@ -208,7 +210,7 @@ def _parse_key(key: object) -> bytes:
     """The key as bytes. Raises BadRequestError or ValueError."""
     if isinstance(key, float):
         with suppress(ValueError):  # NaN and Infinity are refused below
-            number = json_fields.parse_number(key)
+            number = lenient_json_parsers.parse_number(key)
             if abs(number) >= _EXACT_FLOAT_LIMIT:
                 raise BadRequestError(
                     f"the key {preview(key)} may have been rounded: write it as text"
@@ -232,7 +234,7 @@ def _parse_exported_value(fields: dict[str, Any], kind: str) -> RdbValue:
     return (
         value.encode()
         if kind == "text"
-        else _optional_field(fields, kind, json_fields.from_base64) or b""
+        else _optional_field(fields, kind, lenient_json_parsers.from_base64) or b""
     )
 
 

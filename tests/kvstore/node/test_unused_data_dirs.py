@@ -23,7 +23,7 @@ from kvstore.node.joining import (
     UnjoinedNodeListener,
     check_address_unchanged,
 )
-from kvstore.node.unused_data import data_dir_naming_warning
+from kvstore.node.unused_data_dirs import data_dir_naming_warning
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG
 from kvstore.settings.parsing import parse_settings

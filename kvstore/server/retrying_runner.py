@@ -29,7 +29,7 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.scripts.script_request import Outcome
-from kvstore.server import accounting, admission, store_operations
+from kvstore.server import admission, request_stats, store_operations
 from kvstore.server.request import Request, Transaction
 from kvstore.server.store_operations import ReadRetryReason
 from kvstore.service.client import Client
@@ -86,7 +86,7 @@ class RequestRunner:
             error = self._write(request, ack_before_apply=ack_before_apply)
         request.error = error or request.error
         if request.error is None:
-            accounting.record_completion(
+            request_stats.record_completion(
                 self._service, [request], began_s, self._client.last_write_index
             )
 
@@ -301,7 +301,9 @@ class RequestRunner:
         result = done.get()
         client.socket.unwatch_disconnect()
         if store_operations.finish_blocking(request, *result):
-            accounting.record_completion(self._service, [request], began_s, client.last_write_index)
+            request_stats.record_completion(
+                self._service, [request], began_s, client.last_write_index
+            )
         else:
             client.close_after_reply = True
 

@@ -11,8 +11,8 @@ import pytest
 import redis
 
 from kvstore.commands.key_stats import record_key_access
-from kvstore.data.engine import key_access
-from kvstore.data.engine.key_access import KeyAccessTracker
+from kvstore.data.engine import lru_lfu_tracking
+from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.server.listener import TCPServer
 from kvstore.service.access_gossip import KeyAccessGossip
 from kvstore.state.entry_payload import decode_argvs
@@ -27,7 +27,7 @@ DAY_MS = 86_400_000
 @pytest.fixture(autouse=True)
 def _is_quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """What is new never waits."""
-    monkeypatch.setattr(key_access, "PENDING_BYTES_MAX", 0)
+    monkeypatch.setattr(lru_lfu_tracking, "PENDING_BYTES_MAX", 0)
 
 
 class Node:
@@ -94,7 +94,7 @@ def test_key_whose_use_is_forgotten_does_not_look_idle_for_longer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Whoever deletes what is idle must not delete what is in use."""
-    monkeypatch.setattr(key_access, "FINGERPRINTS_MIN", 10)
+    monkeypatch.setattr(lru_lfu_tracking, "FINGERPRINTS_MIN", 10)
     node = Node()
     began_ms = node.now_ms
     used_ms: dict[bytes, int] = {}
@@ -116,7 +116,7 @@ def test_uses_when_there_are_more_keys_then_more_are_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Nothing is forgotten while clients use the keys that are there."""
-    monkeypatch.setattr(key_access, "FINGERPRINTS_MIN", 10)
+    monkeypatch.setattr(lru_lfu_tracking, "FINGERPRINTS_MIN", 10)
     node = Node()
     node.keys_count = 100
     for _ in range(3):
@@ -131,8 +131,8 @@ def test_uses_of_very_many_keys_wait_until_most_were_used_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """That is what they cost. At this node nobody sees it."""
-    monkeypatch.setattr(key_access, "FLUSHED_KEYS_PER_S", 100)
-    monkeypatch.setattr(key_access, "PENDING_BYTES_MAX", 10**6)
+    monkeypatch.setattr(lru_lfu_tracking, "FLUSHED_KEYS_PER_S", 100)
+    monkeypatch.setattr(lru_lfu_tracking, "PENDING_BYTES_MAX", 10**6)
     node, told = Node(), list[int]()
     for _ in range(100):
         node.now_ms += 100
@@ -148,8 +148,8 @@ def test_uses_when_long_keys_are_read_then_they_are_not_kept(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A client may ask for keys that are not there, with names of many KiB."""
-    monkeypatch.setattr(key_access, "FLUSHED_KEYS_PER_S", 0)
-    monkeypatch.setattr(key_access, "PENDING_BYTES_MAX", 500_000)
+    monkeypatch.setattr(lru_lfu_tracking, "FLUSHED_KEYS_PER_S", 0)
+    monkeypatch.setattr(lru_lfu_tracking, "PENDING_BYTES_MAX", 500_000)
     node = Node()
     tracemalloc.start()
     try:
@@ -218,7 +218,7 @@ def test_uses_that_are_counted_when_there_were_many_since_then_fade(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """What was popular last year must not stay for ever, nor fill the memory."""
-    monkeypatch.setattr(key_access, "FINGERPRINTS_MIN", 10)
+    monkeypatch.setattr(lru_lfu_tracking, "FINGERPRINTS_MIN", 10)
     node = Node(counts=True)
     node.use(*[b"old"] * 10)
     assert (node.uses_count(b"old"), node.uses_count(b"new")) == (10, 0)
