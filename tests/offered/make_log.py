@@ -5,6 +5,8 @@
 
 Nodes compare these hashes, also while a cluster is upgraded. So every later program has to come to the
 same ones, down to which elements of a collection share a block.
+
+This script imports the modules of 0.7.0 and later. For older releases, use its version in commit 0b26ef2a.
 """
 
 from __future__ import annotations
