@@ -187,6 +187,6 @@ def test_program_that_needs_only_the_errors_loads_little() -> None:
     )
 
     assert done.stdout.split() == [
-        *("__future__", "kvstore", "kvstore.errors", "kvstore.startup"),
+        *("__future__", "kvstore", "kvstore.aliases", "kvstore.errors", "kvstore.startup"),
         *("raft", "raft.core", "raft.core.errors", "raft.util", "raft.util.aliases"),
     ]

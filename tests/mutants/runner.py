@@ -81,9 +81,9 @@ def copy_tree(to: Path, tree: Path = ROOT) -> Path:
     """
     copy_program(to, tree)
     shutil.copy(tree / "pyproject.toml", to)
-    for name in ("tests", "benchmarks"):
-        # A benchmark that runs has its nodes in ``data``.
-        shutil.copytree(tree / name, to / name, ignore=shutil.ignore_patterns("data"))
+    shutil.copytree(tree / "tests", to / "tests")
+    # A benchmark that runs has its nodes in ``data``.
+    shutil.copytree(tree / "benchmarks", to / "benchmarks", ignore=shutil.ignore_patterns("data"))
     compileall.compile_dir(to, quiet=2)
     return to
 
