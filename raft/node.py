@@ -308,17 +308,17 @@ class RaftNode:
         Unlike ``read_barrier`` this asks nobody, so another node may lead by now. Raises
         NotLeaderError or NoLeaderError.
         """
-        driver, core = self.driver, self._core
+        return wait_for(self.call_when_applied).term
 
-        def begin(on_done: Callable[[PendingRequest], None]) -> None:
-            with self._lock:
-                driver.tracker.check_leading()
-                reader = PendingRequest(core.term, driver.tracker.deadline_s(), on_done)
-                reader.last_index = core.log.last_index
-                driver.tracker.reads.add(reader)
-                driver.tracker.complete_ready_reads()
-
-        return wait_for(begin).term
+    def call_when_applied(self, on_done: Callable[[PendingRequest], None]) -> None:
+        """Non-blocking ``wait_until_applied``. Continues in ``on_done``, as ``propose_later`` does."""
+        tracker, core = self.driver.tracker, self._core
+        with self._lock:
+            tracker.check_leading()
+            reader = PendingRequest(core.term, tracker.deadline_s(), on_done)
+            reader.last_index = core.log.last_index
+            tracker.reads.add(reader)
+            tracker.complete_ready_reads()
 
     # ---- Reads ---------------------------------------------------------------------------------
 

@@ -42,6 +42,7 @@ from kvstore.errors import (
     ForbiddenError,
     KVError,
     StrangerError,
+    WouldBlockError,
     WrongPasswordError,
 )
 from kvstore.protocol.arguments import decode_arg, printable
@@ -106,6 +107,7 @@ class AclClient(Protocol):
 
     user: User | None
     close_after_reply: bool  # it gets the reply to its last request, and no other
+    is_on_loop: bool  # its current command must not wait
 
     @property
     def is_unrestricted(self) -> bool: ...
@@ -157,15 +159,21 @@ class AuthThrottle:
         # can't evict the others.
         self._failures: OrderedDict[tuple[str, str], _AuthFailures] = OrderedDict()
 
+    def delays(self, source: tuple[str, str], attempt_hash: str) -> bool:
+        """Whether this attempt is throttled."""
+        failures = self._failures.get(source)
+        if failures is None or failures.count < AUTH_FAILURES_FREE:
+            return False
+        return attempt_hash not in failures.last
+
     def reserve_attempt(self, source: tuple[str, str], attempt_hash: str) -> float:
         """Reserve an attempt; returns the seconds until this password may be checked.
 
         Raises WrongPasswordError if too many wait already.
         """
-        failures = self._failures.get(source)
-        if failures is None or failures.count < AUTH_FAILURES_FREE or attempt_hash in failures.last:
+        if not self.delays(source, attempt_hash):
             return 0.0
-        now_s = self._clock()
+        failures, now_s = self._failures[source], self._clock()
         pause_s = max(0.0, failures.next_s - now_s)
         if pause_s > AUTH_THROTTLE_WAIT_S_MAX:
             raise WrongPasswordError(
@@ -204,8 +212,7 @@ class AccessControl:
         self._peer_port = settings.advertise_peer_port
         self._file_hashes: tuple[str, ...] = ()
         self.denials: deque[DenialRecord] = deque(maxlen=DENIALS_MAX)  # the newest last
-        # Held while clients are assigned their users, so that none misses a change. Lock order:
-        # this one, then the store's.
+        # Held while clients are assigned their users, so that none misses a change.
         self._lock = threading.Lock()
         # Parsed users by name, each with its source: the stored text, and the file's hashes.
         self._users: dict[str, tuple[tuple[bytes | None, tuple[str, ...]], User]] = {}
@@ -228,8 +235,8 @@ class AccessControl:
         return True
 
     def find_user(self, name: str) -> User | None:
-        with self._machine.lock:
-            text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
+        """Return the current user of this name, if any. A single lookup needs no store lock."""
+        text = self._machine.store.system_value(USER + name.encode("utf-8", "surrogateescape"))
         hashes = self._file_hashes
         origin = text, hashes
         known = self._users.get(name)
@@ -273,7 +280,7 @@ class AccessControl:
             log.info("clients come from host=%s%s", client.socket.host, how)
 
     def log_in(self, client: AclClient, name: bytes, password: bytes) -> None:
-        """Authenticate a client as this user. Raises WrongPasswordError. May block."""
+        """Authenticate a client as this user. Raises WrongPasswordError. May block if throttled."""
         pause_s = self._try_to_log_in(client, name, password)
         if pause_s:
             if not client.socket.sleep_while_connected(pause_s):
@@ -289,6 +296,8 @@ class AccessControl:
         with self._lock:
             user = self.find_user(decode_arg(name))
             source = client.socket.host, "" if user is None else user.name
+            if client.is_on_loop and self._throttle.delays(source, attempt_hash):
+                raise WouldBlockError
             if not has_waited and (pause_s := self._throttle.reserve_attempt(source, attempt_hash)):
                 return pause_s
             if user is not None and user.is_on:

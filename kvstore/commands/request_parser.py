@@ -65,6 +65,11 @@ class RequestParser(Parser):
             self._scanner is not None and self._scanner.has_partial_request
         )
 
+    def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
+        """Whether a RESP request has begun that is within these limits, as far as its headers tell."""
+        scanner = self._scanner
+        return type(scanner) is RequestScanner and scanner.has_partial_within(bytes_max, argc_max)
+
     def parse_resp_fast_path(self, data: bytes) -> Sequence[list[bytes]]:
         """Fast path: the requests in ``data``, if all are complete, short and in RESP.
 

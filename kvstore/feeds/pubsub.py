@@ -7,6 +7,9 @@ Rule 2: all subscribers on this node get messages in the same order, whoever pub
 So everything happens under one lock, and ``Subscriber.push`` must not block. Messages are not
 stored: as in Redis, a client that is not subscribed misses them.
 
+A system call per message and subscriber would cost more than all the rest. So the event loop
+publishes with ``defer``, and ``flush`` gives each subscriber an iteration's messages in one push.
+
 No I/O. ``kvstore/handlers/pubsub_commands.py`` has the commands.
 """
 
@@ -25,6 +28,8 @@ from kvstore.protocol.resp import encode_push
 
 NAMES_BYTES_MAX: Final = 32 << 20  # of one client's channels and patterns
 NAME_OVERHEAD_BYTES: Final = 64  # even a short name takes some memory
+# Deferred messages are flushed at this size, so that a socket takes the push at once.
+DEFERRED_BYTES_MAX: Final = 16 * 1024
 
 
 class SubscriptionKind(Enum):
@@ -61,6 +66,10 @@ class PubSub:
         self._names: dict[Subscriber, Mapping[SubscriptionKind, dict[bytes, None]]] = {}
         self._names_bytes: Counter[Subscriber] = Counter()
         self._patterns: dict[bytes, Matcher] = {}
+        # The deferred messages in order, grouped by their receivers. They are flushed before any
+        # subscription changes.
+        self._deferred: list[tuple[Listeners, list[Sequence[bytes]]]] = []
+        self._deferred_bytes = 0
 
     def subscribe(
         self, subscriber: Subscriber, kind: SubscriptionKind, names: Sequence[bytes]
@@ -72,6 +81,7 @@ class PubSub:
         # Compiling a pattern may take 0.1 s, so do it outside the lock.
         compiled = {name: compile_glob(name) for name in names if kind is SubscriptionKind.PATTERN}
         with self._lock:
+            self._flush_locked()
             for name in names:
                 if self._names_bytes[subscriber] > NAMES_BYTES_MAX:
                     raise TooLargeError(
@@ -91,6 +101,7 @@ class PubSub:
     ) -> None:
         """Unsubscribe from the names, or from all of this kind, confirming each with a push."""
         with self._lock:
+            self._flush_locked()
             own = self._names.get(subscriber)
             for name in names or (tuple(own[kind]) if own else ()) or (None,):
                 if name is not None:
@@ -100,6 +111,7 @@ class PubSub:
     def remove_subscriber(self, subscriber: Subscriber) -> None:
         """Drop all of a client's subscriptions without confirmations."""
         with self._lock:
+            self._flush_locked()
             for kind, names in self._names.get(subscriber, {}).items():
                 for name in tuple(names):
                     self._remove_subscription(subscriber, kind, name)
@@ -161,10 +173,12 @@ class PubSub:
         kind: SubscriptionKind = SubscriptionKind.CHANNEL,
         *,
         forward: Callable[[], None] | None = None,
+        defer: bool = False,
     ) -> int:
         """Send a message to the local subscribers, and return their number.
 
-        ``forward`` sends it to the other nodes. It is called in message order.
+        ``forward`` sends it to the other nodes. It is called in message order. With ``defer`` the
+        message may wait for ``flush``.
         """
         if not self.has_subscribers and forward is None:
             return 0
@@ -172,15 +186,49 @@ class PubSub:
             if forward is not None:
                 forward()
             listeners = self._listeners[kind].get(channel, _NO_LISTENERS)
-            _push(listeners, [kind.value + b"message", channel, message])
+            self._add_locked(listeners, [kind.value + b"message", channel, message])
             count = len(listeners)
             if kind is SubscriptionKind.CHANNEL:
                 for pattern, matches in self._patterns.items():
                     if matches(channel):
                         listeners = self._listeners[SubscriptionKind.PATTERN][pattern]
-                        _push(listeners, [b"pmessage", pattern, channel, message])
+                        self._add_locked(listeners, [b"pmessage", pattern, channel, message])
                         count += len(listeners)
+            if not defer or self._deferred_bytes > DEFERRED_BYTES_MAX:
+                self._flush_locked()
         return count
+
+    def flush(self) -> None:
+        """Push the deferred messages."""
+        with self._lock:
+            self._flush_locked()
+
+    def _add_locked(self, listeners: Listeners, message: Sequence[bytes]) -> None:
+        if not listeners:
+            return
+        self._deferred_bytes += sum(map(len, message))
+        if self._deferred and self._deferred[-1][0] is listeners:
+            self._deferred[-1][1].append(message)
+        else:
+            self._deferred.append((listeners, [message]))
+
+    def _flush_locked(self) -> None:
+        """Make one push per subscriber. Equal pushes are encoded once, and share their memory."""
+        if not self._deferred:
+            return
+        groups, self._deferred, self._deferred_bytes = self._deferred, [], 0
+        numbers_of: dict[Subscriber, list[int]] = {}
+        for number, (listeners, _) in enumerate(groups):
+            for listener in listeners:
+                numbers_of.setdefault(listener, []).append(number)
+        pushes: dict[tuple[int, ...], bytes] = {}
+        for listener, numbers in numbers_of.items():
+            protocol = listener.protocol
+            push = pushes.get(key := (protocol, *numbers))
+            if push is None:
+                messages = (message for number in numbers for message in groups[number][1])
+                push = pushes[key] = b"".join([encode_push(each, protocol) for each in messages])
+            listener.push(push)
 
     # ---- Introspection ----
 
@@ -196,13 +244,3 @@ class PubSub:
     def listener_count(self, kind: SubscriptionKind, name: bytes) -> int:
         """Return the number of subscribers to exactly this name."""
         return len(self._listeners[kind].get(name, _NO_LISTENERS))
-
-
-def _push(listeners: Listeners, message: Sequence[bytes]) -> None:
-    """Push a message, encoded once per protocol so that slow subscribers share its memory."""
-    encoded: dict[int, bytes] = {}
-    for listener in listeners:
-        protocol = listener.protocol
-        if protocol not in encoded:
-            encoded[protocol] = encode_push(message, protocol)
-        listener.push(encoded[protocol])

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from kvstore.errors import BadRequestError, TooLargeError
+from kvstore.errors import BadRequestError, TooLargeError, WouldBlockError
 from kvstore.handlers import client_commands
 from kvstore.handlers import tracking_commands as tracking
 from kvstore.handlers.advertised_master import advertised_status
@@ -56,6 +56,8 @@ def select(client: Client, argv: Argv) -> Reply:
     if service.settings.witness:
         return OK  # clients send it before they ask for the master
     if service.store.databases.count <= number < service.settings.databases:
+        if client.is_on_loop:
+            raise WouldBlockError
         # The periodic health checks would do this soon anyway.
         service.proposer.add_databases(service.settings.databases)
     client.database = service.store.databases.check(number)

@@ -34,7 +34,7 @@ def _unsubscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
 
 
 def _publish(client: Client, argv: Argv) -> Reply:
-    return client.service.feeds.publish(argv)
+    return client.service.feeds.publish(argv, defer=client.is_on_loop)
 
 
 def _local_channels(service: Service, args: Argv) -> Sequence[bytes]:

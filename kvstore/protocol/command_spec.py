@@ -35,7 +35,7 @@ class CommandSpec:
     operators may use ``admin_subcommands``, and only users with write permission
     ``write_subcommands``. ACL rules can allow ``subcommands`` one by one: Redis' and ours.
     ``node_subcommands`` concern this node, while the others query the store; their spec is
-    ``node_spec``.
+    ``node_spec``. ``blocking_subcommands`` are the exceptions to the flag ``on_loop``.
 
     Other clients see only the first ``visible_args`` arguments, as a password may follow.
 
@@ -72,6 +72,7 @@ class CommandSpec:
     ``primary``   publishes: it is answered by the primary alone, though not from the store
     ``subscribes``  is answered by pushes
     ``asks``      changes nothing, though the store does not answer it
+    ``on_loop``   is a local command that runs on the event loop, or raises WouldBlockError there
     ``short``     can be answered between two writes of a pipeline
     ``immediate``  is not queued after MULTI
     ``unpaused``  is exempt from CLIENT PAUSE: operators and other nodes send it
@@ -103,6 +104,7 @@ class CommandSpec:
         admin_subcommands: str = "",
         write_subcommands: str = "",
         node_subcommands: str = "",
+        blocking_subcommands: str = "",
         visible_args: int = 0,
         line_help: tuple[str, str] | None = None,
         line_rest: int = 0,
@@ -130,6 +132,7 @@ class CommandSpec:
         self.admin_subcommands = frozenset(admin_subcommands.split())
         self.write_subcommands = frozenset(write_subcommands.split())
         self.node_subcommands = frozenset(node_subcommands.encode().split())
+        self.blocking_subcommands = frozenset(blocking_subcommands.encode().split())
         self.visible_args = visible_args
         self.line_help = line_help or (usage, summary)
         self.line_rest = line_rest
@@ -142,3 +145,9 @@ class CommandSpec:
             self.read_only_spec.flags = self.flags - {"write"} | {"read"}
         if node_subcommands:
             self.node_spec = CommandSpec(group, usage, arity, "", NO_KEYS, since, summary)
+
+    def runs_on_loop(self, argv: Argv) -> bool:
+        """Whether the event loop may run this local command itself."""
+        if self.blocking_subcommands and argv[1].upper() in self.blocking_subcommands:
+            return False
+        return "on_loop" in self.flags

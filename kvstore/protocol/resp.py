@@ -36,6 +36,7 @@ from kvstore.errors import (
 )
 from kvstore.protocol.arguments import parse_canonical_int
 from kvstore.protocol.fast_path import BULK_HEADER, parse_fast_path
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.parser import (
     LINE_BYTES_MAX,
     ParsedRequest,
@@ -124,6 +125,11 @@ class RequestScanner:
     @property
     def has_partial_request(self) -> bool:
         return self._missing > 0
+
+    def has_partial_within(self, bytes_max: int, argc_max: int) -> bool:
+        """Whether a request has begun, and has announced no more bytes and arguments than these."""
+        argc = len(self._argv) + self._missing
+        return self._missing > 0 and self._request_bytes <= bytes_max and argc <= argc_max
 
     def scan(self, buffer: bytes, items: list[ParsedRequest]) -> int:
         """Append the requests in ``buffer`` to ``items``; returns how many bytes they took.
@@ -214,9 +220,9 @@ class RequestScanner:
 
 def scan_complete_requests(buffer: bytes) -> Sequence[list[bytes]]:
     """The requests in ``buffer`` if all are short and complete; else an empty list."""
-    parts = buffer.split(_CRLF)
-    if parts[-1]:
+    if buffer[-2:] != _CRLF:
         return []  # the last request is not all there
+    parts = buffer.split(_CRLF)
     if (commands := parse_fast_path(buffer, parts)) is not None:
         return commands
     requests: list[list[bytes]] = []
@@ -241,8 +247,12 @@ def _scan_short_requests(parts: list[bytes], items: list[ParsedRequest] | list[l
         if end > last:
             break
         argv = parts[begin + 2 : end : 2]
-        if parts[begin + 1 : end : 2] != list(map(BULK_HEADER.get, map(len, argv))):
-            break
+        headers = parts[begin + 1 : end : 2]
+        if headers != list(map(BULK_HEADER.get, map(len, argv))):
+            # Simple requests skip validation, so no argument may be longer than a key.
+            sizes = [*map(len, argv)]
+            if max(sizes) > KEY_BYTES_MAX or headers != [b"$%d" % size for size in sizes]:
+                break
         items.append(argv)
         begin = end
     return begin
@@ -291,6 +301,8 @@ def encode_reply(reply: Reply, protocol: int = 2, slot: int = 0) -> bytes:
         return _NULLS[protocol]
     if isinstance(reply, int):
         return b":%d\r\n" % reply
+    if isinstance(reply, SimpleString):
+        return b"+%b\r\n" % _one_line(reply)
     if type(reply) is list:
         items = [encode_reply(item, protocol, slot) for item in reply]
         return b"".join((b"*%d\r\n" % len(items), *items))
@@ -400,8 +412,6 @@ def _encode_chunked_list(parts: Iterator[Reply], protocol: int) -> ChunkedBytes:
 
 def _encode_into(parts: list[bytes], reply: Reply, protocol: int, slot: int) -> None:
     match reply:
-        case SimpleString():
-            parts.append(b"+%b\r\n" % _one_line(reply))
         case Verbatim():
             text = _utf8(reply)
             head = b"=%d\r\ntxt:" % (len(text) + 4) if protocol == 3 else b"$%d\r\n" % len(text)

@@ -1,19 +1,21 @@
 """Batching across clients: writes share one proposal, and reads share one read barrier.
 
-``ClientReader`` reads the sockets of all clients whose own threads are asleep, and ``Batch``
-executes what they send. Both run on the event loop (thread ``raft-loop``) and must not block. Slow
-work goes to the clients' own threads (``kvstore/server/connection.py``).
+``ClientReader`` (``kvstore/server/reader.py``) fills the batch and starts it. Both run on the event
+loop (thread ``raft-loop``) and must not block. Slow work goes to the clients' own threads
+(``kvstore/server/connection.py``).
 """
 
 from __future__ import annotations
 
 import itertools
 import time
+from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, Final
 
 from kvstore.commands.dispatch import simple_request_kind
+from kvstore.commands.registry import SPECS_BY_NAME
 from kvstore.errors import KVError, NoPrimaryError, from_raft
 from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
@@ -21,55 +23,25 @@ from kvstore.protocol.replies import Argv
 from kvstore.scripts.script_request import Outcome
 from kvstore.server import request_stats, store_operations
 from kvstore.server.admission import admit
-from kvstore.server.connection import RECEIVE_BYTES, Connection, ConnectionState
+from kvstore.server.connection import (
+    LOOP_REQUEST_BYTES_MAX,
+    RECEIVE_BYTES,
+    Connection,
+    ConnectionState,
+)
 from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.server.request import Request
 from kvstore.server.retrying_runner import BLOCKING_ARGS_MAX, PRIMARY_WAIT_S
 from kvstore.server.store_operations import ReadRetryReason
+from kvstore.service.client import Client
 from kvstore.service.service import Service
+from kvstore.state.transactions import queued_command_size_bound
 from raft.core.entries import DATA_BYTES_MAX
 from raft.core.errors import AskAgainError, OutdatedError, RaftError
 from raft.requests.pending import PendingRequest
-from raft.transport.event_loop import earliest_timeout
-from raft.transport.sockets import SocketReader
 
-
-class ClientReader:
-    """Reads client sockets on the event loop, and passes requests to the batch or the client's thread."""
-
-    def __init__(self, service: Service) -> None:
-        self._loop = service.node.loop
-        self._receiver = SocketReader(RECEIVE_BYTES)
-        self._batch = Batch(service)
-        self._blocked_clients, self._pop_acks = service.blocked_clients, service.pop_acks
-        service.node.call_each_turn(self._on_iteration)
-
-    def register(self, connection: Connection) -> None:
-        """Read from this connection on the event loop until its thread is woken."""
-        self._loop.register(connection.fd, partial(self._on_readable, connection))
-
-    # ---- Thread raft-loop ----
-
-    def _on_iteration(self) -> float | None:
-        next_s = self._blocked_clients.before_sleep()  # first: blocked clients precede new requests
-        self._batch.start()
-        return earliest_timeout(next_s, self._pop_acks.before_sleep())
-
-    def _on_readable(self, connection: Connection) -> None:
-        failure = None
-        try:
-            if connection.read(self._receiver, self._batch.try_add):
-                return
-        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
-            failure = error
-        self._loop.unregister(connection.fd)
-        connection.wake(failure)
-
-
-# The longest that the event loop waits for the store lock.
-STORE_WAIT_S: Final = 0.05
-# Each request came from one recv, and a whole batch must fit in one message to the primary.
-BATCH_REQUESTS_MAX: Final = DATA_BYTES_MAX // RECEIVE_BYTES
+# A whole batch must fit in one message to the primary. A request on the fast path came from one recv.
+_ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // LOOP_REQUEST_BYTES_MAX
 _BATCHED: Final = ConnectionState.BATCHED
 _MIXED_ACL_REVISIONS: Final = -1  # matches no real ACL revision
 
@@ -104,29 +76,23 @@ class Batch:
     # ---- Collecting requests ----
 
     def try_add(self, connection: Connection, commands: Sequence[list[bytes]]) -> bool:
-        """Add ``commands`` or the connection's ``items``. Returns False if its own thread must run them."""
+        """Add ``commands``, or else the first request of the connection's ``items``.
+
+        If it returns False, ``commands`` have joined the ``items``.
+        """
         machine = self._service.machine
         # First: another thread may be applying.
         self._acl_snapshot = (machine.users_index, machine.notified_users_revision)
         client = connection.client
         # A closing client's last requests run in order on its own thread.
-        may_join = client.queue is None and not (
-            self._service.pause.is_active or client.is_draining
-        )
+        may_join = not (self._service.pause.is_active or client.is_draining)
         if client.cache is not None and client.cache.mode.no_loop:
             may_join = False  # NOLOOP needs the client's writes in entries of their own
-        if may_join and self._try_add_fast_path(connection, commands):
+        if may_join and client.queue is None and self._try_add_fast_path(connection, commands):
             connection.state = _BATCHED
             return True
         connection.items += commands
-        if connection.reject_unauthorized():
-            return True
-        items = connection.items
-        if not (may_join and items and self._try_add_admitted(connection, items)):
-            return False
-        connection.items = []
-        connection.state = _BATCHED
-        return True
+        return may_join and self._try_add_admitted(connection)
 
     def _try_add_fast_path(self, connection: Connection, commands: Sequence[Argv]) -> bool:
         """Add simple commands of an unrestricted client without full admission. Most requests go here."""
@@ -158,20 +124,31 @@ class Batch:
             self._add_write(connection, request)
         return self._fast_writes_allowed
 
-    def _try_add_admitted(self, connection: Connection, items: Sequence[ParsedRequest]) -> bool:
-        """Admit the items, and add them if they form one request that can't stall the event loop."""
-        client = connection.client
-        if len(items) > REQUEST_COMMANDS_MAX or not (
+    def _try_add_admitted(self, connection: Connection) -> bool:
+        """Admit the items' first request, and add it unless it could stall the event loop."""
+        client, items = connection.client, connection.items
+        if not 0 < len(items) <= REQUEST_COMMANDS_MAX or not (
             self._service.node.is_leader or client.is_served_by_any_node
         ):
+            return False
+        if not _may_begin_request(client, items):
             return False
         spec = admit(client, items[0])
         if isinstance(spec, KVError):
             return False
-        request, end = next_request(client, items, 0, spec)
-        if request is None or end < len(items) or not _can_run_on_loop(connection, request):
+        if client.queue is None:
+            request, end = next_request(client, items, 0, spec)
+        elif client.queue.size_bytes <= LOOP_REQUEST_BYTES_MAX:
+            request, end = connection.executor.exec_request(), 1
+        else:
+            return False
+        # The client's thread reads a long pipeline in larger pieces, and makes fewer requests of it.
+        if request is None or (end < len(items) and connection.has_partial_request):
+            return False
+        if not _can_run_on_loop(connection, request):
             return False
         request.reply_target = connection
+        connection.items, connection.state = items[end:], _BATCHED
         if request.kind == "wait":
             connection.start_blocking(request)
         elif request.kind == "read":
@@ -251,26 +228,19 @@ class Batch:
                 self._writes.pop(ack_before_apply),
                 self._acl_indexes.pop(ack_before_apply),
             )
-            if rest := writes[BATCH_REQUESTS_MAX:]:
-                self._writes[ack_before_apply], self._acl_indexes[ack_before_apply] = (
-                    rest,
-                    acl_index,
-                )
+            count = _fitting_count(writes)
+            if rest := writes[count:]:
+                self._writes[ack_before_apply] = rest
+                self._acl_indexes[ack_before_apply] = acl_index
             propose = partial(
-                self._propose_writes,
-                writes[:BATCH_REQUESTS_MAX],
-                acl_index,
-                time.monotonic(),
-                ack_before_apply,
+                self._propose_writes, writes[:count], acl_index, time.monotonic(), ack_before_apply
             )
             # Continues in ``_propose_writes``: now, or from ``WriteGate.open`` if it is deferred.
             if not (gate.is_closed and gate.defer_if_closed(propose)):
                 propose()
         while self._scripts:
-            scripts, self._scripts = (
-                self._scripts[:BATCH_REQUESTS_MAX],
-                self._scripts[BATCH_REQUESTS_MAX:],
-            )
+            count = _fitting_count(self._scripts)
+            scripts, self._scripts = self._scripts[:count], self._scripts[count:]
             store_operations.submit_scripts(
                 self._service, scripts, partial(_finish_script, time.monotonic())
             )
@@ -335,11 +305,34 @@ class Batch:
             _send_replies([request])
 
 
+def _may_begin_request(client: Client, items: Sequence[ParsedRequest]) -> bool:
+    """Whether the first item may be, or begin, a request for the store. Spares others a second admission."""
+    first = items[0]
+    spec = None if isinstance(first, KVError) else SPECS_BY_NAME.get(first[0].upper())
+    if spec is None or client.queue is not None:
+        return spec is not None and spec.name == "EXEC"
+    return "on_loop" not in spec.flags or (spec.name == "MULTI" and len(items) > 2)
+
+
+def _fitting_count(requests: Sequence[Request]) -> int:
+    """Return how many of the first requests fit in one message to the primary."""
+    if len(requests) <= _ALWAYS_FITTING_COUNT:
+        return len(requests)
+    sizes = itertools.accumulate([request.size_bytes or RECEIVE_BYTES for request in requests])
+    return bisect_right([*sizes], DATA_BYTES_MAX)
+
+
 def _can_run_on_loop(connection: Connection, request: Request) -> bool:
     """Whether the request is quick enough for the event loop. Otherwise the client's thread runs it."""
     client, state = connection.client, connection.executor.runner
     if request.calls_count:
         return False
+    if request.kind in ("write", "script"):
+        request.size_bytes = sum(map(queued_command_size_bound, request.argvs))
+        if request.watched:
+            request.size_bytes += client.watched.size_bytes
+        if request.size_bytes > LOOP_REQUEST_BYTES_MAX:
+            return False
     match request.kind:
         case "wait":  # a tracking client may get invalidations while it is blocked
             is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
@@ -348,7 +341,8 @@ def _can_run_on_loop(connection: Connection, request: Request) -> bool:
             return client.language == "resp"
         case "read":
             return not state.allows_stale_reads and all(
-                spec.is_brief_read for spec, _ in request.commands_with_specs()
+                spec.is_brief_read or spec.name == "WATCH"
+                for spec, _ in request.commands_with_specs()
             )
     return not state.clock_entry_for(request)
 
@@ -411,7 +405,7 @@ def _finish_reads(
         now_ms=now_ms,
         acl_revision=acl_revision,
         barrier=pending,
-        wait_s=STORE_WAIT_S,
+        is_on_loop=True,
     )
     if retry_reason is ReadRetryReason.ACL_CHANGED:
         _return_to_client_threads(reads)  # each is admitted again

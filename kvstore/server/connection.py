@@ -2,21 +2,21 @@
 
 Each connection has a thread, ``client-N``, that sleeps whenever it can: with many clients, waking a
 thread per request would cost more than the request. The event loop (thread ``raft-loop``) reads for
-all sleeping connections. It proposes their writes together and runs their reads behind one read
-barrier (``Batch``), and it sends the replies (docs/adr/0018).
+all sleeping connections, and answers every request that can't block (``kvstore/server/reader.py``,
+docs/adr/0018).
 
-The client thread does whatever may be slow: a request that spans several reads, a long command, a
-large reply, or waiting for a primary. Then it sleeps again. The state says who owns the client's
-requests:
+The client thread does whatever may be slow: a long pipeline, a long command, a large value, or
+waiting for a primary. Then it sleeps again. The state says who owns the client's requests:
 
 | state | requests are with | reader | the client thread wakes |
 |---|---|---|---|
-| IDLE | nobody: there are none | raft-loop | when a request can't be batched |
-| BATCHED | a batch | raft-loop | likewise, after the batch: BACKLOGGED |
+| IDLE | nobody: there are none | raft-loop | when a request could block |
+| BATCHED | a batch, or the event loop | raft-loop | likewise, after the batch: BACKLOGGED |
 | BACKLOGGED | a batch, and more are queued | nobody | when the batch has answered |
 | RETURNED | nobody: the batch failed, or left replies unsent | nobody | now, to finish them |
 | LISTENING | nobody: there are none | raft-loop | on any input |
 | AWAKE | the client thread | the client thread | |
+| CLOSED | nobody | nobody | for another connection |
 
 A client is LISTENING instead of IDLE if it receives push messages or has turned replies off. A
 reply must not split a push, so all its output goes through its output buffer. A client that only
@@ -42,11 +42,11 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from kvstore.client_sockets import half_close_and_detect_unread, receive_some, wait_readable
 from kvstore.commands.request_parser import RequestParser
-from kvstore.errors import AccessError
+from kvstore.errors import NoPrimaryError
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
 from kvstore.protocol import resp
@@ -60,9 +60,10 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.server import request_stats, store_operations
-from kvstore.server.admission import admit
+from kvstore.server.client_threads import ClientThread
+from kvstore.server.connection_limit import log_connection_error
 from kvstore.server.executor import Executor
-from kvstore.server.pipeline import unfinished_multi_length
+from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, unfinished_multi_length
 from kvstore.server.request import Request
 from kvstore.server.request_stats import record_arrival
 from kvstore.service.client import Client
@@ -76,6 +77,8 @@ log = logging.getLogger(__name__)
 RECEIVE_BYTES: Final = 64 * 1024
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
+# The event loop reads and proposes requests up to this size. It copies them in a millisecond.
+LOOP_REQUEST_BYTES_MAX: Final = 512 * 1024
 TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
 # The timeout for a partial request to continue, a reply to be read, or the client's host to
 # respond.
@@ -97,6 +100,7 @@ class ConnectionState(Enum):
     RETURNED = auto()
     LISTENING = auto()
     AWAKE = auto()
+    CLOSED = auto()
 
 
 # Each request reads these several times, and enum attribute access is five times slower in Python
@@ -104,21 +108,31 @@ class ConnectionState(Enum):
 _IDLE, _BATCHED, _RETURNED = ConnectionState.IDLE, ConnectionState.BATCHED, ConnectionState.RETURNED
 
 
+class Reader(Protocol):
+    """The event loop's side of a connection: see ``ClientReader``."""
+
+    def register(self, connection: Connection) -> None: ...
+    def resume(self, connection: Connection) -> None: ...
+
+
 class Connection:
-    """One client's connection. ``kvstore/server/batch.py`` reads for it while its thread sleeps."""
+    """One client's connection. ``kvstore/server/reader.py`` reads for it while its thread sleeps."""
 
     def __init__(
         self,
         sock: socket.socket,
         address: str,
         service: Service,
-        register: Callable[[Connection], None],
+        reader: Reader,
+        thread: ClientThread,
+        on_closed: Callable[[Connection], None],
     ) -> None:
-        """``register`` hands the socket to the event loop until the client thread is woken."""
+        """``on_closed`` releases the socket and the thread. It must not block."""
         self.fd = sock.fileno()
         self._sock = sock
         self._service = service
-        self._register, self._loop = register, service.node.loop
+        self._reader, self._loop = reader, service.node.loop
+        self._thread, self._on_closed = thread, on_closed
         traffic = service.statistics.traffic
         self._record_received, self._record_sent = traffic.received.record, traffic.sent.record
         self.client = Client(service, sock, address)
@@ -141,11 +155,8 @@ class Connection:
         # The work that a batch has handed back, in state RETURNED.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
-        # The client thread sleeps on this lock. Releasing it wakes the thread.
-        self._asleep = threading.Lock()
-        self._asleep.acquire()
-        # A bug on the event loop, re-raised by the client thread.
-        self._encode_failure_outcome: Exception | None = None
+        self._failure: Exception | None = None  # a bug on the event loop, for the client thread
+        self._received_s = 0.0  # when the event loop last got part of a request
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
@@ -153,75 +164,99 @@ class Connection:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
-    # ---- The client thread ----
+    def disconnect_if_stalled(self, now_s: float) -> None:
+        """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
+        is_partial = self.state is _IDLE and self._parser.has_partial
+        if is_partial and now_s > max(self._received_s, self.client.last_request.at_s) + STALL_S:
+            self._disconnect()
 
-    def serve(self) -> None:
-        """Serve requests until the connection ends. Raises OSError if the client is gone or stalls."""
-        configure_socket(self._sock, self._service.runtime_config.dead_peer_timeout_s, STALL_S)
-        for option in (socket.SO_SNDTIMEO, socket.SO_RCVTIMEO):
-            _set_socket_timeout(self._sock, option, STALL_S)
-        self._service.clients[self.client.id] = self.client
-        self.client.wake_for_pushes = self._wake_for_pushes
-        self._service.access.log_in_as_default(self.client)
-        self._service.statistics.connections_count += 1
+    # ---- Opening and closing, by the thread that owns the connection ----
+
+    def open(self) -> None:
+        """Register the client, and begin to serve it. Does not block."""
+        service = self._service
+        service.clients[self.client.id] = self.client
+        self.client.wake_for_pushes = partial(service.node.call_soon, self._wake_for_pushes)
+        service.statistics.connections_count += 1
         try:
+            service.access.log_in_as_default(self.client)
+            configure_socket(self._sock, service.runtime_config.dead_peer_timeout_s, STALL_S)
+            for option in (socket.SO_SNDTIMEO, socket.SO_RCVTIMEO):
+                _set_socket_timeout(self._sock, option, STALL_S)
             if isinstance(self._sock, TlsSocket):
                 # The first request may have arrived with the end of the handshake, where poll can't
                 # see it.
                 with suppress(BlockingIOError):
                     self._feed_parser(self._sock.recv_all(may_wait=False))
-                self._execute_items()
-                self._drain_partial_requests()
-            while not self._should_close():
-                self._park_client_thread()
-                self._execute_items()
-                self._drain_partial_requests()
-            if self._reading_stopped and self.client.unacked_pops:
-                self._was_reset |= half_close_and_detect_unread(self._sock, FINAL_ACK_WAIT_S)
-            if self._parser.broken:
-                lingering_close(self._sock)
-        except OSError as error:
-            self._was_reset |= isinstance(error, ConnectionError)
-            raise
-        finally:
-            self.client.unacked_pops.on_disconnect(was_reset=self._was_reset)
-            del self._service.clients[self.client.id]
-            self._service.runtime_config.end_config_set(self.client.id)
-            self._service.blocked.pop(self.client.id, None)
-            self.client.unwatch()
-            self.client.wake_for_pushes = lambda: None  # break the reference cycle
-            self._stop_pushes()
-            self._service.feeds.tracking.on_target_closed(self.client)
-            self._reply_socket.close()
-
-    def _stop_pushes(self) -> None:
-        if self.client.output_buffer is not None:
-            self.client.cancel_push_feeds()
-            self.client.output_buffer.close()
+            if self.items or self._parser.has_partial or self._should_close():
+                self._wake_thread()
+            else:
+                self._hand_to_loop()
+        except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
+            self._close(error)
 
     def _should_close(self) -> bool:
         return self.client.close_after_reply or self._parser.broken or self._at_eof
 
-    def _park_client_thread(self) -> None:
-        """Let the event loop read until there is work for this thread."""
+    def _close(self, error: Exception | None = None) -> None:
+        """Release everything. Blocks only if the client has an output buffer."""
+        client, service = self.client, self._service
+        self.state = ConnectionState.CLOSED
+        if error is not None:
+            log_connection_error(client.socket.address, error)
+        try:
+            was_reset = self._was_reset or isinstance(error, ConnectionError)
+            client.unacked_pops.on_disconnect(was_reset=was_reset)
+            del service.clients[client.id]
+            service.runtime_config.end_config_set(client.id)
+            service.blocked.pop(client.id, None)
+            client.unwatch()
+            client.wake_for_pushes = lambda: None  # break the reference cycle
+            if client.output_buffer is not None:
+                client.cancel_push_feeds()
+                client.output_buffer.close()
+            service.feeds.tracking.on_target_closed(client)
+            self._reply_socket.close()
+        finally:
+            self._on_closed(self)
+
+    def _hand_to_loop(self) -> None:
+        """Let the event loop read until there is work for the client thread."""
         client = self.client
         client.update_output_buffer()
         is_idle = not (client.receives_pushes or client.replies_to_skip)
         self.state = ConnectionState.IDLE if is_idle else ConnectionState.LISTENING
-        self._register(self)
-        if self._service.feeds.tracking.is_target(
-            client
-        ):  # it may have just become a redirect target
-            self._wake_for_pushes()
-        self._asleep.acquire()
-        if self.state is ConnectionState.RETURNED:
-            self._loop.unregister(self.fd)
-            self.items[:0] = map(list, self._returned)
-            self._returned = ()
-            self.state = ConnectionState.AWAKE
-            self._send_unsent()
-        if self._encode_failure_outcome is not None:
-            raise self._encode_failure_outcome
+        self._reader.register(self)
+        if self._service.feeds.tracking.is_target(client):  # it may have just become one
+            client.wake_for_pushes()
+
+    # ---- The client thread ----
+
+    def _serve(self) -> None:
+        """Do the work that this thread was woken for. Then sleep again, or close the connection."""
+        try:
+            if self.state is ConnectionState.RETURNED:
+                self._loop.unregister(self.fd)
+                self.items[:0] = map(list, self._returned)
+                self._returned = ()
+                self.state = ConnectionState.AWAKE
+                self._send_unsent()
+            if self._failure is not None:
+                raise self._failure
+            self._execute_items()
+            self._drain_partial_requests()
+            if not self._should_close():
+                self._hand_to_loop()
+                return
+            if self._reading_stopped and self.client.unacked_pops:
+                self._was_reset |= half_close_and_detect_unread(self._sock, FINAL_ACK_WAIT_S)
+            if self._parser.broken:
+                lingering_close(self._sock)
+        except Exception as error:  # noqa: BLE001  # the client is gone, or a bug ends this connection
+            self._failure = None  # its traceback refers to this connection
+            self._close(error)
+        else:
+            self._close()
 
     def _send_unsent(self) -> None:
         """Send any replies that the batch has handed to this thread."""
@@ -236,16 +271,6 @@ class Connection:
             self._disconnect()  # the client stalled for STALL_S
         finally:
             self._on_replies_sent()
-
-    def _wake_for_pushes(self) -> None:
-        """Wake the client thread so that it sets up for push messages. Any thread."""
-        sleeps = self.state in (
-            ConnectionState.IDLE,
-            ConnectionState.BATCHED,
-            ConnectionState.LISTENING,
-        )
-        if sleeps and not self.client.receives_pushes and self._loop.unregister(self.fd):
-            self.wake()
 
     def _execute_items(self, *, is_sending: bool = True) -> None:
         """Execute and answer ``items``. ``is_sending`` means that the rest of a partial request is
@@ -320,8 +345,9 @@ class Connection:
         self,
         receiver: SocketReader,
         add_to_batch: Callable[[Connection, Sequence[list[bytes]]], bool],
+        run_local: Callable[[Connection], bool],
     ) -> bool:
-        """Read from the socket and batch the requests. Returns False if the client thread must take over."""
+        """Read from the socket and route the requests. Returns False if the event loop must let go."""
         if self.state is _RETURNED:
             return False  # the client thread is about to read
         try:
@@ -337,55 +363,95 @@ class Connection:
             record_arrival(self.client, commands)
         else:
             self._feed_parser(data)
+            if self._may_await_rest:
+                self._received_s = time.monotonic()
+                return True
         if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
             self.items += commands
             return False
-        # Continues in ``Batch.try_add``.
-        return add_to_batch(self, commands)
+        # Continues in ``Batch.try_add``, or in ``ClientReader._try_run_local``.
+        return add_to_batch(self, commands) or run_local(self)
 
-    def reject_unauthorized(self) -> bool:
-        """Reject forbidden requests on the event loop, so that a refusal costs no more than serving."""
-        client, items = self.client, self.items
+    @property
+    def has_partial_request(self) -> bool:
+        """Whether a request has begun to arrive, behind the ``items``."""
+        return self._parser.has_partial
+
+    @property
+    def _may_await_rest(self) -> bool:
+        """Whether all that has arrived is part of a request that the event loop may read to its end."""
         if (
-            client.is_unrestricted
-            or client.queue is not None
-            or client.output_buffer is not None
-            or not items
+            self.items
+            or self.state is not _IDLE
+            or self._should_close()
+            or self.client.user is None
         ):
             return False
-        refusals = []
-        for item in items:
-            refusal = admit(client, item)
-            if not isinstance(refusal, AccessError):
-                return False
-            refusals.append(refusal)
-        self.items = []
-        replies = self.executor.reject_all(items, refusals)
-        try:
-            sent = send_nonblocking(self._sock, replies)
-            self._record_sent(sent)
-        except OSError:  # the client is gone, or is not reading
-            sent = 0
-        if sent < len(replies):
-            self._disconnect()
-        return True
+        return self._parser.has_partial_within(LOOP_REQUEST_BYTES_MAX, REQUEST_COMMANDS_MAX)
 
-    def wake(self, failure: Exception | None = None) -> None:
-        """Wake the client thread, after any batch in flight. The event loop has stopped reading."""
+    def execute_on_loop(self) -> bytes:
+        """Execute the leading ``items`` that can't block, and return their replies, if any.
+
+        Raises CatchUpNeededError.
+        """
+        client = self.client
+        if client.output_buffer is not None or client.cache is not None:
+            return b""  # its replies must be ordered with its pushes
+        if self._service.pause.is_active or client.is_draining:
+            return b""
+        if self._parser.has_partial or len(self.items) > REQUEST_COMMANDS_MAX:
+            return b""  # a long pipeline
+        replies = self.executor.execute_on_loop(self.items)
+        del self.items[: len(replies)]
+        return b"".join(replies)
+
+    def end_batch(self) -> bool:
+        """Become IDLE after a batch. Returns False if the client thread is woken instead."""
+        with self._lock:
+            if self.state is _BATCHED:
+                self.state = _IDLE
+                return True
+            assert self.state is ConnectionState.BACKLOGGED
+            self._wake_thread()
+            return False
+
+    def leave_loop(self, failure: Exception | None = None) -> None:
+        """Stop reading on the event loop. Close the connection, or wake its thread after any batch."""
+        self._loop.unregister(self.fd)
+        if self.state is _IDLE and failure is None and self._can_close_on_loop:
+            self._close()
+            return
         if self.client.last_request.command == "CONFIG|SET":
             self._service.runtime_config.begin_config_set(self.client.id)
         blocked = None
         with self._lock:
-            self._encode_failure_outcome = failure
+            self._failure = failure
             if self.state is ConnectionState.BATCHED:
                 self.state, blocked = ConnectionState.BACKLOGGED, self.client.blocked
             elif self.state in (ConnectionState.IDLE, ConnectionState.LISTENING):
-                self.state = ConnectionState.AWAKE
-                self._asleep.release()
+                self._wake_thread()
         if blocked is not None:  # it sent more or disconnected: keep watching for a disconnect
             self.client.socket.watch_disconnect(
                 partial(self._service.blocked_clients.unblock, blocked)
             )
+
+    @property
+    def _can_close_on_loop(self) -> bool:
+        """Whether the connection has ended, with nothing to answer and nothing to wait for."""
+        client = self.client
+        has_ended = client.close_after_reply or (self._at_eof and not self.items)
+        must_linger = self._parser.broken or (self._reading_stopped and client.unacked_pops)
+        return has_ended and not must_linger and client.output_buffer is None
+
+    def _wake_thread(self) -> None:
+        self.state = ConnectionState.AWAKE
+        self._thread.submit(self._serve)
+
+    def _wake_for_pushes(self) -> None:
+        """Wake the client thread so that it sets up for push messages."""
+        sleeps = self.state in (_IDLE, _BATCHED, ConnectionState.LISTENING)
+        if sleeps and not self.client.receives_pushes and self._loop.unregister(self.fd):
+            self.leave_loop()
 
     def start_blocking(self, request: Request) -> None:
         """Start a blocking command, which counts as batched. Continues in ``_finish_blocking``."""
@@ -422,7 +488,7 @@ class Connection:
     def _return_to_thread(self) -> None:
         with self._lock:
             self.state = ConnectionState.RETURNED
-            self._asleep.release()
+            self._thread.submit(self._serve)
 
     def send_results(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
         """Send the replies. Commands without a result have yet to run.
@@ -439,6 +505,11 @@ class Connection:
             replies = self.executor.encode_results(commands, results)
             limit_bytes = TEXT_REPLY_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
             size_bytes = sum(reply_size_bytes(reply) for reply, _ in results)
+            refusal = next((each for each, _ in results if isinstance(each, NoPrimaryError)), None)
+            if refusal is not None and self.items:
+                self.executor.runner.refuse_rest_of_pipeline(refusal)
+                self._defer_replies(replies)
+                return
             if len(results) < len(commands) or size_bytes > limit_bytes:
                 self._defer_replies(replies)
                 return
@@ -483,15 +554,12 @@ class Connection:
             self._delivery = None
 
     def _finish_batch(self) -> None:
-        """Return to IDLE, or wake the client thread if more requests are queued."""
+        """Go on with the client's next requests, if any."""
         self._on_replies_sent()
-        with self._lock:
-            if self.state is _BATCHED:
-                self.state = _IDLE
-            else:
-                assert self.state is ConnectionState.BACKLOGGED
-                self.state = ConnectionState.AWAKE
-                self._asleep.release()
+        if self.items or self.client.close_after_reply:
+            self._reader.resume(self)
+        else:
+            self.end_batch()
 
 
 def _set_socket_timeout(sock: socket.socket, option: int, seconds: int) -> None:

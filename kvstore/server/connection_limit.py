@@ -23,6 +23,7 @@ from kvstore.service.client import Client
 from kvstore.settings.fd_limit import is_reserved_fd
 from raft.transport.sockets import LISTEN_BACKLOG, bind, shutdown_socket
 from raft.transport.tls import TlsSocket
+from raft.util.libc import IS_LINUX
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +31,22 @@ SLOTS_MAX: Final = 64
 EVICTION_WAIT_S: Final = 1.0  # the thread of an evicted connection exits within milliseconds
 ACCEPT_PAUSE_S: Final = 0.1
 WARNING_INTERVAL_S: Final = 10.0
+
+
+def log_connection_error(client_address: object, error: BaseException | None) -> None:
+    """Log a connection's error: usually a disconnect. A bug closes only the connection that hit it."""
+    if isinstance(error, OSError):
+        log.debug("connection ended client=%s: %r", client_address, error)
+    else:
+        log.error("connection failed client=%s", client_address, exc_info=error)
+
+
+def accept_client(listening: socket.socket) -> tuple[socket.socket, object]:
+    """Accept a connection as a blocking socket, with the address that Redis shows for it."""
+    sock, address = listening.accept()
+    if not IS_LINUX:
+        sock.setblocking(True)  # elsewhere it inherits the listening socket's mode
+    return sock, address if isinstance(address, tuple) else (listening.getsockname(), 0)
 
 
 class ConnectionSlot:
@@ -95,12 +112,8 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         return self._slots[request]
 
     def handle_error(self, request: object, client_address: object) -> None:
-        """Log a connection's error: usually a disconnect. A bug closes only the connection that hit it."""
-        error = sys.exception()
-        if isinstance(error, OSError):
-            log.debug("connection ended client=%s: %r", client_address, error)
-        else:
-            log.error("connection failed client=%s", client_address, exc_info=error)
+        """Log the error that has ended a connection."""
+        log_connection_error(client_address, sys.exception())
 
     # ---- The accepting thread ----
 
@@ -113,7 +126,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
         backlog.
         """
         try:
-            return listening.accept()
+            return accept_client(listening)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM):
                 self._warn_throttled("can't accept a client: %s", error.strerror)
@@ -135,7 +148,7 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
             )
             self.refuse(request, "max number of clients reached")
             return
-        has_thread = self._task_limit.allows_thread(self.task_reserve_share)
+        has_thread = self.has_thread_left()
         if not self._acquire_slot(request, has_thread=has_thread):
             if not has_thread:
                 self._warn_throttled(
@@ -145,10 +158,18 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
             self.refuse(request, "max number of clients reached")
             return
         try:
-            super().process_request(request, client_address)
+            self.start_serving(request, client_address)
         except RuntimeError as error:
             self._warn_throttled("connection refused client=%s: %s", client_address, error)
             self.refuse(request, "the server has no thread left for another client")
+
+    def has_thread_left(self) -> bool:
+        """Whether a new connection can have a thread."""
+        return self._task_limit.allows_thread(self.task_reserve_share)
+
+    def start_serving(self, request: socket.socket, client_address: object) -> None:
+        """Give a connection its thread. Raises RuntimeError if the system has none left."""
+        super().process_request(request, client_address)
 
     def refuse(self, request: socket.socket, reason: str) -> None:
         """Close a connection that exceeds the limit. ``reason`` is for the client."""

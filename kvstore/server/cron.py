@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
+from kvstore.server.client_threads import ClientThreadPool
 from kvstore.server.connection import Connection, ConnectionState
 from kvstore.service.service import Service
 from raft.util.fatal import FatalErrorGuard
@@ -28,10 +29,12 @@ class ServerCron:
         service: Service,
         connections: Callable[[], Iterable[Connection]],
         close_clients: Callable[[], None],
+        client_threads: ClientThreadPool,
     ) -> None:
         self._service = service
         self._connections = connections
         self._close_clients = close_clients
+        self._client_threads = client_threads
         self._switch_notifier = SwitchMasterNotifier(service)
         self._was_halted = False  # at the last tick
         self._idle_checked_s = 0.0  # when idle clients were last checked
@@ -63,15 +66,17 @@ class ServerCron:
             self._close_clients()  # another node can answer them
         self._was_halted = is_halted
         self._close_idle_clients()
+        self._client_threads.cron()
         service.cron()
         self._switch_notifier.cron()
 
     def _close_idle_clients(self) -> None:
         limit_s, now_s = self._service.runtime_config.idle_s_max, time.monotonic()
-        if not limit_s or now_s < self._idle_checked_s + IDLE_CHECK_INTERVAL_S:
+        if now_s < self._idle_checked_s + IDLE_CHECK_INTERVAL_S:
             return
         self._idle_checked_s = now_s
         for connection in self._connections():
             idle_s = now_s - connection.client.last_request.at_s
-            if connection.state is ConnectionState.IDLE and idle_s > limit_s:
+            connection.disconnect_if_stalled(now_s)
+            if connection.state is ConnectionState.IDLE and 0 < limit_s < idle_s:
                 connection.stop_reading()

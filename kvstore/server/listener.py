@@ -1,6 +1,7 @@
 """The listener for the client port.
 
-Runs on the threads ``accept-clients`` and ``accept-local``. Each connection continues in
+Runs on the threads ``accept-clients`` and ``accept-local``, or on the event loop in their place
+(``kvstore/server/loop_acceptor.py``). Each connection continues in
 ``kvstore/server/connection.py``.
 """
 
@@ -13,6 +14,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -20,10 +22,12 @@ from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
 from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
 from kvstore.protocol import resp
-from kvstore.server.batch import ClientReader
+from kvstore.server.client_threads import ClientThread, ClientThreadPool
 from kvstore.server.connection import Connection, lingering_close
-from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
+from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer, accept_client
 from kvstore.server.cron import ServerCron
+from kvstore.server.loop_acceptor import LoopAcceptor
+from kvstore.server.reader import ClientReader
 from kvstore.server.unix_socket import UnixSocketListener
 from kvstore.service.service import Service
 from raft.transport.sockets import describe_error
@@ -36,6 +40,8 @@ log = logging.getLogger(__name__)
 TLS_HANDSHAKE_S: Final = 10.0
 SHUTDOWN_DRAIN_S: Final = 3.0  # how long a stopping node waits for the last replies
 POLL_INTERVAL_S: Final = 0.1  # how soon an accepting thread notices ``shutdown``
+# The event loop accepts only with this many slots free: an accepting thread may take some meanwhile.
+SPARE_SLOTS: Final = 16
 WARNING_INTERVAL_S: Final = 1.0  # so that unauthenticated clients can't fill the disk with warnings
 
 
@@ -58,6 +64,8 @@ class TCPServer(LimitedTCPServer):
         self.reader: ClientReader
         self.cron: ServerCron
         self._unix_listener: UnixSocketListener | None = None
+        self._acceptors: list[LoopAcceptor] = []  # for each of ``sockets``
+        self._client_threads = ClientThreadPool()
         self._connections: set[Connection] = set()
         self._is_shut = False  # set before ``close_clients`` iterates over the connections
         self._tls_warned_s = 0.0  # when a failed handshake was last logged
@@ -83,17 +91,29 @@ class TCPServer(LimitedTCPServer):
     def serve(self, service: Service, on_fatal: Callable[[BaseException], None]) -> None:
         """Listen and accept. ``on_fatal`` is called if a thread that all clients need has died."""
         self.service = service
-        self.cron = ServerCron(service, self._connections.copy, self.close_clients)
+        self.cron = ServerCron(
+            service, self._connections.copy, self.close_clients, self._client_threads
+        )
         self.reader = ClientReader(service)
         service.scripts.start(on_fatal)
         service.cluster_queries.start()
         self.cron.start(on_fatal)
         self.server_activate()
+        self._acceptors = [
+            LoopAcceptor(
+                service.node.loop,
+                each,
+                self._can_accept_on_loop,
+                partial(self._accept_on_loop, each),
+            )
+            for each in self.sockets
+        ]
         run = FatalErrorGuard(on_fatal)(self.serve_forever)
         threading.Thread(
             target=run, args=(POLL_INTERVAL_S,), name="accept-clients", daemon=True
         ).start()
         if self._unix_listener is not None:
+            self._unix_listener.between_accepts = self._acceptors[1].lend
             run = FatalErrorGuard(on_fatal)(self._unix_listener.serve_forever)
             threading.Thread(
                 target=run, args=(POLL_INTERVAL_S,), name="accept-local", daemon=True
@@ -102,6 +122,8 @@ class TCPServer(LimitedTCPServer):
     def shutdown(self) -> None:
         """Stop accepting connections, and stop the periodic tasks."""
         self._is_shut = True
+        for acceptor in self._acceptors:
+            acceptor.stop()
         if self._unix_listener is not None:
             self._unix_listener.shutdown()
         super().shutdown()
@@ -112,6 +134,7 @@ class TCPServer(LimitedTCPServer):
         if self._unix_listener is not None:
             self._unix_listener.server_close()
         super().server_close()
+        self._client_threads.close()
         self.service.cluster_queries.stop()
         self.service.scripts.stop()
 
@@ -137,7 +160,18 @@ class TCPServer(LimitedTCPServer):
             if not connection.client.is_served_by_any_node and connection.client.watcher is None:
                 connection.stop_reading()
 
-    # ---- Thread accept-clients ----
+    # ---- Thread accept-clients, or the event loop in its place ----
+
+    def service_actions(self) -> None:
+        """Let the event loop accept while it can. Runs between two accepts."""
+        self._acceptors[0].lend()
+
+    def _can_accept_on_loop(self) -> bool:
+        has_slot = len(self._slots) + SPARE_SLOTS < self.slots_max
+        return has_slot and self._client_threads.has_idle_thread
+
+    def _accept_on_loop(self, listening: socket.socket) -> None:
+        self.process_request(*accept_client(listening))
 
     @property
     def slots_max(self) -> int:
@@ -152,35 +186,59 @@ class TCPServer(LimitedTCPServer):
             request.sendall(f"-ERR {reason}\r\n".encode())
         super().refuse(request, reason)
 
-    # ---- Threads client-N ----
+    def has_thread_left(self) -> bool:
+        """Whether a new connection can have a thread, new or reused."""
+        return self._client_threads.has_idle_thread or super().has_thread_left()
 
-    def finish_request(self, request: object, client_address: object) -> None:
-        """Serve one client until its connection ends."""
-        assert isinstance(request, socket.socket)
+    def start_serving(self, request: socket.socket, client_address: object) -> None:
+        """Give a connection its thread, which stays asleep unless there may be a TLS handshake."""
         assert isinstance(client_address, tuple)
-        threading.current_thread().name = f"client-{self.service.statistics.connections_count + 1}"
-        host, port = client_address[:2]
-        slot = self.slot_of(request)
-        sock = self._negotiate_tls(request, f"{host}:{port}", slot)
-        if sock is None:
-            return
-        connection = Connection(sock, f"{host}:{port}", self.service, self.reader.register)
-        slot.client = connection.client
+        address = f"{client_address[0]}:{client_address[1]}"
+        name = f"client-{self.service.statistics.connections_count + 1}"
+        thread = self._client_threads.acquire(name)
+        if self.service.certificates is None or request.family == socket.AF_UNIX:
+            self._open(request, request, address, thread)
+        else:
+            thread.submit(partial(self._open_after_handshake, request, address, thread))
+
+    # ---- Any thread ----
+
+    def _open(
+        self, request: socket.socket, sock: socket.socket, address: str, thread: ClientThread
+    ) -> None:
+        """Begin to serve a client on ``sock``: the accepted socket ``request``, or its TLS wrapper."""
+
+        def on_closed(closed: Connection) -> None:
+            self._connections.remove(closed)
+            self._release(request, thread)
+
+        connection = Connection(sock, address, self.service, self.reader, thread, on_closed)
+        self.slot_of(request).client = connection.client
         self._connections.add(connection)
         if self._is_shut:  # the handshake took until now
             connection.stop_reading()
-        try:
-            connection.serve()
-        finally:
-            self._connections.remove(connection)
+        connection.open()
+
+    def _release(self, request: socket.socket, thread: ClientThread) -> None:
+        self._client_threads.release(thread)  # first: the slot's next owner may need it
+        self.shutdown_request(request)
+
+    # ---- Threads client-N ----
+
+    def _open_after_handshake(
+        self, request: socket.socket, address: str, thread: ClientThread
+    ) -> None:
+        if (sock := self._negotiate_tls(request, address, self.slot_of(request))) is None:
+            self._release(request, thread)
+        else:
+            self._open(request, sock, address, thread)
 
     def _negotiate_tls(
         self, request: socket.socket, client: str, slot: ConnectionSlot
     ) -> socket.socket | None:
         """Return the socket, wrapped in TLS if needed, or None if the client fails the TLS requirements."""
         certificates, settings = self.service.certificates, self.service.settings
-        if certificates is None or request.family == socket.AF_UNIX:
-            return request
+        assert certificates is not None
         encrypted = None
         try:
             request.settimeout(TLS_HANDSHAKE_S)

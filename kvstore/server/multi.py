@@ -6,33 +6,40 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Final, Protocol
 
 from kvstore.access.users import User
-from kvstore.commands import registry
-from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
+from kvstore.errors import (
+    BadRequestError,
+    CatchUpNeededError,
+    ForbiddenError,
+    KVError,
+    NotPrimaryError,
+    TooLargeError,
+    WouldBlockError,
+)
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, SimpleString
 from kvstore.protocol.resp import error_text
 from kvstore.server import admission, request_stats
-from kvstore.server.request import Request, Transaction
+from kvstore.server.request import QueuedTransaction, Request
 from kvstore.server.retrying_runner import RequestRunner
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
-from kvstore.state.entry_payload import IN_DATABASE
 from kvstore.state.transactions import (
     WATCHED_BYTES_MAX,
     CommandQueue,
     QueuedCommand,
-    watched_keys_size_bound,
+    watched_key_size_bound,
 )
+from kvstore.version import USERS_LEVEL
 
 TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
 _NEVER_QUEUED: Final = frozenset(("BACKUP", "SAVE", "PSYNC", "SYNC"))
-
-_WATCH: Final = registry.COMMANDS["WATCH"]
+_QUEUED: Final = SimpleString("QUEUED")
 
 
 class TransactionExecutor(Protocol):
@@ -75,8 +82,8 @@ class TransactionHandler:
                     raise BadRequestError("DISCARD without MULTI")
                 client.queue = None
                 client.unwatch()
-            case "WATCH":
-                self._watch(argv[1:])
+            case "WATCH":  # one without an error is a request for the store
+                raise watch_error(client, argv) or AssertionError
             case "UNWATCH":
                 client.unwatch()
         return OK
@@ -111,7 +118,7 @@ class TransactionHandler:
         if refusal is not None:
             queue.abort()
             return refusal
-        return SimpleString("QUEUED")
+        return _QUEUED
 
     def on_rejected(self, item: ParsedRequest, error: KVError) -> KVError:
         """Fail the transaction after EXEC or another unqueued command was rejected. Returns the reply."""
@@ -138,38 +145,61 @@ class TransactionHandler:
             return None
         return NotPrimaryError(primary.node_id, primary.host, primary.port)
 
-    def _watch(self, keys: Argv) -> None:
-        client = self._client
-        if client.queue is not None:
-            raise BadRequestError("WATCH inside MULTI is not allowed")
-        versions = client.watched.versions
-        watched = versions.keys() | {(client.database, key) for key in keys}
-        if watched_keys_size_bound(watched) > WATCHED_BYTES_MAX:
-            raise TooLargeError(f"the watched keys may have {WATCHED_BYTES_MAX} bytes at most")
-        envelope = IN_DATABASE[client.database]
-        request = Transaction(
-            client, [QueuedCommand(_WATCH, envelope, [b"VERSION", k]) for k in keys], {}
-        )
-        if error := self._runner.execute_read(request) or request.error:
-            raise error
-        for key, (version, _) in zip(keys, request.results, strict=True):
-            assert isinstance(version, int)
-            versions.setdefault((client.database, key), version)
-        self._service.machine.watch(client.watched)
+    # ---- EXEC ----
 
     def _exec(self, caller: TransactionExecutor) -> Reply:
-        client = self._client
-        queue = client.queue
-        if queue is None:
+        client, watched = self._client, self._client.watched
+        if client.is_on_loop:  # which runs EXEC only as a request: see ``exec_request``
+            raise (
+                CatchUpNeededError(may_time_out=False) if self._awaits_catch_up else WouldBlockError
+            )
+        if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
-        client.queue, client.is_in_exec = None, True
         try:
-            return self._exec_queue(queue, caller)
+            request = self._build_request(client.queue, caller)
+            if request.watched and request.kind != "read":
+                # The client may have read a watched key on any node, so apply everything it could
+                # have seen before checking for changes.
+                if error := self._runner.run_with_retry(self._service.proposer.catch_up):
+                    raise error
+                request.watch_failed = watched.is_touched
+            if (request.argvs or request.watched) and not request.watch_failed:
+                self._preload_scripts(client.queue)
+                caller.track_reads(request)
+                self._runner.execute(request)
+            return self._finish(caller, request)
         finally:
-            client.is_in_exec = False
+            client.queue = None
             client.unwatch()
 
-    def _exec_queue(self, queue: CommandQueue, caller: TransactionExecutor) -> Reply:
+    @property
+    def _awaits_catch_up(self) -> bool:
+        client = self._client
+        return (
+            client.queue is not None and bool(client.watched.versions) and not client.has_caught_up
+        )
+
+    def exec_request(self, caller: TransactionExecutor) -> QueuedTransaction | None:
+        """Return the admitted EXEC as a request for a batch, or None if it is not ready for one.
+
+        A batch takes only transactions whose local commands can't block. Nothing is changed here.
+        """
+        client, queue = self._client, self._client.queue
+        assert queue is not None
+        if self._awaits_catch_up or client.watched.is_touched or client.cache is not None:
+            return None
+        specs = (each.command for each in queue.commands if not isinstance(each, KVError))
+        if not all(spec.is_for_store or "short" in spec.flags for spec in specs):
+            return None
+        try:
+            request = self._build_request(queue, caller)
+        except KVError:
+            return None
+        is_known = self._service.store.cluster_level.level >= USERS_LEVEL
+        return request if is_known and request.argvs else None
+
+    def _build_request(self, queue: CommandQueue, caller: TransactionExecutor) -> QueuedTransaction:
+        """Return the queue's store commands as one request. Raises KVError if none may run."""
         client = self._client
         if queue.is_aborted:
             raise ExecAbortError("Transaction discarded because of previous errors.")
@@ -177,34 +207,39 @@ class TransactionHandler:
             raise ForbiddenError(
                 "the rules of this user have changed since MULTI: nothing was done"
             )
-        cache, watched = client.cache, client.watched
-        request = Transaction(client, queue.store_commands(), watched.versions)
-        request.was_monitored = True  # each command is sent to MONITOR below, in order
-        for (
-            spec,
-            argv,
-        ) in (
-            request.commands_with_specs()
-        ):  # memory or disk may have run out since they were queued
+        request = QueuedTransaction(client, queue.store_commands(), partial(self._reply, caller))
+        # Memory or disk may have run out since they were queued.
+        for spec, argv in request.commands_with_specs():
             if error := admission.check_availability(client, spec, argv):
                 raise _exec_abort_error(error)
-        if request.argvs or watched.versions:
-            if watched.versions and request.kind != "read":
-                # The client may have read a watched key on any node, so apply everything it could
-                # have seen before checking for changes.
-                if error := self._runner.run_with_retry(self._service.proposer.catch_up):
-                    raise error
-                if watched.is_touched:
-                    return NULL_ARRAY
-            self._preload_scripts(queue)
-            caller.track_reads(request)
-            self._runner.execute(request)
-            if request.error is not None:
-                raise request.error
-            if request.watch_failed or (request.kind == "read" and watched.is_touched):
-                return NULL_ARRAY
+        return request
+
+    def _reply(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
+        """``_finish`` for a batched request, whose EXEC no handler records."""
+        reply = self._finish(caller, request)
+        if request.error is None:
+            request_stats.record_local_command(self._client, [b"EXEC"], reply)
+        return reply
+
+    def _finish(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
+        """End the transaction after its store commands: run the local ones, and return EXEC's reply."""
+        client = self._client
+        queue, cache = client.queue, client.cache
+        assert queue is not None
+        # The log checks the watched keys of a write.
+        watch_failed = request.watch_failed or (
+            request.kind == "read" and client.watched.is_touched
+        )
+        client.queue = None
+        client.unwatch()
+        if request.error is not None or watch_failed:
+            return request.error or NULL_ARRAY
         replies = (reply for reply, _ in request.results)
-        exec_replies = [self._reply_to(queued, replies, caller) for queued in queue.commands]
+        client.is_in_exec = True
+        try:
+            exec_replies = [self._reply_to(queued, replies, caller) for queued in queue.commands]
+        finally:
+            client.is_in_exec = False
         # CLIENT TRACKING ON takes effect after the reads of the same transaction.
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)
@@ -231,6 +266,17 @@ class TransactionHandler:
         reply, busy_s = caller.call_handler(spec.name, argv)
         request_stats.record_local_command(self._client, argv, reply, busy_s)
         return reply
+
+
+def watch_error(client: Client, argv: Argv) -> KVError | None:
+    """Return the error that this WATCH gets, if any."""
+    if client.queue is not None:
+        return BadRequestError("WATCH inside MULTI is not allowed")
+    watched = client.watched
+    added = {key for key in argv[1:] if (client.database, key) not in watched.versions}
+    if watched.size_bytes + sum(map(watched_key_size_bound, added)) > WATCHED_BYTES_MAX:
+        return TooLargeError(f"the watched keys may have {WATCHED_BYTES_MAX} bytes at most")
+    return None
 
 
 def _exec_abort_error(error: KVError) -> ExecAbortError:

@@ -18,12 +18,14 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.server.admission import admit, check_request
+from kvstore.server.multi import watch_error
 from kvstore.server.request import (
     MixedPipeline,
     PipelinedTransaction,
     Request,
     RequestKind,
     TransactionPipeline,
+    Watch,
 )
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
@@ -57,7 +59,8 @@ def next_request(
     if may_block(spec, first):
         return Request(client, [first], "wait"), start + 1
     if not (spec.is_for_store or spec.name == "MULTI"):
-        return None, start + 1
+        is_watch = spec.name == "WATCH" and watch_error(client, first) is None
+        return Watch(client, first) if is_watch else None, start + 1
     if len(items) == start + 1:  # the common case
         request_kind = _grouping_traits_of(spec).kind
         return Request(client, [first], request_kind) if request_kind else None, start + 1

@@ -6,7 +6,7 @@ caller sends the replies.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, compress, groupby, islice, repeat
 from types import MappingProxyType
 from typing import Final, Literal, Protocol
@@ -17,7 +17,7 @@ from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
 from kvstore.service.client import Client
-from kvstore.state.entry_payload import NO_ENVELOPE, Write
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
 from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
@@ -59,7 +59,7 @@ class Request:
 
     __slots__ = (
         *("client", "database", "delivery", "error", "results", "argvs", "size", "reply_target"),
-        *("is_fast_path", "strings", "was_monitored", "kind"),
+        *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes"),
     )
     watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
     reads_count = calls_count = 0  # reads and local commands between the writes
@@ -79,6 +79,7 @@ class Request:
         self.reply_target = reply_target  # receives the results if no thread waits for them
         self.database = client.database
         self.size = len(argvs)  # the number of log commands, and of results
+        self.size_bytes = 0  # in a batch: an upper bound on what it adds to the log
         # For a prefix of the commands; the rest have yet to run.
         self.results: Sequence[Result] = ()
         self.error: KVError | None = None  # set if the whole request failed
@@ -431,6 +432,63 @@ class PipelinedTransaction(Transaction):
             return ()  # the client thread has yet to run it
         reply = self.error or [each for each, _ in self.results]
         return [(OK, 0), *[(_QUEUED, 0)] * len(self.argvs), (reply, 0)]
+
+
+class QueuedTransaction(Transaction):
+    """A transaction that was queued command by command, so that only EXEC is unanswered.
+
+    The client's queue stays until ``finish`` has made EXEC's reply. So its thread can take over a
+    transaction that the event loop has not run.
+    """
+
+    __slots__ = ("_finish",)
+
+    def __init__(
+        self,
+        client: Client,
+        queued: Sequence[QueuedCommand],
+        finish: Callable[[QueuedTransaction], Reply],
+    ) -> None:
+        super().__init__(client, queued, client.watched.versions)
+        self._finish = finish
+        self.was_monitored = True  # ``finish`` sends the commands to MONITOR, in order
+
+    def sent_commands(self) -> Sequence[Argv]:
+        return [_EXEC]
+
+    def failed_commands(self) -> Sequence[Argv]:
+        return [_EXEC]
+
+    def replies(self) -> Sequence[Result]:
+        if not (self.results or self.error or self.watch_failed):
+            return ()  # the client thread has yet to run it
+        return [(self._finish(self), 0)]
+
+
+class Watch(Request):
+    """WATCH: a read of its keys' versions."""
+
+    __slots__ = ()
+
+    def __init__(self, client: Client, argv: Argv) -> None:
+        super().__init__(client, [argv], "read")
+
+    def read_commands(self) -> Sequence[Argv]:
+        envelope = IN_DATABASE[self.database]
+        return [encode_exec((envelope, [b"VERSION", key]) for key in self.argvs[0][1:])]
+
+    def set_results(self, results: Sequence[Result]) -> None:
+        """Register the keys. If the read has succeeded, the caller still holds the store lock."""
+        ((versions, _),) = self.results = results
+        if isinstance(versions, list):
+            machine, watched = self.client.service.machine, self.client.watched
+            for key, version in zip(self.argvs[0][1:], versions, strict=True):
+                assert isinstance(version, int)
+                machine.watch_locked(watched, self.database, key, version)
+            self.results = [(OK, 0)]
+
+    def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
+        return ()
 
 
 def _commands_exempt_from_no_touch(argvs: Iterable[Argv]) -> Sequence[Argv]:

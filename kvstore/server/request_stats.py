@@ -160,7 +160,7 @@ def _count_results(request: Request, names: list[bytes]) -> None:
         if is_success and word in _SIMPLE_COMMAND_NAMES:
             names.append(word)
         elif result is not NOT_DONE:
-            _count_reply(request.client, argv, reply)
+            _count_reply(request.client, _stats_name(argv), reply)
     if request.frame and results:
         names.extend(argv[0] for argv in request.frame)
 
@@ -185,8 +185,9 @@ def _record_key_access(key_access: KeyAccessTracker, requests: Sequence[Request]
 
 def record_local_command(client: Client, argv: Argv, reply: Reply, busy_s: float = 0.0) -> None:
     """Record a command that does not touch the store and took ``busy_s`` of CPU time."""
-    client.service.statistics.record_cpu_time(_stats_name(argv), busy_s)
-    _count_reply(client, argv, reply)
+    name = _stats_name(argv)
+    client.service.statistics.record_cpu_time(name, busy_s)
+    _count_reply(client, name, reply)
     client.feed_monitors([argv])
 
 
@@ -201,8 +202,8 @@ def record_rejection(client: Client, items: Iterable[ParsedRequest | Argv], erro
             client.service.statistics.record_error(_stats_name(item), code, was_rejected=True)
 
 
-def _count_reply(client: Client, argv: Argv, reply: Reply) -> None:
-    statistics, name = client.service.statistics, _stats_name(argv)
+def _count_reply(client: Client, name: str, reply: Reply) -> None:
+    statistics = client.service.statistics
     if isinstance(reply, KVError):
         statistics.record_error(name, error_for_client(client, reply).resp_code)
     elif isinstance(reply, EncodedReply) and (error := _ERROR.match(reply.data)):

@@ -26,6 +26,7 @@ from kvstore.errors import (
     NoPrimaryError,
     NotYetKnownError,
     TooLargeError,
+    WouldBlockError,
     from_raft,
 )
 from kvstore.scripts.script_request import Outcome
@@ -57,6 +58,7 @@ class RequestRunner:
         self._held_until_s: float | None = None  # the deadline for a primary to appear
         # The error of a command in this pipeline that timed out. Later commands get it too.
         self._refusal: KVError | None = None
+        self._is_mid_pipeline = False  # the next commands continue a pipeline that a batch began
         # The user, ACL index and ACL revision from just before the current request was admitted.
         self._user: User | None = None
         self._acl_index = self._acl_revision = 0
@@ -66,8 +68,14 @@ class RequestRunner:
 
         A closing client's last commands count as one pipeline, however they arrive.
         """
-        if self._refusal is None or not self._client.is_draining:
+        if self._is_mid_pipeline:
+            self._is_mid_pipeline = False
+        elif self._refusal is None or not self._client.is_draining:
             self._held_until_s = self._refusal = None
+
+    def refuse_rest_of_pipeline(self, error: KVError) -> None:
+        """Give the next commands the error that a batch gave to the first of their pipeline."""
+        self._refusal, self._is_mid_pipeline = error, True
 
     def record_acl_version(self) -> None:
         """Record the user and the ACL version just before admission."""
@@ -117,21 +125,29 @@ class RequestRunner:
                     refusal = from_raft(error)
                     self._refusal = refusal if self._client.is_draining else None
                     return refusal
-                if isinstance(error, AskAgainError):
-                    continue  # the attempt waited, and there is a primary now
-                if self._held_until_s is None:
-                    self._held_until_s = time.monotonic() + PRIMARY_WAIT_S
-                left_s = self._held_until_s - time.monotonic()
-                if left_s <= 0 or self._node.wait_for_leader(left_s) is None:
+                if not self._wait_for_primary(error):
                     self._refusal = from_raft(error)
                     return self._refusal
-                time.sleep(min(0.01, max(0.0, left_s)))
             except RaftError as error:
                 return from_raft(error)
             except KVError as error:
                 return error
             else:
                 return None
+
+    def _wait_for_primary(self, error: RaftError) -> bool:
+        """Wait until another attempt makes sense. Returns False if the pipeline's time is up."""
+        if self._client.is_on_loop:
+            raise WouldBlockError
+        if isinstance(error, AskAgainError):
+            return True  # the attempt waited, and there is a primary now
+        if self._held_until_s is None:
+            self._held_until_s = time.monotonic() + PRIMARY_WAIT_S
+        left_s = self._held_until_s - time.monotonic()
+        if left_s <= 0 or self._node.wait_for_leader(left_s) is None:
+            return False
+        time.sleep(min(0.01, left_s))
+        return True
 
     def _is_final_error(self, error: RaftError) -> bool:
         """Whether retrying on this node is useless for this client."""
@@ -145,6 +161,8 @@ class RequestRunner:
         """Return an error if the cluster level is below ``needed``, even after catching up."""
         if self._machine.store.cluster_level.level >= needed:
             return None
+        if self._client.is_on_loop:
+            raise WouldBlockError
         # A node that has just started may not have applied the level yet.
         if error := self.run_with_retry(self._service.proposer.catch_up):
             return error

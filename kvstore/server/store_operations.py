@@ -22,7 +22,7 @@ from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.replies import OK, Argv
 from kvstore.scripts.script_request import OnDone, Outcome, ScriptRequest, StepFailedError
 from kvstore.server.admission import admit
-from kvstore.server.request import Request
+from kvstore.server.request import Request, Watch
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import Write
 from kvstore.state.state_machine import rejected_by_migration_pause, write_results
@@ -32,6 +32,7 @@ from raft.requests.pending import PendingRequest
 
 # Batched reads hold the store lock for about this long before yielding it.
 READS_S_MAX: Final = 0.05
+STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
 FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
 LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
 _size_of: Final = attrgetter("size")
@@ -98,7 +99,7 @@ def execute_reads(
     now_ms: int,
     acl_revision: int,
     barrier: PendingRequest | None = None,
-    wait_s: float = -1,
+    is_on_loop: bool = False,
 ) -> ReadRetryReason | None:
     """Execute as many of the reads as fit in READS_S_MAX.
 
@@ -106,7 +107,7 @@ def execute_reads(
     None for a stale read of the local state.
     """
     machine = service.machine
-    if not machine.lock.acquire(timeout=wait_s):
+    if not machine.lock.acquire(timeout=STORE_WAIT_S if is_on_loop else -1):
         return ReadRetryReason.STORE_BUSY
     try:
         if barrier is not None and service.node.is_outdated(barrier):
@@ -130,7 +131,12 @@ def execute_reads(
             reads = commands if is_quick else _timed_commands(request, commands, until_s)
             try:
                 store.read_commands(
-                    reads, now_ms, results, database=request.database, stale=is_stale
+                    reads,
+                    now_ms,
+                    results,
+                    database=request.database,
+                    stale=is_stale,
+                    is_on_loop=is_on_loop,
                 )
             except ExpiredKeysError:
                 if len(requests) == 1 and not results:
@@ -139,7 +145,8 @@ def execute_reads(
                 request.set_results(results)
             now_s = time.monotonic()
             if now_s - began_s >= slow_s and len(commands) == 1:
-                _log_if_slow(request, commands[0], now_s - began_s)
+                shown = request.argvs if type(request) is Watch else commands
+                _log_if_slow(request, shown[0], now_s - began_s)
             if now_s > until_s:
                 break
     finally:

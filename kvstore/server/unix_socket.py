@@ -12,6 +12,7 @@ import os
 import socket
 import socketserver
 import stat
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
@@ -36,11 +37,15 @@ class UnixSocketListener(socketserver.UnixStreamServer):
         self._path = path.absolute()
         self._file = self._path.lstat()
         self._port = port
+        self.between_accepts: Callable[[], None] = lambda: None
 
     def get_request(self) -> tuple[socket.socket, object]:
-        """Accept a client; its address is the one that Redis shows."""
-        sock, _ = self._port.accept(self.socket)
-        return sock, (self.server_address, 0)
+        """Accept a client."""
+        return self._port.accept(self.socket)
+
+    def service_actions(self) -> None:
+        """Run between two accepts."""
+        self.between_accepts()
 
     def process_request(self, request: object, client_address: object) -> None:
         """Hand the connection to the TCP server, which assigns its slot."""

@@ -69,6 +69,9 @@ class Client:
         self.watched = WatchedKeys()  # for its next EXEC
         self.close_after_reply = False  # as after QUIT: later commands are not answered
         self.is_draining = False  # the node has stopped reading, and answers what it has received
+        # The event loop runs its current command, which raises WouldBlockError instead of waiting.
+        self.is_on_loop = False
+        self.has_caught_up = False  # the event loop has answered a CatchUpNeededError
         self.last_write_index = 0  # in the log, for WAIT
         # Index and term of its last write that was acknowledged before the commit.
         self.async_write = (0, 0)

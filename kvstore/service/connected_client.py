@@ -16,6 +16,8 @@ from kvstore.feeds.tracking.redirects import RedirectTarget
 class ConnectedClient(AclClient, RedirectTarget, Protocol):
     """A client in ``Service.clients``. See ``kvstore/service/client.py`` for its fields."""
 
+    has_caught_up: bool
+
     @property
     def blocked(self) -> BlockedClient | None: ...
     @property

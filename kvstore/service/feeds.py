@@ -6,8 +6,10 @@ PUBLISH on one node reaches the subscribers on all nodes.
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import Final
 
 from kvstore.data.engine.execution_context import KeyspaceEvent
 from kvstore.feeds.change_feed import ChangeFeed
@@ -22,6 +24,9 @@ from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode
 
+FLUSH_DELAY_S_MIN: Final = 0.0005  # the event loop can't sleep for much less
+FLUSH_DELAY_S_MAX: Final = 0.003
+
 
 class Feeds:
     """Holds a node's push feeds."""
@@ -32,23 +37,70 @@ class Feeds:
         machine: StoreMachine,
         find: Callable[[int], RedirectTarget | None],
         recent_bytes_max: int,
+        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """``find`` looks up a local client by id."""
         self._node = node
         self._machine = machine
         self.pubsub = PubSub(threading.Lock())
+        self._clock = clock
+        self._deferred_count = 0  # of the messages since the last flush
+        self._next_flush_s = 0.0  # the earliest time for a flush
+        self._after_flush: list[Callable[[], None]] = []
         self.monitors = Monitors()
         self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
 
-    def publish(self, argv: Argv) -> int:
-        """Run PUBLISH or SPUBLISH cluster-wide. Returns the number of local receivers."""
+    def publish(self, argv: Argv, *, defer: bool = False) -> int:
+        """Run PUBLISH or SPUBLISH cluster-wide. Returns the number of local receivers.
+
+        With ``defer`` the message leaves later in the event loop's iteration, together with others.
+        """
         kind = (
             SubscriptionKind.SHARD if argv[0].upper() == b"SPUBLISH" else SubscriptionKind.CHANNEL
         )
         message = encode_payload(0, [kind.value, *argv[1:]])
-        hand_on = partial(self._node.peers.broadcast, message)
-        return self.pubsub.publish(argv[1], argv[2], kind, forward=hand_on)
+        forward = partial(self._node.peers.broadcast, message, defer=defer)
+        count = self.pubsub.publish(argv[1], argv[2], kind, forward=forward, defer=defer)
+        self._deferred_count += defer
+        return count
+
+    def on_peer_message(self, kind: SubscriptionKind, channel: bytes, message: bytes) -> None:
+        """Deliver a message that was published on another node."""
+        if self.pubsub.publish(channel, message, kind, defer=True):
+            self._deferred_count += 1
+            self._node.loop.wake()
+
+    @property
+    def has_deferred_messages(self) -> bool:
+        """Whether messages wait for ``before_sleep``."""
+        return self._deferred_count > 0
+
+    def call_after_flush(self, call: Callable[[], None]) -> None:
+        """Call this once the deferred messages have left. Thread ``raft-loop``."""
+        self._after_flush.append(call)
+
+    def before_sleep(self) -> float | None:
+        """Flush the deferred messages, or return the seconds until that is due. Thread ``raft-loop``.
+
+        A flush costs a system call per subscriber, however many messages it has. So under load, the
+        next one waits for as long as the last one took, and gathers more.
+        """
+        if not self._deferred_count:
+            return None
+        began_s = self._clock()
+        if began_s < self._next_flush_s:
+            return self._next_flush_s - began_s
+        count, self._deferred_count = self._deferred_count, 0
+        self._node.peers.flush()
+        self.pubsub.flush()
+        now_s = self._clock()
+        if count > 1 and now_s - began_s >= FLUSH_DELAY_S_MIN:
+            self._next_flush_s = now_s + min(now_s - began_s, FLUSH_DELAY_S_MAX)
+        calls, self._after_flush = self._after_flush, []
+        for call in calls:
+            call()
+        return None
 
     def set_keyspace_events(self, classes: str) -> None:
         """Publish events of these classes from now on: ``--notify-keyspace-events``."""

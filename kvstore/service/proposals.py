@@ -204,14 +204,26 @@ class Proposer:
                 raise
             self._node.read_barrier(forward_to_leader=True)
 
+    def catch_up_later(self, on_done: Callable[[PendingRequest], None]) -> None:
+        """Non-blocking ``catch_up``. Continues in ``on_done``, or raises a RaftError."""
+        if self._node.is_leader:
+            self._node.call_when_applied(on_done)
+        else:
+            self._node.read_later(on_done, forward_to_leader=self._forward_to_leader())
+
     def try_catch_up(self) -> None:
         """Like ``catch_up``, but give up silently after CATCH_UP_TIMEOUT_S."""
-        if not self._node.has_leader:
-            return
         done = threading.Event()
-        with suppress(RaftError):
-            self._node.read_later(lambda _: done.set(), forward_to_leader=True)
-            done.wait(CATCH_UP_TIMEOUT_S)
+        self.try_catch_up_later(done.set)
+        done.wait(CATCH_UP_TIMEOUT_S)
+
+    def try_catch_up_later(self, on_done: Callable[[], None]) -> None:
+        """Call ``on_done`` once this node has caught up or failed to. The caller keeps the time."""
+        if self._node.has_leader:
+            with suppress(RaftError):
+                self._node.read_later(lambda _: on_done(), forward_to_leader=True)
+                return
+        on_done()
 
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
         """Yield the due cron entries in batches. Take the next batch once the previous one is applied.

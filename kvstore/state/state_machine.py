@@ -11,6 +11,7 @@ import itertools
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
 from pathlib import Path
@@ -20,6 +21,7 @@ from weakref import finalize
 from kvstore.data.engine.execution_context import KeyspaceEvent
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.errors import from_raft
 from kvstore.protocol.replies import OK, Argv
 from kvstore.state.apply_observers import ApplyObserver, notify_observers
@@ -32,6 +34,7 @@ from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
 from kvstore.state.store import Flush, KeyValueStore, Result
+from kvstore.state.transactions import watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
 from raft.core import state_machine
 from raft.core.chunks import ChunkAssembler
@@ -42,7 +45,6 @@ from raft.requests.pending import PendingRequest
 
 log = logging.getLogger(__name__)
 
-SORTED_KEYS_MAX: Final = 5000  # under one hold of the store lock: about 5 ms worth
 PAUSE_ENTRY_BYTES_MAX: Final = 256  # of an entry that pauses all writes
 
 
@@ -96,6 +98,7 @@ class StoreMachine(state_machine.StateMachine):
         # LRU/LFU data, from the clients of all nodes.
         self.key_access = self.store.context.key_access
         self._in_progress: _EntryInProgress | None = None
+        self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
         # Called with the keyspace events, after they are applied and before the writes are
         # answered. It must not block. None: nobody subscribes.
         self.on_events: Callable[[Sequence[KeyspaceEvent]], None] | None = None
@@ -281,24 +284,32 @@ class StoreMachine(state_machine.StateMachine):
         with self.lock:
             self.store.remove_observer(observer)
 
-    def watch(self, watched: WatchedKeys) -> None:
-        """Register a client's WATCH, so that changes of its keys mark it as touched."""
-        with self.lock:
-            for (number, key), version in watched.versions.items():
-                keys = self.store.databases[number]
-                keys.watches.setdefault(key, set()).add(watched)
-                if version == 0 and keys.is_alive(key):
-                    # It was created after the client's read, and may be deleted again.
-                    watched.is_touched = True
+    def watch_locked(self, watched: WatchedKeys, database: int, key: bytes, version: int) -> None:
+        """Add a key to a client's WATCH, under the same hold of the lock that read its version."""
+        if (database, key) not in watched.versions:
+            watched.versions[database, key] = version
+            watched.size_bytes += watched_key_size_bound(key)
+        self.store.databases[database].watches.setdefault(key, set()).add(watched)
 
     def unwatch(self, watched: WatchedKeys) -> None:
-        """Unregister a client's WATCH."""
-        with self.lock:
-            for number, key in watched.versions:
-                watches = self.store.databases[number].watches
-                watches.get(key, set()).discard(watched)
-                if not watches.get(key):
-                    watches.pop(key, None)
+        """Unregister a client's WATCH, now or once the lock is free. Never blocks."""
+        self._unwatched.append(watched)
+        self.drop_unwatched()
+
+    def drop_unwatched(self) -> None:
+        """Complete ``unwatch`` if the lock is free. Also called periodically."""
+        if not (self._unwatched and self.lock.acquire(blocking=False)):
+            return
+        try:
+            while self._unwatched:
+                watched = self._unwatched.popleft()
+                for number, key in watched.versions:
+                    watches = self.store.databases[number].watches
+                    watches.get(key, set()).discard(watched)
+                    if not watches.get(key):
+                        watches.pop(key, None)
+        finally:
+            self.lock.release()
 
     def set_access_tracking(self, *, counts: bool) -> None:
         """Track key access frequency (LFU) if ``counts``, otherwise recency (LRU)."""

@@ -33,7 +33,7 @@ from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, 
 from kvstore.data.engine.dirty_rows import KeyRow, ModifiedKeys, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, Keyspace, SystemKeyspace
-from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
+from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, WouldBlockError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, LazyReply, Reply, reply_size_bytes
@@ -481,6 +481,7 @@ class KeyValueStore:
         *,
         database: int = 0,
         stale: bool = False,
+        is_on_loop: bool = False,
     ) -> None:
         """Execute read commands and append their results, until those exceed REPLIES_BYTES_MAX.
 
@@ -488,6 +489,9 @@ class KeyValueStore:
         ``now_ms`` is the reader's clock; the latest timestamp counts if it is later. Raises
         ExpiredKeysError at a read that meets an expired key. A ``stale`` read hides expired keys
         instead: a secondary can't purge them, and its reader accepts even a key that reappears.
+
+        With ``is_on_loop`` it stops before a long read that can't be done lazily: a large
+        transaction, or a scan that has to sort many keys.
         """
         keys, context = self.databases[database], self.context
         if error := self.migrated_error:
@@ -496,11 +500,12 @@ class KeyValueStore:
         context.log_timestamp_ms = self.last_stamp_ms
         context.now_ms = max(context.log_timestamp_ms, now_ms)
         context.if_expired = "hide" if stale else "report"
+        context.is_on_loop = is_on_loop
         size_bytes = 0
         try:
             for argv in commands:
                 read = find_handler(argv)
-                self._blocks.read_budget = NO_LIMIT if read is None else READ_MAX
+                self._blocks.read_budget = READ_MAX if read or is_on_loop else NO_LIMIT
                 reply: Reply
                 try:
                     if read is None:  # a transaction, which sees one state
@@ -511,8 +516,11 @@ class KeyValueStore:
                         reply = read(keys, argv)
                         if type(reply) is LazyReply:
                             reply = self._timed_lazy_reply(argv, reply.make)
+                except WouldBlockError:
+                    return
                 except LongReadError:
-                    assert read is not None
+                    if read is None:
+                        return
                     reply = self._lazy_read(keys, argv, read)
                 except KVError as error:
                     reply = error
@@ -521,7 +529,7 @@ class KeyValueStore:
                 if size_bytes > REPLIES_BYTES_MAX:
                     return
         finally:
-            context.if_expired = "delete"
+            context.if_expired, context.is_on_loop = "delete", False
             self._blocks.read_budget = NO_LIMIT
 
     @contextmanager

@@ -122,9 +122,9 @@ def queued_command_size_bound(argv: Argv) -> int:
     return 32 + 4 * len(argv) + sum(map(len, argv))
 
 
-def watched_keys_size_bound(watched: Iterable[tuple[int, bytes]]) -> int:
-    """An upper bound on the bytes that these watched keys add to an EXEC."""
-    return sum(40 + len(key) for _, key in watched)
+def watched_key_size_bound(key: bytes) -> int:
+    """An upper bound on the bytes that a watched key adds to an EXEC."""
+    return 40 + len(key)
 
 
 def encode_exec(

@@ -52,17 +52,24 @@ class Peers:
             dial = self._links.ensure_link(peer)
         dial()
 
-    def broadcast(self, data: bytes, *, level: int = 0) -> None:
+    def broadcast(self, data: bytes, *, level: int = 0, defer: bool = False) -> None:
         """Send an app message to every linked node, in call order. It may be lost.
 
         Nodes below ``level`` do not get it, nor does the witness. Takes no lock, so it may be
-        called with any held.
+        called with any held. With ``defer`` the message may wait for ``flush``.
         """
         me, term = self._me, self._core.term
         witness_id = self._core.membership.witness_id
         for member_id, link in list(self._links.items()):
             if link.peer_version.level >= level and member_id != witness_id:
-                link.post_app_message(AppMessage(me, member_id, term, data))
+                link.put_app_message(AppMessage(me, member_id, term, data))
+                if not defer:
+                    link.send()
+
+    def flush(self) -> None:
+        """Send the deferred broadcasts, with few system calls."""
+        for link in list(self._links.values()):
+            link.send()
 
     @property
     def message_gaps(self) -> Mapping[MemberId, int]:

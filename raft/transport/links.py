@@ -56,6 +56,7 @@ log = logging.getLogger(__name__)
 REFUSED_PREFIX: Final = "refused by the peer: "
 QUEUE_MESSAGES_MAX: Final = 256
 APP_MESSAGES_BYTES_MAX: Final = 16 << 20  # queued for a slow peer; more are dropped
+JOINED_BYTES_MAX: Final = 16 << 10  # app messages are joined up to this size, to save system calls
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0
 
@@ -219,7 +220,12 @@ class PeerLink:
             self._queue.append(message)
 
     def post_app_message(self, app_message: AppMessage) -> None:
-        """Send an app message, after the earlier ones.
+        """Queue an app message and send it."""
+        self.put_app_message(app_message)
+        self.send()
+
+    def put_app_message(self, app_message: AppMessage) -> None:
+        """Queue an app message for the next ``send``, after the earlier ones.
 
         It is dropped if the link is down, or the peer too slow or too old.
         """
@@ -233,7 +239,6 @@ class PeerLink:
                 return
             self._app_messages.append(app_message)
             self._app_messages_bytes += len(app_message.data)
-        self.send()
 
     def send(self) -> None:
         """Send the queued messages without blocking. The link's own thread sends the rest."""
@@ -257,6 +262,8 @@ class PeerLink:
         if connection.has_unsent:
             return False
         while frame := self._next_frame():
+            while self._app_messages and len(frame) < JOINED_BYTES_MAX:
+                frame += self._next_frame()
             if not connection.try_send(frame):
                 return False
         return True

@@ -1206,8 +1206,8 @@ MUTANTS: Final = (
         "plain-writes-in-a-transaction",
         "a plain write after MULTI is done at once",
         "kvstore/server/batch.py",
+        "        if may_join and client.queue is None and self._try_add_fast_path(connection, commands):\n",
         "        if may_join and self._try_add_fast_path(connection, commands):\n",
-        "        if self._try_add_fast_path(connection, commands):\n",
         "tests/kvstore/server/test_pipelines.py::test_replies_when_requests_come_together_or_apart_are_the_same",
     ),
     # ---- Who gets in ----

@@ -165,8 +165,8 @@ class PromptNode(RaftNode):
         pending.error = self.read_errors.pop() if self.read_errors else None
         pending.finish()
 
-    def wait_until_applied(self) -> int:
-        return self._core.term
+    def call_when_applied(self, on_done: Callable[[PendingRequest], None]) -> None:
+        self._pending(0, on_done).finish()
 
     def read_barrier(
         self, *, forward_to_leader: bool = False, needs_timestamp: bool = False

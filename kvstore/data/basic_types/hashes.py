@@ -115,7 +115,7 @@ def parse_hrandfield(argv: Argv) -> tuple[int | None, bool]:
     return parse_sample_count(argv, b"WITHVALUES")
 
 
-@commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0", parse_hrandfield)
+@commands.read("HRANDFIELD key [count [WITHVALUES]]", "6.2.0 brief", parse_hrandfield)
 def hrandfield(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> Reply:
     """Returns one random field, or several. With a negative count, fields can repeat."""
     (count, with_values), fields = parsed, open_hash(keys, key)
@@ -128,7 +128,7 @@ def hrandfield(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> R
 
 
 @commands.read(
-    "HSCAN key cursor [MATCH pattern|COUNT count|NOVALUES ...]", "2.8.0", check=check_cursor
+    "HSCAN key cursor [MATCH pattern|COUNT count|NOVALUES ...]", "2.8.0 brief", check=check_cursor
 )
 def hscan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some fields with their values.

@@ -85,7 +85,7 @@ def smismember(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     return [int(name in members) for name in names]
 
 
-@commands.read("SSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0", check=check_cursor)
+@commands.read("SSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0 brief", check=check_cursor)
 def sscan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some members.
 
@@ -102,7 +102,7 @@ def parse_srandmember(argv: Argv) -> int | None:
     return parse_sample_count(argv, b"")[0]
 
 
-@commands.read("SRANDMEMBER key [count]", "1.0.0", parse_srandmember)
+@commands.read("SRANDMEMBER key [count]", "1.0.0 brief", parse_srandmember)
 def srandmember(keys: Keyspace, key: bytes, count: int | None) -> Reply:
     """Returns one random member, or several. With a negative count, members can repeat."""
     members = _open_set(keys, key)

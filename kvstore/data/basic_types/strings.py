@@ -108,8 +108,8 @@ def digest(keys: Keyspace, key: bytes) -> Reply:
     return hex_digest(value[:])
 
 
-@commands.read("GETRANGE key start end", "2.4.0")
-@commands.read("SUBSTR key start end", "1.0.0")
+@commands.read("GETRANGE key start end", "2.4.0 brief")
+@commands.read("SUBSTR key start end", "1.0.0 brief")
 def getrange(keys: Keyspace, key: bytes, start: bytes, end: bytes) -> Reply:
     """Returns the bytes of a value from start to end. -1 is the last byte.
 

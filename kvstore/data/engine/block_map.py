@@ -363,7 +363,9 @@ class BlockMap(BlockCollection):
         while at < len(keys) and len(flat) < 2 * count and size_bytes < _SCANNED_BYTES_MAX:
             block = self._blocks.get(keys[at])
             assert block is not None
-            flat += _flat_items(block)
+            items = _flat_items(block)
+            self._blocks.charge_read(len(items) // 2)
+            flat += items
             size_bytes += len(block)
             at += 1
         return flat, (block_number_of(keys[at]) if at < len(keys) else 0)

@@ -48,7 +48,7 @@ from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
 from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
-from kvstore.data.engine.scan_order import ScanOrder
+from kvstore.data.engine.scan_order import SORTED_KEYS_MAX, ScanOrder
 from kvstore.data.engine.value_types import (
     EXPIRING_HASH,
     LONG_STRING,
@@ -59,6 +59,7 @@ from kvstore.data.engine.value_types import (
     type_of,
     unpack,
 )
+from kvstore.errors import WouldBlockError
 from kvstore.protocol.arguments import Expiry
 
 Heap = list[tuple[int, bytes]]
@@ -99,6 +100,7 @@ class WatchedKeys:
     def __init__(self) -> None:
         # By database and key; 0: there was no such key.
         self.versions: dict[tuple[int, bytes], int] = {}
+        self.size_bytes = 0  # an upper bound on what they add to an EXEC
         # Whether something has happened that the versions may not show later: a key came, and may
         # have gone again, or the databases were swapped.
         self.is_touched = False
@@ -306,6 +308,10 @@ class Keyspace:
 
     def scan_order(self) -> ScanOrder:
         """The keys in SCAN order. Buckets differ between nodes, so never ``get`` a key taken from it."""
+        order = self._scan_order
+        unsorted_count = len(self._values) if order is None else order.unsorted_count
+        if self.context.is_on_loop and unsorted_count > SORTED_KEYS_MAX:
+            raise WouldBlockError
         if self._scan_order is None:
             self._scan_order = ScanOrder(self._values)
         return self._scan_order

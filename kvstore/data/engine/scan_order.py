@@ -20,6 +20,7 @@ POSITIONS: Final = 2**_POSITION_BITS
 _BUCKET_KEYS: Final = 16  # or fewer, on average
 _CHANGES_MIN: Final = 1000
 PAGE_BYTES_MAX: Final = 1 << 20
+SORTED_KEYS_MAX: Final = 5000  # under one hold of the store lock: about 5 ms worth
 
 
 class ScanOrder:
@@ -33,6 +34,11 @@ class ScanOrder:
         self._unsorted = list(keys)
         # Rebuilding costs as much as this many changes, and frees the deleted keys.
         self._changes_left = max(_CHANGES_MIN, len(keys) // 2)
+
+    @property
+    def unsorted_count(self) -> int:
+        """The number of keys that the next ``page`` has to sort first."""
+        return len(self._unsorted)
 
     def touch(self, key: bytes) -> bool:
         """Record that a key was created or deleted. False: the order is too stale, drop it."""

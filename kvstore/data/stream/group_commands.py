@@ -387,7 +387,7 @@ def xack(keys: Keyspace, key: bytes, group: bytes, entry_ids: list[int]) -> Repl
     return count
 
 
-@commands.read("XPENDING key group [[IDLE idle-ms] start end count [consumer]]", "5.0.0")
+@commands.read("XPENDING key group [[IDLE idle-ms] start end count [consumer]]", "5.0.0 brief")
 def xpending(keys: Keyspace, argv: Argv) -> Reply:
     """Shows the entries that were delivered to a group's consumers, and not acknowledged yet."""
     if len(argv) == 3:

@@ -297,8 +297,8 @@ def xlen(keys: Keyspace, key: bytes) -> Reply:
     return len(Stream(keys, key).entries)
 
 
-@commands.read("XRANGE key start end [COUNT count]", "5.0.0")
-@commands.read("XREVRANGE key end start [COUNT count]", "5.0.0")
+@commands.read("XRANGE key start end [COUNT count]", "5.0.0 brief")
+@commands.read("XREVRANGE key end start [COUNT count]", "5.0.0 brief")
 def xrange(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the entries from one id to another. - is the lowest id, + the highest.
 
@@ -408,7 +408,7 @@ def _apply_read_option(argv: Argv, option: bytes, rest: Argv, options: XreadOpti
 
 @commands.read(
     "XREAD [COUNT count] [BLOCK timeout-ms] STREAMS key [key ...] id [id ...]",
-    "5.0.0",
+    "5.0.0 brief",
     parse_xread,
     more_keys=xread_keys,
     wait_ms=block_ms,

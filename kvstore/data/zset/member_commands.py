@@ -74,7 +74,7 @@ def parse_zrandmember(argv: Argv) -> tuple[int | None, bool]:
     return parse_sample_count(argv, b"WITHSCORES")
 
 
-@commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0", parse_zrandmember)
+@commands.read("ZRANDMEMBER key [count [WITHSCORES]]", "6.2.0 brief", parse_zrandmember)
 def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> Reply:
     """Returns one random member, or several. With a negative count, members can repeat."""
     (count, has_scores), members = parsed, open_sorted_set(keys, key)
@@ -86,7 +86,7 @@ def zrandmember(keys: Keyspace, key: bytes, parsed: tuple[int | None, bool]) -> 
     return names if count is not None else names[0] if names else None
 
 
-@commands.read("ZSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0", check=check_cursor)
+@commands.read("ZSCAN key cursor [MATCH pattern] [COUNT count]", "2.8.0 brief", check=check_cursor)
 def zscan(keys: Keyspace, argv: Argv) -> Reply:
     """Returns the next cursor, and some members with their scores.
 

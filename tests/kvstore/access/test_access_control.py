@@ -114,7 +114,12 @@ def test_login_refreshes_users_whether_the_password_is_right_or_wrong(
     """Otherwise the response time would reveal which, although guesses are rate-limited."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
     asked: list[str] = []
-    monkeypatch.setattr(server.service.proposer, "try_catch_up", lambda: asked.append("news"))
+
+    def catch_up(on_done: Callable[[], None]) -> None:
+        asked.append("news")
+        on_done()
+
+    monkeypatch.setattr(server.service.proposer, "try_catch_up_later", catch_up)
 
     assert client(server).execute_command("AUTH", "ann", "pw")  # type: ignore[no-untyped-call]
     with pytest.raises(redis.AuthenticationError):

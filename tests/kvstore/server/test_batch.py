@@ -142,7 +142,8 @@ def test_writes_when_there_are_many_then_no_more_are_proposed_than_a_message_hol
     clients: list[socket.socket],
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(batch, "BATCH_REQUESTS_MAX", 6)
+    monkeypatch.setattr(batch, "_ALWAYS_FITTING_COUNT", 0)
+    monkeypatch.setattr(batch, "DATA_BYTES_MAX", 6 * batch.RECEIVE_BYTES)
     for sock in clients:
         sock.sendall(encode_request([b"INCR", b"n"]))
     eventually(lambda: gathered(server) == len(clients), "all wait")

@@ -74,6 +74,7 @@ def test_client_when_the_node_stops_during_its_handshake_then_is_sent_away(
         return request
 
     with serving(PromptNode(), tmp_path) as server:
+        monkeypatch.setattr(server.service, "certificates", Mock())
         monkeypatch.setattr(server, "_negotiate_tls", shake_hands)
         with connect(server) as client:
             assert begun.wait(WAIT_TIMEOUT_S)
@@ -116,8 +117,8 @@ def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answere
     monkeypatch.setattr(node, "read_barrier", read_barrier)
     monkeypatch.setattr(node, "wait_for_leader", lambda _: Member("m", "n", "h", 1, 2, True))
     with connect(server) as client:
-        client.sendall(b"*2\r\n$5\r\nWATCH\r\n$1\r\na\r\n")
-        assert client.recv(1000) == b"+OK\r\n"
+        client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
+        assert client.recv(1000) == b"*0\r\n"
 
     assert asked == [False, True]
 
@@ -130,7 +131,7 @@ def test_read_when_a_node_needs_a_snapshot_first_then_a_non_cluster_client_is_as
     error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
     monkeypatch.setattr(node, "read_barrier", Mock(side_effect=error))
     with connect(server) as client:
-        client.sendall(b"*2\r\n$5\r\nWATCH\r\n$1\r\na\r\n")
+        client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
         answer = client.recv(1000)
         assert answer.startswith(
             b"-LOADING This node is not primary; the primary is node2 at h:1. To"
@@ -278,7 +279,7 @@ def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_i
     run = [b"SET k v NX GET".split()] * 20
     server.service.replies = recorder = Recorder()
     with socket.socket() as sock:
-        connection = Connection(sock, "a test", server.service, server.reader.register)
+        connection = Connection(sock, "a test", server.service, server.reader, Mock(), Mock())
         connection.client.user = default_user()
         by_its_thread = [*map(reply_size_bytes, Executor(connection.client).execute(run))]
 
@@ -393,7 +394,7 @@ def test_client_when_its_host_is_gone_then_the_log_has_no_error(
 
     monkeypatch.setattr("kvstore.server.connection.receive_some", fail)
     with connect(server) as client:
-        client.sendall(b"*1\r\n$4\r\nPI")
+        client.sendall(b"*2\r\n$4\r\nECHO\r\n$1000000\r\n")  # so large that its thread reads it
         assert client.recv(1000) == b""
 
     assert not [record for record in caplog.records if record.levelno >= logging.ERROR]

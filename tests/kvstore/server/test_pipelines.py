@@ -249,6 +249,7 @@ def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_prima
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.server.pipeline.REQUEST_COMMANDS_MAX", 1)
     monkeypatch.setattr(node, "propose", Mock(side_effect=[NoLeaderError], wraps=node.propose))
+    node.refusals = 1  # so that the client's thread takes over
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PING", "SET a 2", "PING")))
         answers = [replies.readline() for _ in range(4)]
@@ -294,6 +295,7 @@ def test_pipeline_when_the_node_stops_reading_from_its_client_then_all_of_it_is_
         return propose(*args, **options)
 
     monkeypatch.setattr(node, "propose", stop_reading)
+    node.refusals = 1  # so that the client's thread takes over
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("INCR a", "PING") * 20))
 
@@ -433,7 +435,7 @@ def clients(server: TCPServer) -> Iterator[list[tuple[Connection, socket.socket]
     for _ in range(2):
         ours, theirs = socket.socketpair()
         theirs.settimeout(WAIT_TIMEOUT_S)
-        connection = Connection(ours, "a test", server.service, server.reader.register)
+        connection = Connection(ours, "a test", server.service, server.reader, Mock(), Mock())
         connection.state, connection.client.language = ConnectionState.BATCHED, "resp"
         connection.client.user = default_user()
         made.append((connection, theirs))

@@ -1,0 +1,84 @@
+"""The client threads: one for each connection, reused when the connection ends.
+
+Starting a thread costs more than serving a short connection. Most connections never wake theirs,
+because the event loop answers them (``kvstore/server/reader.py``).
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from queue import SimpleQueue
+from typing import Final
+
+IDLE_S_MAX: Final = 1.0  # a thread without a connection exits after this long
+
+
+class ClientThread:
+    """A thread that sleeps until it is given a task."""
+
+    def __init__(self) -> None:
+        """Start the thread. Raises RuntimeError if the system has none left."""
+        self._tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
+        self.thread = threading.Thread(target=self._run, daemon=True)
+        self.thread.start()
+
+    def submit(self, task: Callable[[], None]) -> None:
+        """Run ``task`` after the earlier ones. It must not raise. Any thread."""
+        self._tasks.put(task)
+
+    def stop(self) -> None:
+        """Exit after the submitted tasks."""
+        self._tasks.put(None)
+
+    def _run(self) -> None:
+        while (task := self._tasks.get()) is not None:
+            task()
+            del task  # or it would keep a closed connection in memory
+
+
+class ClientThreadPool:
+    """Hands out client threads, and keeps released ones briefly. Any thread."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._lock = threading.Lock()  # guards the next two
+        self._idle: deque[tuple[float, ClientThread]] = deque()  # since when; the latest last
+        self._is_closed = False
+
+    @property
+    def has_idle_thread(self) -> bool:
+        """Whether ``acquire`` would need no new thread."""
+        return bool(self._idle)
+
+    def acquire(self, name: str) -> ClientThread:
+        """Return a thread for a new connection. Raises RuntimeError if the system has none left."""
+        with self._lock:
+            idle = self._idle.pop()[1] if self._idle else None
+        acquired = idle or ClientThread()
+        acquired.thread.name = name
+        return acquired
+
+    def release(self, released: ClientThread) -> None:
+        """Take back the thread of a closed connection."""
+        released.thread.name = "client-idle"
+        with self._lock:
+            if self._is_closed:
+                released.stop()
+            else:
+                self._idle.append((self._clock(), released))
+
+    def cron(self) -> None:
+        """Stop the threads that have been idle for IDLE_S_MAX. Called periodically."""
+        with self._lock:
+            while self._idle and self._idle[0][0] + IDLE_S_MAX <= self._clock():
+                self._idle.popleft()[1].stop()
+
+    def close(self) -> None:
+        """Stop the idle threads now, and the others when they are released."""
+        with self._lock:
+            self._is_closed = True
+            while self._idle:
+                self._idle.pop()[1].stop()

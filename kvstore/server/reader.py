@@ -1,0 +1,167 @@
+"""``ClientReader``: the event loop's side of all client connections.
+
+It reads the socket of each client whose thread is asleep, and takes the received commands in order:
+
+1. A request for the store joins a batch (``kvstore/server/batch.py``).
+2. A command that can't block, such as PING, PUBLISH or a step of a transaction, runs at once
+   (``Executor.execute_on_loop``). The flag ``on_loop`` of its spec says so.
+3. AUTH, and EXEC after WATCH, first wait until this node has caught up. Then 1 or 2 follows.
+4. Anything else goes to the client's thread, with the commands after it.
+
+Everything here runs on the thread ``raft-loop``, and must not block.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+
+from kvstore.errors import CatchUpNeededError
+from kvstore.server.batch import Batch
+from kvstore.server.connection import RECEIVE_BYTES, Connection, ConnectionState
+from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
+from kvstore.service.service import Service
+from raft.core.errors import RaftError
+from raft.requests.pending import PendingRequest
+from raft.transport.event_loop import earliest_timeout
+from raft.transport.sockets import SocketReader
+
+
+class ClientReader:
+    """Reads client sockets on the event loop, and routes the commands that arrive."""
+
+    def __init__(self, service: Service) -> None:
+        self._service = service
+        self._loop = service.node.loop
+        self._feeds = service.feeds
+        self._receiver = SocketReader(RECEIVE_BYTES)
+        self._batch = Batch(service)
+        self._blocked_clients, self._pop_acks = service.blocked_clients, service.pop_acks
+        # Calls for the next iteration, just before its batch starts. Any thread may append.
+        self._deferred: deque[Callable[[], None]] = deque()
+        # The logins that arrived in this iteration. They share a read barrier.
+        self._new_logins: list[Connection] = []
+        # The logins of earlier iterations, with their deadlines, oldest first.
+        self._waiting_logins: deque[tuple[float, list[Connection]]] = deque()
+        service.node.call_each_turn(self._on_iteration)
+
+    # ---- Any thread ----
+
+    def register(self, connection: Connection) -> None:
+        """Read from this connection on the event loop until its thread is woken."""
+        self._loop.register(connection.fd, partial(self._on_readable, connection))
+
+    def resume(self, connection: Connection) -> None:
+        """Go on with the rest of a pipeline, whose first request has been answered."""
+        self._defer(partial(self._resume, connection))
+
+    def _defer(self, call: Callable[[], None]) -> None:
+        self._deferred.append(call)
+        self._loop.schedule_iteration()
+
+    # ---- Thread raft-loop ----
+
+    def _on_iteration(self) -> float | None:
+        next_s = self._blocked_clients.before_sleep()  # first: blocked clients precede new requests
+        if self._deferred:
+            for _ in range(
+                len(self._deferred)
+            ):  # later ones wait, so that no pipeline starves others
+                self._deferred.popleft()()
+        if self._new_logins or self._waiting_logins:
+            next_s = earliest_timeout(next_s, self._advance_logins())
+        flush_s = self._feeds.before_sleep()
+        self._batch.start()
+        return earliest_timeout(next_s, flush_s, self._pop_acks.before_sleep())
+
+    def _on_readable(self, connection: Connection) -> None:
+        try:
+            if connection.read(self._receiver, self._batch.try_add, self._try_run_local):
+                return
+        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+            connection.leave_loop(error)
+        else:
+            connection.leave_loop()
+
+    def _resume(self, connection: Connection, *, has_caught_up: bool = False) -> None:
+        if not connection.end_batch():
+            return
+        client = connection.client
+        client.has_caught_up = has_caught_up
+        try:
+            # After a failover, the client's thread decides whether the rest may still run.
+            is_same_leader = client.last_request.leader_changes == self._leader_changes
+            may_run = is_same_leader and not client.close_after_reply
+            if may_run and (self._batch.try_add(connection, ()) or self._try_run_local(connection)):
+                return
+        except Exception as error:  # noqa: BLE001  # a bug, which ends this connection only
+            connection.leave_loop(error)
+        else:
+            connection.leave_loop()
+        finally:
+            client.has_caught_up = False
+
+    @property
+    def _leader_changes(self) -> int:
+        return self._service.node.driver.leader_changes
+
+    def _try_run_local(self, connection: Connection) -> bool:
+        """Answer the connection's next commands if they can't block. False: its thread must run them."""
+        try:
+            replies = connection.execute_on_loop()
+        except CatchUpNeededError as needed:
+            return self._try_catch_up(connection, may_time_out=needed.may_time_out)
+        if not replies:
+            return False
+        connection.state = ConnectionState.BATCHED
+        if self._feeds.has_deferred_messages:
+            # A publisher is answered after its message has left.
+            self._feeds.call_after_flush(partial(connection.send_batch_reply, replies))
+        else:
+            connection.send_batch_reply(replies)
+        return True
+
+    # ---- Catching up before a command ----
+
+    def _try_catch_up(self, connection: Connection, *, may_time_out: bool) -> bool:
+        """Start catching up. Continues in ``_resume``. False if there is no leader to ask."""
+
+        def on_done(pending: PendingRequest) -> None:
+            if pending.error is None:
+                self._defer(partial(self._resume, connection, has_caught_up=True))
+            else:
+                connection.retry_on_client_thread(())
+
+        connection.state = ConnectionState.BATCHED
+        if may_time_out:
+            self._new_logins.append(connection)
+            return True
+        try:
+            self._service.proposer.catch_up_later(on_done)
+        except RaftError:
+            connection.state = ConnectionState.IDLE
+            return False
+        return True
+
+    def _advance_logins(self) -> float | None:
+        """Start a read barrier for the new logins, and let overdue ones go on without theirs.
+
+        Returns the seconds until the next deadline. See ``Proposer.try_catch_up``.
+        """
+        now_s, waiting = time.monotonic(), self._waiting_logins
+        while waiting and (not waiting[0][1] or waiting[0][0] <= now_s):
+            self._resume_logins(waiting.popleft()[1])
+        if logins := self._new_logins:
+            self._new_logins = []
+            waiting.append((now_s + CATCH_UP_TIMEOUT_S, logins))
+            resume = partial(self._defer, partial(self._resume_logins, logins))
+            self._service.proposer.try_catch_up_later(resume)
+        return waiting[0][0] - now_s if waiting else None
+
+    def _resume_logins(self, logins: list[Connection]) -> None:
+        """Resume the logins and empty the list: both the barrier and the deadline end up here."""
+        due, logins[:] = logins[:], []
+        for connection in due:
+            self._resume(connection, has_caught_up=True)
