@@ -71,18 +71,20 @@ _KINDS = tuple(EntryKind)  # by number: EntryKind(number) would take three times
 
 def encode_entries(entries: Sequence[Entry]) -> bytes:
     """Entries one after another, each a header of 21 bytes and its data."""
-    if len(entries) == 1:  # the common case
-        index, term, kind, data = entries[0]
-        return _ENTRY_HEADER.pack(index, term, kind, len(data)) + data
+    return b"".join(entry_buffers(entries))
+
+
+def entry_buffers(entries: Sequence[Entry]) -> list[bytes]:
+    """The buffers that ``encode_entries`` joins. A frame or record copies them only once."""
     pack = _ENTRY_HEADER.pack
     parts: list[bytes] = []
     for index, term, kind, data in entries:
         parts.append(pack(index, term, kind, len(data)))
         parts.append(data)
-    return b"".join(parts)
+    return parts
 
 
-def decode_entries(buffer: bytes, offset: int = 0) -> list[Entry]:
+def decode_entries(buffer: bytes | memoryview, offset: int = 0) -> list[Entry]:
     """The inverse of ``encode_entries``, from ``offset`` to the end.
 
     Raises ValueError for bytes that are not whole entries.

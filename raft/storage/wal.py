@@ -41,7 +41,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from zlib import crc32
 
-from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState, encode_entries
+from raft.core.entries import ENTRY_OVERHEAD_BYTES, Entry, HardState, entry_buffers
 from raft.core.membership import Identity, Membership
 from raft.storage.disk import (
     NOT_SUPPORTED,
@@ -80,7 +80,8 @@ from raft.storage.wal_recovery import Segment, WalRecovery, torn_tail_path
 
 # A write that reaches beyond the file's zeros adds new ones, up to a multiple of this. Writing over
 # zeros leaves the file's length as it is, so a sync has no use for the file system's journal, which
-# would cost more than the data. etcd does the same (wal/wal.go, preallocation).
+# would cost more than the data. etcd does the same (wal/wal.go, preallocation). A record of a
+# quarter of this size adds none: writing its bytes twice would cost more than the journal.
 _PREALLOCATE_BYTES = 256 << 10
 # A reader has to take in whole records, however few entries it wants. So a longer batch becomes
 # several.
@@ -263,29 +264,28 @@ class ReplicationLog:
         last.was_refused = self._broken = False
 
     def _append_record(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        data = encode_entries(entries)
+        # The whole batch is one record. With several in one write, a crash could leave a later one
+        # whole and an earlier one not, and damage looks just like that.
+        record = encode_record(hard_state, *entry_buffers(entries))
+        assert len(record) <= RECORD_BYTES_MAX, f"a batch of {len(record)} bytes"
         self._mark_write_in_progress()
         first = entries[0].index if entries else self.last_index + 1
         last = self._last_segment
-        size_bytes = next_record_offset(last.records_end) + RECORD_HEADER_BYTES + len(data)
+        size_bytes = next_record_offset(last.records_end) + len(record)
         is_full = last.records_end > SEGMENT_HEADER_BYTES and size_bytes > self._segment_bytes_max
         # A segment holds no entry before its first. That can happen even if it is empty: its first
         # record may have been refused, and what replaces it may begin further back.
         if first < last.first_index or is_full:
             last = self._create_segment(first, self.term_at(first - 1))
-        # The whole batch is one record. With several in one write, a crash could leave a later one
-        # whole and an earlier one not, and damage looks just like that.
-        record = encode_record(hard_state, data)
-        assert len(record) <= RECORD_BYTES_MAX, f"a batch of {len(record)} bytes"
         offset = next_record_offset(last.records_end)
         end, size_bytes = offset + len(record), last.size_bytes
-        if end > size_bytes:
+        if end > last.size_bytes and len(record) < _PREALLOCATE_BYTES // 4:
             size_bytes = max(end, min(end + -end % _PREALLOCATE_BYTES, self._segment_bytes_max))
             record += bytes(size_bytes - end)
         self._write_durably(last.fd, record, offset)
         self._broken = False
 
-        last.records_end, last.size_bytes = end, size_bytes
+        last.records_end, last.size_bytes = end, max(end, size_bytes)
         hard_state = hard_state or self._index.hard_state
         self._index.add(hard_state, entries, self._last_sequence, offset, end - offset)
 

@@ -198,14 +198,19 @@ def next_record_offset(end: int) -> int:
     return end + left_bytes if 0 < left_bytes < RECORD_HEADER_BYTES else end
 
 
-def encode_record(hard_state: HardState | None, entries: bytes) -> bytes:
+def encode_record(hard_state: HardState | None, *entries: bytes) -> bytes:
+    """One record. ``entries`` are encoded, in any number of buffers."""
     kind, payload = _ENTRIES, entries
     if hard_state is not None:
         voted_for = (hard_state.voted_for or "").encode()
         kind = _HARD_STATE_AND_ENTRIES
-        payload = _HARD_STATE.pack(hard_state.term, len(voted_for)) + voted_for + entries
-    header = _RECORD_HEADER.pack(len(payload), kind, crc32(payload), 0)
-    return _with_crc(header[:-_CRC_BYTES]) + payload
+        payload = (_HARD_STATE.pack(hard_state.term, len(voted_for)), voted_for, *entries)
+    length = checksum = 0
+    for buffer in payload:
+        length += len(buffer)
+        checksum = crc32(buffer, checksum)
+    header = _RECORD_HEADER.pack(length, kind, checksum, 0)
+    return b"".join((_with_crc(header[:-_CRC_BYTES]), *payload))
 
 
 def _with_crc(fields: bytes) -> bytes:

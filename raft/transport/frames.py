@@ -29,7 +29,7 @@ from raft.core.entries import (
     EntryChunk,
     EntryKind,
     decode_entries,
-    encode_entries,
+    entry_buffers,
 )
 from raft.core.membership import MemberId, Membership
 from raft.core.messages import (
@@ -69,6 +69,8 @@ TEXT_BYTES_MAX: Final = 900  # of a name or a reason in a handshake
 # Leaves headroom, so that a server which adopts a term can still increment it.
 TERM_MAX: Final = 1 << 62
 PREFIX_BYTES: Final = 4  # each frame begins with its length
+# Short reads are merged up to this size, so that a frame which trickles in takes no more memory.
+_MERGED_BYTES_MAX: Final = 4096
 
 
 class FrameError(Exception):
@@ -260,17 +262,21 @@ def _id_bytes(hex_id: str) -> bytes:
 
 
 def _build_frame(
-    frame_type: FrameType, ids: tuple[str, MemberId, MemberId], body: bytes, more: bytes = b""
+    frame_type: FrameType, ids: tuple[str, MemberId, MemberId], body: bytes, *more: bytes
 ) -> bytes:
     """A frame with ``body`` and then ``more``: apart, so that large data is copied only once."""
-    length = _FRAME_BYTES_MIN - _LENGTH.size + len(body) + len(more)
+    length = _FRAME_BYTES_MIN - _LENGTH.size + len(body)
+    for buffer in more:
+        length += len(buffer)
     assert length <= FRAME_BYTES_MAX, f"a frame of {length} bytes would be refused"
     cluster_id, sender, to = ids
     head = _HEADER.pack(
         length, FORMAT_VERSION, frame_type, _id_bytes(cluster_id), _id_bytes(sender), _id_bytes(to)
     )
-    checksum = zlib.crc32(more, zlib.crc32(body, zlib.crc32(head)))
-    return b"".join((head, body, more, _CHECKSUM.pack(checksum)))
+    checksum = zlib.crc32(body, zlib.crc32(head))
+    for buffer in more:
+        checksum = zlib.crc32(buffer, checksum)
+    return b"".join((head, body, *more, _CHECKSUM.pack(checksum)))
 
 
 def encode_message(cluster_id: str, message: Message) -> bytes:
@@ -278,7 +284,7 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
     ids = (cluster_id, message.sender, message.to)
     if isinstance(message, AppendEntries):
         numbers = _APPEND_ENTRIES.pack(*_append_numbers(message))
-        return _build_frame(FrameType.APPEND_ENTRIES, ids, numbers, encode_entries(message.entries))
+        return _build_frame(FrameType.APPEND_ENTRIES, ids, numbers, *entry_buffers(message.entries))
     if isinstance(message, SnapshotChunk):
         numbers = _SNAPSHOT_CHUNK.pack(*_chunk_numbers(message))
         return _build_frame(FrameType.SNAPSHOT_CHUNK, ids, numbers, message.data)
@@ -294,7 +300,7 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
         numbers = _PROPOSAL.pack(*message[2:6], message.acl_index, len(commands))
         lengths = [len(each) | _IS_CHUNK * (type(each) is EntryChunk) for each in commands]
         sizes = struct.pack(f">{len(commands)}I", *lengths)
-        return _build_frame(FrameType.PROPOSAL, ids, numbers + sizes, b"".join(commands))
+        return _build_frame(FrameType.PROPOSAL, ids, numbers + sizes, *commands)
     body = _BODY_BY_CLASS[type(message)]
     return _build_frame(body.frame_type, ids, body.layout.pack(*message[2:]))
 
@@ -308,7 +314,7 @@ def _check_length(length: int, bytes_max: int) -> None:
         raise FrameError(f"a frame claims {length} bytes, too few for its header")
 
 
-def _check_frame(frame: bytes, checksum: int) -> int:
+def _check_frame(frame: bytes | memoryview, checksum: int) -> int:
     """The type of a frame, which comes without its checksum at the end. Raises FrameError."""
     version, frame_type = frame[4], frame[5]
     # The version first, because a later one may have its checksum elsewhere.
@@ -325,55 +331,51 @@ class FrameDecoder:
     def __init__(self, cluster_id: str, *, sender: MemberId, to: MemberId) -> None:
         self._ids = (cluster_id, sender, to)
         self._raw_ids = _id_bytes(cluster_id) + _id_bytes(sender) + _id_bytes(to)
-        self._data, self._at = b"", 0  # what was fed, and where the next frame begins
-        # The beginning of a frame, and how long it has to be before there is more to learn.
-        self._partial = bytearray()
-        self._bytes_needed = 0
+        # What was fed and is not decoded yet. It is joined once, when the first frame is whole.
+        self._buffers: list[bytes | memoryview] = []
+        self._missing_bytes = 0  # until there is more to learn
 
     def feed(self, data: bytes) -> None:
         """Add received bytes. They may begin and end anywhere in a frame."""
-        if self._partial or self._data:
-            self._partial += self._data[self._at :] + data
-            self._data, self._at = b"", 0
-        else:
-            self._data = data
+        self._missing_bytes -= len(data)
+        if self._buffers and len(self._buffers[-1]) + len(data) <= _MERGED_BYTES_MAX:
+            self._buffers[-1] = b"".join((self._buffers[-1], data))
+        elif data:
+            self._buffers.append(data)
 
     def messages(self) -> Iterator[Message]:
         """Yield all messages that are complete so far.
 
         Raises FrameError at the first bad frame, after yielding the messages before it.
         """
-        if self._partial:
-            if len(self._partial) < self._bytes_needed:
-                return
-            self._data, self._partial = bytes(self._partial), bytearray()
-        data = self._data
-        self._bytes_needed = _LENGTH.size
-        while len(data) - self._at >= _LENGTH.size:
-            at = self._at
-            (length,) = _LENGTH.unpack_from(data, at)
-            _check_length(length, FRAME_BYTES_MAX)
-            end = at + _LENGTH.size + length
+        while self._buffers and self._missing_bytes <= 0:
+            if len(self._buffers) > 1:
+                self._buffers = [b"".join(self._buffers)]
+            data = memoryview(self._buffers[0])
+            end = _LENGTH.size
+            if len(data) >= end:
+                (length,) = _LENGTH.unpack_from(data)
+                _check_length(length, FRAME_BYTES_MAX)
+                end += length
             if len(data) < end:
-                self._bytes_needed = end - at
-                break
-            frame = data[at : end - _CHECKSUM.size]
+                # A copy, because a view would keep the frames before this one in memory.
+                self._buffers, self._missing_bytes = [bytes(data)], end - len(data)
+                return
+            frame = data[: end - _CHECKSUM.size]
             (checksum,) = _CHECKSUM.unpack_from(data, end - _CHECKSUM.size)
             message = self._decode(frame, _check_frame(frame, checksum))
             if message is not None and message.term > TERM_MAX:
                 raise FrameError(f"a frame of term {message.term}")
-            self._at = end
+            self._buffers = [data[end:]] if end < len(data) else []
             if message is not None:
                 yield message
-        self._partial += data[self._at :]
-        self._data, self._at = b"", 0
 
     @property
     def has_partial(self) -> bool:
         """Whether a frame is partly received. Valid once ``messages`` is exhausted."""
-        return bool(self._partial)
+        return bool(self._buffers)
 
-    def _decode(self, frame: bytes, frame_type: int) -> Message | None:
+    def _decode(self, frame: memoryview, frame_type: int) -> Message | None:
         """Decode a frame; None for a type that only newer versions know, which is skipped."""
         if frame[_IDS] != self._raw_ids:
             raise FrameError(self._describe_wrong_ids(frame))
@@ -390,17 +392,18 @@ class FrameDecoder:
                 term, snapshot_id, offset, is_last = _SNAPSHOT_CHUNK.unpack_from(
                     frame, _HEADER.size
                 )
-                data = frame[_HEADER.size + _SNAPSHOT_CHUNK.size :]
+                data = bytes(frame[_HEADER.size + _SNAPSHOT_CHUNK.size :])
                 return SnapshotChunk(sender, to, term, snapshot_id, offset, data, is_last)
             if frame_type == FrameType.LEGACY_CHUNK:
-                data = frame[_HEADER.size + _LEGACY_CHUNK.size :]
+                data = bytes(frame[_HEADER.size + _LEGACY_CHUNK.size :])
                 term, digest, size, offset = _LEGACY_CHUNK.unpack_from(frame, _HEADER.size)
                 if size > FRAME_BYTES_MAX or not data or offset + len(data) > size:
                     raise ValueError(f"{len(data)} bytes at {offset} of {size}")
                 return LegacyChunk(sender, to, term, digest, size, offset, data)
             if frame_type == FrameType.APP_MESSAGE:
                 (term,) = _APP_MESSAGE.unpack_from(frame, _HEADER.size)
-                return AppMessage(sender, to, term, frame[_HEADER.size + _APP_MESSAGE.size :])
+                data = bytes(frame[_HEADER.size + _APP_MESSAGE.size :])
+                return AppMessage(sender, to, term, data)
             if frame_type == FrameType.PROPOSAL:
                 return _decode_proposal(frame, sender, to)
         except (struct.error, ValueError) as error:
@@ -409,14 +412,14 @@ class FrameDecoder:
             raise FrameError(f"a frame of type {frame_type} after the handshake")
         return None
 
-    def _describe_wrong_ids(self, frame: bytes) -> str:
+    def _describe_wrong_ids(self, frame: memoryview) -> str:
         found = (raw.hex() for raw in _HEADER.unpack_from(frame)[3:])
         pairs = zip(("cluster", "sender", "receiver"), found, self._ids, strict=True)
         wrong = [f"{what} {is_}, not {should}" for what, is_, should in pairs if is_ != should]
         return f"a frame of {' and '.join(wrong)}"
 
 
-def _decode_proposal(frame: bytes, sender: MemberId, to: MemberId) -> Proposal:
+def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Proposal:
     """Raises ValueError or struct.error."""
     *numbers, acl_index, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
     at = _HEADER.size + _PROPOSAL.size
@@ -425,15 +428,16 @@ def _decode_proposal(frame: bytes, sender: MemberId, to: MemberId) -> Proposal:
     if ends[-1] != len(frame):
         raise ValueError(f"commands of {ends[-1] - ends[0]} bytes do not fit")
     commands = tuple(
-        _decode_chunk(frame[begin:end]) if length & _IS_CHUNK else frame[begin:end]
+        _decode_chunk(frame[begin:end]) if length & _IS_CHUNK else bytes(frame[begin:end])
         for length, (begin, end) in zip(lengths, pairwise(ends), strict=True)
     )
     return Proposal._make((sender, to, *numbers, commands, acl_index))
 
 
-def _decode_chunk(data: bytes) -> EntryChunk:
-    chunks.validate_chunk(data)
-    return EntryChunk(data)
+def _decode_chunk(data: memoryview) -> EntryChunk:
+    chunk = EntryChunk(data)
+    chunks.validate_chunk(chunk)
+    return chunk
 
 
 def _check_entries(

@@ -55,7 +55,7 @@ from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
 
-RECEIVE_BYTES: Final = 256 << 10
+RECEIVE_BYTES: Final = 1 << 20  # as much as one append holds
 UNIDENTIFIED_MAX: Final = 64  # connections that have not completed the handshake
 # Connections whose callers have introduced themselves: more than any sensible cluster has members.
 SENDERS_MAX: Final = 64

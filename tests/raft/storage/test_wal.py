@@ -326,8 +326,8 @@ def test_append_when_the_file_has_zeros_then_they_are_written_over(tmp_path: Pat
     So does the first write after a restart, because recovery finds the zeros again.
     """
     zeros_bytes = wal._PREALLOCATE_BYTES
-    segment_bytes_max = 2 * zeros_bytes + 1000
-    data_bytes = {4: zeros_bytes, 5: zeros_bytes // 2, 6: zeros_bytes // 2}
+    segment_bytes_max = 2 * zeros_bytes + 20_000
+    data_bytes = {2: zeros_bytes - 1000, 4: 2000, 5: zeros_bytes - 3000, 6: 3000}
     sizes_bytes: list[int] = []
     written_bytes: list[int] = []
 
@@ -347,6 +347,19 @@ def test_append_when_the_file_has_zeros_then_they_are_written_over(tmp_path: Pat
     assert [size_bytes / zeros_bytes for size_bytes in sizes_bytes[:5]] == [1, 1, 1, 2, 2]
     assert sizes_bytes[5:] == [segment_bytes_max] * 2
     assert recover(tmp_path).last_index == 7
+
+
+def test_append_when_a_record_is_large_then_no_zeros_follow_it(tmp_path: Path) -> None:
+    """The next large record would only write the same bytes again."""
+    with open_log(tmp_path) as log:
+        for index in range(1, 4):
+            log.append(VOTE, [entry(index, data=b"x" * 100_000)])
+
+            assert segments(tmp_path)[0].read_bytes().endswith(b"x")
+            assert log.size_bytes == segments(tmp_path)[0].stat().st_size
+        log.append(None, [entry(4)])
+        assert log.size_bytes == 2 * wal._PREALLOCATE_BYTES
+    assert recover(tmp_path).last_index == 4
 
 
 def test_append_when_fsync_is_off_then_nothing_is_synced(tmp_path: Path) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import struct
+import tracemalloc
 import zlib
 from collections.abc import Callable
 from itertools import count
@@ -135,6 +136,26 @@ def test_decoder_fed_in_pieces_of_any_size_gives_the_same_messages(
         start = end
 
     assert got == sent
+
+
+@pytest.mark.parametrize("piece_bytes", [3, 10_000])
+def test_decoder_fed_a_large_frame_holds_it_at_most_twice(piece_bytes: int) -> None:
+    """Pieces are joined once, and the data is copied out once. Tiny ones take no extra memory."""
+    message = entries_after(0, 0, Entry(1, 1, EntryKind.COMMAND, bytes(100_000)))
+    frame, fed = encode_message(CLUSTER, message), decoder()
+    found: list[Message] = []
+
+    tracemalloc.start()
+    try:
+        for at in range(0, len(frame), piece_bytes):
+            fed.feed(frame[at : at + piece_bytes])
+            found += fed.messages()
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert found == [message]
+    assert peak_bytes < 2.5 * len(frame)
 
 
 def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEntries:
