@@ -47,8 +47,8 @@ Write = tuple[Envelope, Argv]
 IN_DATABASE: Final = tuple(map(Envelope, range(DATABASES_MAX)))
 NO_ENVELOPE: Final = IN_DATABASE[0]
 
-# Commands are gathered into one entry up to this size. Longer entries are applied by another thread
-# (``raft/apply/applier.py``), which takes time to wake.
+# Commands are gathered into one entry up to this size. The event loop applies an entry in one go
+# (``raft/apply/applier.py``), and serves nobody meanwhile.
 BATCH_BYTES_MAX: Final = 48 * 1024
 
 _FORMAT_SINGLE: Final = 1

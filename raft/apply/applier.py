@@ -25,6 +25,9 @@ from raft.storage.wal import ReplicationLog
 # Batch size limits for raft-applier and for raft-loop.
 APPLY_BYTES_MAX: Final = 1024 * 1024
 QUICK_BYTES_MAX: Final = 64 * 1024
+# The largest entry that raft-loop applies. Most entries of this size are one long value or a chunk,
+# and take less time than waking another thread.
+QUICK_ENTRY_BYTES_MAX: Final = 512 * 1024
 
 _kind: Final = attrgetter("kind")
 
@@ -96,12 +99,16 @@ class Applier:
                 first = self.applied_index + 1
                 if first > self._core.log.commit_index:
                     return
-                if not may_take_long and (is_busy or time.monotonic() > until_s):
-                    self._is_slow = True
                 # None: they are on the disk, from which only raft-applier reads.
                 entries = self._core.entries_to_apply(first, bytes_max)
-                is_slow = self._is_slow or (entries and len(entries[0].data) > bytes_max)
-                if not entries or (is_slow and not may_take_long):
+                if not may_take_long and (
+                    not entries
+                    or len(entries[0].data) > QUICK_ENTRY_BYTES_MAX
+                    or is_busy
+                    or time.monotonic() > until_s
+                ):
+                    self._is_slow = True  # which also ends ``has_work``, so that the loop can sleep
+                if not entries or (self._is_slow and not may_take_long):
                     self._work_available.notify()
                     return
                 self._is_taken = True

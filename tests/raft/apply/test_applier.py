@@ -10,7 +10,7 @@ from typing import cast
 
 import pytest
 
-from raft.apply.applier import Applier
+from raft.apply.applier import QUICK_ENTRY_BYTES_MAX, Applier
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.entries import Entry
 from raft.core.membership import Membership, Snapshot
@@ -61,16 +61,16 @@ def finish_all(done: Sequence[PendingRequest]) -> None:
 class ApplierHarness:
     """An applier whose log has an entry for each of ``steps``, committed and proposed here."""
 
-    def __init__(self, *steps: int) -> None:
+    def __init__(self, *steps: int, data: bytes = b"x") -> None:
         core = lead(server("a", "a"))
-        self.first = core.propose([b"x"] * len(steps))
+        self.first = core.propose([data] * len(steps))
         flush(core)
         self.last = core.log.commit_index
         assert self.last == self.first + len(steps) - 1
         self.machine = SteppedMachine(self.first, steps)
         self.lock = threading.Lock()
         writes, self.ended = PendingWrites(), threading.Event()
-        commands = [b"x"] * len(steps)
+        commands = [data] * len(steps)
         self.pending = PendingRequest(core.term, 1e9, lambda _: self.ended.set(), commands)
         writes.record_appended(self.pending, self.first, core.term)
         clock = ClusterClock("a", 0, 0)
@@ -103,6 +103,26 @@ class ApplierHarness:
             self.stop()
             self.thread.join(WAIT_TIMEOUT_S)
             assert not self.thread.is_alive()
+
+
+def test_loop_when_an_entry_holds_a_value_of_256_kib_then_it_applies_it_itself() -> None:
+    applying = ApplierHarness(1, data=bytes(257 * 1024))
+
+    applying.applier.apply_committed()
+
+    assert applying.applier.applied_index == applying.last
+
+
+def test_loop_when_it_leaves_an_entry_to_the_applier_thread_then_it_has_no_work() -> None:
+    """Otherwise it would spin until that thread wakes."""
+    applying = ApplierHarness(1, data=bytes(QUICK_ENTRY_BYTES_MAX + 1))
+
+    applying.applier.apply_committed()
+
+    assert applying.applier.applied_index < applying.last
+    assert not applying.applier.has_work
+    with applying.running():
+        assert applying.ended.wait(WAIT_TIMEOUT_S)
 
 
 def test_entry_when_it_takes_many_steps_then_its_proposer_gets_all_results_together() -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 import raft.apply.applier
-from raft.apply.applier import QUICK_BYTES_MAX
+from raft.apply.applier import QUICK_ENTRY_BYTES_MAX
 from raft.core.entries import Entry, HardState
 from raft.core.errors import NoSpaceError, NotLeaderError, OutcomeUnknownError
 from raft.core.log import RaftLog
@@ -327,7 +327,7 @@ def test_applying_when_it_takes_long_then_the_threads_that_hear_peers_leave_it(
         leader.node.propose([command("SET", "quick", "1")])
     in_thread(lambda: leader.node.propose([command("SET", "slow", "1")] * 20))  # may be given up
     eventually(lambda: len(by["slow"]) == 20, "all of them are applied")
-    leader.node.propose([command("SET", "large", "1" * (2 * QUICK_BYTES_MAX))])
+    leader.node.propose([command("SET", "large", "1" * QUICK_ENTRY_BYTES_MAX)])
 
     assert set(by["slow"][1:]) == set(by["large"]) == {"raft-applier"}
     assert set(by["quick"]) != {"raft-applier"}  # which is what makes them quick
