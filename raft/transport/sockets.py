@@ -21,6 +21,8 @@ ACCEPT_TIMEOUT_S = 0.5
 # Connections that wait to be accepted. Python's default of 128 refuses a burst, such as the workers of
 # a reloaded web server. The kernel lowers it to net.core.somaxconn.
 LISTEN_BACKLOG = 1024
+# One non-blocking send encrypts about this much at most: half a millisecond of the event loop.
+TLS_SEND_BYTES_MAX: Final = 512 * 1024
 # What the kernel tells of a connection: tcp_info in tcp(7), tcp_connection_info in netinet/tcp.h of
 # macOS. The first byte is the state.
 TCP_INFO, ESTABLISHED = (socket.TCP_INFO, 1) if IS_LINUX else (0x106, 4)
@@ -228,9 +230,14 @@ def describe_error(error: Exception) -> str:
 
 def send_nonblocking(sock: socket.socket, data: bytes) -> int:
     """Send what the kernel takes at once; returns how many bytes. Raises OSError."""
-    if sock.__class__ is TlsSocket:
-        return sock.send(data, DONT_WAIT)
-    return send_without_blocking(sock, data)
+    if sock.__class__ is not TlsSocket:
+        return send_without_blocking(sock, data)
+    sent = sock.send(data, DONT_WAIT)  # one chunk at most, however much the kernel would take
+    if sent < len(data):
+        with contextlib.suppress(BlockingIOError):
+            while sent < min(len(data), TLS_SEND_BYTES_MAX):
+                sent += sock.send(memoryview(data)[sent:], DONT_WAIT)
+    return sent
 
 
 class SocketReader:

@@ -19,6 +19,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives import serialization
 
+from raft.transport import sockets, tls
 from raft.transport.sockets import SocketReader, is_at_eof, send_nonblocking
 from raft.transport.tls import CertificateError, Certificates, TlsFiles, TlsSocket
 from tests.raft.support.certificates import make_certificates
@@ -91,6 +92,19 @@ def test_data_when_the_other_side_reads_slowly_then_it_can_be_sent_in_parts(
         received += receiver.receive(client)
     assert received == data
     assert refusals
+
+
+def test_send_when_the_kernel_takes_more_than_a_chunk_then_it_goes_on_up_to_a_limit(
+    pair: tuple[TlsSocket, TlsSocket], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A reply that is sent in part needs another thread for the rest."""
+    server, client = pair
+    monkeypatch.setattr(tls, "_CHUNK_BYTES", 500)
+    monkeypatch.setattr(sockets, "TLS_SEND_BYTES_MAX", 2000)
+    data = random.Random(1).randbytes(3000)
+
+    assert send_nonblocking(server, data) == 2000
+    assert SocketReader(64 * 1024).receive(client) == data[:2000]
 
 
 def test_receiver_when_it_is_woken_then_it_leaves_nothing_behind(
