@@ -27,8 +27,8 @@ class RaftConfig:
     # Entries in one message, unless a single one is larger.
     append_bytes_max: int = 1024 * 1024
     # A longer command is logged in chunks of the second size (raft/requests/chunked_writes.py). On
-    # a link of 10 Mbit/s, other writes wait 0.2 s for a chunk.
-    chunk_threshold_bytes: int = 1024 * 1024
+    # a link of 10 Mbit/s, other writes wait 0.2 s for a chunk. A value of 1 MiB is still one entry.
+    chunk_threshold_bytes: int = (1024 + 4) * 1024
     chunk_bytes: int = 256 * 1024
     # The leader drops the chunks of a write that has made no progress for this long.
     stalled_ticks_max: int = 3000
