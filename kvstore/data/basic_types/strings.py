@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import decimal
 from collections.abc import Set
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.string_conditions import (
@@ -149,9 +150,14 @@ def parse_set(argv: Argv) -> SetOptions:
     if len(argv) == 3:
         return _NO_SET_OPTIONS
     if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
-        return SetOptions(expiry=parse_positive_expiry(argv[4], argv[3], b"SET"))
+        return _expiry_only_options(argv[3], argv[4])
     flags, values = split_options(argv[3:], _SET_FLAGS, _SET_OPTIONS_WITH_VALUE)
     return _build_set_options(flags, values, b"SET")
+
+
+@lru_cache(maxsize=64)  # an application has few TTLs, and the primary parses each SET three times
+def _expiry_only_options(unit: bytes, amount: bytes) -> SetOptions:
+    return SetOptions(expiry=parse_positive_expiry(amount, unit, b"SET"))
 
 
 _SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))

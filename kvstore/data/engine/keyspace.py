@@ -630,7 +630,7 @@ class Keyspace:
 
     def _trim_heaps(self) -> None:
         count = len(self._expiries) + 2 * len(self._expiring_hashes)
-        if sum(map(len, self._heaps)) > 2 * count + _HEAP_SLACK:
+        if len(self._heaps[0]) + len(self._heaps[1]) > 2 * count + _HEAP_SLACK:
             self._rebuild_heaps()
 
     def _rebuild_heaps(self) -> None:
