@@ -24,7 +24,7 @@ from kvstore.state.store import KeyValueStore
 _COPY_BYTES: Final = 1 << 20
 # A snapshot is synced in chunks of this size. Clients wait for the log, whose syncs come in
 # between: with chunks of 256 KiB they take twice as long, with 1 MiB four times.
-_SYNC_BYTES: Final = 64 << 10
+SYNC_BYTES: Final = 64 << 10
 
 
 def failpoint(name: str) -> None:
@@ -164,8 +164,8 @@ class SnapshotWriter:
 
     def write(self, data: bytes) -> None:
         """Add the next bytes. Raises OSError."""
-        for start in range(0, len(data), _SYNC_BYTES):
-            self._file.write(data[start : start + _SYNC_BYTES])
+        for start in range(0, len(data), SYNC_BYTES):
+            self._file.write(data[start : start + SYNC_BYTES])
             self._file.flush()
             self._sync(self._file.fileno())
         self.received_bytes += len(data)

@@ -40,12 +40,15 @@ from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_schema import StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.storage.disk import DirectorySyncHandle, file_size_rlimit, is_gone, sync
+from raft.util.libc import write_back
 
 # A state file is compacted when changes have made it this many times larger, and larger than this.
 _COMPACT_FACTOR: Final = 1.5
 _COMPACT_BYTES_MIN: Final = 4 << 20
 # Changes are appended only while the disk has space for this many copies of the state.
 _FREE_COPIES_MIN: Final = 2
+# sqlite's cache for work that needs few pages twice. A larger one would only cost page faults.
+_SMALL_CACHE_BYTES: Final = 2 << 20
 
 
 class StateDb:
@@ -132,14 +135,18 @@ class StateDb:
                 connection, self._path, state_schema.DAMAGED_STATE_ADVICE
             ).applied_index
             assert header.applied_index >= saved, (header.applied_index, saved)
-            self._limit_cache(connection)
             in_place = self._saves_in_place()
+            self._limit_cache(connection, self.cache_bytes if in_place else _SMALL_CACHE_BYTES)
+            # A statement keeps a copy of the pages that it overwrites: by default in a temporary
+            # file. Only a compaction in place is too long to keep that in memory.
+            connection.execute(f"PRAGMA temp_store = {'DEFAULT' if in_place else 'MEMORY'}")
             snapshots.failpoint("save-begun")
             connection.execute("BEGIN IMMEDIATE")
             try:
                 state_schema.upgrade_format(connection, state_schema.common_format_version(header))
+                writer = state_schema.RowWriter(connection)
                 for row_slice in state_schema.coalesce_slices(slices):
-                    state_schema.write_slice(connection, row_slice)
+                    writer.write(row_slice)
                     snapshots.failpoint("save-rows-written")
                 if in_place:
                     state_schema.compact(connection, "main")
@@ -157,7 +164,8 @@ class StateDb:
             snapshots.failpoint("save-committed")
             self._checkpoint()
             snapshots.failpoint("save-synced")
-            if in_place or self.used_bytes < self._compacted_bytes:  # after a FLUSHALL
+            has_shrunk = self.used_bytes < self._compacted_bytes  # as after a FLUSHALL
+            if has_shrunk or not state_schema.change_count(connection):
                 self._compacted_bytes = self.used_bytes
             elif self.used_bytes > max(_COMPACT_FACTOR * self._compacted_bytes, _COMPACT_BYTES_MIN):
                 self._install_compacted()
@@ -221,10 +229,16 @@ class StateDb:
             with suppress(sqlite3.OperationalError):
                 self._open()
 
+    def _write_copy(self, path: Path) -> None:
+        """Write a compacted copy. The state is read in order, so the copy gets the large cache."""
+        self._limit_cache(self._connection, _SMALL_CACHE_BYTES)
+        self._connection.execute("PRAGMA temp_store = DEFAULT")
+        state_schema.write_compacted_copy(self._connection, path, self.cache_bytes)
+
     def _open_copy(self, path: Path) -> int:
         """A copy of the state as an open file, which has no name any more."""
         try:
-            state_schema.write_compacted_copy(self._connection, path)
+            self._write_copy(path)
             return os.open(path, os.O_RDWR)
         finally:
             _remove(path)
@@ -244,14 +258,16 @@ class StateDb:
     def _install_compacted(self) -> None:
         """Replace the state file by a compacted copy."""
         path = self._directory / "new.db"
-        with os.fdopen(self._open_copy(self._directory / "outgoing.db"), "rb") as copy:
-            writer = SnapshotWriter(path, self._sync, self._install)
-            try:
-                writer.write_file(copy)
-                snapshots.failpoint("fold-synced")
-                self._replace_with(path)
-            finally:
-                writer.abort()
+        try:
+            self._write_copy(path)
+            with path.open("rb") as file:
+                if self._fsync:
+                    write_back(file.fileno(), snapshots.SYNC_BYTES)
+                self._sync(file.fileno())
+            snapshots.failpoint("fold-synced")
+            self._replace_with(path)
+        finally:
+            _remove(path)
 
     @contextmanager
     def _locked(self) -> Iterator[sqlite3.Connection]:
@@ -264,8 +280,8 @@ class StateDb:
                 self._connection.execute("PRAGMA shrink_memory")
             release_freed_memory_to_os()
 
-    def _limit_cache(self, connection: sqlite3.Connection) -> None:
-        connection.execute(f"PRAGMA cache_size = -{self.cache_bytes >> 10}")
+    def _limit_cache(self, connection: sqlite3.Connection, bytes_max: int) -> None:
+        connection.execute(f"PRAGMA cache_size = -{min(self.cache_bytes, bytes_max) >> 10}")
 
     def _open(self) -> None:
         connection = state_schema.connect(self._path, "mode=rw")
@@ -273,7 +289,7 @@ class StateDb:
         try:
             connection.execute("PRAGMA locking_mode = EXCLUSIVE")  # so no -shm file either
             connection.execute("PRAGMA cell_size_check = ON")
-            self._limit_cache(connection)
+            self._limit_cache(connection, self.cache_bytes)
             connection.execute("PRAGMA secure_delete = OFF")
             state_schema.check_format(connection, self._path, state_schema.DAMAGED_STATE_ADVICE)
             if connection.execute("PRAGMA journal_mode = WAL").fetchone() != (b"wal",):

@@ -3,7 +3,7 @@
 A save writes little more than what has changed, and writes it sequentially: the log shares the
 disk, and clients wait for its syncs. So changed rows are appended to the table ``change``, and the
 newest one counts. When there are many, the file is *compacted*: a new file without them replaces
-it.
+it. Large rows fill pages of their own anyway, so they are updated in place (docs/adr/0035).
 
 While a node serves, it gives sqlite much work in few calls. Each call releases Python's interpreter
 lock, and under load it takes milliseconds to get that back.
@@ -43,6 +43,16 @@ _STATEMENT_BYTES_MAX: Final = 1 << 20
 # Rows are sorted in groups of this many, so that neighbours in the index are written together: a
 # million new keys in random order take half the time. The sort itself takes 3 ms.
 _SORT_ROWS: Final = 10_000
+# A group ends at this size too: it keeps its values in memory, even if clients replace them.
+_SORT_BYTES: Final = 4 << 20
+# From this size on, two values do not fit into one page.
+_LARGE_VALUE_BYTES: Final = 2000
+# What an update in place costs beside its value, as the bytes that take as long to write: for a
+# small or deleted row, and for each row of ``change`` that is searched for older versions.
+_SMALL_ROW_COST_BYTES: Final = 1000
+_SEARCH_COST_BYTES: Final = 16
+# A cached statement keeps a copy of its last values, so the default of 128 could take 128 MiB.
+_CACHED_STATEMENTS: Final = 4
 
 DAMAGED_STATE_ADVICE: Final = (
     "This node does not start with a damaged state. While the other nodes are a majority, "
@@ -103,6 +113,10 @@ CREATE TABLE stream(
 _TOMBSTONE: Final = 0
 _KEY_COLUMN: Final = {Table.KEY: "key", Table.SESSION: "id"}
 _OTHER_COLUMNS: Final = {Table.KEY: ("version", "deadline_ms", "value"), Table.SESSION: ("data",)}
+_ON_KEY_CONFLICT: Final = (
+    "ON CONFLICT (database, key) DO UPDATE SET version = excluded.version, "
+    "deadline_ms = excluded.deadline_ms, value = excluded.value"
+)
 
 
 # ---- Errors ------------------------------------------------------------------------------------
@@ -351,6 +365,7 @@ def connect(path: Path, mode: str) -> sqlite3.Connection:
         timeout=0,  # whoever else is in there will stay
         isolation_level=None,  # transactions begin and end where it is written
         check_same_thread=False,
+        cached_statements=_CACHED_STATEMENTS,
     )
     # Bytes, because a damaged text can be compared, but not decoded.
     connection.text_factory = bytes
@@ -506,7 +521,7 @@ def rows_between(
 
 def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
     """Merge ``slices`` into fewer and larger ones."""
-    table, database = Table.KEY, 0
+    table, database, size_bytes = Table.KEY, 0, 0
     rows: list[KeyRow | SessionRow] = []
     gone: list[bytes | int] = []
     for row_slice in slices:
@@ -514,21 +529,58 @@ def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
             (row_slice.table, row_slice.database) != (table, database)
             or row_slice.clear
             or len(rows) + len(gone) >= _SORT_ROWS
+            or size_bytes >= _SORT_BYTES
         ):
             yield RowBatch(table, rows, gone, database=database)
             table, database, rows, gone = row_slice.table, row_slice.database, [], []
+            size_bytes = 0
         if row_slice.clear:
             yield row_slice
         else:
             rows += row_slice.rows
             gone += row_slice.deleted
+            size_bytes += sum(map(len, map(itemgetter(-1), row_slice.rows)))
     yield RowBatch(table, rows, gone, database=database)
 
 
-def write_slice(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
-    if row_slice.table == Table.KEY and has_change_table(connection):
-        _append_changes(connection, row_slice)
-        return
+class RowWriter:
+    """Writes the rows of one save, and chooses between updating them in place and appending."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        # The bytes of this save's large values, less what updates in place have cost beside them.
+        # So these updates at most double the work.
+        self._credit_bytes = 0
+
+    def write(self, row_slice: RowBatch) -> None:
+        if row_slice.table == Table.KEY and has_change_table(self._connection):
+            self._write_key_rows(row_slice)
+        else:
+            _write_without_change_table(self._connection, row_slice)
+
+    def _write_key_rows(self, row_slice: RowBatch) -> None:
+        connection = self._connection
+        _, rows, deleted, clear, database = row_slice
+        if clear:
+            for table in ("key", "change"):
+                connection.execute(f"DELETE FROM {table} WHERE database = ?", (database,))
+        large = [row for row in rows if len(row[-1]) >= _LARGE_VALUE_BYTES]
+        self._credit_bytes += sum(len(row[-1]) for row in large)
+        search_bytes = _SEARCH_COST_BYTES * change_count(connection)
+        small_bytes = _SMALL_ROW_COST_BYTES * (len(rows) - len(large) + len(deleted))
+        if (rows or deleted) and self._credit_bytes >= search_bytes + small_bytes:
+            # Small rows too: while ``change`` stays empty, the file needs no compaction.
+            self._credit_bytes -= search_bytes + small_bytes
+            _update_in_place(connection, database, rows, deleted)
+            return
+        if large and self._credit_bytes >= search_bytes:
+            self._credit_bytes -= search_bytes
+            _update_in_place(connection, database, large, ())
+            rows = [row for row in rows if len(row[-1]) < _LARGE_VALUE_BYTES]
+        _append_changes(connection, database, rows, deleted)
+
+
+def _write_without_change_table(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
     if row_slice.clear:
         connection.execute(f"DELETE FROM {row_slice.table}")
     for rows in _statement_batches(sorted(row_slice.rows, key=itemgetter(0))):
@@ -538,28 +590,55 @@ def write_slice(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
         connection.execute(_delete(row_slice.table, len(gone)), gone)
 
 
-def _append_changes(connection: sqlite3.Connection, row_slice: RowBatch) -> None:
-    if row_slice.clear:
-        for table in ("key", "change"):
-            connection.execute(f"DELETE FROM {table} WHERE database = ?", (row_slice.database,))
-    removals: list[Any] = [(key, _TOMBSTONE, 0, b"") for key in row_slice.deleted]
-    for changes in _statement_batches([*row_slice.rows, *removals]):
-        values = [value for change in changes for value in (row_slice.database, *change)]
+def _append_changes(
+    connection: sqlite3.Connection,
+    database: int,
+    rows: Sequence[KeyRow | SessionRow],
+    deleted: Sequence[bytes | int],
+) -> None:
+    removals: list[Any] = [(key, _TOMBSTONE, 0, b"") for key in deleted]
+    for changes in _statement_batches([*rows, *removals]):
+        values = [value for change in changes for value in (database, *change)]
         connection.execute(_insert_changes(len(changes)), values)
 
 
-def _statement_batches(
+def _update_in_place(
+    connection: sqlite3.Connection,
+    database: int,
     rows: Sequence[KeyRow | SessionRow],
-) -> Iterator[Sequence[KeyRow | SessionRow]]:
+    deleted: Sequence[bytes | int],
+) -> None:
+    if change_count(connection):  # an older change would override the row
+        _delete_keys(connection, "change", database, [*deleted, *(row[0] for row in rows)])
+    for batch in _statement_batches(sorted(rows, key=itemgetter(0))):
+        values = [value for row in batch for value in (database, *row)]
+        connection.execute(_upsert_keys(len(batch)), values)
+    # Last, because sqlite reads a page before it reuses it in the transaction that freed it.
+    _delete_keys(connection, "key", database, deleted)
+
+
+def _delete_keys(
+    connection: sqlite3.Connection, table: str, database: int, keys: Sequence[bytes | int]
+) -> None:
+    """Delete with as few statements as possible: ``change`` has no index, so each reads all of it."""
+    keys_max = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) - 1
+    for batch in _statement_batches([*zip(keys)], keys_max):
+        connection.execute(
+            f"DELETE FROM {table} WHERE database = ? AND key IN ({', '.join('?' * len(batch))})",
+            (database, *chain.from_iterable(batch)),
+        )
+
+
+def _statement_batches(
+    rows: Sequence[tuple[Any, ...]], rows_max: int = _STATEMENT_ROWS_MAX
+) -> Iterator[Sequence[tuple[Any, ...]]]:
     """The rows in groups, one for each statement."""
     start = size_bytes = 0
     for end, row in enumerate(rows):
         # Only the last column can be long. sqlite copies a statement's values before it writes
         # them.
         size_bytes += len(row[-1])
-        if end - start == _STATEMENT_ROWS_MAX or (
-            size_bytes > _STATEMENT_BYTES_MAX and end > start
-        ):
+        if end - start == rows_max or (size_bytes > _STATEMENT_BYTES_MAX and end > start):
             yield rows[start:end]
             start, size_bytes = end, len(row[-1])
     if start < len(rows):
@@ -583,6 +662,11 @@ def _insert_changes(count: int) -> str:
 
 
 @cache
+def _upsert_keys(count: int) -> str:
+    return f"INSERT INTO key VALUES {', '.join(['(?, ?, ?, ?, ?)'] * count)} {_ON_KEY_CONFLICT}"
+
+
+@cache
 def _delete(table: Table, count: int) -> str:
     return f"DELETE FROM {table} WHERE {_KEY_COLUMN[table]} IN ({', '.join('?' * count)})"
 
@@ -596,14 +680,21 @@ def compact(connection: sqlite3.Connection, schema: str) -> None:
         return
     connection.execute(
         f"INSERT INTO {schema}.key SELECT * FROM main.change WHERE true ORDER BY rowid "
-        "ON CONFLICT (database, key) DO UPDATE SET version = excluded.version, "
-        "deadline_ms = excluded.deadline_ms, value = excluded.value"
+        f"{_ON_KEY_CONFLICT}"
     )
     connection.execute(
         f"DELETE FROM {schema}.key WHERE version = {_TOMBSTONE} "
         f"AND (database, key) IN (SELECT database, key FROM main.change WHERE version = {_TOMBSTONE})"
     )
     connection.execute(f"DELETE FROM {schema}.change")
+
+
+def change_count(connection: sqlite3.Connection) -> int:
+    """An upper bound of the rows in ``change``, found without reading them; 0 if it is empty."""
+    if not has_change_table(connection):
+        return 0
+    (count,) = connection.execute("SELECT ifnull(max(rowid), 0) FROM change").fetchone()
+    return int(count)
 
 
 def change_table_bytes(connection: sqlite3.Connection) -> int:
@@ -615,15 +706,14 @@ def change_table_bytes(connection: sqlite3.Connection) -> int:
     return int(size_bytes)
 
 
-def write_compacted_copy(connection: sqlite3.Connection, path: Path) -> None:
+def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes: int) -> None:
     """Write the state to a new, compacted database of minimal size. It is not synced."""
     connection.execute("ATTACH ? AS copy", (str(path.absolute()),))
     try:
         # A copy that is not complete is removed, and to sync it at once would hold up the log.
         connection.execute("PRAGMA copy.journal_mode = OFF")
         connection.execute("PRAGMA copy.synchronous = OFF")
-        (cache_size,) = connection.execute("PRAGMA main.cache_size").fetchone()
-        connection.execute(f"PRAGMA copy.cache_size = {cache_size}")
+        connection.execute(f"PRAGMA copy.cache_size = -{cache_bytes >> 10}")
         connection.execute(f"PRAGMA copy.application_id = {_APPLICATION_ID}")
         connection.execute(f"PRAGMA copy.user_version = {_format_version(connection)}")
         connection.execute("BEGIN")

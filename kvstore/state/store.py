@@ -185,9 +185,9 @@ class KeyValueStore:
         # The system keys: cluster metadata. Clients can't select this keyspace.
         self._system = SystemKeyspace(self.context, self.databases, self._blocks)
         self._tables = (
+            _with_hash_weight(self._blocks),  # saved first: see ``state_schema.RowWriter``
             *self._tables,
             _with_hash_weight(self._system),
-            _with_hash_weight(self._blocks),
         )
         self.users_revision = 0  # of the last change of what a user may do
         self.settings_revision = 0  # of the last change of SETTINGS

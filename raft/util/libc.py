@@ -89,6 +89,28 @@ def file_system_type(path: str) -> int:
     return int.from_bytes(status.raw[:4], sys.byteorder)  # the rest of a longer field is zero
 
 
+_SYNC_FILE_RANGE_WRITE_AND_WAIT: Final = 7
+
+
+def write_back(fd: int, step_bytes: int) -> None:
+    """Write a file's dirty pages to the disk in steps, so that other files' syncs get in between.
+
+    This is no sync, but leaves little for the next one. It does nothing without Linux'
+    ``sync_file_range``. Raises OSError: the kernel reports a failed write only once.
+    """
+    try:
+        call = ctypes.CDLL(None, use_errno=True).sync_file_range
+    except (OSError, AttributeError):
+        return
+    call.argtypes = (ctypes.c_int, ctypes.c_int64, ctypes.c_int64, ctypes.c_uint)
+    for offset in range(0, os.fstat(fd).st_size, step_bytes):
+        if call(fd, offset, step_bytes, _SYNC_FILE_RANGE_WRITE_AND_WAIT) < 0:
+            code = ctypes.get_errno()
+            if code in (errno.ENOSYS, errno.EPERM, errno.EINVAL, errno.EOPNOTSUPP):
+                return
+            raise OSError(code, os.strerror(code))
+
+
 class _IoVec(ctypes.Structure):
     """struct iovec."""
 

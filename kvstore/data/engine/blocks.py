@@ -296,8 +296,8 @@ class Blocks:
         rows = self._rows_of(part)
         if self.open_collections:
             self.open_collections.clear()
-        del self._rows[rows.id]
         self.dirty.drop(rows.all_keys(), rows.id, rows.blocks)
+        del self._rows[rows.id]
         self.memory_bytes -= rows.memory_bytes
         self.hash -= rows.hash
 

@@ -46,6 +46,11 @@ _K = TypeVar("_K", bound=bytes | int)
 
 # If more rows have changed since they were copied, it is cheaper to copy those in use again.
 COPIED_CHANGES_MAX: Final = 5000
+# A flush lets go of a value of this size once it has handed it out, and ends a batch at the second.
+_RELEASED_BYTES_MIN: Final = 1024
+_BATCH_BYTES_MAX: Final = 1 << 20
+# Of a dropped value with up to this many blocks, a flush keeps only those that it still needs.
+_PRESERVED_BLOCKS_MAX: Final = 256
 
 
 class ScriptWorkerRowTracker:
@@ -181,7 +186,8 @@ class DirtyTracker(Generic[_K]):
     def drop(self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes]) -> None:
         """Record the permanent deletion of all rows of the value with id ``number``.
 
-        Takes the same time for any number of them. Neither ``keys`` nor ``rows`` may change later.
+        Takes little time for any number of them. The rows are still there. Neither ``keys`` nor
+        ``rows`` may change later.
         """
         if self._flush is not None:
             self._flush.preserve_dropped(number, rows)
@@ -254,8 +260,9 @@ class TableFlush(Generic[_K]):
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left = chain(keys, also_gone)
-        # Rows of ``keys`` that changed since the flush began, as they were before. A key that was
-        # already flushed gets one too, which nobody reads: checking for that would cost more.
+        # Rows of ``keys`` that changed since the flush began, as they were before. A small row that
+        # was handed out gets one too, which nobody reads: checking for that would cost more. A
+        # large one has None here from then on.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
         self._is_taken = False  # all rows were handed out; to save them may take much longer
@@ -267,7 +274,10 @@ class TableFlush(Generic[_K]):
 
     def preserve_dropped(self, number: int, rows: Mapping[_K, bytes]) -> None:
         """Keep the rows of a dropped value for the flush: see ``DirtyTracker.drop``."""
-        if not self._is_taken:
+        if len(rows) <= _PRESERVED_BLOCKS_MAX:
+            for key in rows:
+                self.preserve(key)
+        elif not self._is_taken:
             self._lost[number] = rows
 
     def batches(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowBatch]:
@@ -286,13 +296,18 @@ class TableFlush(Generic[_K]):
 
     def _next_batch(self, count: int) -> RowBatch | None:
         kept, read = self._preserved, self._row
-        rows, gone = [], []
+        rows, gone, size_bytes = [], [], 0
         for key in islice(self._left, count):
             row = kept[key] if key in kept else read(key)
             if row is None:
                 gone.append(key)
-            else:
-                rows.append(row)
+                continue
+            rows.append(row)
+            if len(row[-1]) >= _RELEASED_BYTES_MIN:
+                kept[key] = None
+                size_bytes += len(row[-1])
+                if size_bytes >= _BATCH_BYTES_MAX:
+                    break
         if not rows and not gone:
             self._is_taken = True
             return None

@@ -12,6 +12,7 @@ import sqlite3
 import subprocess
 import sys
 import threading
+import tracemalloc
 from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from pathlib import Path
@@ -23,7 +24,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvstore.data.engine import keyspace
+from kvstore.data.engine import dirty_rows, keyspace
 from kvstore.data.engine.dirty_rows import RowBatch, Table
 from kvstore.state import snapshots, state_db, state_schema
 from kvstore.state.snapshots import verify_backup
@@ -243,6 +244,143 @@ def test_save_when_given_any_history_keeps_the_state_at_the_begin_of_the_flush(
     db.close()
 
 
+# ---- Large values ------------------------------------------------------------------------------
+
+
+def changed_keys(db: StateDb) -> set[bytes]:
+    return {key for (key,) in db._connection.execute("SELECT key FROM change")}
+
+
+@pytest.mark.parametrize("level", [4, PROGRAM.level], ids=["inline", "in blocks"])
+def test_save_when_large_values_come_and_go_then_the_file_is_never_copied(
+    tmp_path: Path, failpoints: Failpoints, level: int
+) -> None:
+    """They are saved in place, with their pointers, and reuse the pages of those that went."""
+    store, chance = KeyValueStore(), random.Random(1)
+    write_lines(store, f"LEVEL {level} test")
+    steps: list[str] = []
+    failpoints.append(steps.append)
+    with open_db(tmp_path) as db:
+        for number in range(20):
+            write(store, b"SET", b"rewritten", chance.randbytes(50_000))
+            write(store, b"SET", b"%d" % number, chance.randbytes(50_000))
+            write_lines(store, f"DEL {number - 1}")
+            flush(store, db)
+
+        assert "fold-synced" not in steps
+        assert (tmp_path / "state.db").stat().st_size < 350_000
+    assert state(load(tmp_path)) == state(store)
+
+
+def test_save_when_a_large_value_is_among_many_small_ones_then_only_these_are_appended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In place, each would take a page. And a long ``change`` is not searched for one value."""
+    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
+    monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 1 << 30)
+    store = KeyValueStore()
+    write_lines(store, "LEVEL 4 0.4.0")
+    with open_db(tmp_path) as db:
+        flush(store, db)
+        write_lines(store, *(f"SET {number} 1" for number in range(500)))
+        write(store, b"SET", b"large", b"x" * 3000)
+        flush(store, db)
+        assert changed_keys(db) == {b"%d" % number for number in range(500)}
+        write(store, b"SET", b"large", b"y" * 3000)
+        flush(store, db)
+        assert b"large" in changed_keys(db)
+
+    assert state(load(tmp_path)) == state(store)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_save_when_values_change_between_small_and_large_then_the_newest_is_loaded(
+    tmp_path: Path, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No older change overrides a row in place, and shadowed rows do not pile up."""
+    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
+    store, chance = KeyValueStore(), random.Random(seed)
+    write_lines(store, "LEVEL 4 0.4.0")
+    with open_db(tmp_path) as db:
+        for _ in range(40):
+            for _ in range(chance.randrange(1, 12)):
+                where = b"IN", b"%d" % chance.randrange(2)
+                key, size = b"%d" % chance.randrange(6), chance.choice((0, 0, 5, 5, 5, 2000, 9000))
+                command = (b"SET", key, chance.randbytes(size)) if size else (b"DEL", key)
+                write(store, *where, *command)
+            flush(store, db)
+
+            assert state(db.load()[1]) == state(store)
+            assert db.used_bytes < 250_000
+
+
+@pytest.mark.parametrize("level", [4, PROGRAM.level], ids=["inline", "in blocks"])
+def test_save_when_clients_replace_values_that_it_has_written_then_it_keeps_no_copies(
+    tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch, level: int
+) -> None:
+    """Otherwise all that has changed since the last save would be in memory twice."""
+    monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
+    monkeypatch.setattr(state_schema, "_SORT_BYTES", 1)
+    store, groups = KeyValueStore(), iter(range(20))
+    write_lines(store, f"LEVEL {level} test")
+
+    def set_values(numbers: range) -> None:
+        for number in numbers:
+            write(store, b"SET", b"%d" % number, bytes(64 << 10))
+
+    def replace_written(name: str) -> None:
+        if name == "save-rows-written":
+            group = next(groups)
+            set_values(range(max(0, group - 1) * 16, min(group, 12) * 16))
+
+    with open_db(tmp_path) as db:
+        flush(store, db)
+        tracemalloc.start()
+        try:
+            set_values(range(12 * 16))
+            expected = store.state_hash
+            failpoints.append(replace_written)
+            db.save(header_of(store), store.begin_flush().slices(UNLOCKED))
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+
+    assert peak_bytes < 16 << 20  # of which the data takes 12 MiB
+    assert load(tmp_path).state_hash == expected
+
+
+@pytest.mark.parametrize("blocks_max", [0, 256], ids=["kept whole", "block by block"])
+def test_save_when_a_value_in_blocks_is_deleted_before_its_turn_then_it_is_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks_max: int
+) -> None:
+    monkeypatch.setattr(dirty_rows, "_PRESERVED_BLOCKS_MAX", blocks_max)
+    store = KeyValueStore()
+    write_lines(store, f"LEVEL {PROGRAM.level} test", f"SET long {'x' * 100_000}")
+    expected, header, begun = state(store), header_of(store), store.begin_flush()
+    write_lines(store, "DEL long")
+
+    with open_db(tmp_path) as db:
+        db.save(header, begun.slices(UNLOCKED))
+
+    assert state(load(tmp_path)) == expected
+
+
+def test_save_when_large_values_are_deleted_by_tombstones_then_their_space_comes_back(
+    tmp_path: Path,
+) -> None:
+    """A save with nothing but deletions appends them, so the rows stay until a compaction."""
+    store = KeyValueStore()
+    write_lines(store, "LEVEL 4 0.4.0")
+    with open_db(tmp_path) as db:
+        for number in range(30):
+            write(store, b"SET", b"%d" % number, b"x" * 50_000)
+            flush(store, db)
+            write_lines(store, f"DEL {number}")
+            flush(store, db)
+
+            assert db.used_bytes < 200_000
+
+
 # ---- Killed at any step ------------------------------------------------------------------------
 
 
@@ -276,17 +414,24 @@ def test_create_when_killed_at_any_step_then_a_new_state_or_none(
         assert [path.name for path in copy.iterdir()] == ["state.db"]
 
 
+@pytest.mark.parametrize("value", ["4", "4" * 9000], ids=["appended", "in place"])
 @pytest.mark.parametrize("loses_wal", [False, True])
 def test_save_when_killed_at_any_step_then_the_old_or_the_new_state(
-    tmp_path: Path, store: KeyValueStore, failpoints: Failpoints, loses_wal: bool
+    tmp_path: Path,
+    store: KeyValueStore,
+    failpoints: Failpoints,
+    monkeypatch: pytest.MonkeyPatch,
+    loses_wal: bool,
+    value: str,
 ) -> None:
     """Nothing between; the new one for sure once ``save`` has returned, though the -wal be lost."""
+    monkeypatch.setattr(state_db, "_COMPACT_BYTES_MIN", 1 << 30)
     directory = tmp_path / "node"
     directory.mkdir()
     with open_db(directory) as db:
         flush(store, db)
         old = state(store)
-        write_lines(store, "DEL a", "SET b 9", "SET d 4", "SESSION DO 6 3 3 SET n 5")
+        write_lines(store, "DEL a", "SET b 9", f"SET d {value}", "SESSION DO 6 3 3 SET n 5")
         seen = killed_at_each_failpoint(failpoints, directory, tmp_path)
         flush(store, db)
         failpoints.clear()
@@ -315,7 +460,7 @@ def test_save_when_changes_have_become_many_then_they_are_folded(
         flush(store, db)
         seen: list[tuple[str, Path]] = []
         while "fold-synced" not in dict(seen):
-            write(store, b"SET", b"a", b"%d," % store.applied_index * 1000)
+            write(store, b"SET", b"a", b"%03d," % store.applied_index * 450)
             write_lines(store, "DEL b", "SET b 4", "DEL c")
             failpoints.clear()
             seen = killed_at_each_failpoint(failpoints, directory, tmp_path)
@@ -334,6 +479,32 @@ def test_save_when_changes_have_become_many_then_they_are_folded(
         assert [path.name for path in copy.iterdir()] == ["state.db"]
 
 
+def test_compaction_writes_the_copy_in_steps_and_syncs_it_before_it_is_renamed(
+    tmp_path: Path, failpoints: Failpoints, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """One sync of the whole file would hold up the log."""
+    store = KeyValueStore()
+    steps: list[str] = []
+    write_lines(store, "LEVEL 4 0.4.0")
+
+    def record(name: str, fd: int) -> None:
+        if os.path.samestat(os.fstat(fd), (tmp_path / "new.db").stat()):
+            steps.append(name)
+
+    with closing(StateDb(tmp_path)) as db:
+        flush(store, db)
+        write_lines(store, *(f"SET {number} {'x' * 1000}" for number in range(100)))
+        failpoints.append(steps.append)
+        monkeypatch.setattr(db, "_sync_directory", lambda: None)
+        monkeypatch.setattr(state_db, "write_back", lambda fd, _: record("written back", fd))
+        monkeypatch.setattr(state_db, "sync", lambda fd: record("synced", fd))
+        flush(store, db)
+
+    assert steps[steps.index("save-synced") + 1 : steps.index("install-renamed")] == [
+        *("written back", "synced", "fold-synced", "install-closed")
+    ]
+
+
 def test_save_when_there_is_no_space_for_a_copy_then_it_leaves_no_changes_to_be_folded(
     tmp_path: Path, store: KeyValueStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -344,7 +515,7 @@ def test_save_when_there_is_no_space_for_a_copy_then_it_leaves_no_changes_to_be_
         flush(store, db)
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=50_000))
         for number in range(20):
-            write(store, b"SET", b"a", b"%d," % number * 1000)
+            write(store, b"SET", b"a", b"%02d," % number * 650)
             flush(store, db)
         assert (tmp_path / "state.db").stat().st_size < 70_000
 
@@ -616,6 +787,37 @@ def test_save_gives_the_memory_that_it_took_back_to_the_system(tmp_path: Path) -
     )
 
     assert int(run.stdout) < 10 << 20
+
+
+LARGE_VALUES_PROGRAM = """
+import pathlib, sys
+from kvstore.data.engine.dirty_rows import RowBatch, Table
+from kvstore.state.state_db import StateDb
+from kvstore.state.state_schema import StateHeader
+from kvstore.state.store import ClusterLevel
+
+def peak_kib():
+    return int(open("/proc/self/status").read().partition("VmHWM:")[2].split()[0])
+
+file, before_kib = StateDb(pathlib.Path(sys.argv[1]), fsync=False), peak_kib()
+header = StateHeader(cluster_level=ClusterLevel(4, "0.4.0", 0))
+for count in range(20, 60):  # each needs another statement
+    value = bytes(1_000_000 // count)
+    rows = [(b"%d %d" % (count, n), 1, 0, value) for n in range(count)]
+    file.save(header, [RowBatch(Table.KEY, rows, ())])
+file.save(header, [RowBatch(Table.KEY, [(b"%d" % n, 1, 0, value) for n in range(2000)], ())])
+print(peak_kib() - before_kib)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(platform.system() != "Linux", reason="reads /proc")
+def test_save_takes_little_memory_however_much_it_writes(tmp_path: Path) -> None:
+    """Neither sqlite's cache nor its cached statements keep copies of the values."""
+    command = [sys.executable, "-c", LARGE_VALUES_PROGRAM, str(tmp_path)]
+    run = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
+
+    assert int(run.stdout) < 12 << 10
 
 
 # ---- Snapshots ---------------------------------------------------------------------------------

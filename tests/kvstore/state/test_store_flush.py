@@ -81,7 +81,7 @@ def test_flush_holds_the_lock_for_one_slice_at_a_time(store: KeyValueStore) -> N
 
     for count, part in enumerate(store.begin_flush().slices(lock), 1):
         assert not lock.is_held
-        assert lock.count == count
+        assert lock.count == 1 + count  # the blocks come first, and there are none
         assert len(part.rows) + len(part.deleted) == FLUSH_ROWS_MAX
     assert count == 3
 
@@ -158,7 +158,7 @@ def test_flush_when_all_is_handed_out_then_keeps_no_old_values(store: KeyValueSt
     assert len([*flush.slices(UNLOCKED)]) == 1
     write_lines(store, "SET b 4")
 
-    assert flush.keys[0]._preserved == {}
+    assert flush.keys[1]._preserved == {}
     store.end_flush(saved=False)
     assert flushed(store) == [RowBatch(Table.KEY, [(b"a", 3, 0, b"3"), (b"b", 4, 0, b"4")], [])]
 
@@ -169,10 +169,10 @@ def test_flush_when_over_keeps_nothing(store: KeyValueStore) -> None:
         write_lines(store, "SET a 1", "SET b 2")
         flush = store.begin_flush()
         write_lines(store, "SET a 3")
-        assert flush.keys[0]._preserved
+        assert flush.keys[1]._preserved
         store.end_flush(saved=saved)
         write_lines(store, "SET b 4")
-        assert flush.keys[0]._preserved.keys() == {b"a"}
+        assert flush.keys[1]._preserved.keys() == {b"a"}
 
 
 def test_store_and_flush_hold_nothing_that_the_garbage_collector_tracks(
@@ -187,7 +187,7 @@ def test_store_and_flush_hold_nothing_that_the_garbage_collector_tracks(
         for table in (each.keys._values, each.keys._versions, each.keys._expiries):
             assert table
             assert not any(map(gc.is_tracked, gc.get_referents(table)))
-    assert not any(map(gc.is_tracked, gc.get_referents(flush.keys[0].keys)))
+    assert not any(map(gc.is_tracked, gc.get_referents(flush.keys[1].keys)))
 
 
 # ---- A store made of rows ----------------------------------------------------------------------

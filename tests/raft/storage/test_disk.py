@@ -14,6 +14,21 @@ from raft.storage import disk
 from raft.util import libc
 
 
+@pytest.mark.skipif(not libc.IS_LINUX, reason="only Linux has sync_file_range")
+def test_write_back_when_the_kernel_reports_an_error_then_it_is_raised(tmp_path: Path) -> None:
+    """The sync that follows might not report it again."""
+    path = tmp_path / "file"
+    path.write_bytes(b"x" * 10_000)
+    with path.open("rb") as file:
+        libc.write_back(file.fileno(), 4096)
+    fd = os.open(path, os.O_PATH)  # has a size, and can't be written back
+    try:
+        with pytest.raises(OSError, match="Bad file descriptor"):
+            libc.write_back(fd, 4096)
+    finally:
+        os.close(fd)
+
+
 def test_new_file_when_somebody_has_put_a_link_there_then_it_is_not_followed(
     tmp_path: Path,
 ) -> None:
