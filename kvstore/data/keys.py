@@ -480,6 +480,9 @@ def _expire_time_ms(keys: Keyspace, key: bytes) -> int:
 
 def parse_expire(argv: Argv) -> ExpireOptions:
     """The arguments of EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT; raises BadRequestError."""
+    name = argv[0].upper()
+    if len(argv) == 3:  # as most often
+        return ExpireOptions(parse_expiry(argv[2], name, name))
     flags = {arg.upper() for arg in argv[3:]}
     for arg in argv[3:]:
         if arg.upper() not in {b"NX", b"XX", b"GT", b"LT"}:
@@ -488,7 +491,6 @@ def parse_expire(argv: Argv) -> ExpireOptions:
         raise BadRequestError("NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= flags:
         raise BadRequestError("GT and LT options at the same time are not compatible")
-    name = argv[0].upper()
     expiry = parse_expiry(argv[2], name, name)
     return ExpireOptions(expiry, b"NX" in flags, b"XX" in flags, b"GT" in flags, b"LT" in flags)
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvstore.protocol.arguments import Expiry
 
 
-@dataclass(frozen=True, slots=True)
-class ExpireOptions:
+class ExpireOptions(NamedTuple):
     """The expiry and the conditions of EXPIRE and its variants.
 
     A key without an expiry counts as one that expires later than any other: GT leaves it alone, LT

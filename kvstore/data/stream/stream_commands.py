@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import lru_cache, wraps
 from itertools import islice
-from typing import Final
+from typing import Final, TypeVar
 
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
@@ -35,6 +36,13 @@ commands: Final = CommandGroup("stream", level=6)
 
 # Approximate trimming removes NODE_ENTRIES at a time, and at most this many entries.
 _TRIMMED_MAX: Final = 100 * NODE_ENTRIES
+
+# The limits of each cache of XREAD and XREADGROUP requests, which takes under 1 MiB.
+_CACHED_REQUESTS_MAX: Final = 256
+_CACHED_ARGS_MAX: Final = 20
+_CACHED_BYTES_MAX: Final = 500
+
+_T = TypeVar("_T")
 
 
 def entries_reply(entries: Iterable[StreamEntry]) -> list[Reply]:
@@ -343,24 +351,43 @@ def _iter_xread_options(argv: Argv) -> Iterator[tuple[bytes, Argv]]:
     return iter_options(argv[1:], widths)
 
 
+def _cached_if_short(read: Callable[[Argv], _T]) -> Callable[[Argv], _T]:
+    """Cache what ``read`` makes of short requests. Callers must not change the result.
+
+    A consumer repeats its request, and admission, the wait queues and the log each examine it.
+    """
+    cached = lru_cache(_CACHED_REQUESTS_MAX)(read)
+
+    @wraps(read)
+    def read_cached(argv: Argv) -> _T:
+        is_short = len(argv) <= _CACHED_ARGS_MAX and sum(map(len, argv)) <= _CACHED_BYTES_MAX
+        return cached(tuple(argv)) if is_short else read(argv)
+
+    return read_cached
+
+
+@_cached_if_short
 def cluster_level_for_xreadgroup(argv: Argv) -> int:
     """The level at which all members know the options of an XREADGROUP."""
     claims = any(option == b"CLAIM" for option, _ in _iter_xread_options(argv))
     return STREAM_CLAIMS_LEVEL if claims else BLOCKS_LEVEL
 
 
+@_cached_if_short
 def xread_keys(argv: Argv) -> Argv:
     """The keys of XREAD or XREADGROUP."""
     rest = next((rest for option, rest in _iter_xread_options(argv) if option == b"STREAMS"), ())
     return rest[: len(rest) // 2]
 
 
+@_cached_if_short
 def block_ms(argv: Argv) -> int | None:
     """How long XREAD or XREADGROUP may wait. The last BLOCK counts. Raises BadRequestError."""
     blocks = [b"".join(rest) for option, rest in _iter_xread_options(argv) if option == b"BLOCK"]
     return parse_timeout_ms(blocks[-1]) if blocks else None
 
 
+@_cached_if_short
 def parse_xread(argv: Argv) -> XreadOptions:
     """The options of XREAD and XREADGROUP. Raises BadRequestError."""
     options = XreadOptions()

@@ -14,6 +14,7 @@ from kvstore.data.engine.blocks import Blocks
 from kvstore.data.rdb.serialization import RdbConsumerGroup, RdbPendingEntry, StreamValue
 from kvstore.data.stream.entries import StreamEntries, StreamEntry
 from kvstore.data.stream.ids import ID_MAX, pack_id, unpack_id
+from kvstore.data.stream.stream_commands import parse_xread
 from kvstore.protocol.replies import OK, Reply
 from kvstore.state.store import KeyValueStore
 from kvstore.version import IDLE_TIMES_LEVEL
@@ -245,3 +246,12 @@ def test_times_of_an_older_version_are_understood_when_the_level_has_risen(tmp_p
         assert idle_ms(each, NOW + TEN_MINUTES_MS + 5)[0] == 5
         write_lines(each, "XREADGROUP GROUP g ann STREAMS s 0", "CLOCK 0")
         assert idle_ms(each, NOW + 5)[::2] == [5, 5]
+
+
+@pytest.mark.parametrize(("key", "is_cached"), [(b"s", True), (b"s" * 1000, False)])
+def test_request_that_a_consumer_repeats_is_parsed_once_if_it_is_short(
+    key: bytes, *, is_cached: bool
+) -> None:
+    argv = [b"XREADGROUP", b"GROUP", b"g", b"c", b"STREAMS", key, b">"]
+
+    assert (parse_xread(argv) is parse_xread([*argv])) == is_cached
