@@ -168,6 +168,8 @@ class Driver:
         if self._run_callbacks():  # which answer clients
             # Their next requests may be here by now, and can go with the others.
             self.loop.poll_now()
+        # What follows serves every ``wake`` so far, or returns 0 for it.
+        self.loop.cancel_scheduled_iteration()
         # Continues in the callback that the application gave to ``RaftNode.call_each_turn``.
         application_s = self.on_propose()
         self._run_callbacks()

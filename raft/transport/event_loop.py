@@ -184,6 +184,10 @@ class EventLoop:
                 if threading.current_thread() is not self._thread:
                     return
 
+    def cancel_scheduled_iteration(self) -> None:
+        """Within an iteration: declare that its rest does all that was requested until now."""
+        self._is_due = False
+
     def enter_blocking(self) -> float:
         """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
         with self._blocking_lock:

@@ -187,3 +187,13 @@ def test_error_in_a_watcher_is_fatal() -> None:
         assert failed.wait(WAIT_TIMEOUT_S)
         loop.unregister(ours.fileno())
         loop.close()
+
+
+def test_cancel_scheduled_iteration_then_only_later_requests_count(loop: EventLoop) -> None:
+    loop.schedule_iteration()
+
+    loop.cancel_scheduled_iteration()
+
+    assert not loop._is_due
+    loop.wake()
+    assert loop._is_due
