@@ -52,8 +52,9 @@ class ClientReader:
 
     def _on_iteration(self) -> float | None:
         next_s = self._blocked_clients.before_sleep()  # first: blocked clients precede new requests
+        is_busy = self._batch.has_writes_in_flight
         self._batch.start()
-        return earliest_timeout(next_s, self._pop_acks.before_sleep())
+        return earliest_timeout(next_s, self._pop_acks.before_sleep(has_writes_in_flight=is_busy))
 
     def _on_readable(self, connection: Connection) -> None:
         failure = None
@@ -222,6 +223,11 @@ class Batch:
 
     # ---- Submitting requests ----
 
+    @property
+    def has_writes_in_flight(self) -> bool:
+        """Whether a proposal of this batch is not answered yet."""
+        return bool(self._writes_in_flight)
+
     def start(self) -> None:
         """Submit the collected reads, writes and scripts.
 
@@ -266,6 +272,11 @@ class Batch:
             # Continues in ``_propose_writes``: now, or from ``WriteGate.open`` if it is deferred.
             if not (gate.is_closed and gate.defer_if_closed(propose)):
                 propose()
+            self._service.blocked_clients.start_early_pops(
+                (request.database, request.argvs[0])
+                for request in writes[:BATCH_REQUESTS_MAX]
+                if type(request.argvs) is not FastPathSets and len(request.argvs) == 1
+            )
         while self._scripts:
             scripts, self._scripts = (
                 self._scripts[:BATCH_REQUESTS_MAX],
