@@ -16,7 +16,7 @@ from contextlib import suppress
 from itertools import islice, takewhile
 from typing import Final, NamedTuple
 
-from kvstore.commands.registry import keys_of, lookup
+from kvstore.commands.registry import command_name, keys_of, lookup
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import (
@@ -103,6 +103,21 @@ def list_pop_side(argv: Argv) -> bytes:
     return b""
 
 
+def pushed_elements(argv: Argv) -> tuple[ValueType, int] | None:
+    """The type of key that a write pushes to, and the elements that it is expected to add.
+
+    None if it is none of the commands with which producers add jobs.
+    """
+    match command_name(argv[0]):
+        case "LPUSH" | "RPUSH":
+            return LIST, len(argv) - 2
+        case "ZADD":
+            return SORTED_SET, 1
+        case "XADD":
+            return STREAM, 1
+    return None
+
+
 def wait_targets(keys: Keyspace, argv: Argv) -> WaitTargets:
     """The keys and conditions that a blocked request waits on. Raises WrongTypeError."""
     spec = lookup(argv)
@@ -163,7 +178,9 @@ def count_servable_clients(
     group = find_group(stream, queue.group)
     if group is None:
         raise NoGroupError("the consumer group this client was blocked on no longer exists")
-    new_count = sum(1 for _ in islice(stream.entries.after(group.last_id), ENTRIES_MAX))
+    new_count = 0
+    if group.last_id < stream.last_id:
+        new_count = sum(1 for _ in islice(stream.entries.after(group.last_id), ENTRIES_MAX))
     if queue.claim_ms is None:
         return new_count
     if group.sequence is None:

@@ -12,7 +12,12 @@ Rule 2: ready keys are checked between entries, not within them: after the whole
 transaction or script that pushed. The pops are proposed before that write is answered, all at once
 for clients that feed each other. So the next write comes after them.
 Rule 3: before the first check, the node catches up with everything written before the request
-arrived. So a client times out only if there was nothing for it.
+arrived. So a client times out only if there was nothing for it. A primary has every write if it
+still leads. It queues the client at once, and confirms its leadership only if no element comes
+soon: a pop goes through the log, which confirms it too.
+Rule 4: if this node proposes a push to a key that clients wait on, their pops follow it at once,
+as *early pops*, and share its commit. An early pop is a guess. If it finds nothing or fails, the
+client keeps its position, and rule 2 serves it.
 
 All of this runs on the event loop (``raft-loop``). Other threads only queue callbacks in
 ``_inbox``.
@@ -27,7 +32,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import ref
@@ -41,7 +46,7 @@ from kvstore.commands.blocking_conditions import (
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.errors import KVError, from_raft
-from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.feeds.blocking.pop_acks import Delivery, OnOutcome, PopAcks
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache
@@ -63,6 +68,7 @@ from raft.requests.pending import PendingRequest
 STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
 CHECK_BATCH_MAX: Final = 500  # clients checked per hold of the store lock
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
+CONFIRM_DELAY_S: Final = 0.05  # the longest that a primary puts off the read barrier of rule 3
 POLL_TIMEOUT_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
 _HEAP_SLACK: Final = 1000
 # Errors after which a retry may succeed immediately.
@@ -110,6 +116,7 @@ class BlockedClient:
         self.is_caught_up = False  # the node has everything written before the command arrived
         self.wait_entries: WaitTargets = {}  # its entries in the wait queues
         self.has_request_in_flight = False  # a pop or a read barrier
+        self.is_pop_early = False  # of the pop in flight: see rule 4
         self.delivery: Delivery | None = None  # of the element that it may get
         self.is_cancelled = False  # it finishes with ``last_result`` once nothing is in flight
         self.last_result: Result | None = None
@@ -120,13 +127,13 @@ class InFlightPops:
     """Pops proposed for blocked clients that are not applied yet."""
 
     def __init__(self, pops: Iterable[tuple[BlockedClient, Argv]]) -> None:
-        self._keys = {
-            (client.database, key)
-            for client, request in pops
-            for key in keys_of(lookup(request), request)
-        }
+        self._pops = [(client.database, request) for client, request in pops]
         # Callbacks that start the reads waiting for these pops.
         self.deferred_reads: list[Callable[[], None]] = []
+
+    @cached_property
+    def _keys(self) -> set[tuple[int, bytes]]:
+        return {(number, key) for number, argv in self._pops for key in keys_of(lookup(argv), argv)}
 
     def conflicts_with(self, reads: Iterable[tuple[int, Argv]]) -> bool:
         """Whether any of these (database, argv) reads could see the effect of the pops."""
@@ -188,6 +195,9 @@ class BlockedClients:
         # Clients whose keys have yet to be checked.
         self._unchecked: list[BlockedClient] = []
         self._retry_at_s = 0.0
+        # Queued clients whose read barrier is put off, and when it is due: see rule 3.
+        self._unconfirmed: dict[BlockedClient, None] = {}
+        self._confirm_at_s = math.inf
         # The counter breaks ties, as clients are not comparable. Most clients finish early, so the
         # references are weak: the heap must not keep their results alive.
         self._deadlines: list[tuple[float, int, ref[BlockedClient]]] = []
@@ -266,9 +276,28 @@ class BlockedClients:
         self._release_deferred_reads()
         return next_s
 
+    def start_early_pops(self, writes: Iterable[tuple[int, Argv]]) -> None:
+        """Propose pops for the elements that these (database, argv) writes push: see rule 4.
+
+        Call it just after proposing the writes, which must be independent requests.
+        """
+        if not self.count or self._ready_keys:  # elements that are there already come first
+            return
+        found = [
+            each
+            for database, argv in writes
+            for each in self._queues.get(database, _EMPTY_QUEUES).reserve_pushed(argv)
+        ]
+        for client, _ in found:
+            client.is_pop_early = True
+        if found:
+            self._serve(found, {})
+
     def _process_clients(self) -> float | None:
         now_s = time.monotonic()
         self._expire_timeouts(now_s)
+        if self._confirm_at_s <= now_s:
+            self._start_delayed_barrier(now_s)
         if self._next_claim_s <= now_s:
             self._fire_claim_timers(now_s)
         has_work = self._ready_keys or self._unchecked or not self._is_attached_to_store
@@ -278,7 +307,8 @@ class BlockedClients:
             return RETRY_S
         if self._unchecked or self._ready_keys:
             return RETRY_S if self._pause.pauses_writes else 0.0
-        next_s = min(self._deadlines[0][0] if self._deadlines else math.inf, self._next_claim_s)
+        next_s = self._deadlines[0][0] if self._deadlines else math.inf
+        next_s = min(next_s, self._next_claim_s, self._confirm_at_s)
         return None if next_s == math.inf else min(max(0.0, next_s - now_s), POLL_TIMEOUT_S_MAX)
 
     def _fire_claim_timers(self, now_s: float) -> None:
@@ -316,13 +346,21 @@ class BlockedClients:
         client.is_cancelled, client.last_result = True, result
         is_known = client.wait_entries or result is None  # otherwise its keys must be checked first
         if is_known and not client.has_request_in_flight:
-            self._finish(client, result)
+            self._finish_cancelled(client)
+
+    def _finish_cancelled(self, client: BlockedClient) -> None:
+        """Finish a client without an element. If it is to be told so, it must be confirmed first."""
+        if client.last_result is not None and client in self._unconfirmed:
+            self._start_barrier([client])
+        else:
+            self._finish(client, client.last_result)
 
     def _finish(self, client: BlockedClient, result: Result | None, index: int = 0) -> None:
         if client.has_ended:
             return
         client.has_ended = True
         self.count -= 1
+        self._unconfirmed.pop(client, None)
         self._queues[client.database].remove(client, client.wait_entries)
         self._mark_keys_ready(client)  # an element meant for this client goes to the next
         client.on_done(result, index)
@@ -415,11 +453,9 @@ class BlockedClients:
             if client.has_ended or client.has_request_in_flight:
                 continue
             if not (may_write or client.is_reading or request is None):
-                self._clear_in_flight(client)
-                if client.wait_entries:
-                    self._keep_waiting(client)
-                else:  # it has an element, even if it times out before the pause ends
-                    self._schedule_recheck(client)
+                self._wait_for_end_of_pause(client)
+                continue
+            if request is None and self._delay_barrier(client):
                 continue
             request = request if isinstance(request, KVError) else client.check() or request
             if isinstance(request, KVError):
@@ -440,12 +476,39 @@ class BlockedClients:
         for _, together in itertools.groupby(pops, lambda each: each[0].cache):
             self._start_pops([*together], acl_index)
 
+    def _wait_for_end_of_pause(self, client: BlockedClient) -> None:
+        self._clear_in_flight(client)
+        if client.wait_entries:
+            self._keep_waiting(client)
+        else:  # it has an element, even if it times out before the pause ends
+            self._schedule_recheck(client)
+
     # ---- Requests in flight ----
+
+    def _delay_barrier(self, client: BlockedClient) -> bool:
+        """Put off the read barrier of a client that a primary has queued for a pop. False: any other."""
+        if (
+            not client.wait_entries
+            or client.is_caught_up
+            or client.is_reading
+            or client.is_cancelled
+        ):
+            return False
+        self._unconfirmed[client] = None
+        self._confirm_at_s = min(self._confirm_at_s, time.monotonic() + CONFIRM_DELAY_S)
+        return True
+
+    def _start_delayed_barrier(self, now_s: float) -> None:
+        """Start one read barrier for the unconfirmed clients that have no pop in flight."""
+        if clients := [each for each in self._unconfirmed if not each.has_request_in_flight]:
+            self._start_barrier(clients)
+        self._confirm_at_s = now_s + CONFIRM_DELAY_S if self._unconfirmed else math.inf
 
     def _start_barrier(self, clients: Sequence[BlockedClient]) -> None:
         """Catch up with a read barrier, then recheck the clients. Continues in ``_on_barrier``."""
         for client in clients:
             client.has_request_in_flight = True
+            self._unconfirmed.pop(client, None)
         # Even if secondaries refuse clients, READONLY readers may block there.
         forward_to_leader = self._forward_to_leader() or all(
             client.is_reading for client in clients
@@ -472,9 +535,11 @@ class BlockedClients:
         with self._in_flight_lock:
             self._in_flight.append(in_flight)
         writes = [self._build_pop_command(*each) for each in pops]
-        propose = partial(
-            self._propose_pops, [each for each, _ in pops], writes, in_flight, acl_index
-        )
+        clients, on_acks = [each for each, _ in pops], None
+        if acks := self._pop_acks.take_acks():  # they need no entry of their own
+            write, on_acks = acks
+            writes.append(write)
+        propose = partial(self._propose_pops, clients, writes, in_flight, acl_index, on_acks)
         if not self._defer_if_closed(propose):
             propose()
 
@@ -491,17 +556,22 @@ class BlockedClients:
         writes: Sequence[Write],
         in_flight: InFlightPops,
         acl_index: int,
+        on_acks: OnOutcome | None,
     ) -> None:
         """Propose the pops. Any thread, as the gate may defer this. Continues in ``_on_pops_done``."""
         proposed_s = time.monotonic()
 
         def on_done(end: PendingRequest) -> None:
+            if on_acks is not None:
+                on_acks(end.error)
             self._call_on_loop(partial(self._on_pops_done, clients, proposed_s, end))
             self._call_on_loop(partial(self._done.append, in_flight))
 
         try:
             self._propose(writes, on_done, acl_index)
         except RaftError as error:
+            if on_acks is not None:
+                on_acks(error)
             self._call_on_loop(partial(self._on_pops_failed, clients, error))
             self._call_on_loop(partial(self._done.append, in_flight))
 
@@ -528,10 +598,12 @@ class BlockedClients:
 
     def _deliver_results(self, clients: Sequence[BlockedClient], end: PendingRequest) -> None:
         for client, result in zip(clients, write_results(end, len(clients)), strict=True):
+            was_early = client.is_pop_early
             self._clear_in_flight(client)
             is_error = isinstance(result[0], KVError)
             if is_error:
-                is_final = type(result[0]) is not WritesPausedError  # stopped writes resume soon
+                # Stopped writes resume soon.
+                is_final = not was_early and type(result[0]) is not WritesPausedError
             else:
                 is_final = client.delivery is None or self._pop_acks.is_pending(client.delivery)
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:
@@ -567,7 +639,7 @@ class BlockedClients:
                 self._schedule_recheck(client)
 
     def _clear_in_flight(self, client: BlockedClient) -> None:
-        client.has_request_in_flight = False
+        client.has_request_in_flight = client.is_pop_early = False
         self._queues[client.database].release_reservation(client)
 
     def _disown_pop_delivery(self, client: BlockedClient) -> None:
@@ -578,7 +650,7 @@ class BlockedClients:
     def _keep_waiting(self, client: BlockedClient) -> None:
         """Requeue or finish a client that got nothing this time."""
         if client.is_cancelled:
-            self._finish(client, client.last_result)
+            self._finish_cancelled(client)
         else:
             self._schedule_recheck(client)
 

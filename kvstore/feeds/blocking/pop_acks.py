@@ -25,6 +25,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, TypeVar
 
 from kvstore.commands.undo_blocking_pop import undo_pop_command
@@ -39,6 +40,8 @@ from raft.requests.pending import PendingRequest
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+# Gets the error of a proposal, or None once it is applied.
+OnOutcome = Callable[[RaftError | None], None]
 
 POLL_S: Final = 0.05  # how often to check whether replies have arrived
 ASSUME_READ_S: Final = 0.1  # the time for a client to read a reply, or to die first
@@ -135,7 +138,7 @@ class PopAcks:
         """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""
         delivery.sent_s = time.monotonic()
         self._sent.append((delivery, has_arrived))
-        self._node.loop.schedule_iteration()
+        self._node.loop.wake()  # on the loop, ``before_sleep`` follows the replies anyway
 
     def ack(self, delivery: Delivery) -> None:
         """Acknowledge a delivery: the client has read the reply, or its host has had it for a while."""
@@ -158,8 +161,12 @@ class PopAcks:
 
     # ---- Thread raft-loop ----
 
-    def before_sleep(self) -> float | None:
-        """Propose the queued acknowledgments and requeues. Returns the seconds until the next poll."""
+    def before_sleep(self, *, has_writes_in_flight: bool = False) -> float | None:
+        """Propose the queued acknowledgments and requeues. Returns the seconds until the next poll.
+
+        While a batch of this node's writes is in flight, acknowledgments wait as further writes do.
+        They then share the next batch's commit.
+        """
         if not (self._acked or self._lost or self._sent):
             return None
         now_s = time.monotonic()
@@ -172,31 +179,36 @@ class PopAcks:
                     self.ack(delivery)
                 elif not delivery.is_settled:
                     self._sent.append((delivery, has_arrived))
-        if arrived := _drain_queue(self._acked):
-            write = NO_ENVELOPE, [b"DELIVERED", *(delivery.name for delivery in arrived)]
-            self._propose_or_retry(write, arrived, self._acked)
+        if not has_writes_in_flight and (acks := self.take_acks()):
+            self._propose_or_retry(*acks)
         for delivery in _drain_queue(self._lost):
             undo = undo_pop_command(delivery.request, delivery.reply)
             write = IN_DATABASE[delivery.database], [b"UNREAD", delivery.name, *undo]
-            self._propose_or_retry(write, [delivery], self._lost)
+            self._propose_or_retry(write, partial(self._on_proposed, [delivery], self._lost))
         return POLL_S
 
-    def _propose_or_retry(
-        self, write: Write, deliveries: Sequence[Delivery], retry_queue: deque[Delivery]
+    def take_acks(self) -> tuple[Write, OnOutcome] | None:
+        """Take the queued acknowledgments as a command to propose, with the callback for its outcome."""
+        if not (arrived := _drain_queue(self._acked)):
+            return None
+        write = NO_ENVELOPE, [b"DELIVERED", *(delivery.name for delivery in arrived)]
+        return write, partial(self._on_proposed, arrived, self._acked)
+
+    def _on_proposed(
+        self, deliveries: Sequence[Delivery], retry_queue: deque[Delivery], error: RaftError | None
     ) -> None:
-        """Propose a write. On failure, put its deliveries in ``retry_queue`` for a later iteration."""
+        """Forget the deliveries, or on failure queue them for a later iteration. Any thread."""
+        if error is not None:
+            retry_queue.extend(deliveries)
+        else:
+            self._known.difference_update(delivery.name for delivery in deliveries)
 
-        def end(pending: PendingRequest) -> None:
-            if pending.error is not None:
-                retry_queue.extend(deliveries)
-            else:
-                self._known.difference_update(delivery.name for delivery in deliveries)
-
+    def _propose_or_retry(self, write: Write, on_outcome: OnOutcome) -> None:
         def propose() -> None:
             try:
-                self._propose([write], end)
-            except RaftError:
-                retry_queue.extend(deliveries)
+                self._propose([write], lambda end: on_outcome(end.error))
+            except RaftError as error:
+                on_outcome(error)
 
         if not self._defer_if_closed(propose):
             propose()

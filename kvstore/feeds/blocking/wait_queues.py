@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import filterfalse, islice
 from typing import Final, Generic, TypeVar
 
 from kvstore.commands.blocking_conditions import (
@@ -15,10 +16,12 @@ from kvstore.commands.blocking_conditions import (
     count_servable_clients,
     destination_of,
     list_pop_side,
+    pushed_elements,
 )
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.data.engine.databases import Databases
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.value_types import STREAM
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv
 
@@ -92,11 +95,28 @@ class WaitQueues(Generic[W]):
                 if left <= 0:
                     break
                 if client not in self._reservations:
-                    self._reservations[client] = key
-                    self._reservation_counts[key] += 1
+                    self._reserve(client, key)
                     yield client, request
                 # An element rotated into the same list is available to the next client.
                 left -= self._reservations[client] == key != destination_of(request)
+
+    def reserve_pushed(self, argv: Argv) -> Iterator[tuple[W, Argv]]:
+        """Reserve the elements of a write that is not applied yet. Yields clients with commands."""
+        if len(argv) < 2 or argv[1] not in self.by_key or not (pushed := pushed_elements(argv)):
+            return
+        key, (kind, count) = argv[1], pushed
+        for queue, waiting in self.by_key[key].items():
+            if queue.kind is not kind or (kind is STREAM and queue.group is None):
+                continue  # XREAD takes nothing, so it needs no entry
+            for client in islice(filterfalse(self._reservations.__contains__, waiting), count):
+                if destination_of(waiting[client]) in self.by_key:
+                    return  # it feeds other clients: ``clients_to_serve`` serves them together
+                self._reserve(client, key)
+                yield client, waiting[client]
+
+    def _reserve(self, client: W, key: bytes) -> None:
+        self._reservations[client] = key
+        self._reservation_counts[key] += 1
 
 
 def _decrement(counts: Counter[K], key: K) -> None:

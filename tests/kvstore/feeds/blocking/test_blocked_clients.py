@@ -14,7 +14,9 @@ import pytest
 
 from kvstore.client import KVStoreClient
 from kvstore.data.engine.dirty_rows import DirtyTracker, Table
+from kvstore.feeds.blocking import blocked_clients
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.server.listener import TCPServer
 from kvstore.state.state_machine import commands_in
 from kvstore.state.store import Result
@@ -535,3 +537,104 @@ def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> No
         kv.execute("RPUSH", "q", "1")
 
         assert waiting.result() == [b"q", b"1"]
+
+
+def hold_write(server: TCPServer, line: str) -> RawClient:
+    """Send a write, and keep it in flight until the write gate opens."""
+    gate, talk = server.service.scripts.gate, RawClient(server)
+    gate.close()
+    talk.send_lines(line)
+    eventually(lambda: gate.has_deferred, "the write is in flight")
+    return talk
+
+
+@pytest.mark.parametrize(
+    ("line", "push", "reply"),
+    [
+        ("BRPOP q 0", "LPUSH q x", "*2 $1 q $1 x"),
+        ("BLMOVE q r LEFT LEFT 0", "RPUSH q x", "$1 x"),
+        ("BZPOPMIN q 0", "ZADD q 1 x", "*3 $1 q $1 x $1 1"),
+        ("XREADGROUP GROUP g c BLOCK 0 STREAMS s >", "XADD s 1-1 f v", "*1 *2 $1 s *1 *2 $3 1-1"),
+    ],
+)
+def test_push_that_is_in_flight_then_the_pop_follows_it_at_once(
+    server: TCPServer, wait: Wait, line: str, push: str, reply: str
+) -> None:
+    client_of(server).xgroup_create("s", "g", mkstream=True)
+    first, _second = wait(line), wait(line)
+
+    hold_write(server, push)
+
+    eventually(lambda: server.service.blocked_clients.has_pops_in_flight, "the pop is proposed")
+    server.service.scripts.gate.open()
+    first.expect(reply)
+    assert blocked(server) == 1
+
+
+def test_push_that_fails_then_the_client_keeps_its_position(server: TCPServer, wait: Wait) -> None:
+    """The early pop meets a string. A blocked client is never told WRONGTYPE for its own key."""
+    first, _second = wait("BLPOP q 0"), wait("BLPOP q 0")
+    say(server, "SET q x")
+    pusher = hold_write(server, "RPUSH q lost")
+    clients = server.service.blocked_clients
+    eventually(lambda: clients.has_pops_in_flight, "the pop is proposed")
+
+    server.service.scripts.gate.open()
+    assert pusher.file.readline().startswith(b"-WRONGTYPE")
+    eventually(lambda: not clients.has_pops_in_flight, "the pop has failed")
+    say(server, "DEL q")
+    say(server, "RPUSH q 1")
+
+    first.expect("*2 $1 q $1 1")
+
+
+def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_the_next_pops(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    talk = wait("BLPOP q 0")
+    hold_write(server, "SET other 1")
+    server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
+    for _ in range(2):  # the second comes after a whole iteration
+        iterated: SimpleQueue[None] = SimpleQueue()
+        server.service.blocked_clients._call_on_loop(partial(iterated.put, None))
+        iterated.get(timeout=WAIT_TIMEOUT_S)
+
+    come_from_elsewhere(node, "RPUSH q 1")
+    eventually(lambda: len(server.service.scripts.gate._deferred) == 2, "the pop is proposed")
+    server.service.scripts.gate.open()
+
+    talk.expect("*2 $1 q $1 1")
+    entries = [[argv[0] for argv in commands_in(data)] for data in node.entries]
+    assert [b"DELIVER", b"DELIVERED"] in entries
+
+
+def test_element_that_comes_soon_then_the_primary_needs_no_read_barrier(
+    server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocked_clients, "CONFIRM_DELAY_S", 3600.0)
+    node.read_errors.append(NoLeaderError())
+    talk = wait("BLPOP q 0")
+
+    come_from_elsewhere(node, "RPUSH q 1")
+
+    talk.expect("*2 $1 q $1 1")
+    assert node.read_errors
+
+
+@pytest.mark.parametrize(("wait_s", "delay_s"), [("0.05", 3600.0), ("0", 0.001)])
+def test_primary_that_was_deposed_then_its_client_gets_an_error_and_no_null(
+    server: TCPServer,
+    node: PromptNode,
+    monkeypatch: pytest.MonkeyPatch,
+    wait_s: str,
+    delay_s: float,
+) -> None:
+    """The new primary may have an element. The barrier comes at the timeout or after the delay."""
+    agree_on(node.store, PROGRAM.level)
+    monkeypatch.setattr(blocked_clients, "CONFIRM_DELAY_S", delay_s)
+    node.read_errors.append(NoLeaderError())
+    talk = RawClient(server)
+
+    talk.send_lines(f"BLPOP q {wait_s}")
+
+    assert talk.file.readline().startswith(b"-LOADING")
