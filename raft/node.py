@@ -309,6 +309,10 @@ class RaftNode:
         NotLeaderError or NoLeaderError.
         """
         driver, core = self.driver, self._core
+        with self._lock:
+            driver.tracker.check_leading()
+            if driver.applied_index == core.log.last_index:
+                return core.term  # saves two hand-overs, to raft-loop and back
 
         def begin(on_done: Callable[[PendingRequest], None]) -> None:
             with self._lock:

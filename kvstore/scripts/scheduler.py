@@ -46,7 +46,7 @@ from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text
 from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
-from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step
+from kvstore.scripts.script_batch import BatchCommit, BatchEncoder, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
 from kvstore.scripts.speculative_reads import SpeculativeRun
@@ -154,6 +154,7 @@ class ScriptScheduler:
         self._worker: ScriptWorker | None = None
         self._cache_sync = WorkerCacheSync(machine, self.cache)
         self._held: ScriptBatch | None = None  # its entry is proposed while the next batch runs
+        self._committing: BatchCommit | None = None  # no batch starts before it is settled
         self._last_count = 0  # requests in the previous batch
         self._requests_max = REQUESTS_MAX  # what fits in a batch's time, judging by earlier ones
         self._no_overlap_until_s = 0.0
@@ -172,8 +173,10 @@ class ScriptScheduler:
         """
         with self._changed:
             if not self._is_stopping:
+                was_empty = not self._queue
                 self._queue += requests
-                self._changed.notify()
+                if was_empty or len(self._queue) >= self._last_count:  # see GATHER_S
+                    self._changed.notify()
                 return
         _fail_requests(requests, NoLeaderError("the node is stopping"))
 
@@ -248,6 +251,12 @@ class ScriptScheduler:
 
     def _next_task(self) -> Sequence[ScriptRequest] | SpeculativeRun:
         """Wait for the next batch or speculative run. Returns an empty list when the node stops."""
+        if (commit := self._committing) is not None:
+            self._committing = None
+            # A lone client sends its next script after the commit. Then one wake-up does for both.
+            with self._changed:
+                self._changed.wait_for(self._has_task)
+            commit.settled.wait()
         with self._changed:
             while not self._is_stopping:
                 if self._speculations and self._held is None:
@@ -273,6 +282,10 @@ class ScriptScheduler:
             self._speculations.clear()
         _fail_requests(left, NoLeaderError("the node is stopping"))
         return []
+
+    def _has_task(self) -> bool:
+        """Whether anything is waiting for this thread. The caller holds ``_changed``."""
+        return self._is_stopping or any((self._queue, self._reruns, self._speculations, self._slow))
 
     def _merge_speculative_runs(self) -> SpeculativeRun:
         """Merge as many queued speculative runs as fit in a batch. The caller holds ``_changed``."""
@@ -413,7 +426,7 @@ class ScriptScheduler:
         else:
             self._commit_batch(batch)
             self.gate.open()
-            batch.commit.settled.wait()
+            self._committing = batch.commit
 
     def _handle_worker_death(
         self, requests: Sequence[ScriptRequest], error: WorkerDiedError

@@ -59,6 +59,7 @@ from typing import Final
 
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from raft.transport.sockets import send_nonblocking
 
 _LENGTH: Final = struct.Struct(">Q")
 _RECEIVE_BYTES: Final = 256 * 1024
@@ -75,20 +76,34 @@ class WorkerPipe:
         self._sock = sock
         self._message_bytes_max = message_bytes_max  # the largest message that this end accepts
         self._received = bytearray()
+        self._buffer = memoryview(bytearray(_RECEIVE_BYTES))  # ``recv`` would allocate it each time
 
     def send(self, now_ms: int, message: Sequence[Argv], timeout_s: float | None = None) -> None:
         """Send a message. Raises PipeError, also if it is not read within ``timeout_s``."""
         data = encode_argvs(now_ms, message)
-        self._sock.settimeout(timeout_s)
         try:
-            self._sock.sendall(_LENGTH.pack(len(data)) + data)
+            self._send_all(_LENGTH.pack(len(data)) + data, timeout_s)
         except OSError as error:
             raise PipeError(str(error)) from None
+
+    def _send_all(self, data: bytes, timeout_s: float | None) -> None:
+        # Most messages fit into the socket. Then the thread keeps the interpreter lock.
+        try:
+            sent = send_nonblocking(self._sock, data)
+        except BlockingIOError:
+            sent = 0
+        if sent < len(data):
+            self._set_timeout(timeout_s)
+            self._sock.sendall(memoryview(data)[sent:])
+
+    def _set_timeout(self, timeout_s: float | None) -> None:
+        if self._sock.gettimeout() != timeout_s:  # setting it is a system call
+            self._sock.settimeout(timeout_s)
 
     def receive(self, timeout_s: float | None = None) -> tuple[int, Sequence[Argv]]:
         """Return the next message and its timestamp. Raises PipeError, or TimeoutError (resumable)."""
         received = self._received
-        self._sock.settimeout(timeout_s)
+        self._set_timeout(timeout_s)
         until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
         while True:
             if len(received) >= _LENGTH.size:
@@ -99,7 +114,7 @@ class WorkerPipe:
                 if len(received) >= end:
                     break
             try:
-                data = self._sock.recv(_RECEIVE_BYTES)
+                data = self._buffer[: self._sock.recv_into(self._buffer)]
             except TimeoutError:
                 raise
             except OSError as error:

@@ -365,7 +365,8 @@ class KeyValueStore:
         self._touched.clear()
 
     def _notify_transaction(self, *, begins: bool) -> None:
-        notify_observers(self.observers, lambda each: each.on_transaction(begins=begins))
+        if self.observers:
+            notify_observers(self.observers, lambda each: each.on_transaction(begins=begins))
 
     def _advance_time(self, timestamp_ms: int) -> int:
         """Advance to an entry's timestamp, expire sessions and a write pause, and return the time."""
@@ -397,7 +398,7 @@ class KeyValueStore:
         if transaction.read_version not in (None, (context.revision, context.now_ms)):
             return None
         answered = [argv[1] for _, argv in transaction.commands if argv[0] == b"ANSWER"]
-        if len(self.forwarded_scripts.keys() & answered) < len(answered):
+        if answered and len(self.forwarded_scripts.keys() & answered) < len(answered):
             return None  # one was executed before: the scripts after it have seen its effects twice
         # Each transaction within another one is a write of its own.
         context.next_revision = context.revision + 1
@@ -416,7 +417,7 @@ class KeyValueStore:
                 require_known_command(command, error)
                 replies.append(error)
             times_s.append(clock())
-            if self._touched:
+            if self.observers and self._touched:
                 self._notify_command(envelope.database, command, replies[-1])
         self._notify_transaction(begins=False)
         is_in_log = context.if_expired == "delete"
