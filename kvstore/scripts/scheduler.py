@@ -16,13 +16,9 @@ a batch of its own, which gets at most half of the time. So endless loops delay 
 briefly, unless an operator has lifted the time limit.
 Rule 4: a script is answered when its batch's entry is applied. A read-only batch needs no entry,
 but must confirm leadership like any read.
-Rule 5: if many scripts are waiting and no other write is, batches *overlap*. A batch is *held*
-until the next one is running in the worker, on the state that the first left there. Only then is
-the first one's entry proposed and applied. The second gets an entry only if the store reached
-exactly that state.
-Rule 6: a secondary runs scripts too, but discards their writes: see
+Rule 5: a secondary runs scripts too, but discards their writes: see
 ``kvstore/scripts/speculative_reads.py``. Such runs need no gate and no entry.
-Rule 7: whatever goes wrong with a script, its client gets an error and the node survives. A script
+Rule 6: whatever goes wrong with a script, its client gets an error and the node survives. A script
 that crashed this node could crash them all, because each new primary would run it.
 
 Runs on the thread ``script-turns``. ``kvstore/scripts/runner.py`` is the worker's side.
@@ -46,7 +42,7 @@ from kvstore.errors import BadRequestError, BusyError, KVError, TooLargeError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.protocol.resp import error_text
 from kvstore.scripts.call_observer import CallReport, ScriptObserver, encode_monitored_calls
-from kvstore.scripts.script_batch import BatchCommit, BatchEncoder, ScriptBatch, locate_step
+from kvstore.scripts.script_batch import BatchEncoder, ScriptBatch, locate_step
 from kvstore.scripts.script_cache import ScriptCache
 from kvstore.scripts.script_request import GATE_TIMEOUT_S, ScriptRequest
 from kvstore.scripts.speculative_reads import SpeculativeRun
@@ -76,17 +72,6 @@ SHORT_SCRIPT_S: Final = 0.5  # how long a script may run while others wait
 # How long a batch waits to reach the size of the previous one. Those clients were just answered and
 # most will send again, and one batch costs less than two.
 GATHER_S: Final = 0.002
-# Waiting scripts that will take this long in the worker are split into two overlapping batches.
-# Below that, the extra entry is not worth it.
-OVERLAP_S_MIN: Final = 0.002
-# How long overlapping stays off after it has failed.
-OVERLAP_BACKOFF_S: Final = 0.1
-# How much scripts may write before the worker must discard its changes: see
-# ``kvstore/scripts/worker_cache_sync.py``.
-UNSYNCED_BYTES_MAX: Final = 2 * 1024 * 1024
-_COMMAND_OVERHEAD_BYTES: Final = 500
-# How long a row fetch waits for the previous batch to commit. It counts toward the script's time.
-FETCH_WAIT_S: Final = 0.2
 
 # The command prefixes that SCRIPT KILL and FUNCTION KILL apply to.
 _KILLABLE_PREFIXES: Final = {"SCRIPT": "EVAL", "FUNCTION": "FCALL"}
@@ -153,13 +138,9 @@ class ScriptScheduler:
         # Owned by the thread; ``kill`` only reads them.
         self._worker: ScriptWorker | None = None
         self._cache_sync = WorkerCacheSync(machine, self.cache)
-        self._held: ScriptBatch | None = None  # its entry is proposed while the next batch runs
-        self._committing: BatchCommit | None = None  # no batch starts before it is settled
+        self._committing: threading.Event | None = None  # the previous batch's ``settled``
         self._last_count = 0  # requests in the previous batch
         self._requests_max = REQUESTS_MAX  # what fits in a batch's time, judging by earlier ones
-        self._no_overlap_until_s = 0.0
-        self._request_s = 0.0  # the previous batch's worker time per request
-        self._unsynced_bytes = 0  # written since the worker last discarded its changes
         self._slow: deque[ScriptRequest] = deque()  # each runs alone
         self._slow_from_s = 0.0  # when the next slow request may run
         self._was_preempted = False  # the running script was killed so that others can run
@@ -245,21 +226,20 @@ class ScriptScheduler:
                     else:
                         self._execute_batch(task)
         finally:
-            self.gate.open()  # a held batch may have left it closed
             if self._worker is not None:
                 self._worker.close()
 
     def _next_task(self) -> Sequence[ScriptRequest] | SpeculativeRun:
         """Wait for the next batch or speculative run. Returns an empty list when the node stops."""
-        if (commit := self._committing) is not None:
+        if (settled := self._committing) is not None:
             self._committing = None
             # A lone client sends its next script after the commit. Then one wake-up does for both.
             with self._changed:
                 self._changed.wait_for(self._has_task)
-            commit.settled.wait()
+            settled.wait()
         with self._changed:
             while not self._is_stopping:
-                if self._speculations and self._held is None:
+                if self._speculations:
                     return self._merge_speculative_runs()
                 if self._reruns:
                     return self._reruns.popleft()
@@ -267,16 +247,14 @@ class ScriptScheduler:
                 if pause_s is not None and pause_s <= 0:
                     return [self._slow.popleft()]
                 if self._queue:
-                    if self._held is None:
-                        self._changed.wait_for(
-                            lambda: len(self._queue) >= self._last_count or self._is_stopping,
-                            GATHER_S,
-                        )
+                    self._changed.wait_for(
+                        lambda: len(self._queue) >= self._last_count or self._is_stopping,
+                        GATHER_S,
+                    )
                     self._last_count = self._next_batch_size()
                     return [self._queue.popleft() for _ in range(self._last_count)]
                 self._changed.wait(pause_s)
-            held = self._held.requests if self._held is not None else ()
-            left = [*held, *chain(*self._reruns), *self._slow, *self._queue]
+            left = [*chain(*self._reruns), *self._slow, *self._queue]
             left += chain.from_iterable(speculation.requests for speculation in self._speculations)
             self._queue.clear()
             self._speculations.clear()
@@ -299,25 +277,14 @@ class ScriptScheduler:
         return speculation
 
     def _next_batch_size(self) -> int:
-        """Return how many queued requests to run now: all that fit, or half if batches can overlap."""
-        count = len(self._queue)
-        held = len(self._held.requests) if self._held is not None else 0
-        if self._may_overlap(count + held):
-            count = min(count, (count + held + 1) // 2)
+        """Return how many queued requests to run now: all that fit."""
         fits = steps_count = 0
-        for request in islice(self._queue, min(count, self._requests_max)):
+        for request in islice(self._queue, self._requests_max):
             steps_count += len(request.steps)
             if steps_count > STEPS_MAX:
                 break
             fits += 1
         return max(1, fits)
-
-    def _may_overlap(self, count: int) -> bool:
-        """Whether ``count`` requests are worth two overlapping batches."""
-        return (
-            count * self._request_s >= OVERLAP_S_MIN
-            and time.monotonic() >= self._no_overlap_until_s
-        )
 
     def _rerun_batch(self, batch: ScriptBatch) -> None:
         """Requeue a batch after a conflict, with a longer gate timeout."""
@@ -340,9 +307,7 @@ class ScriptScheduler:
             if refusal := self._machine.store.migrated_error:
                 raise refusal
             worker = self._ensure_worker()
-        except Exception as error:  # noqa: BLE001  # see rule 7
-            self._commit_deferred_batch()
-            self.gate.open()
+        except Exception as error:  # noqa: BLE001  # see rule 6
             _fail_requests(requests, error if isinstance(error, KVError) else internal_error(error))
             return
         began_s = time.monotonic()
@@ -350,20 +315,13 @@ class ScriptScheduler:
         try:
             self.gate.close()
             batch = self._run_in_worker(worker, requests)
-            if batch.previous_commit is not None:
-                batch.previous_commit.settled.wait()
-                with self._machine.lock:
-                    batch.has_conflict |= not self._cache_sync.matches_read_version(batch)
         except RaftError as error:
-            self._commit_deferred_batch()
             _fail_requests(requests, error)
         except WorkerDiedError as error:
-            self._commit_deferred_batch()
             with self._changed:
                 self._worker, self._is_busy = None, False
             self._handle_worker_death(requests, error)
-        except Exception as error:  # noqa: BLE001  # see rule 7
-            self._commit_deferred_batch()
+        except Exception as error:  # noqa: BLE001  # see rule 6
             worker.close()  # the worker's state is unknown
             with self._changed:
                 self._worker, self._is_busy = None, False
@@ -376,8 +334,7 @@ class ScriptScheduler:
         finally:
             if requests[0].is_slow:
                 self._slow_from_s = 2 * time.monotonic() - began_s
-            if self._held is None:
-                self.gate.open()
+            self.gate.open()
 
     def _execute_speculation(self, speculation: SpeculativeRun) -> None:
         """Run requests on the local state. Continues in ``SpeculativeRunner._on_run_end``."""
@@ -400,7 +357,7 @@ class ScriptScheduler:
                     speculation.has_failed = True
         except RaftError:
             pass  # another node may lead by now
-        except Exception as error:  # noqa: BLE001  # see rule 7
+        except Exception as error:  # noqa: BLE001  # see rule 6
             speculation.has_failed = True
             if not isinstance(error, KVError):
                 internal_error(error)
@@ -410,7 +367,7 @@ class ScriptScheduler:
         speculation.on_end(speculation)
 
     def _after_batch(self, batch: ScriptBatch) -> None:
-        """Rerun, hold or commit a batch that the worker has finished."""
+        """Rerun or commit a batch that the worker has finished."""
         if batch.remaining:
             self._requests_max = len(batch.requests)
             with self._changed:
@@ -419,14 +376,9 @@ class ScriptScheduler:
             self._requests_max = min(2 * self._requests_max, REQUESTS_MAX)
         if batch.has_conflict:
             self._rerun_batch(batch)
-            return
-        self._request_s = sum(map(sum, batch.steps_s)) / len(batch.requests)
-        if self._may_defer_commit(batch):
-            self._held = batch
         else:
             self._commit_batch(batch)
-            self.gate.open()
-            self._committing = batch.commit
+            self._committing = batch.settled
 
     def _handle_worker_death(
         self, requests: Sequence[ScriptRequest], error: WorkerDiedError
@@ -504,7 +456,6 @@ class ScriptScheduler:
         worker.run_batch(
             batch.read_version.now_ms,
             [head, *codes.items(), *rows, *commands],
-            self._commit_deferred_batch,
             partial(self._answer_query, batch),
             partial(self._on_results, worker, batch),
             partial(self._on_long_batch, worker, batch) if speculation is None else lambda _: None,
@@ -518,15 +469,6 @@ class ScriptScheduler:
         self, requests: Sequence[ScriptRequest], declared_keys: Iterable[tuple[int, bytes]]
     ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
         """Return a new batch, which rows the worker must drop, and the rows to send."""
-        if (held := self._held) is not None:
-            if self._cache_sync.has_all(declared_keys):
-                read_version = ReadVersion(
-                    held.commit.worker_version[0],
-                    max(self._node.stamp_ms(), held.read_version.now_ms),
-                )
-                return ScriptBatch(requests, read_version, held.term, held.commit), b"NONE", ()
-            self._no_overlap_until_s = time.monotonic() + OVERLAP_BACKOFF_S
-            self._commit_deferred_batch()
         term = self._node.wait_until_applied()
         now_ms = self._node.stamp_ms()
         with self._machine.lock:
@@ -553,7 +495,6 @@ class ScriptScheduler:
         term: int,
     ) -> tuple[ScriptBatch, bytes, Sequence[Argv]]:
         """Start a batch at the store's current revision. The caller holds the store lock."""
-        self._unsynced_bytes = 0
         store = self._machine.store
         batch = ScriptBatch(
             requests, ReadVersion(store.revision, max(now_ms, store.last_stamp_ms)), term
@@ -563,10 +504,8 @@ class ScriptScheduler:
     def _answer_query(self, batch: ScriptBatch, query: Argv) -> Sequence[Argv]:
         if query == [b"TIME"]:
             return [[b"TIME", b"%d" % self._next_time_us()]]
-        if batch.previous_commit is not None:
-            batch.previous_commit.settled.wait(FETCH_WAIT_S)
         with self._machine.lock:
-            batch.has_conflict |= not self._cache_sync.matches_read_version(batch)
+            batch.has_conflict |= not self._cache_sync.matches_read_version(batch.read_version)
             if batch.has_conflict:
                 return [[b"TORN"]]
             return self._cache_sync.answer_query(query)
@@ -602,39 +541,17 @@ class ScriptScheduler:
 
     # ---- Committing a batch ----
 
-    def _may_defer_commit(self, batch: ScriptBatch) -> bool:
-        """Whether enough scripts are waiting to hold this batch's entry until the next batch runs.
-
-        The gate stays closed meanwhile, so no write may be waiting at it.
-        """
-        if self.gate.has_deferred:
-            self._no_overlap_until_s = time.monotonic() + OVERLAP_BACKOFF_S
-        with self._changed:
-            is_free = not (self._reruns or self._speculations or self._is_stopping)
-            waiting = len(self._queue)
-        return (
-            is_free
-            and 0 < len(batch.requests) <= 2 * waiting
-            and self._may_overlap(len(batch.requests) + waiting)
-            and self._unsynced_bytes < UNSYNCED_BYTES_MAX
-        )
-
-    def _commit_deferred_batch(self) -> None:
-        held, self._held = self._held, None
-        if held is not None:
-            self._commit_batch(held)
-
     def _commit_batch(self, batch: ScriptBatch) -> None:
         """Propose the batch's writes, or fail its requests."""
         try:
             self._propose(batch)
-        except Exception as error:  # see rule 7
+        except Exception as error:  # see rule 6
             # Requests that did not fit in the entry run again.
             if not isinstance(error, KVError | RaftError):
                 log.error("what scripts wrote could not be proposed", exc_info=error)
                 error = OutcomeUnknownError(f"this node failed as it wrote ({error!r:.200})")
             _fail_requests(batch.requests, error)
-            batch.commit.settled.set()
+            batch.settled.set()
 
     def _propose(self, batch: ScriptBatch) -> None:
         """Propose the entry, or a read barrier if nothing was written. Continues in ``_notify_clients``."""
@@ -660,9 +577,6 @@ class ScriptScheduler:
             level = self._machine.store.cluster_level.level
             payload = encode_batch(batch.read_version.now_ms, entry_commands, level)
             self._machine.store.cache_decoded(payload, batch.read_version.now_ms, entry_commands)
-            self._unsynced_bytes += len(payload) + _COMMAND_OVERHEAD_BYTES * sum(
-                map(len, batch.writes)
-            )
             # A new primary may commit it too: after a conflict it is a no-op.
             self._node.propose_later(
                 [payload], on_done, forward_to_leader=self._forward_to_leader(), keeps_place=True
@@ -698,26 +612,23 @@ class ScriptScheduler:
     def _notify_clients(self, batch: ScriptBatch, pending: PendingRequest) -> None:
         """Answer or rerun the batch once its entry is applied, its read is confirmed, or either fails."""
         if pending.error is not None:
-            batch.commit.settled.set()
+            batch.settled.set()
             error = pending.error
             read_error = NoLeaderError() if isinstance(error, OutcomeUnknownError) else error
             for request, writes in zip(batch.requests, batch.writes, strict=True):
                 request.on_done(error if writes else read_error, 0)
             return
-        revision = batch.read_version.revision
         if pending.results:
             ((reply, _), *_), *_ = pending.results
-            revision = pending.results[-1][-1][1]  # evictions may have followed
             is_valid = reply is not None  # None: a conflict made the entry a no-op
         else:
             # Otherwise another node may have led meanwhile, or the keys have migrated.
             is_valid = pending.term == batch.term and not self._machine.store.migrated_error
         if not is_valid:
             self._rerun_batch(batch)
-            batch.commit.settled.set()
+            batch.settled.set()
             return
-        batch.commit.matches_worker = revision == batch.commit.worker_version[0]
-        batch.commit.settled.set()
+        batch.settled.set()
         for argv in chain(*batch.messages):
             self._publish(argv)
         self._observer.record_calls(batch.calls)

@@ -29,16 +29,6 @@ from kvstore.state.transactions import ReadVersion
 _WITH_CODE: Final = frozenset(("EVAL", "EVALSHA", "EVAL_RO", "EVALSHA_RO", "SCRIPT"))
 
 
-class BatchCommit:
-    """The commit status of a batch, for the next batch that overlaps with it."""
-
-    def __init__(self) -> None:
-        self.worker_version = 0, b""  # the revision and last id that the worker reached
-        # Set when the entry is applied, or is known to be a no-op.
-        self.settled = threading.Event()
-        self.matches_worker = False  # the entry brought the store to the worker's revision
-
-
 class ScriptBatch:
     """Script requests that run together, and their results."""
 
@@ -47,15 +37,13 @@ class ScriptBatch:
         requests: Sequence[ScriptRequest],
         read_version: ReadVersion,
         term: int,
-        previous_commit: BatchCommit | None = None,
     ) -> None:
         self.requests = requests
         self.remaining: Sequence[ScriptRequest] = ()  # requests that there was no time for
         self.began_s = time.monotonic()
         self.read_version = read_version
         self.term = term  # the term when the scripts started
-        self.previous_commit = previous_commit  # of the batch that this one overlaps with, if any
-        self.commit = BatchCommit()
+        self.settled = threading.Event()  # set when its entry is applied, or has failed
         self.has_conflict = False  # the store differs from the state that the scripts ran on
         self.steps_s: list[Sequence[float]] = []  # each step's worker time, by request
         self.replies: list[Sequence[Reply] | None] = []
@@ -69,8 +57,7 @@ class ScriptBatch:
         Raises MALFORMED_MESSAGE_ERRORS.
         """
         rest: Iterator[Argv] = iter(results)
-        _, revision, last_id, *ends = next(rest)
-        self.commit.worker_version = int(revision), last_id
+        _, *ends = next(rest)
         done = len(ends) // 2
         if self.requests and not done:
             raise ValueError

@@ -5,8 +5,7 @@ scripts have needed, so a hot queue is not resent with every script batch. A new
 
 Rule 1: the worker trusts only what the server has sent. It discards its scripts' changes when the
 next batch starts, unless that batch resends the changed rows. So it never matters whether their
-entry was applied, or had the same effect in the store. Overlapping batches count as one: their
-changes are discarded after the last.
+entry was applied, or had the same effect in the store.
 Rule 2: each sent row is recorded here, under the store lock. If it changes later, the next batch
 starts with its current value. All row changes are reported in one place
 (``kvstore/data/engine/dirty_rows.py``), which persistence relies on too.
@@ -30,10 +29,10 @@ from kvstore.data.engine.dirty_rows import ScriptWorkerRowTracker
 from kvstore.data.engine.value_types import unpack
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.script_batch import ScriptBatch
 from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, ScriptCache
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import LIBRARIES, KeyValueStore
+from kvstore.state.transactions import ReadVersion
 
 # A key's database and name.
 Key = tuple[int, bytes]
@@ -79,16 +78,6 @@ class WorkerCacheSync:
                 self._script_sizes[sha] = len(known)
         return forgets, missing
 
-    def has_all(self, declared_keys: Iterable[Key]) -> bool:
-        """Whether the worker's cache is still valid and has these keys."""
-        with self._machine.lock:
-            sent = self._rows
-            return (
-                sent is not None
-                and sent.is_valid_for(self._machine.store)
-                and sent.has_all(declared_keys)
-            )
-
     # ---- The caller holds the store lock ----
 
     def rows_to_send(self, declared_keys: Iterable[Key]) -> tuple[bytes, Sequence[Argv]]:
@@ -101,17 +90,11 @@ class WorkerCacheSync:
         self._rows = sent = SentRows(store)
         return b"ALL", [*sent.changed_rows(), *sent.unsent_rows(declared_keys)]
 
-    def matches_read_version(self, batch: ScriptBatch) -> bool:
-        """Whether the store still has the state that the batch is running on."""
-        store, sent, before = self._machine.store, self._rows, batch.previous_commit
+    def matches_read_version(self, read_version: ReadVersion) -> bool:
+        """Whether the store still has the state that a batch is running on."""
+        store, sent = self._machine.store, self._rows
         assert sent is not None
-        if store is not sent.store or store.revision != batch.read_version.revision:
-            return False
-        return before is None or (
-            before.matches_worker
-            and before.worker_version[1] == sent.last_id()
-            and sent.is_valid_for(store)
-        )
+        return store is sent.store and store.revision == read_version.revision
 
     def answer_query(self, query: Argv) -> Sequence[Argv]:
         """Answer a worker's query. Raises LookupError or ValueError if it is malformed."""
@@ -179,10 +162,6 @@ class SentRows:
             and not any(tracker.is_invalidated for tracker in trackers)
         )
 
-    def last_id(self) -> bytes:
-        """Return the last id given to a value or block: see ``Blocks``."""
-        return self._store_blocks.get(b"") or b"0"
-
     # ---- Rows, in the format of ``kvstore/scripts/worker_protocol.py`` ----
 
     def changed_rows(self) -> Iterator[Argv]:
@@ -211,10 +190,6 @@ class SentRows:
                 ScriptWorkerRowTracker()
             )
         return self._keys[number]
-
-    def has_all(self, declared_keys: Iterable[tuple[int, bytes]]) -> bool:
-        """Whether the rows of those keys were sent."""
-        return all(key in self._tracker_for(number).sizes for number, key in declared_keys)
 
     def unsent_rows(self, declared_keys: Iterable[tuple[int, bytes]]) -> Iterator[Argv]:
         """The rows of those keys that were not sent yet."""

@@ -103,7 +103,6 @@ class ScriptWorker:
         self,
         now_ms: int,
         batch: Sequence[Argv],
-        while_running: Callable[[], None],
         on_fetch: Callable[[Argv], Sequence[Argv]],
         on_results: Callable[[Sequence[Argv]], None],
         on_wait: Callable[[float], None],
@@ -113,10 +112,9 @@ class ScriptWorker:
 
         Raises WorkerDiedError, after which the worker is gone.
 
-        ``while_running`` is called once after the batch is sent. ``on_fetch`` answers the worker's
-        queries, and ``on_results`` receives the results. Both may raise MALFORMED_MESSAGE_ERRORS.
-        ``on_wait`` is called periodically during a long batch, with the seconds that the current
-        script has taken.
+        ``on_fetch`` answers the worker's queries, and ``on_results`` receives the results. Both may
+        raise MALFORMED_MESSAGE_ERRORS. ``on_wait`` is called periodically during a long batch, with
+        the seconds that the current script has taken.
         """
         step, since_s, cpu_s = _NO_STEP, time.monotonic(), 0.0
         poll_s = since_s + _POLL_S
@@ -124,10 +122,6 @@ class ScriptWorker:
         self._last_started = _NO_STEP
         try:
             self._pipe.send(now_ms, batch, START_S_MAX)
-        except PipeError as error:
-            raise self._close_after_error(error) from None
-        while_running()
-        try:
             while True:
                 message: Sequence[Argv] = ()
                 with suppress(TimeoutError):

@@ -7,8 +7,8 @@ and runs no code. The server starts a script batch with
     TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit keys args
                                             the state that the scripts see, whether to
                                             drop all cached scripts, and which cached rows
-                                            to drop: ALL, those that scripts CHANGED, or
-                                            NONE; for TIME see
+                                            to drop: ALL, or those that scripts CHANGED;
+                                            for TIME see
                                             kvstore/data/engine/unique_timestamps.py; and what
                                             to report about the scripts' calls
       sha code                              each script that the worker lacks
@@ -28,7 +28,7 @@ The worker responds with a query or with the results:
     NAMES database                          answered by NAMES [key expiry]*
     USES IDLETIME|FREQ database key number* answered by USES number [error]
     TIME                                    answered by TIME microseconds
-    DONE revision last-id [writes times]*   the resulting state, and for each request: the
+    DONE [writes times]*                    for each request: the
       reply*  write*                        number of writes that follow its RESP replies,
                                             and the microseconds of each finished step;
                                             "" for null. The last requests may be missing

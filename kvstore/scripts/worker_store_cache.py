@@ -76,11 +76,6 @@ class WorkerState:
             keys.enable_string_blocks()
         return keys
 
-    @property
-    def last_id(self) -> bytes:
-        """The last id given to a value or block: see ``Blocks``."""
-        return self._blocks.last_id
-
     def observe_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
         """Show the prefetcher a reply that a script got. It may name the keys needed next."""
         if name in _POPS and reply is not None:
@@ -136,10 +131,6 @@ class WorkerBlocks(Blocks):
         # Blocks whose changes were discarded. They are refetched to repair their collections'
         # directories.
         self._to_refetch: list[bytes] = []
-
-    @property
-    def last_id(self) -> bytes:
-        return super().get(b"") or b"0"
 
     # ---- Between batches ----
 

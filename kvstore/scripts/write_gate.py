@@ -26,11 +26,6 @@ class WriteGate:
                 self._deferred.append(propose)
             return self.is_closed
 
-    @property
-    def has_deferred(self) -> bool:
-        """Whether any proposal is waiting for the gate to open."""
-        return bool(self._deferred)
-
     def wait_until_open(self) -> None:
         opened: SimpleQueue[None] = SimpleQueue()
         if self.defer_if_closed(partial(opened.put, None)):

@@ -1268,14 +1268,6 @@ MUTANTS: Final = (
         "if False:",
         "tests/kvstore/scripts/test_scheduler.py::test_script_that_was_overtaken_runs_again",
     ),
-    Mutant(
-        "overlap-on-another-copy",
-        "a turn of scripts goes on though the store has not come to the state of the copy",
-        "kvstore/scripts/worker_cache_sync.py",
-        "before.worker_version[1] == sent.last_id()",
-        "True",
-        "tests/kvstore/scripts/test_scheduler.py::test_scripts_that_overlap_see_what_those_before_them_have_written",
-    ),
     # ---- Long commands in parts ----
     Mutant(
         "part-counted-twice",

@@ -415,7 +415,7 @@ def test_script_when_it_has_broken_out_of_lua_then_it_still_writes_only_what_its
     assert ann.eval("return redis.call('SET', 'a:1', 'x')", 0) == "OK"
     process = server.service.scripts._worker
     assert process is not None
-    said = [[b"DONE", b"0", b"0", b"1", b"0"], [b"+OK\r\n"], [b"SET", b"b", b"x"]]
+    said = [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"SET", b"b", b"x"]]
     monkeypatch.setattr(process._pipe, "receive", lambda _: (0, said))
 
     with pytest.raises(redis.ResponseError, match="Nothing of it was done"):

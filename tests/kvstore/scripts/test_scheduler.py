@@ -487,13 +487,13 @@ def test_worker_that_sends_nonsense_is_killed(
     client = connect()
     for message in (
         [[b"DONE"]],
-        [[b"DONE", b"0", b"0"]],
-        [[b"DONE", b"x", b"0", b"0", b"0"], [b"+OK\r\n"]],
-        [[b"DONE", b"0", b"0", b"x", b"0"], [b"+OK\r\n"]],
-        [[b"DONE", b"0", b"0", b"0", b"0"], [b""]],  # no key was watched
-        [[b"DONE", b"0", b"0", b"0", b"0"], [b"+OK\r\n", b"+OK\r\n"]],
-        [[b"DONE", b"0", b"0", b"1", b"0"], [b"+OK\r\n"], [b"NOSUCH"]],
-        [[b"DONE", b"0", b"0", b"1", b"0"], [b"+OK\r\n"], [b"SHUTDOWN"]],
+        [[b"DONE", b"0"]],
+        [[b"DONE", b"0", b"x"], [b"+OK\r\n"]],
+        [[b"DONE", b"x", b"0"], [b"+OK\r\n"]],
+        [[b"DONE", b"0", b"0"], [b""]],  # no key was watched
+        [[b"DONE", b"0", b"0"], [b"+OK\r\n", b"+OK\r\n"]],
+        [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"NOSUCH"]],
+        [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"SHUTDOWN"]],
         [[b"ROWS", b"99", b"key"]],
         [[b"ROWS"]],
     ):
@@ -849,64 +849,6 @@ def test_script_when_the_node_did_not_lead_the_first_time_then_it_is_done_the_se
             client.eval(INCREMENT, 1, "n")
 
     assert client.eval(INCREMENT, 1, "n") == 1
-
-
-@pytest.mark.usefixtures("connect")
-@pytest.mark.parametrize(
-    ("trouble", "counted", "repeated"),
-    [
-        ("", range(1, 41), 0),
-        ("another write", range(2, 42), 2),
-        ("no leader", range(1, 21), 1),  # the first batch fails
-        ("another copy", range(1, 41), 1),
-    ],
-)
-def test_scripts_that_overlap_see_what_those_before_them_have_written(
-    node: PromptNode,
-    server: TCPServer,
-    monkeypatch: pytest.MonkeyPatch,
-    trouble: str,
-    counted: range,
-    repeated: int,
-) -> None:
-    """While the second half runs, something happens to the first one's entry."""
-    ends: SimpleQueue[object] = SimpleQueue()
-    finished: list[object] = []
-    repeats: list[object] = []
-    finish, repeat = scripts.ScriptScheduler._commit_batch, scripts.ScriptScheduler._rerun_batch
-
-    def finish_with_fault(self: scripts.ScriptScheduler, turn: Any) -> None:
-        finished.append(turn)
-        if len(finished) == 1:
-            if trouble == "another write":
-                write(node.store, b"INCR", b"n")
-            elif trouble == "no leader":
-                node.refusals = 1
-            elif trouble == "another copy":
-                # it has counted other ids
-                turn.commit.worker_version = turn.commit.worker_version[0], b"1"
-        finish(self, turn)
-
-    def count_and_repeat(self: scripts.ScriptScheduler, turn: Any) -> None:
-        repeats.append(turn)
-        repeat(self, turn)
-
-    monkeypatch.setattr(scripts, "OVERLAP_S_MIN", 0.0)
-    monkeypatch.setattr(scripts.ScriptScheduler, "_commit_batch", finish_with_fault)
-    monkeypatch.setattr(scripts.ScriptScheduler, "_rerun_batch", count_and_repeat)
-    run = [(IN_DATABASE[0], [b"EVAL", READ_THEN_WRITE.encode(), b"1", b"n"])]
-    server.service.scripts.submit(
-        [
-            ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "a test", b"")
-            for _ in range(40)
-        ]
-    )
-    found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(40)]
-
-    replies = [int(each[0].data[1:]) for each in found if isinstance(each, list)]
-    assert sorted(replies) == [*counted]
-    assert len(replies) == 40 - 20 * (trouble == "no leader")
-    assert len(repeats) == repeated
 
 
 def test_script_when_the_node_has_lost_and_won_the_lead_meanwhile_then_it_is_done_once(

@@ -11,7 +11,7 @@ import pytest
 import redis
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
-from kvstore.data.engine.blocks import BlockDirectory
+from kvstore.data.engine.blocks import BlockDirectory, Blocks
 from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, Reply
@@ -107,7 +107,7 @@ class StoreAndWorker:
 
     def compare(self) -> None:
         """What the copy has is what the store has."""
-        assert self._copy.last_id == self._sent.last_id()
+        assert Blocks.get(self._copy._blocks, b"") == self.store.keys.blocks.get(b"")  # the last id
         for copied in self._copy.databases:
             keys = self.store.databases[copied.number]
             for key in copied._known:
@@ -167,7 +167,7 @@ def test_copy_while_others_write_and_entries_get_lost_stays_true(
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_copy_that_keeps_what_scripts_have_changed_stays_true(seed: int) -> None:
-    """As when script batches overlap: down to the last version, expiry and block."""
+    """Later scripts of a batch rely on it: down to the last version, expiry and block."""
     rng, turns = random.Random(seed), StoreAndWorker()
     turns.begin()
     for _ in range(150):

@@ -544,7 +544,7 @@ def hold_write(server: TCPServer, line: str) -> RawClient:
     gate, talk = server.service.scripts.gate, RawClient(server)
     gate.close()
     talk.send_lines(line)
-    eventually(lambda: gate.has_deferred, "the write is in flight")
+    eventually(lambda: gate._deferred, "the write is in flight")
     return talk
 
 

@@ -232,7 +232,7 @@ def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
     gate = server.service.scripts.gate
     gate.close()
     server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
-    eventually(lambda: gate.has_deferred, "it waits")
+    eventually(lambda: gate._deferred, "it waits")
     assert not is_reported()
 
     gate.open()
