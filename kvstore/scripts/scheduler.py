@@ -69,9 +69,6 @@ log = logging.getLogger(__name__)
 REQUESTS_MAX: Final = 200
 STEPS_MAX: Final = 500  # per batch, unless a single request has more
 SHORT_SCRIPT_S: Final = 0.5  # how long a script may run while others wait
-# How long a batch waits to reach the size of the previous one. Those clients were just answered and
-# most will send again, and one batch costs less than two.
-GATHER_S: Final = 0.002
 
 # The command prefixes that SCRIPT KILL and FUNCTION KILL apply to.
 _KILLABLE_PREFIXES: Final = {"SCRIPT": "EVAL", "FUNCTION": "FCALL"}
@@ -139,7 +136,6 @@ class ScriptScheduler:
         self._worker: ScriptWorker | None = None
         self._cache_sync = WorkerCacheSync(machine, self.cache)
         self._committing: threading.Event | None = None  # the previous batch's ``settled``
-        self._last_count = 0  # requests in the previous batch
         self._requests_max = REQUESTS_MAX  # what fits in a batch's time, judging by earlier ones
         self._slow: deque[ScriptRequest] = deque()  # each runs alone
         self._slow_from_s = 0.0  # when the next slow request may run
@@ -154,10 +150,8 @@ class ScriptScheduler:
         """
         with self._changed:
             if not self._is_stopping:
-                was_empty = not self._queue
                 self._queue += requests
-                if was_empty or len(self._queue) >= self._last_count:  # see GATHER_S
-                    self._changed.notify()
+                self._changed.notify()
                 return
         _fail_requests(requests, NoLeaderError("the node is stopping"))
 
@@ -247,12 +241,7 @@ class ScriptScheduler:
                 if pause_s is not None and pause_s <= 0:
                     return [self._slow.popleft()]
                 if self._queue:
-                    self._changed.wait_for(
-                        lambda: len(self._queue) >= self._last_count or self._is_stopping,
-                        GATHER_S,
-                    )
-                    self._last_count = self._next_batch_size()
-                    return [self._queue.popleft() for _ in range(self._last_count)]
+                    return [self._queue.popleft() for _ in range(self._next_batch_size())]
                 self._changed.wait(pause_s)
             left = [*chain(*self._reruns), *self._slow, *self._queue]
             left += chain.from_iterable(speculation.requests for speculation in self._speculations)
