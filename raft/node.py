@@ -308,6 +308,10 @@ class RaftNode:
         Unlike ``read_barrier`` this asks nobody, so another node may lead by now. Raises
         NotLeaderError or NoLeaderError.
         """
+        with self._lock:
+            self.driver.tracker.check_leading()
+            if self.driver.applied_index == self._core.log.last_index:
+                return self._core.term  # saves two hand-overs, to raft-loop and back
         return wait_for(self.call_when_applied).term
 
     def call_when_applied(self, on_done: Callable[[PendingRequest], None]) -> None:

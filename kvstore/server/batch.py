@@ -199,6 +199,11 @@ class Batch:
 
     # ---- Submitting requests ----
 
+    @property
+    def has_writes_in_flight(self) -> bool:
+        """Whether a proposal of this batch is not answered yet."""
+        return bool(self._writes_in_flight)
+
     def start(self) -> None:
         """Submit the collected reads, writes and scripts.
 
@@ -238,6 +243,11 @@ class Batch:
             # Continues in ``_propose_writes``: now, or from ``WriteGate.open`` if it is deferred.
             if not (gate.is_closed and gate.defer_if_closed(propose)):
                 propose()
+            self._service.blocked_clients.start_early_pops(
+                (request.database, request.argvs[0])
+                for request in writes[:count]
+                if type(request.argvs) is not FastPathSets and len(request.argvs) == 1
+            )
         while self._scripts:
             count = _fitting_count(self._scripts)
             scripts, self._scripts = self._scripts[:count], self._scripts[count:]

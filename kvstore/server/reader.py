@@ -73,8 +73,10 @@ class ClientReader:
         if self._new_logins or self._waiting_logins:
             next_s = earliest_timeout(next_s, self._advance_logins())
         flush_s = self._feeds.before_sleep()
+        is_busy = self._batch.has_writes_in_flight
         self._batch.start()
-        return earliest_timeout(next_s, flush_s, self._pop_acks.before_sleep())
+        acks_s = self._pop_acks.before_sleep(has_writes_in_flight=is_busy)
+        return earliest_timeout(next_s, flush_s, acks_s)
 
     def _on_readable(self, connection: Connection) -> None:
         try:
