@@ -7,6 +7,7 @@ until it has caught up. The event loop must stay responsive, or peers would be p
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -73,6 +74,9 @@ class Applier:
         # it.
         self._work_available = threading.Condition(lock)
         self._handed_over = threading.Condition(lock)
+        # Owned by raft-applier: see ``run``.
+        self._cron: Callable[[], float] = lambda: math.inf
+        self._next_cron_s = math.inf
 
     # ---- Threads raft-loop and raft-applier ----------------------------------------------------
 
@@ -106,7 +110,11 @@ class Applier:
                     return
                 self._is_taken = True
             self.latency_trace.record_committed(entries[-1].index)
+            if may_take_long:
+                self._machine.throttle(entries)
             self._apply(entries)
+            if may_take_long and not self._unfinished:
+                self._run_cron_if_due()  # under load, this loop may not end for long
 
     def _apply(self, entries: Sequence[Entry]) -> None:
         """Apply ``entries``. The caller has acquired the state machine; this releases it."""
@@ -204,7 +212,7 @@ class Applier:
 
         Also calls ``cron`` periodically, which returns the seconds until it is due again.
         """
-        next_cron_s = 0.0
+        self._cron, self._next_cron_s = cron, 0.0
         # Another thread may still leave an unfinished entry to this one.
         while not (self.is_aborted or (self._stopping and not self._is_taken)):
             if self._unfinished:
@@ -221,9 +229,14 @@ class Applier:
                 else:
                     self._is_slow = False
                     if not self._unfinished:
-                        self._work_available.wait(max(0.0, next_cron_s - time.monotonic()))
+                        self._work_available.wait(max(0.0, self._next_cron_s - time.monotonic()))
             if on_disk:
-                self._apply(self._disk.read(first, last, APPLY_BYTES_MAX))
-            if time.monotonic() >= next_cron_s:
-                wait_s = cron()
-                next_cron_s = time.monotonic() + wait_s
+                entries = self._disk.read(first, last, APPLY_BYTES_MAX)
+                self._machine.throttle(entries)
+                self._apply(entries)
+            self._run_cron_if_due()
+
+    def _run_cron_if_due(self) -> None:
+        if time.monotonic() >= self._next_cron_s:
+            wait_s = self._cron()
+            self._next_cron_s = time.monotonic() + wait_s

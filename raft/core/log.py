@@ -218,6 +218,17 @@ class RaftLog:
             drop += 1
         self._evict_cached_entries(drop)
 
+    @property
+    def is_applying_behind(self) -> bool:
+        """Whether the window is over its budget while committed entries wait to be applied."""
+        is_over = self._window_bytes > self._window_bytes_max
+        return is_over and self._applied_index < self.commit_index
+
+    def resize_window(self, bytes_max: int) -> None:
+        """Change the budget of the entries in memory."""
+        self._window_bytes_max = bytes_max
+        self.trim(self._applied_index)
+
     def _evict_cached_entries(self, count: int) -> None:
         self._window_bytes -= sum(map(entry_bytes, self._window[:count]))
         del self._window[:count]

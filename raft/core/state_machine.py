@@ -63,6 +63,18 @@ class StateMachine(Protocol):
         """Whether readers hold the state for longer than ``wait_s``, so that ``apply`` would block."""
         return False
 
+    def throttle(self, entries: Sequence[Entry]) -> None:
+        """Wait briefly before ``entries`` are applied, if a save has to catch up.
+
+        Only ``raft-applier`` calls it. ``is_busy`` keeps the event loop from applying meanwhile.
+        """
+        return
+
+    @property
+    def wants_save(self) -> bool:
+        """Whether unsaved changes take so much memory that the state should be saved early."""
+        return False
+
     def hash_at(self, index: int) -> int | None:
         """A hash of the state after the entry at ``index``; None if it is not known (any more).
 

@@ -369,7 +369,8 @@ class RequestTracker:
             return
         while self.writes.has_queued and self._propose_first():
             pass
-        while self.proposals:
+        # Followers answer their clients without waiting for this node to apply, and would outrun it.
+        while self.proposals and not self._core.log.is_applying_behind:
             proposal = self.proposals.popleft()
             if reply := self._proposal_receiver.receive(
                 proposal, partial(self._append_forwarded, proposal)
@@ -411,6 +412,8 @@ class RequestTracker:
             self._held_for_lease += done
             self.complete_applied_writes()
         self.complete_ready_reads()
+        if self.proposals:
+            self._wake()  # ``flush_writes`` may have held them back
 
     def complete_applied_writes(self) -> None:
         """Acknowledge the applied writes, unless an earlier leader's lease may still be valid."""

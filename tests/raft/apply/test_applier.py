@@ -166,3 +166,23 @@ def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_
     assert not applying.machine.is_halfway
     with applying.applier.exclusive():
         assert applying.applier.applied_index == applying.last
+
+
+def test_applier_when_it_has_a_backlog_then_cron_and_throttle_run_between_batches(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Cron evicts and expires keys, which is most urgent under load."""
+    monkeypatch.setattr("raft.apply.applier.APPLY_BYTES_MAX", 1)
+    applying, calls = ApplierHarness(1, 1, 1), list[str]()
+    applying.machine.on_apply = lambda: calls.append("apply")
+    monkeypatch.setattr(applying.machine, "throttle", lambda _: calls.append("throttle"))
+
+    def cron() -> float:
+        calls.append("cron")
+        return 0
+
+    applying.thread = threading.Thread(target=applying.applier.run, args=(cron,))
+    with applying.running():
+        assert applying.ended.wait(WAIT_TIMEOUT_S)
+
+    assert calls[:6] == ["throttle", "apply", "cron"] * 2

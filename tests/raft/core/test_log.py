@@ -191,3 +191,25 @@ def test_log_equals_a_plain_list_whatever_is_done_to_it(seed: int) -> None:
             held = log.entries(first, 1 << 20)
             assert held is None or list(held) == model[first - 1 :]
         assert log.entries(stable + 1, 1 << 20) is not None, "not on disk and not in memory"
+
+
+def test_resize_window_when_it_shrinks_evicts_applied_entries_at_once() -> None:
+    log = make_log(1, 1, 1, 1)
+    log.commit_to(4)
+    log.trim(2)
+    assert not log.is_applying_behind
+
+    log.resize_window(30)
+
+    assert log.entries(2, 100) is None
+    assert log.entries(3, 100) is not None
+
+
+def test_is_applying_behind_when_unapplied_entries_fill_the_window() -> None:
+    log = make_log(1, 1, 1, 1, window_bytes_max=30)
+    log.commit_to(4)
+    before = log.is_applying_behind
+
+    log.trim(4)
+
+    assert (before, log.is_applying_behind) == (True, False)

@@ -84,3 +84,16 @@ def test_early_ack_write_when_another_node_has_led_then_its_entries_are_applied_
     assert not leader.is_done_by_its_disk()
     leader.applier.applied_index = 5
     assert leader.is_done_by_its_disk()
+
+
+def test_forwarded_writes_when_the_leader_is_slow_to_apply_then_they_wait(leader: Leader) -> None:
+    """The leader evicts by its own state. Followers must not get far ahead of that."""
+    leader.tracker._proposal_receiver = mock.Mock()
+    leader.tracker.proposals.append(mock.Mock())
+
+    leader.log.is_applying_behind = True
+    leader.tracker.flush_writes()
+    assert len(leader.tracker.proposals) == 1
+    leader.log.is_applying_behind = False
+    leader.tracker.flush_writes()
+    assert len(leader.tracker.proposals) == 0
