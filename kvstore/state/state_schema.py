@@ -43,6 +43,7 @@ _STATEMENT_BYTES_MAX: Final = 1 << 20
 # Rows are sorted in groups of this many, so that neighbours in the index are written together: a
 # million new keys in random order take half the time. The sort itself takes 3 ms.
 _SORT_ROWS: Final = 10_000
+_SORT_BYTES: Final = 2 << 20  # they stay in memory, even if clients overwrite them meanwhile
 
 DAMAGED_STATE_ADVICE: Final = (
     "This node does not start with a damaged state. While the other nodes are a majority, "
@@ -509,19 +510,23 @@ def coalesce_slices(slices: Iterable[RowBatch]) -> Iterator[RowBatch]:
     table, database = Table.KEY, 0
     rows: list[KeyRow | SessionRow] = []
     gone: list[bytes | int] = []
+    size_bytes = 0
     for row_slice in slices:
         if (
             (row_slice.table, row_slice.database) != (table, database)
             or row_slice.clear
             or len(rows) + len(gone) >= _SORT_ROWS
+            or size_bytes >= _SORT_BYTES
         ):
             yield RowBatch(table, rows, gone, database=database)
             table, database, rows, gone = row_slice.table, row_slice.database, [], []
+            size_bytes = 0
         if row_slice.clear:
             yield row_slice
         else:
             rows += row_slice.rows
             gone += row_slice.deleted
+            size_bytes += sum(map(len, map(itemgetter(-1), row_slice.rows)))
     yield RowBatch(table, rows, gone, database=database)
 
 
