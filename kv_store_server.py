@@ -82,7 +82,7 @@ from kvstore.settings.config import (
 from kvstore.settings.parsing import kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.settings.validation import check_file, check_files
-from kvstore.state.memory_budget import cache_bytes
+from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError
@@ -145,6 +145,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     threading.current_thread().name = "main"
     os.umask(0o077)  # only this user may read the data
     threading.stack_size(1024 * 1024)
+    use_one_malloc_arena()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     # Blocked in every thread, so that ``main`` can wait for them. A handler would run only when
     # main wakes, and a signal that the kernel gives to another thread does not wake it.

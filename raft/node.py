@@ -516,6 +516,12 @@ class RaftNode:
 
     # ---- Access to the state and log, for backups  ---------------------------------------------
 
+    def limit_log_cache(self, bytes_max: int) -> None:
+        """Keep about this much of the newest applied entries in memory. Not for a witness."""
+        with self.driver.lock:
+            if not self._core.is_witness:
+                self._core.log.resize_window(bytes_max)
+
     def save_state(self) -> None:
         """Have the state machine save its state now. Raises OSError if that can't be done.
 

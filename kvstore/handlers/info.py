@@ -43,6 +43,7 @@ from kvstore.handlers.discovery_commands import (
 )
 from kvstore.protocol.replies import Argv, Double, Reply, Verbatim
 from kvstore.service.client import Client
+from kvstore.service.resident_memory import read_proc_file, resident_bytes
 from kvstore.service.service import REDIS_VERSION, Service
 from kvstore.service.stats import quantile_us
 from kvstore.state.function_libraries import decode_libraries
@@ -200,7 +201,6 @@ def _attached_replicas(service: Service) -> dict[str, object]:
 
 
 _UNITS: Final = ("B", "K", "M", "G", "T")
-_PAGE_BYTES: Final = resource.getpagesize()
 _TOTAL_BYTES: Final = physical_memory_bytes()
 
 
@@ -257,25 +257,6 @@ def _count_libraries(text: bytes) -> tuple[int, int]:
     """Return the numbers of libraries and functions."""
     libraries = decode_libraries(text)
     return len(libraries), sum(len(library.functions) for library in libraries)
-
-
-def resident_bytes() -> int:
-    """Return the process's resident set size."""
-    try:
-        _, pages, *_ = read_proc_file("/proc/self/statm").split()
-    except OSError:  # out of file descriptors, or macOS: use the peak instead
-        size = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
-        return size << 10 if IS_LINUX else size
-    return int(pages) * _PAGE_BYTES
-
-
-def read_proc_file(path: str) -> bytes:
-    """Read a short system file, four times as fast as ``open``. Raises OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        return os.read(fd, 4096)
-    finally:
-        os.close(fd)
 
 
 def _size_fields(name: str, size_bytes: int) -> Mapping[str, object]:

@@ -10,6 +10,7 @@ from random import Random
 from typing import Final
 
 from kvstore.settings.config import MemoryPolicy
+from kvstore.state import memory_budget
 from kvstore.state.entry_payload import Write
 from kvstore.state.eviction import Evictor, has_candidates
 from kvstore.state.memory_budget import data_bytes_max
@@ -35,11 +36,17 @@ class MemoryLimit:
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
 
     def configure(self, bytes_max: int, policy: MemoryPolicy) -> None:
-        """Set the limit and the eviction policy."""
+        """Set the limit and the eviction policy, and size the caches to fit."""
         self._bytes_max = bytes_max
         if policy != self.evictor.policy:
             self._machine.set_access_tracking(counts=policy.endswith("lfu"))
             self.evictor = Evictor(policy, Random(), self._machine.key_access)
+        self._machine.key_access.bytes_max = memory_budget.key_access_bytes_max(bytes_max)
+        self._machine.set_cache_bytes(memory_budget.cache_bytes(bytes_max))
+        self._machine.save_bytes_max = memory_budget.save_bytes_max(bytes_max)
+        self._node.limit_log_cache(memory_budget.log_cache_bytes(bytes_max))
+        if bytes_max:
+            memory_budget.unmap_large_buffers_when_freed()
 
     @property
     def excess_bytes(self) -> int:

@@ -1,14 +1,18 @@
-"""How much ``--max-memory`` leaves for the data.
+"""How ``--max-memory`` is divided between the data and a node's caches and buffers.
 
 As in Redis, ``--max-memory`` covers the whole process. The data is counted, and the maximum
 overhead is added. The resident size would be no help: memory freed by deletes stays with the
 process, so a node that evicted by it would delete everything.
+
+Buffers that fill only under load get a share of the limit each. Together they fit into the margin
+that the manual allows above the limit (docs/adr/0036).
 """
 
 from __future__ import annotations
 
 import ctypes
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -23,16 +27,27 @@ PROCESS_BYTES: Final = 40 << 20
 # places is written once: for a million new keys in random order, the index by key takes 30 MB.
 CACHE_BYTES_MAX: Final = 64 << 20
 _CACHE_SHARE: Final = 16
+_CACHES_COUNT: Final = 3  # while the file is compacted: its own, the copy's, and one to sort
 # The recent changes hold values that the data has too, or has had just before.
 RECENT_BYTES_MAX: Final = 32 << 20
 _RECENT_SHARE: Final = 32
 # If less than a quarter would be left for the data, the limit counts the data alone.
 _DATA_SHARE_MIN: Final = 4
+_LOG_SHARE: Final = 64  # a node that is slow to apply keeps UNAPPLIED_FACTOR times as much
+_REQUESTS_SHARE: Final = 64  # a request is in memory several times until it is applied
+_SAVE_SHARE: Final = 32
+_KEY_ACCESS_SHARE: Final = 8
+_BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
+
+# The parameters of glibc's mallopt.
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
+_MMAP_BYTES_MIN: Final = 2 << 20  # above the buffers for reads and batches, which come and go
+_TRIM_BYTES_MIN: Final = 4 << 20
 
 
 def cache_bytes(memory_bytes_max: int) -> int:
     """The size of sqlite's page cache for this ``--max-memory`` (0: no limit)."""
-    return min(CACHE_BYTES_MAX, memory_bytes_max // _CACHE_SHARE or CACHE_BYTES_MAX)
+    return min(CACHE_BYTES_MAX, _buffer_bytes(memory_bytes_max, _CACHE_SHARE * _CACHES_COUNT))
 
 
 def recent_bytes_max(memory_bytes_max: int) -> int:
@@ -40,8 +55,33 @@ def recent_bytes_max(memory_bytes_max: int) -> int:
     return min(RECENT_BYTES_MAX, memory_bytes_max // _RECENT_SHARE or RECENT_BYTES_MAX)
 
 
+def _buffer_bytes(memory_bytes_max: int, share: int) -> int:
+    return max(memory_bytes_max // share, _BUFFER_BYTES_MIN) if memory_bytes_max else sys.maxsize
+
+
+def log_cache_bytes(memory_bytes_max: int) -> int:
+    """The size of the newest log entries that stay in memory."""
+    return min(WINDOW_BYTES_MAX, _buffer_bytes(memory_bytes_max, _LOG_SHARE))
+
+
+def requests_bytes_max(memory_bytes_max: int) -> int:
+    """The budget for large requests in flight; 0: no limit."""
+    return memory_bytes_max and _buffer_bytes(memory_bytes_max, _REQUESTS_SHARE)
+
+
+def save_bytes_max(memory_bytes_max: int) -> int:
+    """The limit for the names of unsaved rows, and again for the old values that a save holds."""
+    return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
+
+
+def key_access_bytes_max(memory_bytes_max: int) -> int:
+    """The limit for the access times or counts of keys."""
+    return _buffer_bytes(memory_bytes_max, _KEY_ACCESS_SHARE)
+
+
 def _overhead_bytes(memory_bytes_max: int) -> int:
-    return PROCESS_BYTES + WINDOW_BYTES_MAX + cache_bytes(memory_bytes_max)
+    caches_bytes = min(CACHE_BYTES_MAX, memory_bytes_max // _CACHE_SHARE)
+    return PROCESS_BYTES + WINDOW_BYTES_MAX + caches_bytes
 
 
 def data_bytes_max(memory_bytes_max: int) -> int:
@@ -51,12 +91,7 @@ def data_bytes_max(memory_bytes_max: int) -> int:
 
 
 def peak_bytes(memory_bytes_max: int) -> int:
-    """The most memory that the process may use.
-
-    While another node sends its state, the data is there twice. So it may be while the state is
-    saved, if clients change all of it meanwhile. The state file may be copied then, with a second
-    cache.
-    """
+    """The most memory that the process may use: while it receives a snapshot, and has the data twice."""
     beside = _overhead_bytes(memory_bytes_max) + cache_bytes(memory_bytes_max)
     return beside + 2 * data_bytes_max(memory_bytes_max)
 
@@ -73,7 +108,7 @@ def memory_warnings(memory_bytes_max: int, host_bytes: int) -> Iterator[str]:
     if (needed := peak_bytes(memory_bytes_max)) > host_bytes:
         yield (
             f"with --max-memory {_mib(memory_bytes_max)}, a node can need up to {_mib(needed)} while "
-            f"it saves or receives its state. The system allows only {_mib(host_bytes)}, and may then "
+            f"it receives a snapshot. The system allows only {_mib(host_bytes)}, and may then "
             "kill the node"
         )
 
@@ -104,6 +139,26 @@ def process_memory_limit_bytes(
         for name in ("memory.max", "memory.limit_in_bytes")  # cgroup v2, v1
     )
     return min([physical_memory_bytes(), *(limit for limit in limits if limit is not None)])
+
+
+def use_one_malloc_arena() -> None:
+    """Let all threads allocate from one heap. Call it before any thread starts.
+
+    glibc has up to eight heaps for each core, and each grows to the peak of its own threads. With
+    the GIL, threads seldom allocate at the same time anyway.
+    """
+    _mallopt(_M_ARENA_MAX, 1)
+
+
+def unmap_large_buffers_when_freed() -> None:
+    """Keep large buffers out of the heap. By itself, glibc moves up to 32 MiB there, for speed."""
+    _mallopt(_M_MMAP_THRESHOLD, _MMAP_BYTES_MIN)
+    _mallopt(_M_TRIM_THRESHOLD, _TRIM_BYTES_MIN)
+
+
+def _mallopt(parameter: int, value: int) -> None:
+    with suppress(OSError, AttributeError):  # other C libraries have no such call
+        ctypes.CDLL(None).mallopt(parameter, value)
 
 
 def release_freed_memory_to_os() -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -17,6 +18,7 @@ from pathlib import Path
 from typing import Final
 from weakref import finalize
 
+from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.data.engine.execution_context import KeyspaceEvent
 from kvstore.data.engine.keyspace import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
@@ -44,6 +46,11 @@ log = logging.getLogger(__name__)
 
 SORTED_KEYS_MAX: Final = 5000  # under one hold of the store lock: about 5 ms worth
 PAUSE_ENTRY_BYTES_MAX: Final = 256  # of an entry that pauses all writes
+DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if it was deleted
+# Entries are applied at this rate while a save holds too many old values. They never stop: writes
+# would time out.
+THROTTLED_BYTES_PER_S: Final = 2 << 20
+THROTTLE_S_MAX: Final = 0.5  # for one batch of entries
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:
@@ -96,6 +103,9 @@ class StoreMachine(state_machine.StateMachine):
         # LRU/LFU data, from the clients of all nodes.
         self.key_access = self.store.context.key_access
         self._in_progress: _EntryInProgress | None = None
+        self.save_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
+        self._flush: Flush | None = None  # of the save in progress
+        self._batch_saved = threading.Condition()  # notified when that save has freed old values
         # Called with the keyspace events, after they are applied and before the writes are
         # answered. It must not block. None: nobody subscribes.
         self.on_events: Callable[[Sequence[KeyspaceEvent]], None] | None = None
@@ -184,7 +194,7 @@ class StoreMachine(state_machine.StateMachine):
     def begin_save(self, position: Snapshot) -> Callable[[], None]:
         assert self._in_progress is None, "half of an entry must not be saved"
         with self.lock:
-            flush = self.store.begin_flush()
+            flush = self._flush = self.store.begin_flush()
         membership = position.membership.encode()
         header = StateHeader.of(flush, position.term, membership, position.membership_index)
         return partial(self._save, self.store, header, flush)
@@ -192,11 +202,32 @@ class StoreMachine(state_machine.StateMachine):
     def _save(self, store: KeyValueStore, header: StateHeader, flush: Flush) -> None:
         saved = False
         try:
-            self._file.save(header, flush.slices(self.lock), flush.chunks)
+            self._file.save(header, self._batches(flush), flush.chunks)
             saved = True
         finally:
             with self.lock:
                 store.end_flush(saved=saved)
+                self._flush = None
+
+    def _batches(self, flush: Flush) -> Iterator[RowBatch]:
+        for batch in flush.slices(self.lock):
+            yield batch
+            with self._batch_saved:
+                self._batch_saved.notify()
+
+    @property
+    def _is_save_behind(self) -> bool:
+        """Whether the save in progress holds too many values that were overwritten or deleted."""
+        flush = self._flush
+        return flush is not None and sum(t.copied_bytes for t in flush.keys) > self.save_bytes_max
+
+    def throttle(self, entries: Sequence[Entry]) -> None:
+        if self._is_save_behind:
+            wait_s = sum(len(entry.data) for entry in entries) / THROTTLED_BYTES_PER_S
+            with self._batch_saved:
+                self._batch_saved.wait_for(
+                    lambda: not self._is_save_behind, min(wait_s, THROTTLE_S_MAX)
+                )
 
     def replace_store(self, store: KeyValueStore) -> None:
         """Switch to ``store``, whose state the file already has."""
@@ -263,10 +294,16 @@ class StoreMachine(state_machine.StateMachine):
         return self.store.parts
 
     def is_busy(self, wait_s: float) -> bool:
+        if self._is_save_behind:
+            return True
         is_free = self.lock.acquire(timeout=wait_s)
         if is_free:
             self.lock.release()
         return not is_free
+
+    @property
+    def wants_save(self) -> bool:
+        return self.store.dirty_count * DIRTY_ROW_BYTES > self.save_bytes_max
 
     def hash_at(self, index: int) -> int | None:
         with self.lock:

@@ -260,6 +260,11 @@ class KeyValueStore:
         """An estimate of what keys and sessions take, for --max-memory."""
         return sum(keys.memory_bytes for _, keys in self._tables) + self.sessions.memory_bytes
 
+    @property
+    def dirty_count(self) -> int:
+        """The number of keys and blocks that the next flush will hand out. Any thread may ask."""
+        return sum(keys.dirty.count for _, keys in self._tables)
+
     # ---- Entries of the log --------------------------------------------------------------------
 
     def cache_decoded(self, data: bytes, now_ms: int, writes: Sequence[Write]) -> None:

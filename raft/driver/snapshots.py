@@ -412,6 +412,8 @@ class Snapshotter:
         self.transfer_tasks.put(None)
 
     def _is_save_due(self) -> bool:
+        if self._machine.wants_save and not self.alarm:
+            return True
         log_bytes = self._save_share * self._log_bytes_max / 2
         # Chunks would only move from the log into the state, and be gone soon after.
         log_bytes += sum(self._machine.parts.progress().values())

@@ -77,6 +77,9 @@ class PromptNode(RaftNode):
     def store(self) -> KeyValueStore:
         return self.machine.store
 
+    def limit_log_cache(self, bytes_max: int) -> None:
+        """It has no log."""
+
     def propose_later(
         self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
     ) -> None:

@@ -297,7 +297,7 @@ class Blocks:
         if self.open_collections:
             self.open_collections.clear()
         del self._rows[rows.id]
-        self.dirty.drop(rows.all_keys(), rows.id, rows.blocks)
+        self.dirty.drop(rows.all_keys(), rows.id, rows.blocks, rows.memory_bytes)
         self.memory_bytes -= rows.memory_bytes
         self.hash -= rows.hash
 

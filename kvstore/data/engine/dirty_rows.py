@@ -5,7 +5,8 @@ before they change it. Everything else that must be notified of changes hooks in
 there is one list.
 
 Rule: a flush sees the state as it was when the flush began, whatever is applied meanwhile. A row
-that changes before it is flushed is copied first (copy-on-write).
+that changes before it is flushed is copied first (copy-on-write), and the copy is freed when it is
+handed out.
 
 The caller holds the store lock for all of this.
 """
@@ -46,6 +47,11 @@ _K = TypeVar("_K", bound=bytes | int)
 
 # If more rows have changed since they were copied, it is cheaper to copy those in use again.
 COPIED_CHANGES_MAX: Final = 5000
+# A batch of a flush ends at this size: it keeps its values in memory, even if they are overwritten.
+BATCH_BYTES_MAX: Final = 1 << 20
+# A dropped value with more rows is kept for a flush without checking whether that needs any.
+_CHECKED_ROWS_MAX: Final = 256
+_COPY_OVERHEAD_BYTES: Final = 200  # of a copied row
 
 
 class ScriptWorkerRowTracker:
@@ -112,7 +118,8 @@ class DirtyTracker(Generic[_K]):
         self.table_number = database  # on the disk: see ``kvstore/data/engine/databases.py``
         # A set in the order of changes. Keys and values that were made one after the other lie side
         # by side in memory, so a flush in this order takes half the time.
-        self._keys: dict[_K, None] = {}
+        # The values belong to ``TableFlush``.
+        self._keys: dict[_K, object] = {}
         self._cleared = False  # all rows were deleted; ``_keys`` has what changed after that
         # Keys of rows that were deleted together, and never come back.
         self._dropped: list[Sequence[_K]] = []
@@ -123,6 +130,11 @@ class DirtyTracker(Generic[_K]):
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
         self.modified: ModifiedKeys | None = None  # None: there are no apply observers
+
+    @property
+    def count(self) -> int:
+        """The number of dirty rows, where a dropped value counts as one."""
+        return len(self._keys) + len(self._dropped)
 
     def touch(self, key: _K) -> None:
         """The row of ``key`` is about to change."""
@@ -178,13 +190,15 @@ class DirtyTracker(Generic[_K]):
         """Mark the rows of a new value as dirty. No row had their id before."""
         self._keys.update(dict.fromkeys(keys))
 
-    def drop(self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes]) -> None:
+    def drop(
+        self, keys: Sequence[_K], number: int, rows: Mapping[_K, bytes], size_bytes: int
+    ) -> None:
         """Record the permanent deletion of all rows of the value with id ``number``.
 
         Takes the same time for any number of them. Neither ``keys`` nor ``rows`` may change later.
         """
         if self._flush is not None:
-            self._flush.preserve_dropped(number, rows)
+            self._flush.preserve_dropped(number, rows, size_bytes)
         if self.cached_rows is not None:
             self.cached_rows.touch_all(keys)  # type: ignore[arg-type]  # as in ``touch``
         self._dropped.append(keys)
@@ -240,13 +254,15 @@ class TableFlush(Generic[_K]):
         self,
         table: Table,
         database: int,
-        keys: dict[_K, None],
+        keys: dict[_K, object],
         dropped: list[Sequence[_K]],
         clear: bool,
         row: Callable[[_K], KeyRow | SessionRow | None],
         lost: dict[int, Mapping[_K, bytes]] | None,
     ) -> None:
-        self.keys = keys  # does not change while the flush runs
+        self.keys = keys  # no key comes or goes while the flush runs
+        # The value in ``keys`` of a row that was handed out. A failed flush leaves its own behind.
+        self._handed_out = object()
         self.dropped = dropped
         self.clear = clear
         self._table = table
@@ -254,21 +270,26 @@ class TableFlush(Generic[_K]):
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left = chain(keys, also_gone)
-        # Rows of ``keys`` that changed since the flush began, as they were before. A key that was
-        # already flushed gets one too, which nobody reads: checking for that would cost more.
+        # Rows of ``keys`` that changed since the flush began, as they were before.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
         self._is_taken = False  # all rows were handed out; to save them may take much longer
+        self.copied_bytes = 0  # of old rows that only this flush keeps in memory
+
+    def _needs(self, key: _K) -> bool:
+        return self.keys.get(key, self._handed_out) is not self._handed_out
 
     def preserve(self, key: _K) -> None:
         """Copy the row of ``key``, which is about to change, if the flush still needs it."""
-        if not self._is_taken and key in self.keys and key not in self._preserved:
-            self._preserved[key] = self._row(key)
+        if not self._is_taken and self._needs(key) and key not in self._preserved:
+            row = self._preserved[key] = self._row(key)
+            self.copied_bytes += _copy_bytes(row)
 
-    def preserve_dropped(self, number: int, rows: Mapping[_K, bytes]) -> None:
+    def preserve_dropped(self, number: int, rows: Mapping[_K, bytes], size_bytes: int) -> None:
         """Keep the rows of a dropped value for the flush: see ``DirtyTracker.drop``."""
-        if not self._is_taken:
+        if not self._is_taken and (len(rows) > _CHECKED_ROWS_MAX or any(map(self._needs, rows))):
             self._lost[number] = rows
+            self.copied_bytes += size_bytes
 
     def batches(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowBatch]:
         """Yield all changes in batches. Each batch is read under ``lock``."""
@@ -279,21 +300,34 @@ class TableFlush(Generic[_K]):
                 part = self._next_batch(rows_max)
             if part is None:
                 # Without the lock, as this may free much memory.
-                self._preserved = {}
                 self._lost.clear()
+                self.copied_bytes = 0
                 return
             yield part
 
     def _next_batch(self, count: int) -> RowBatch | None:
         kept, read = self._preserved, self._row
-        rows, gone = [], []
+        keys, handed_out = self.keys, self._handed_out
+        rows, gone, size_bytes = [], [], 0
         for key in islice(self._left, count):
-            row = kept[key] if key in kept else read(key)
+            if key in kept:
+                row = kept.pop(key)
+                self.copied_bytes -= _copy_bytes(row)
+            else:
+                row = read(key)
+            if key in keys:
+                keys[key] = handed_out
             if row is None:
                 gone.append(key)
-            else:
-                rows.append(row)
+                continue
+            rows.append(row)
+            if (size_bytes := size_bytes + len(row[-1])) >= BATCH_BYTES_MAX:
+                break
         if not rows and not gone:
             self._is_taken = True
             return None
         return RowBatch(self._table, rows, gone, database=self._parse_database_index)
+
+
+def _copy_bytes(row: KeyRow | SessionRow | None) -> int:
+    return _COPY_OVERHEAD_BYTES + (0 if row is None else len(row[-1]))

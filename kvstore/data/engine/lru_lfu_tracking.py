@@ -13,10 +13,13 @@ Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and k
 may name keys that are long or missing. There are two generations. One ends when it has as many
 fingerprints as there are keys, and at least FINGERPRINTS_MIN. Each takes about 80 bytes. So all
 keys in use are known, unless many others come and go.
+Rule 4: under ``--max-memory`` a generation also ends at its share of ``bytes_max``. Keys that were
+not read for longest are forgotten first, and eviction then ranks them by their last write.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, repeat
@@ -33,6 +36,10 @@ FLUSHED_KEYS_PER_S: Final = 10_000
 FLUSH_INTERVAL_MS: Final = 500  # the minimum: each flush wakes all nodes
 PENDING_BYTES_MAX: Final = 32 << 20
 _OVERHEAD_BYTES: Final = 100  # of a pending key
+_FINGERPRINT_BYTES: Final = 80
+# Of ``bytes_max``, for each of the two generations and each of the two buffers.
+_GENERATION_SHARE: Final = 3
+_PENDING_SHARE: Final = 6
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
     "adjust."
@@ -58,6 +65,7 @@ class KeyAccessTracker:
         self, *, is_lfu: bool = False, revision_times: RevisionTimes | None = None
     ) -> None:
         self.is_lfu = is_lfu  # track how often keys are accessed, rather than when
+        self.bytes_max = sys.maxsize  # for all records and buffers together
         self.revision_times = revision_times or RevisionTimes()
         # All accesses since this time are known. JUST_NOW: none are.
         self.since_ms = JUST_NOW
@@ -106,11 +114,11 @@ class KeyAccessTracker:
         if self._should_merge_pending(now_ms):
             self._closed, self._pending = self._pending, self._closed
             self._closed_ms = now_ms
-        if (
-            self._left <= 0
-            if self.is_lfu
-            else len(self._recent) >= max(FINGERPRINTS_MIN, keys_count)
-        ):
+        size = min(
+            max(FINGERPRINTS_MIN, keys_count),
+            self.bytes_max // (_GENERATION_SHARE * _FINGERPRINT_BYTES),
+        )
+        if len(self._recent) >= size or (self.is_lfu and self._left <= 0):
             self._end_generation(now_ms, keys_count)
         return used
 
@@ -126,7 +134,7 @@ class KeyAccessTracker:
             size_bytes += len(keys) * (_OVERHEAD_BYTES + sum(some) // max(1, len(some)))
         passed_ms = now_ms - self._closed_ms
         is_due = passed_ms >= FLUSH_INTERVAL_MS and count * 1000 <= FLUSHED_KEYS_PER_S * passed_ms
-        return is_due or size_bytes > PENDING_BYTES_MAX
+        return is_due or size_bytes > min(PENDING_BYTES_MAX, self.bytes_max // _PENDING_SHARE)
 
     def _end_generation(self, now_ms: int, keys_count: int) -> None:
         if self._older:  # what is forgotten now was used before the others

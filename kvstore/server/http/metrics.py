@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from kvstore.handlers.admin_commands import NodeRole, cluster_fields
-from kvstore.handlers.info import resident_bytes
+from kvstore.service.resident_memory import resident_bytes
 from kvstore.service.service import Service
 from kvstore.service.stats import Statistics
 from kvstore.state.memory_budget import data_bytes_max

@@ -329,3 +329,19 @@ def test_uses_while_a_member_is_older_then_nothing_is_sent_and_no_key_looks_idle
 
     assert node.told == []
     assert node.idle_s(b"b") == 0
+
+
+@pytest.mark.parametrize("counts", [False, True])
+def test_accesses_when_memory_is_limited_then_the_oldest_are_forgotten(counts: bool) -> None:
+    node = Node(counts=counts)
+    node.keys_count, node.uses.bytes_max = 10**6, 240_000
+    tracemalloc.start()
+    try:
+        for start in range(0, 20_100, 100):
+            node.use(*(b"%d" % number for number in range(start, start + 100)))
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak_bytes < 240_000
+    assert node.uses.eviction_rank(0, b"0", 0) < node.uses.eviction_rank(0, b"20000", 0)

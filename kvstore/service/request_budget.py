@@ -1,0 +1,205 @@
+"""Backpressure on large requests: bounds the bytes that clients have in flight under ``--max-memory``.
+
+A connection *reserves* bytes before it reads more of an incomplete request, and releases them when
+the request is answered. While it waits it reads nothing, so TCP slows its client down. A request
+that arrives in one read needs no reservation, and never waits.
+
+Rule 1: the oldest reservation may always grow. So incomplete requests can't deadlock, a request of
+any size gets through, and a lane holds at most its limit plus one request.
+Rule 2: connections are served in the order of their first call, so none starves.
+Rule 3: a reservation is a lease. It expires if its client is slow to send or to read, or if its
+command blocks. Its bytes then no longer count, so nobody waits long for another client.
+Rule 4: long values have a lane of their own, so that other requests don't wait seconds for them.
+So have long replies that are copies of the data: a connection reserves before it builds one.
+
+Any thread may call. Only ``reserve`` and ``build_reply`` wait.
+"""
+
+from __future__ import annotations
+
+import math
+import threading
+import time
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.protocol.replies import ChunkedBytes
+
+LEASE_S: Final = 1.0
+# A lease is extended by the time that it takes to receive and commit its bytes at this rate.
+SLOW_BYTES_PER_S: Final = 4 << 20
+LEASE_S_MAX: Final = 20.0
+LONG_VALUE_BYTES: Final = 1 << 20  # such a command is logged in chunks, one at a time
+
+
+@dataclass(slots=True)
+class _Reservation:
+    """One connection's share of a lane."""
+
+    began_s: float  # without the time that it has waited
+    size_bytes: int = 0
+    expires_s: float = math.inf  # never, while it waits
+    wanted_bytes: int = 0  # more, for which it waits
+    granted: threading.Event | None = None  # set when the wait is over
+
+
+class RequestBudget:
+    """The bytes of requests in flight that all connections of a node share."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self.is_limited = False
+        self._short, self._long, self.replies = Lane(clock), Lane(clock), Lane(clock)
+        self._lanes = self._short, self._long, self.replies
+        self._unbuilt_reply_bytes = 0  # reserved for a reply whose size is not known yet
+
+    def set_limit(self, bytes_max: int) -> None:
+        """Set the limit of each lane; 0: no limit."""
+        self.is_limited = bytes_max > 0
+        self._unbuilt_reply_bytes = bytes_max // 2
+        for lane in self._lanes:
+            lane.set_limit(bytes_max)
+
+    def lane(self, owner: Hashable, value_bytes: int) -> Lane:
+        """The lane in which ``owner`` reserves, while it receives an argument of this size."""
+        return self._long if value_bytes > LONG_VALUE_BYTES or owner in self._long else self._short
+
+    def build_reply(self, owner: Hashable, build: Callable[[], ChunkedBytes]) -> ChunkedBytes:
+        """Wait until a long reply may be built, and build it. Call ``release`` when it is sent."""
+        if not (reserved_bytes := self._unbuilt_reply_bytes):
+            return build()
+        self.replies.reserve(owner, reserved_bytes)
+        reply = build()
+        self.replies.adjust(owner, sum(map(len, reply)) - reserved_bytes)
+        self.replies.await_client(owner)
+        return reply
+
+    def release(self, owner: Hashable) -> None:
+        """End ``owner``'s reservations, if it has any."""
+        for lane in self._lanes:
+            if owner in lane:
+                lane.release(owner)
+
+    def cron(self) -> None:
+        """End the reservations whose lease has expired. Called several times a second."""
+        for lane in self._lanes:
+            lane.expire_leases()
+
+
+class Lane:
+    """Reservations that share one limit, and the connections that wait for it."""
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        # Guards the fields below. Held for memory work only.
+        self._lock = threading.Lock()
+        self._bytes_max = 0
+        self._reserved_bytes = 0
+        self._holders: dict[Hashable, _Reservation] = {}  # oldest first
+        self._newcomers: dict[Hashable, _Reservation] = {}  # wait for their first bytes, in order
+
+    def __contains__(self, owner: Hashable) -> bool:
+        return owner in self._holders
+
+    @property
+    def waiting_count(self) -> int:
+        """The number of connections that wait in ``reserve``."""
+        with self._lock:
+            return len(self._newcomers) + sum(h.wanted_bytes > 0 for h in self._holders.values())
+
+    def set_limit(self, bytes_max: int) -> None:
+        """Set the limit; 0: none."""
+        with self._lock:
+            self._bytes_max = bytes_max
+            self._grant_locked()
+
+    def try_reserve(self, owner: Hashable, size_bytes: int) -> bool:
+        """Add to ``owner``'s reservation, unless it would have to wait. For the event loop."""
+        if not self._bytes_max:
+            return True
+        with self._lock:
+            held = self._holders.get(owner)
+            if held is None:
+                if self._newcomers or not self._fits_locked(None, size_bytes):
+                    return False
+                held = self._holders[owner] = _Reservation(self._clock())
+            elif not self._fits_locked(held, size_bytes):
+                return False
+            self._add_locked(held, size_bytes)
+            return True
+
+    def reserve(self, owner: Hashable, size_bytes: int) -> None:
+        """Add to ``owner``'s reservation. Waits until the limit allows it."""
+        if self.try_reserve(owner, size_bytes):
+            return
+        granted = threading.Event()
+        with self._lock:
+            held = self._holders.get(owner)
+            if held is None:
+                held = self._newcomers[owner] = _Reservation(self._clock())
+            # ``_grant_locked`` adds its own time, which leaves the wait out.
+            held.began_s -= self._clock()
+            held.wanted_bytes, held.granted, held.expires_s = size_bytes, granted, math.inf
+            self._grant_locked()
+        granted.wait()
+
+    def adjust(self, owner: Hashable, added_bytes: int) -> None:
+        """Correct a reservation to what ``owner`` has in fact taken, which may be more or less."""
+        with self._lock:
+            if (held := self._holders.get(owner)) is not None:
+                self._add_locked(held, added_bytes)
+                self._grant_locked()
+
+    def await_client(self, owner: Hashable) -> None:
+        """Let ``owner``'s lease expire within LEASE_S, however large, unless it reserves more."""
+        with self._lock:
+            if (held := self._holders.get(owner)) is not None:
+                held.expires_s = min(held.expires_s, self._clock() + LEASE_S)
+
+    def release(self, owner: Hashable) -> None:
+        """End ``owner``'s reservation, if it has one."""
+        with self._lock:
+            if (held := self._holders.pop(owner, None)) is not None:
+                self._reserved_bytes -= held.size_bytes
+                self._grant_locked()
+
+    def expire_leases(self) -> None:
+        """End the reservations whose lease has expired."""
+        with self._lock:
+            now_s = self._clock()
+            for owner in [each for each, held in self._holders.items() if held.expires_s <= now_s]:
+                self._reserved_bytes -= self._holders.pop(owner).size_bytes
+            self._grant_locked()
+
+    # ---- Caller holds the lock ----
+
+    def _fits_locked(self, held: _Reservation | None, size_bytes: int) -> bool:
+        is_oldest = next(iter(self._holders.values()), None) is held
+        return is_oldest or not 0 < self._bytes_max < self._reserved_bytes + size_bytes
+
+    def _add_locked(self, held: _Reservation, size_bytes: int) -> None:
+        held.size_bytes += size_bytes
+        self._reserved_bytes += size_bytes
+        lease_s = min(LEASE_S + held.size_bytes / SLOW_BYTES_PER_S, LEASE_S_MAX)
+        held.expires_s = held.began_s + lease_s
+
+    def _grant_locked(self) -> None:
+        """Wake the waiting connections whose bytes fit now, oldest first."""
+        for held in self._holders.values():
+            if held.wanted_bytes:
+                if not self._fits_locked(held, held.wanted_bytes):
+                    return
+                self._wake_locked(held)
+        while self._newcomers:
+            owner, held = next(iter(self._newcomers.items()))
+            if not self._fits_locked(None, held.wanted_bytes):
+                return
+            self._holders[owner] = self._newcomers.pop(owner)
+            self._wake_locked(held)
+
+    def _wake_locked(self, held: _Reservation) -> None:
+        assert held.granted is not None
+        held.began_s += self._clock()
+        self._add_locked(held, held.wanted_bytes)
+        held.wanted_bytes = 0
+        held.granted.set()

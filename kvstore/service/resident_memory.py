@@ -1,0 +1,64 @@
+"""The process's resident memory: measures it, and returns free pages near ``--max-memory``.
+
+When the sizes of values change, deleted values leave holes in the heap that new ones don't fit
+into. The heap then grows although the data does not, and the holes stay resident until they are
+trimmed.
+"""
+
+from __future__ import annotations
+
+import os
+import resource
+from collections.abc import Callable
+from typing import Final
+
+from kvstore.state.memory_budget import release_freed_memory_to_os
+from raft.util.libc import IS_LINUX
+
+_PAGE_BYTES: Final = resource.getpagesize()
+# A trim stops all threads that allocate, and takes longer the more holes there are. So the next one
+# waits until the process has grown by this share of the limit.
+_GROWTH_SHARE: Final = 32
+
+
+def resident_bytes() -> int:
+    """Return the process's resident set size."""
+    try:
+        _, pages, *_ = read_proc_file("/proc/self/statm").split()
+    except OSError:  # out of file descriptors, or macOS: use the peak instead
+        size = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
+        return size << 10 if IS_LINUX else size
+    return int(pages) * _PAGE_BYTES
+
+
+def read_proc_file(path: str) -> bytes:
+    """Read a short system file, four times as fast as ``open``. Raises OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        return os.read(fd, 4096)
+    finally:
+        os.close(fd)
+
+
+class HeapTrimmer:
+    """Trims the heap while the process is above the limit and grows. Thread ``server-cron``."""
+
+    def __init__(
+        self,
+        measure: Callable[[], int] = resident_bytes,
+        trim: Callable[[], None] = release_freed_memory_to_os,
+    ) -> None:
+        self._measure = measure
+        self._trim = trim
+        self._lowest_bytes = 0  # since the last trim
+
+    def cron(self, memory_bytes_max: int) -> None:
+        """Trim if it is due under this ``--max-memory``; 0: no limit."""
+        if not memory_bytes_max:
+            return
+        size_bytes = self._measure()
+        self._lowest_bytes = min(self._lowest_bytes, size_bytes)
+        due_bytes = self._lowest_bytes + memory_bytes_max // _GROWTH_SHARE
+        if size_bytes > max(memory_bytes_max, due_bytes):
+            self._trim()
+            self._lowest_bytes = self._measure()

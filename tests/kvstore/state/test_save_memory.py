@@ -1,0 +1,129 @@
+"""The memory that a save takes: old values, batches, and the names of unsaved rows."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from kvstore.data.engine.dirty_rows import BATCH_BYTES_MAX
+from kvstore.state import state_machine
+from kvstore.state.entry_payload import encode_payload
+from kvstore.state.state_db import StateDb
+from kvstore.state.state_machine import StoreMachine
+from kvstore.state.state_schema import coalesce_slices
+from kvstore.state.store import Flush, KeyValueStore
+from kvstore.version import PROGRAM
+from raft.core.entries import Entry, EntryKind
+from raft.core.membership import Membership, Snapshot
+from raft.driver.snapshots import Snapshotter
+
+LOCK = threading.Lock()
+
+
+@pytest.fixture
+def machine(tmp_path: Path) -> Iterator[StoreMachine]:
+    file = StateDb(tmp_path, fsync=False)
+    machine = StoreMachine(file)
+    apply(machine.store, b"LEVEL", b"%d" % PROGRAM.level, PROGRAM.version.encode())
+    assert machine.level == PROGRAM.level
+    yield machine
+    file.close()
+
+
+def apply(store: KeyValueStore, *argv: bytes) -> None:
+    store.apply(store.applied_index + 1, encode_payload(1, argv))
+
+
+def set_all(store: KeyValueStore, count: int, value: bytes) -> None:
+    for number in range(count):
+        apply(store, b"SET", b"%d" % number, value)
+
+
+def copied_bytes(flush: Flush) -> int:
+    return sum(table.copied_bytes for table in flush.keys)
+
+
+def test_old_value_is_kept_only_until_the_flush_hands_it_out(machine: StoreMachine) -> None:
+    store, old = machine.store, bytes(50_000)
+    set_all(store, 10, old)
+    flush = store.begin_flush()
+    batches = flush.slices(LOCK, 4)
+    next(batches)
+
+    set_all(store, 10, b"new")
+    assert copied_bytes(flush) // len(old) == 6
+    assert [row[-1] for row in next(batches).rows] == [old] * 4
+    assert copied_bytes(flush) // len(old) == 2
+
+
+def test_row_when_a_failed_flush_has_handed_it_out_then_the_next_one_preserves_it(
+    machine: StoreMachine,
+) -> None:
+    store = machine.store
+    set_all(store, 1, b"old")
+    list(store.begin_flush().slices(LOCK))
+    store.end_flush(saved=False)
+    flush = store.begin_flush()
+
+    set_all(store, 1, b"new")
+
+    assert [row[-1] for row in next(flush.slices(LOCK)).rows] == [b"old"]
+
+
+@pytest.mark.parametrize("is_saved", [False, True])
+def test_deleted_long_value_is_kept_only_if_it_is_unsaved(
+    machine: StoreMachine, is_saved: bool
+) -> None:
+    store = machine.store
+    set_all(store, 1, bytes(200_000))
+    if is_saved:
+        store.begin_flush()
+        store.end_flush(saved=True)
+    flush = store.begin_flush()
+
+    apply(store, b"DEL", b"0")
+
+    assert copied_bytes(flush) // 200_000 == (not is_saved)
+
+
+def test_batches_of_a_save_when_values_are_large_have_few_rows(machine: StoreMachine) -> None:
+    set_all(machine.store, 200, bytes(50_000))
+
+    batches = coalesce_slices(machine.store.begin_flush().slices(LOCK))
+
+    assert max(len(batch.rows) for batch in batches) * 50_000 < 4 * BATCH_BYTES_MAX
+
+
+def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
+    machine: StoreMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    machine.save_bytes_max = 100_000
+    set_all(machine.store, 10, bytes(50_000))
+    save = machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))
+    entries = [Entry(1, 1, EntryKind.COMMAND, bytes(state_machine.THROTTLED_BYTES_PER_S // 8))]
+    wait = mock.Mock()
+    monkeypatch.setattr(machine._batch_saved, "wait_for", wait)
+    assert not machine.is_busy(0)
+
+    set_all(machine.store, 3, b"new")
+    assert machine.is_busy(0), "the event loop leaves the entries to raft-applier"
+    machine.throttle(entries)
+    save()
+    machine.throttle(entries)
+
+    wait.assert_called_once_with(mock.ANY, 1 / 8)
+    assert not machine.is_busy(0)
+
+
+def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
+    machine.save_bytes_max = 10 * state_machine.DIRTY_ROW_BYTES
+    snapshotter = Snapshotter("a", mock.Mock(size_bytes=0), machine, mock.Mock(), 1 << 20)
+
+    set_all(machine.store, 10, b"")
+    assert not snapshotter._is_save_due()
+    set_all(machine.store, 11, b"")
+    assert snapshotter._is_save_due()
