@@ -49,6 +49,11 @@ class Parser:
         """How much was fed and is not parsed yet."""
         return len(self._buffer) + len(self._tail)
 
+    @property
+    def bytes_needed(self) -> int:
+        """The size of the bulk string that is being received; 0 if none is."""
+        return self._bytes_needed
+
     def feed(self, data: bytes) -> None:
         """Add bytes from the connection."""
         if self.broken:

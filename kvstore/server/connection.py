@@ -33,6 +33,7 @@ A connection ends in one of these ways. In the first three, received requests ar
 
 from __future__ import annotations
 
+import errno
 import logging
 import socket
 import struct
@@ -76,6 +77,7 @@ log = logging.getLogger(__name__)
 RECEIVE_BYTES: Final = 64 * 1024
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
+BUDGETED_READ_BYTES: Final = 256 * 1024  # instead, under --max-memory
 TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
 # The timeout for a partial request to continue, a reply to be read, or the client's host to
 # respond.
@@ -185,6 +187,7 @@ class Connection:
             raise
         finally:
             self.client.unacked_pops.on_disconnect(was_reset=self._was_reset)
+            self._service.request_budget.release(self)
             del self._service.clients[self.client.id]
             self._service.runtime_config.end_config_set(self.client.id)
             self._service.blocked.pop(self.client.id, None)
@@ -259,6 +262,8 @@ class Connection:
             items, self.items = items[:end], items[end:]
         for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
+        if items and self.client.queue is None:
+            self._service.request_budget.release(self)
         self._service.runtime_config.end_config_set(self.client.id)
 
     def _drain_partial_requests(self) -> None:
@@ -273,10 +278,25 @@ class Connection:
                 self._execute_items(is_sending=False)
                 continue
             elif self._parser.has_partial:
-                self._feed_parser(receive_some(self._sock, PIPELINE_BYTES))
+                self._feed_parser(self._receive_more())
             else:
                 return
             self._execute_items()
+
+    def _receive_more(self) -> bytes:
+        """Wait for more of a partial request, and until ``--max-memory`` allows reading it."""
+        budget = self._service.request_budget
+        if not budget.is_limited:
+            return receive_some(self._sock, PIPELINE_BYTES)
+        lane = budget.lane(self, self._parser.bytes_needed)
+        if not wait_readable(self._sock, 0):
+            lane.await_client(self)
+            if not wait_readable(self._sock, STALL_S):
+                raise BlockingIOError(errno.EAGAIN, "the client has stalled in mid-request")
+        lane.reserve(self, BUDGETED_READ_BYTES)
+        data = receive_some(self._sock, BUDGETED_READ_BYTES)
+        lane.adjust(self, len(data) - BUDGETED_READ_BYTES)
+        return data
 
     def _send(self, replies: Encoded) -> None:
         if self.client.output_buffer is None:

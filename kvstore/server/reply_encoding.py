@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Final
 
 from kvstore.commands import registry, text_protocol
@@ -12,7 +13,9 @@ from kvstore.protocol import resp
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
     Argv,
+    ChunkedList,
     Encoded,
+    LazyReply,
     Reply,
     SimpleString,
     reply_size_bytes,
@@ -65,6 +68,10 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
             with _LARGE_LINE:
                 line = encode(client, argv, reply, revision)
             yield line
+        elif isinstance(reply, LazyReply | ChunkedList):  # a copy for each client
+            budget = client.service.request_budget
+            yield budget.build_reply(client, partial(resp.encode_chunked, reply, client.protocol))
+            budget.release(client)
         else:
             yield resp.encode_chunked(reply, client.protocol)
 
