@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import itertools
 import os
+import random
 import re
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from kvstore.errors import KVError
+from kvstore.state import memory_budget
 from kvstore.state.memory_budget import (
     data_bytes_max,
     memory_warnings,
@@ -17,7 +21,7 @@ from kvstore.state.memory_budget import (
     physical_memory_bytes,
     process_memory_limit_bytes,
 )
-from tests.support.cluster import Cluster
+from tests.support.cluster import Cluster, RespConnection
 
 MIB = 1 << 20
 
@@ -32,8 +36,24 @@ def test_data_bytes_max_when_a_limit_is_given_is_what_the_process_leaves(
     assert data_bytes_max(limit_mib * MIB) == data_mib * MIB
 
 
+@pytest.mark.parametrize("limit_mib", [256, 1024, 65536])
+def test_buffers_when_a_limit_is_given_each_get_a_small_share(limit_mib: int) -> None:
+    limit = limit_mib * MIB
+
+    assert 3 * memory_budget.cache_bytes(limit) <= limit // 16
+    assert memory_budget.log_cache_bytes(limit) <= limit // 64
+    assert memory_budget.requests_bytes_max(limit) == limit // 64
+    assert memory_budget.save_bytes_max(limit) == limit // 32
+
+
+def test_buffers_when_there_is_no_limit_keep_their_full_size() -> None:
+    assert memory_budget.cache_bytes(0) == 64 * MIB
+    assert memory_budget.log_cache_bytes(0) == 16 * MIB
+    assert memory_budget.requests_bytes_max(0) == 0
+
+
 def test_needed_bytes_when_a_state_arrives_counts_the_data_twice() -> None:
-    assert peak_bytes(96 * MIB) == (96 + 34 + 6) * MIB
+    assert peak_bytes(96 * MIB) == (96 + 34 + 2) * MIB
 
 
 @pytest.mark.parametrize(
@@ -44,12 +64,10 @@ def test_needed_bytes_when_a_state_arrives_counts_the_data_twice() -> None:
         (
             96,
             128,
-            [
-                "need up to 136 MiB while it saves or receives its state. The system allows only 128 MiB"
-            ],
+            ["need up to 132 MiB while it receives a snapshot. The system allows only 128 MiB"],
         ),
         (20, 256, ["limits only the data: the process needs about 58 MiB more"]),
-        (64, 128, ["limits only the data", "need up to 192 MiB"]),
+        (64, 128, ["limits only the data", "need up to 190 MiB"]),
     ],
 )
 def test_memory_warnings_when_a_limit_does_not_fit_say_so(
@@ -104,9 +122,34 @@ def test_max_memory_when_a_node_is_full_bounds_the_process(value_bytes: int) -> 
         assert max(peak_mib, peak_memory_mib(cluster)) < 128
 
 
-def peak_memory_mib(cluster: Cluster) -> int:
-    """The most that the process of node1 has taken."""
-    process = cluster.process("node1")
+@pytest.mark.cluster
+def test_max_memory_when_many_clients_write_large_values_bounds_every_node() -> None:
+    """Sessions at the primary and at a secondary, then values of 2 MiB, from 32 connections."""
+    limit_mib, largest_mib = 160, 2
+    values = random.Random(1).randbytes(largest_mib * MIB)
+
+    def write(node_id: str, count: int, sizes: range, seed: int) -> None:
+        rng = random.Random(seed)
+        with RespConnection(cluster.address(node_id), timeout_s=60) as connection:
+            for _ in range(count):
+                assert connection.ask("SET", rng.randbytes(8), values[: rng.choice(sizes)]) == "OK"
+
+    flags = "--max-memory", f"{limit_mib}MiB", "--max-memory-policy", "allkeys-lru"
+    with Cluster(*flags) as cluster, ThreadPoolExecutor(32) as pool:
+        primary, secondary = cluster.primary(), cluster.secondaries()[0]
+        sessions, large = range(20_000, 200_000), range(len(values), len(values) + 1)
+        loads = (primary, 30, sessions), (secondary, 25, sessions), (primary, 1, large)
+        for number, load in enumerate(loads):
+            list(pool.map(partial(write, *load), range(32 * number, 32 * number + 32)))
+        cluster.await_in_sync()
+
+        peaks_mib = [peak_memory_mib(cluster, node_id) for node_id in cluster.node_ids]
+        assert max(peaks_mib) <= limit_mib * 5 // 4 + 7 * largest_mib, peaks_mib
+
+
+def peak_memory_mib(cluster: Cluster, node_id: str = "node1") -> int:
+    """The most that the process of a node has taken."""
+    process = cluster.process(node_id)
     assert process is not None
     (peak_kib,) = re.findall(r"VmHWM:\s+(\d+) kB", Path(f"/proc/{process.pid}/status").read_text())
     return int(peak_kib) >> 10
