@@ -19,7 +19,6 @@ not read for longest are forgotten first, and eviction then ranks them by their 
 
 from __future__ import annotations
 
-import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import islice, repeat
@@ -65,7 +64,7 @@ class KeyAccessTracker:
         self, *, is_lfu: bool = False, revision_times: RevisionTimes | None = None
     ) -> None:
         self.is_lfu = is_lfu  # track how often keys are accessed, rather than when
-        self.bytes_max = sys.maxsize  # for all records and buffers together
+        self.bytes_max = 1 << 62  # for all records and buffers together; at first no limit
         self.revision_times = revision_times or RevisionTimes()
         # All accesses since this time are known. JUST_NOW: none are.
         self.since_ms = JUST_NOW
