@@ -42,12 +42,12 @@ from kvstore.errors import (
     ForbiddenError,
     KVError,
     StrangerError,
-    WouldBlockError,
     WrongPasswordError,
 )
 from kvstore.protocol.arguments import decode_arg, printable
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
+from kvstore.protocol.would_block import WouldBlockError
 from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from kvstore.state.state_machine import StoreMachine

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from kvstore.errors import BadRequestError, TooLargeError, WouldBlockError
+from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.handlers import client_commands
 from kvstore.handlers import tracking_commands as tracking
 from kvstore.handlers.advertised_master import advertised_status
@@ -29,6 +29,7 @@ from kvstore.protocol.replies import (
     SimpleString,
     Verbatim,
 )
+from kvstore.protocol.would_block import WouldBlockError
 from kvstore.service.client import Client
 
 # redis-py and Jedis enable client-side caching only from this version on (docs/adr/0025).

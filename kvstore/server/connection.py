@@ -33,6 +33,7 @@ A connection ends in one of these ways. In the first three, received requests ar
 
 from __future__ import annotations
 
+import errno
 import logging
 import socket
 import struct
@@ -77,6 +78,7 @@ log = logging.getLogger(__name__)
 RECEIVE_BYTES: Final = 64 * 1024
 # The read size while a request is incomplete. Larger pipelines cost less per command.
 PIPELINE_BYTES: Final = 1024 * 1024
+BUDGETED_READ_BYTES: Final = 256 * 1024  # instead, under --max-memory
 # The event loop reads and proposes requests up to this size. It copies them in a millisecond.
 LOOP_REQUEST_BYTES_MAX: Final = 512 * 1024
 TRANSACTION_HOLD_S: Final = 0.05  # how long an open MULTI waits for the rest of a partial request
@@ -156,6 +158,7 @@ class Connection:
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
         self._failure: Exception | None = None  # a bug on the event loop, for the client thread
+        self._has_reservation = False  # the event loop has reserved memory for the current request
         self._received_s = 0.0  # when the event loop last got part of a request
 
     def stop_reading(self) -> None:
@@ -207,6 +210,7 @@ class Connection:
         try:
             was_reset = self._was_reset or isinstance(error, ConnectionError)
             client.unacked_pops.on_disconnect(was_reset=was_reset)
+            service.request_budget.release(self)
             del service.clients[client.id]
             service.runtime_config.end_config_set(client.id)
             service.blocked.pop(client.id, None)
@@ -284,6 +288,8 @@ class Connection:
             items, self.items = items[:end], items[end:]
         for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
+        if items and self.client.queue is None:
+            self._service.request_budget.release(self)
         self._service.runtime_config.end_config_set(self.client.id)
 
     def _drain_partial_requests(self) -> None:
@@ -298,10 +304,25 @@ class Connection:
                 self._execute_items(is_sending=False)
                 continue
             elif self._parser.has_partial:
-                self._feed_parser(receive_some(self._sock, PIPELINE_BYTES))
+                self._feed_parser(self._receive_more())
             else:
                 return
             self._execute_items()
+
+    def _receive_more(self) -> bytes:
+        """Wait for more of a partial request, and until ``--max-memory`` allows reading it."""
+        budget = self._service.request_budget
+        if not budget.is_limited:
+            return receive_some(self._sock, PIPELINE_BYTES)
+        lane = budget.lane(self, self._parser.bytes_needed)
+        if not wait_readable(self._sock, 0):
+            lane.await_client(self)
+            if not wait_readable(self._sock, STALL_S):
+                raise BlockingIOError(errno.EAGAIN, "the client has stalled in mid-request")
+        lane.reserve(self, BUDGETED_READ_BYTES)
+        data = receive_some(self._sock, BUDGETED_READ_BYTES)
+        lane.adjust(self, len(data) - BUDGETED_READ_BYTES)
+        return data
 
     def _send(self, replies: Encoded) -> None:
         if self.client.output_buffer is None:
@@ -363,7 +384,7 @@ class Connection:
             record_arrival(self.client, commands)
         else:
             self._feed_parser(data)
-            if self._may_await_rest:
+            if self._may_await_rest and self._try_reserve(len(data)):
                 self._received_s = time.monotonic()
                 return True
         if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
@@ -388,6 +409,12 @@ class Connection:
         ):
             return False
         return self._parser.has_partial_within(LOOP_REQUEST_BYTES_MAX, REQUEST_COMMANDS_MAX)
+
+    def _try_reserve(self, size_bytes: int) -> bool:
+        """Count part of a request against ``--max-memory``. False: its thread must wait for that."""
+        budget = self._service.request_budget
+        self._has_reservation = budget.is_limited
+        return budget.lane(self, self._parser.bytes_needed).try_reserve(self, size_bytes)
 
     def execute_on_loop(self) -> bytes:
         """Execute the leading ``items`` that can't block, and return their replies, if any.
@@ -552,6 +579,9 @@ class Connection:
         if self._delivery is not None:
             self.client.unacked_pops.on_sent(self._delivery)
             self._delivery = None
+        if self._has_reservation and self.client.queue is None:
+            self._has_reservation = False
+            self._service.request_budget.release(self)
 
     def _finish_batch(self) -> None:
         """Go on with the client's next requests, if any."""

@@ -10,20 +10,13 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvstore.access.users import User
-from kvstore.errors import (
-    BadRequestError,
-    CatchUpNeededError,
-    ForbiddenError,
-    KVError,
-    NotPrimaryError,
-    TooLargeError,
-    WouldBlockError,
-)
+from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, SimpleString
 from kvstore.protocol.resp import error_text
+from kvstore.protocol.would_block import CatchUpNeededError, WouldBlockError
 from kvstore.server import admission, request_stats
 from kvstore.server.request import QueuedTransaction, Request
 from kvstore.server.retrying_runner import RequestRunner

@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from kvstore.errors import CatchUpNeededError
+from kvstore.protocol.would_block import CatchUpNeededError
 from kvstore.server.batch import Batch
 from kvstore.server.connection import RECEIVE_BYTES, Connection, ConnectionState
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S

@@ -26,9 +26,9 @@ from kvstore.errors import (
     NoPrimaryError,
     NotYetKnownError,
     TooLargeError,
-    WouldBlockError,
     from_raft,
 )
+from kvstore.protocol.would_block import WouldBlockError
 from kvstore.scripts.script_request import Outcome
 from kvstore.server import admission, request_stats, store_operations
 from kvstore.server.request import Request, Transaction

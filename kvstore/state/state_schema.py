@@ -44,7 +44,7 @@ _STATEMENT_BYTES_MAX: Final = 1 << 20
 # million new keys in random order take half the time. The sort itself takes 3 ms.
 _SORT_ROWS: Final = 10_000
 # A group ends at this size too: it keeps its values in memory, even if clients replace them.
-_SORT_BYTES: Final = 4 << 20
+_SORT_BYTES: Final = 2 << 20
 # From this size on, two values do not fit into one page.
 _LARGE_VALUE_BYTES: Final = 2000
 # What an update in place costs beside its value, as the bytes that take as long to write: for a

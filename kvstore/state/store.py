@@ -33,10 +33,11 @@ from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, 
 from kvstore.data.engine.dirty_rows import KeyRow, ModifiedKeys, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, Keyspace, SystemKeyspace
-from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, WouldBlockError
+from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, LazyReply, Reply, reply_size_bytes
+from kvstore.protocol.would_block import WouldBlockError
 from kvstore.slot_map import Shard
 from kvstore.state.apply_observers import ApplyObserver, notify_observers
 from kvstore.state.entry_payload import (
@@ -259,6 +260,11 @@ class KeyValueStore:
     def memory_bytes(self) -> int:
         """An estimate of what keys and sessions take, for --max-memory."""
         return sum(keys.memory_bytes for _, keys in self._tables) + self.sessions.memory_bytes
+
+    @property
+    def dirty_count(self) -> int:
+        """The number of keys and blocks that the next flush will hand out. Any thread may ask."""
+        return sum(keys.dirty.count for _, keys in self._tables)
 
     # ---- Entries of the log --------------------------------------------------------------------
 

@@ -59,8 +59,8 @@ from kvstore.data.engine.value_types import (
     type_of,
     unpack,
 )
-from kvstore.errors import WouldBlockError
 from kvstore.protocol.arguments import Expiry
+from kvstore.protocol.would_block import WouldBlockError
 
 Heap = list[tuple[int, bytes]]
 # In rows and hashes. A real expiry is later than some entry's timestamp, so it is never 0.

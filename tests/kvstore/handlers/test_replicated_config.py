@@ -296,7 +296,7 @@ def test_maxmemory_when_it_changes_then_caches_follow(
     before = recent.bytes_max, node.machine._file.cache_bytes
 
     client.config_set("maxmemory", "320mb")
-    assert (recent.bytes_max, node.machine._file.cache_bytes) == (10 << 20, 20 << 20)
+    assert (recent.bytes_max, node.machine._file.cache_bytes) == (10 << 20, (20 << 20) // 3)
     node.save_state()
 
     client.config_set("maxmemory", "default")

@@ -353,7 +353,7 @@ def test_save_when_clients_replace_values_that_it_has_written_then_it_keeps_no_c
 def test_save_when_a_value_in_blocks_is_deleted_before_its_turn_then_it_is_saved(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, blocks_max: int
 ) -> None:
-    monkeypatch.setattr(dirty_rows, "_PRESERVED_BLOCKS_MAX", blocks_max)
+    monkeypatch.setattr(dirty_rows, "_CHECKED_ROWS_MAX", blocks_max)
     store = KeyValueStore()
     write_lines(store, f"LEVEL {PROGRAM.level} test", f"SET long {'x' * 100_000}")
     expected, header, begun = state(store), header_of(store), store.begin_flush()

@@ -258,25 +258,21 @@ def test_watch_when_another_client_writes_then_exec_is_null(ask: Callable[[], As
     assert one("EXEC") == ["OK"]
 
 
-def test_watch_when_the_key_comes_just_after_the_lookup_then_exec_is_null(
+def test_watch_then_its_keys_are_registered_before_the_store_can_change(
     ask: Callable[[], Ask], node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """WATCH finds no key, and another client sets it before changes are observed."""
-    one, other = ask(), ask()
-    watch = node.machine.watch
+    """Otherwise a key could come and go unnoticed, just after WATCH has found none."""
+    was_locked: list[bool] = []
+    watch = node.machine.watch_locked
 
-    def watch_late(its: WatchedKeys) -> None:
-        other("SET a 1")
-        watch(its)
+    def record(watched: WatchedKeys, database: int, key: bytes, version: int) -> None:
+        was_locked.append(node.machine.lock.locked())
+        watch(watched, database, key, version)
 
-    monkeypatch.setattr(node.machine, "watch", watch_late)
-    one("WATCH a")
-    assert one("GET a") == b"1"
-    other("DEL a")
-    one("MULTI")
-    one("SET a 2")
+    monkeypatch.setattr(node.machine, "watch_locked", record)
+    ask()("WATCH a b")
 
-    assert one("EXEC") is None
+    assert was_locked == [True, True]
 
 
 def test_watch_when_the_key_had_expired_then_its_deletion_is_no_change(
