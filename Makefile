@@ -50,8 +50,9 @@ power-loss:  ## real nodes lose everything that was not synced, ROUNDS=100 times
 sim:  ## 1,000 simulated clusters on all cores, and which branches of the core they reached
 	$(PYTHON) -m tests.simulation.batch
 
-bench:  ## compare this cluster with etcd and Redis under the same load
+bench:  ## compare this cluster with etcd and Redis: SET and GET, then what applications send
 	$(PYTHON) -m benchmarks.compare --record
+	$(PYTHON) -m benchmarks.traffic --record
 
 growth:  ## measure how the cost of a request grows with connections, values, nodes and keys
 	$(PYTHON) -m benchmarks.growth --record

@@ -22,14 +22,12 @@ import statistics
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from pathlib import Path
 
 from benchmarks.harness.doc_tables import format_number, markdown_table
 from benchmarks.harness.report import print_progress
-from benchmarks.harness.systems import KVCluster, scratch_directory
+from benchmarks.harness.systems import KVCluster, scratch_directory, source_tree
 from benchmarks.harness.workload import IN_SESSION, WORKLOADS, Cost, LoadError, Workload
 from cluster_manager import ManagerError
-from kvstore.manager.manager import SERVER_SCRIPT
 
 KEYS = 100_000
 ALL_WORKLOADS = (*WORKLOADS, IN_SESSION)
@@ -104,15 +102,6 @@ def format_table(pairs: Mapping[Workload, Sequence[Pair]]) -> str:
 def _parse_args() -> argparse.Namespace:
     names = " ".join(workload.name for workload in ALL_WORKLOADS)
 
-    def tree(text: str) -> Path:
-        path = Path(text).resolve()
-        if not (path / SERVER_SCRIPT.name).is_file():
-            raise argparse.ArgumentTypeError(
-                f"{text!r} is no folder with {SERVER_SCRIPT.name}. For a revision: "
-                f"git worktree add ../before REVISION"
-            )
-        return path
-
     def matching_workloads(word: str) -> list[Workload]:
         found = [workload for workload in ALL_WORKLOADS if word in workload.name]
         if not found:
@@ -125,8 +114,12 @@ def _parse_args() -> argparse.Namespace:
         epilog=f"workloads: {names}",
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("old", type=tree, metavar="OLD", help="the folder with the code before")
-    parser.add_argument("new", type=tree, metavar="NEW", help="the folder with the code after")
+    parser.add_argument(
+        "old", type=source_tree, metavar="OLD", help="the folder with the code before"
+    )
+    parser.add_argument(
+        "new", type=source_tree, metavar="NEW", help="the folder with the code after"
+    )
     parser.add_argument("--rounds", type=int, default=5, help="(default: %(default)s)")
     parser.add_argument(
         "--seconds", type=float, default=2.0, help="of each run (default: %(default)s)"

@@ -124,6 +124,73 @@ def _compare_panels(figures: Figures) -> Panels:
             yield workload.title, bars
 
 
+# ---- Application traffic -------------------------------------------------------------------------
+
+TRAFFIC_SYSTEMS: Final = {
+    "kv": "this store",
+    "other": "the other tree",
+    "always": "Redis, always",
+    "everysec": "Redis, everysec",
+}
+QUEUE_LOADS: Final = ("queue-list", "queue-stream")
+HEADLINE_LOADS: Final = ("set", "get", "session", "script-50c", "publish-100", *QUEUE_LOADS)
+
+
+def _is_lower_bound(run: Figures) -> bool:
+    """Whether the load generator was slower than the server that it measured."""
+    return bool(run["generator_us"] > run["primary_us"])
+
+
+def _rate_cell(run: Figures) -> str:
+    return f"{'≥ ' if _is_lower_bound(run) else ''}{run['rps']:,.0f}"
+
+
+def _rate_ratio_cell(own: Figures, other: Figures) -> str:
+    """Format the ratio of two rates. It is a bound if one of them is, and unknown if both are."""
+    if _is_lower_bound(own) and _is_lower_bound(other):
+        return "unknown"
+    sign = "≥ " if _is_lower_bound(own) else "≤ " if _is_lower_bound(other) else ""
+    return f"{sign}{own['rps'] / other['rps']:.2f}"
+
+
+def traffic_table(figures: Figures) -> str:
+    """Format each load's rates and processor times, and the ratios of the first two systems."""
+    rows = []
+    for load in figures["loads"].values():
+        own, other, *_ = runs = list(load["systems"].values())
+        cells = [f"{_rate_cell(run)} ({format_number(run['system_us'])})" for run in runs]
+        cost = f"{own['system_us'] / other['system_us']:.2f}" if other["system_us"] else ""
+        rows.append([load["title"], *cells, _rate_ratio_cell(own, other), cost])
+    systems = [TRAFFIC_SYSTEMS[name] for name in next(iter(figures["loads"].values()))["systems"]]
+    heads = ["requests/s (processor time, µs)", *systems, "ratio of rates", "of processor times"]
+    return markdown_table(heads, rows)
+
+
+def traffic_headline_table(figures: Figures) -> str:
+    """Format the rates that the README shows."""
+    systems = ("kv", "always", "everysec")
+    rows = [
+        [load["title"], *(_rate_cell(load["systems"][name]) for name in systems)]
+        for load in (figures["loads"][name] for name in HEADLINE_LOADS)
+    ]
+    return markdown_table(["requests/s", *(TRAFFIC_SYSTEMS[name] for name in systems)], rows)
+
+
+def queue_slowdown_summary(traffic: Figures, applications: Figures) -> str:
+    """Say how much slower than with Redis job queues are: bare commands, and whole applications."""
+    factors = []
+    for name in QUEUE_LOADS:
+        runs = traffic["loads"][name]["systems"]
+        bound = "at least " if _is_lower_bound(runs["always"]) else ""
+        factors.append(f"{bound}{runs['always']['rps'] / runs['kv']['rps']:.1f}")
+    text = (
+        f"**Job queues are slower than with Redis.** Redis with *always* moves {factors[0]} times as "
+        f"many jobs through a list, and {factors[1]} times as many through a stream. In a separate "
+        f"run, applications took this many times as long as with it: {_application_ratios(applications)}."
+    )
+    return textwrap.fill(text, PAGE_COLUMNS)
+
+
 # ---- Growth --------------------------------------------------------------------------------------
 
 
@@ -454,8 +521,8 @@ def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> st
     return f"{shown} ({ratio:.1f})" if ratio else shown
 
 
-def applications_summary(figures: Figures) -> str:
-    """Summarize in one sentence each application's job times at the primary, relative to Redis."""
+def _application_ratios(figures: Figures) -> str:
+    """List the range of each application's job times at the primary, relative to Redis."""
     ratios: dict[str, list[float]] = {}
     for run in figures["runs"]:
         if ratio := _ratio(run["seconds"], "primary"):
@@ -464,9 +531,13 @@ def applications_summary(figures: Figures) -> str:
     for name, found in ratios.items():
         ends = dict.fromkeys(f"{ratio:.1f}" for ratio in (min(found), max(found)))
         parts.append(f"{name} {' to '.join(ends)}")
-    sentence = (
-        f"Times as a multiple of those with Redis (`appendfsync always`): {', '.join(parts)}."
-    )
+    return ", ".join(parts)
+
+
+def applications_summary(figures: Figures) -> str:
+    """Summarize in one sentence each application's job times at the primary, relative to Redis."""
+    ratios = _application_ratios(figures)
+    sentence = f"Times as a multiple of those with Redis (`appendfsync always`): {ratios}."
     return textwrap.fill(sentence, PAGE_COLUMNS)
 
 
@@ -528,6 +599,7 @@ def render_chart(
 TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "compare": compare_table,
     "waitaof": compare_table,
+    "traffic": traffic_table,
     "growth": growth_table,
     "failover": failover_summary,
     "operations": operations_table,
@@ -550,6 +622,10 @@ def render_tables() -> dict[str, str]:
     """Return the text of each table, by the name of its marker in the pages."""
     found = {
         "headline": headline_table(load_results("compare")),
+        "traffic_headline": traffic_headline_table(load_results("traffic")),
+        "queue_slowdown": queue_slowdown_summary(
+            load_results("traffic"), load_results("applications")
+        ),
         "beside_redis": relative_to_redis_table(
             load_results("compare"), load_results("collection_costs")
         ),

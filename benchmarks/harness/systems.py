@@ -11,6 +11,7 @@ Rule 4: a process is stopped by the handle or the manager that started it, never
 
 from __future__ import annotations
 
+import argparse
 import base64
 import csv
 import http.client
@@ -32,6 +33,7 @@ from typing import Protocol
 import psutil
 import redis
 
+from benchmarks.harness.session_load import set_in_sessions
 from benchmarks.harness.workload import (
     IN_SESSION,
     KEY_PREFIX,
@@ -160,6 +162,10 @@ class Processes:
             child = subprocess.Popen(argv, stdout=output, stderr=output, stdin=subprocess.DEVNULL)
         self._children.append(child)
 
+    def running(self) -> list[psutil.Process]:
+        """The processes, in the order in which they were started."""
+        return [psutil.Process(child.pid) for child in self._children]
+
     def stop(self) -> None:
         for child in self._children:
             child.terminate()
@@ -195,8 +201,10 @@ def fill_by_resp(port: int, keys: int, value_bytes: int = VALUE_BYTES) -> None:
             )
 
 
-def check_by_resp(port: int, keys: int, value: bytes, requests: float) -> None:
-    """Raise LoadError if too few keys hold ``value`` after ``requests`` SETs of random keys.
+def check_by_resp(
+    port: int, keys: int, value: bytes, requests: float, prefix: str = KEY_PREFIX
+) -> None:
+    """Raise LoadError if too few values begin with ``value`` after ``requests`` SETs of random keys.
 
     n random requests miss a share of exp(-n/k) of k keys. The check reads enough keys to find
     EXPECTED_KEYS of the rest, and is content with half of them, so that bad luck cannot fail it.
@@ -204,8 +212,8 @@ def check_by_resp(port: int, keys: int, value: bytes, requests: float) -> None:
     expected = 1 - math.exp(-requests / keys)
     numbers = random.sample(range(keys), min(math.ceil(EXPECTED_KEYS / expected), keys))
     with _load_errors(), redis.Redis(host=HOST, port=port) as client:
-        held = client.execute_command("MGET", *(make_key(number) for number in numbers))
-    found = sum(stored == value for stored in held) / len(numbers)
+        held = client.execute_command("MGET", *(make_key(number, prefix) for number in numbers))
+    found = sum(stored.startswith(value) for stored in held if stored) / len(numbers)
     if found < expected / 2:
         raise LoadError(f"{found:.0%} of the keys were written, {expected:.0%} were sent")
 
@@ -260,14 +268,7 @@ def redis_benchmark(
 ) -> Sample:
     """Send that many requests. Raises LoadError if one is answered with an error."""
     if workload == IN_SESSION:
-        output = run_tool(
-            [
-                *(sys.executable, "-m", "benchmarks.harness.session_load", "--port", str(port)),
-                *("--connections", str(workload.connections), "--requests", str(requests)),
-                *("--keys", str(keys), "--value", value),
-            ]
-        )
-        return Sample(**json.loads(output))
+        return set_in_sessions(port, workload.connections, requests, keys, value.encode())
     # An argument has at most 128 KiB, so a value comes by standard input (-x).
     command = ["-x", "SET"] if workload.op == "SET" else [workload.op]
     args = [*command, f"{KEY_PREFIX}__rand_int__"]
@@ -319,6 +320,17 @@ def random_value(workload: Workload) -> str:
 # ---- This cluster --------------------------------------------------------------------------------
 
 
+def source_tree(text: str) -> Path:
+    """Parse a command-line argument that names a checkout of this project."""
+    path = Path(text).resolve()
+    if not (path / SERVER_SCRIPT.name).is_file():
+        raise argparse.ArgumentTypeError(
+            f"{text!r} is no folder with {SERVER_SCRIPT.name}. For a revision: "
+            f"git worktree add ../before REVISION"
+        )
+    return path
+
+
 def start_kv_cluster(
     directory: Path, nodes: int = NODES, flags: Sequence[str] = (), tree: Path = ROOT
 ) -> ClusterManager:
@@ -367,6 +379,16 @@ class KVCluster:
         assert self._manager is not None, "not started"
         return self._manager
 
+    @property
+    def port(self) -> int:
+        """The primary's port."""
+        return primary_of(self.manager).port
+
+    def servers(self) -> list[psutil.Process]:
+        """The process of each node, the primary's first."""
+        processes = processes_of(self.manager)
+        return [processes.pop(primary_of(self.manager).node_id), *processes.values()]
+
     def missing_dependency(self) -> str | None:
         return missing_program("redis-benchmark")
 
@@ -377,20 +399,19 @@ class KVCluster:
         return str(query_node(self.manager.addresses[0], "STATUS")["version"])
 
     def fill(self, keys: int, value_bytes: int = VALUE_BYTES) -> None:
-        fill_by_resp(primary_of(self.manager).port, keys, value_bytes)
+        fill_by_resp(self.port, keys, value_bytes)
 
     def measure(self, workload: Workload, keys: int, seconds: float) -> Sample:
         return self.measure_cost(workload, keys, seconds).sample
 
     def measure_cost(self, workload: Workload, keys: int, seconds: float) -> Cost:
         """``measure``, with the processor time and the memory that it took."""
-        primary = primary_of(self.manager)
-        processes = processes_of(self.manager)
-        first = processes.pop(primary.node_id)
-        load = (primary.port, workload, keys, seconds, [first, *processes.values()])
-        sample, (primary_us, *others_us) = self._load.run(*load)
+        servers = self.servers()
+        sample, (primary_us, *others_us) = self._load.run(
+            self.port, workload, keys, seconds, servers
+        )
         secondary_us = statistics.fmean(others_us) if others_us else 0.0
-        return Cost(*sample, primary_us, secondary_us, first.memory_info().rss / 2**20)
+        return Cost(*sample, primary_us, secondary_us, servers[0].memory_info().rss / 2**20)
 
     def stop(self) -> None:
         if self._manager is not None:
@@ -452,6 +473,10 @@ class RedisReplicas:
     def port(self) -> int:
         """The primary's port."""
         return self._ports[0]
+
+    def servers(self) -> list[psutil.Process]:
+        """The process of each server, the primary's first."""
+        return self._processes.running()
 
     def missing_dependency(self) -> str | None:
         return missing_program("redis-server", "redis-benchmark")

@@ -63,9 +63,9 @@ KEY_PREFIX = "load"  # "key:" is the prefix of background_writers.py
 KEY_DIGITS = 12  # redis-benchmark replaces __rand_int__ by this many digits
 
 
-def make_key(number: int) -> bytes:
-    """The key that redis-benchmark makes of this number: 16 bytes."""
-    return f"{KEY_PREFIX}{number:0{KEY_DIGITS}}".encode()
+def make_key(number: int, prefix: str = KEY_PREFIX) -> bytes:
+    """The key that redis-benchmark makes of this number: 16 bytes with the default prefix."""
+    return f"{prefix}{number:0{KEY_DIGITS}}".encode()
 
 
 class Sample(NamedTuple):

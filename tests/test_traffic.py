@@ -1,0 +1,145 @@
+"""``benchmarks/traffic.py``: its load generator, its checks, and what its tables claim."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from benchmarks.harness import exchange_load
+from benchmarks.harness.doc_tables import Figures, queue_slowdown_summary, traffic_table
+from benchmarks.harness.exchange_load import Steps, Subscriber, run_exchanges
+from benchmarks.harness.session_load import set_in_sessions
+from benchmarks.harness.systems import KVCluster, check_by_resp, missing_program
+from benchmarks.harness.traffic_loads import LOADS, Load
+from benchmarks.harness.workload import LoadError
+from benchmarks.traffic import Run, summarize
+from kvstore.protocol.resp import encode_request
+
+Pair = tuple[socket.socket, socket.socket]  # the client's end and the server's
+
+# ---- The load generator --------------------------------------------------------------------------
+
+
+@pytest.fixture
+def pair() -> Iterator[Pair]:
+    client, server = socket.socketpair()
+    with client, server:
+        yield client, server
+
+
+def _ping() -> Steps:
+    yield [[b"PING"]]
+
+
+def test_run_when_a_reply_is_an_error_then_fails(pair: Pair) -> None:
+    client, server = pair
+    server.sendall(b"-ERR refused\r\n")
+
+    with pytest.raises(LoadError, match="refused"):
+        run_exchanges([client], _ping, 1)
+
+
+def test_run_when_a_delivery_is_missing_then_fails(
+    pair: Pair, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(exchange_load, "STALL_S_MAX", 0)
+    client, server = pair
+    server.sendall(b"+PONG\r\n")
+
+    with pytest.raises(LoadError, match="1 of 1 requests and 0 of 1 deliveries"):
+        run_exchanges([client], _ping, 1, deliveries=1)
+
+
+def test_subscriber_counts_a_message_when_its_last_byte_arrives(pair: Pair) -> None:
+    client, server = pair
+    server.sendall(b"*3\r\n$9\r\nsubscribe\r\n$4\r\nnews\r\n:1\r\n")
+    subscriber = Subscriber(client, b"news", b"hello")
+    data = encode_request([b"message", b"news", b"hello"]) * 3
+
+    server.sendall(data[:-1])
+    assert subscriber.consume() == 2
+    server.sendall(data[-1:])
+    assert subscriber.consume() == 1
+
+
+# ---- The loads -----------------------------------------------------------------------------------
+
+
+@pytest.fixture(scope="module")
+def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+    if missing := missing_program("redis-benchmark"):
+        pytest.skip(missing)
+    directory: Path = tmp_path_factory.mktemp("traffic")
+    cluster = KVCluster(nodes=1)
+    try:
+        cluster.start(directory)
+        yield cluster.port
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("load", LOADS, ids=lambda load: load.name)
+def test_load_when_it_is_sent_then_passes_its_check(load: Load, port: int) -> None:
+    with load.run(port, 100) as send:
+        assert send().rps > 0
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("name", ["set", "script-50c", "watch", "queue-stream", "session", "page"])
+def test_load_when_nothing_is_sent_then_fails_its_check(name: str, port: int) -> None:
+    (load,) = (load for load in LOADS if load.name == name)
+
+    with pytest.raises(LoadError), load.run(port, 100):
+        pass
+
+
+@pytest.mark.cluster
+def test_sets_in_sessions_are_stored(port: int) -> None:
+    set_in_sessions(port, connections=5, requests=50, keys=1, value=b"in a session")
+
+    check_by_resp(port, 1, b"in a session", 50)
+
+
+# ---- The tables ----------------------------------------------------------------------------------
+
+
+def _load(own_generator_us: float, redis_generator_us: float) -> Figures:
+    own, redis = Run(1000, 300, 200, own_generator_us), Run(4000, 30, 20, redis_generator_us)
+    return {"title": "jobs", "systems": {"kv": own._asdict(), "always": redis._asdict()}}
+
+
+@pytest.mark.parametrize(
+    ("generator_us", "cells"),
+    [
+        ((10, 10), ["1,000 (300)", "4,000 (30.0)", "0.25"]),
+        ((50, 50), ["1,000 (300)", "≥ 4,000 (30.0)", "≤ 0.25"]),
+        ((250, 10), ["≥ 1,000 (300)", "4,000 (30.0)", "≥ 0.25"]),
+        ((250, 250), ["≥ 1,000 (300)", "≥ 4,000 (30.0)", "unknown"]),
+    ],
+)
+def test_rate_when_the_generator_is_slower_than_the_primary_then_is_a_bound(
+    generator_us: tuple[float, float], cells: list[str]
+) -> None:
+    row = traffic_table({"loads": {"jobs": _load(*generator_us)}}).splitlines()[-1]
+
+    assert [cell.strip() for cell in row.strip("|").split("|")] == ["jobs", *cells, "10.00"]
+
+
+def test_sentence_about_queues_follows_from_the_figures() -> None:
+    traffic = {"loads": {"queue-list": _load(10, 10), "queue-stream": _load(50, 50)}}
+    runs = [{"application": "Celery", "seconds": {"redis": [2], "primary": [3]}}]
+
+    text = queue_slowdown_summary(traffic, {"runs": runs}).replace("\n", " ")
+
+    assert "moves 4.0 times as many jobs through a list, and at least 4.0 times" in text
+    assert text.endswith("Celery 1.5.")
+
+
+def test_summary_when_one_run_has_a_save_then_its_processor_time_counts() -> None:
+    summary = summarize([Run(900, 10, 5, 1), Run(100, 70, 5, 1), Run(1000, 10, 5, 1)])
+
+    assert (summary["rps"], summary["system_us"]) == (900, 30)
