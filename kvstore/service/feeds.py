@@ -45,6 +45,7 @@ class Feeds:
         self.pubsub = PubSub(threading.Lock())
         self._clock = clock
         self._deferred_count = 0  # of the messages since the last flush
+        self._delay_s = 0.0  # how long the next message waits for others
         self._next_flush_s = 0.0  # the earliest time for a flush
         self._after_flush: list[Callable[[], None]] = []
         self.monitors = Monitors()
@@ -83,12 +84,14 @@ class Feeds:
     def before_sleep(self) -> float | None:
         """Flush the deferred messages, or return the seconds until that is due. Thread ``raft-loop``.
 
-        A flush costs a system call per subscriber, however many messages it has. So under load, the
-        next one waits for as long as the last one took, and gathers more.
+        A flush costs a system call per subscriber, however many messages it has. So after a flush of
+        several messages, the next message waits for others for as long as that flush took.
         """
         if not self._deferred_count:
             return None
         began_s = self._clock()
+        if self._delay_s:
+            self._next_flush_s, self._delay_s = began_s + self._delay_s, 0.0
         if began_s < self._next_flush_s:
             return self._next_flush_s - began_s
         count, self._deferred_count = self._deferred_count, 0
@@ -96,7 +99,7 @@ class Feeds:
         self.pubsub.flush()
         now_s = self._clock()
         if count > 1 and now_s - began_s >= FLUSH_DELAY_S_MIN:
-            self._next_flush_s = now_s + min(now_s - began_s, FLUSH_DELAY_S_MAX)
+            self._delay_s = min(now_s - began_s, FLUSH_DELAY_S_MAX)
         calls, self._after_flush = self._after_flush, []
         for call in calls:
             call()
