@@ -6,12 +6,15 @@ because the event loop answers them (``kvstore/server/reader.py``).
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final
+
+log = logging.getLogger(__name__)
 
 IDLE_S_MAX: Final = 1.0  # a thread without a connection exits after this long
 
@@ -26,7 +29,7 @@ class ClientThread:
         self.thread.start()
 
     def submit(self, task: Callable[[], None]) -> None:
-        """Run ``task`` after the earlier ones. It must not raise. Any thread."""
+        """Run ``task`` after the earlier ones. Any thread."""
         self._tasks.put(task)
 
     def stop(self) -> None:
@@ -35,7 +38,10 @@ class ClientThread:
 
     def _run(self) -> None:
         while (task := self._tasks.get()) is not None:
-            task()
+            try:
+                task()
+            except Exception:  # a bug, which must not leave a dead thread in the pool
+                log.exception("a client thread's task failed")
             del task  # or it would keep a closed connection in memory
 
 

@@ -167,10 +167,16 @@ class Connection:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
+    @property
+    def last_active_s(self) -> float:
+        """When the client last sent a request, or part of one. Any thread."""
+        return max(self._received_s, self.client.last_request.at_s)
+
     def disconnect_if_stalled(self, now_s: float) -> None:
         """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
+        # Every request is partial while it is parsed, so read the time afterwards.
         is_partial = self.state is _IDLE and self._parser.has_partial
-        if is_partial and now_s > max(self._received_s, self.client.last_request.at_s) + STALL_S:
+        if is_partial and now_s > self.last_active_s + STALL_S:
             self._disconnect()
 
     # ---- Opening and closing, by the thread that owns the connection ----
@@ -383,9 +389,9 @@ class Connection:
             self._record_received(len(data))
             record_arrival(self.client, commands)
         else:
+            self._received_s = time.monotonic()  # first: see ``disconnect_if_stalled``
             self._feed_parser(data)
             if self._may_await_rest and self._try_reserve(len(data)):
-                self._received_s = time.monotonic()
                 return True
         if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
             self.items += commands

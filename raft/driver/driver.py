@@ -172,7 +172,9 @@ class Driver:
         self.loop.cancel_scheduled_iteration()
         # Continues in the callback that the application gave to ``RaftNode.call_each_turn``.
         application_s = self.on_propose()
-        self._run_callbacks()
+        if self._run_callbacks():
+            # They may have left work for ``on_propose``, and ``wake`` does nothing on this thread.
+            application_s = 0
         with self.lock:
             self.tracker.flush_writes()
             next_s = self._replicate_locked()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 import threading
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -16,7 +17,7 @@ from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.server import connection
 from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
-from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX
+from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, Connection, ConnectionState
 from kvstore.server.listener import TCPServer
 from kvstore.service.feeds import Feeds
 from kvstore.state.store import READ_MAX
@@ -416,3 +417,70 @@ def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_th
     for each in (recent, busy):
         each.thread.join(WAIT_TIMEOUT_S)
         assert not each.thread.is_alive()
+
+
+def test_client_thread_when_a_task_fails_then_it_runs_the_next_one() -> None:
+    """A task that closes a connection has put the thread back into the pool by then."""
+    thread, has_run = ClientThread(), threading.Event()
+
+    thread.submit(Mock(side_effect=KeyError))
+    thread.submit(has_run.set)
+    thread.stop()
+
+    assert has_run.wait(WAIT_TIMEOUT_S)
+
+
+def _connection_after_a_long_silence(server: TCPServer, sock: socket.socket) -> Connection:
+    ask(sock, "PING")
+    (found,) = server._connections
+    eventually(lambda: found.state is ConnectionState.IDLE, "the reply is finished")
+    found.client.last_request.at_s -= 2 * connection.STALL_S
+    return found
+
+
+def test_request_after_a_long_silence_when_cron_runs_during_its_parsing_then_it_is_answered(
+    server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """For that moment, the parser has a partial request."""
+    found = _connection_after_a_long_silence(server, sock)
+    parse = found._parse
+
+    def parse_after_cron() -> None:
+        found.disconnect_if_stalled(time.monotonic())
+        parse()
+
+    monkeypatch.setattr(found, "_parse", parse_after_cron)
+
+    assert ask(sock, [b"SET", b"k", b"\r\n" * 100_000]) == ["OK"]
+
+
+def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
+    server: TCPServer, sock: socket.socket
+) -> None:
+    found = _connection_after_a_long_silence(server, sock)
+    request = encode_request([b"SET", b"k", bytes(1000)])
+    sock.sendall(request[:500])
+    eventually(lambda: found.has_partial_request, "the request has begun")
+
+    server.service.runtime_config.idle_s_max = connection.STALL_S
+    server.cron._idle_checked_s = 0.0
+    server.cron._close_idle_clients()
+
+    assert not found.client.is_draining
+    sock.sendall(request[500:])
+    assert sock.recv(100) == b"+OK\r\n"
+
+
+def test_exec_when_an_earlier_pipeline_found_no_primary_then_it_publishes_all_the_same(
+    sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A refusal ends with its pipeline. Otherwise only half of the transaction would run."""
+    monkeypatch.setattr(node, "refusals", 1)
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "propose", Mock(side_effect=NoLeaderError))
+        patch.setattr(node, "wait_for_leader", lambda _: None)
+        refusal, *queued = ask(sock, "SET a 1", "UNWATCH", "MULTI", "INCR n", "PUBLISH c m")
+
+    assert refusal != "OK"
+    assert queued == ["OK", "OK", "QUEUED", "QUEUED"]
+    assert ask(sock, "EXEC") == [[1, 0]]

@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
+from queue import SimpleQueue
 
 import pytest
 
@@ -119,6 +120,28 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
 
     trio.await_applied(index)
     assert not refused
+
+
+# ---- The driver: no wake-up is lost --------------------------------------------------------------
+
+
+def test_callback_when_it_runs_after_the_hook_then_the_loop_does_not_sleep(trio: Trio) -> None:
+    """It may leave work for the hook: a message to flush, or writes that waited for its batch."""
+    node = trio.servers[0].start()
+    timeouts_s: SimpleQueue[float | None] = SimpleQueue()
+
+    def iterate_with_a_late_callback() -> float | None:
+        node.loop.on_iteration = node.driver.run_iteration
+        node.call_each_turn(lambda: node.call_soon(lambda: None))
+        timeout_s = node.driver.run_iteration()
+        node.call_each_turn(lambda: None)
+        timeouts_s.put(timeout_s)
+        return timeout_s
+
+    node.loop.on_iteration = iterate_with_a_late_callback
+    node.loop.wake()
+
+    assert timeouts_s.get() == 0
 
 
 # ---- The driver: a follower's callers wait no longer than they have to ---------------------------
