@@ -1061,9 +1061,8 @@ MUTANTS: Final = (
         "lengths-unchecked",
         "the parser's fast path does not check the lengths of words",
         "kvstore/protocol/resp.py",
-        "        if parts[begin + 1 : end : 2] != list(map(BULK_HEADER.get, map(len, argv))):\n"
-        "            break\n",
-        "",
+        "        if headers != list(map(BULK_HEADER.get, map(len, argv))):\n",
+        "        if False:\n",
         "tests/kvstore/commands/test_request_parser.py::test_resp_when_well_formed_then_argv_is_what_was_sent",
     ),
     Mutant(
