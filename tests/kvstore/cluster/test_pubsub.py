@@ -49,6 +49,11 @@ def test_primary_when_killed_then_subscribers_at_other_nodes_are_notified_of_the
     """JedisSentinelPool, Lettuce and others go on only then."""
     with Cluster(*ENDLESS_TIMERS, "--service-name=accounts") as cluster, ExitStack() as stack:
         old = cluster.primary()
+        logs = [cluster.node(name).log for name in cluster.others(old)]
+        cluster.eventually(
+            lambda: all("announced to Redis clients" in log.read_text() for log in logs),
+            "the first master is announced, up to one cron tick after a node has joined",
+        )
         listeners = [stack.enter_context(cluster.resp(name)) for name in cluster.others(old)]
         for listener in listeners:
             assert listener.ask("SUBSCRIBE", "+switch-master") == [
