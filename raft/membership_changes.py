@@ -25,7 +25,7 @@ from raft.core.errors import (
     RaftError,
 )
 from raft.core.membership import Member, MemberId, Membership
-from raft.core.version import CHUNKS_PROTOCOL, PROTOCOL, VERSION
+from raft.core.version import CHUNKS_PROTOCOL, VERSION
 from raft.node import RaftNode
 from raft.transport.admin_requests import send_admin_request
 from raft.transport.frames import FrameError, Hello
@@ -179,8 +179,8 @@ class MembershipChanger:
         hello = self._probe_address(Member(UNKNOWN_ID, address, host, port, port, voter=False))
         if known is not None and known.member_id == hello.sender:
             return known.member_id
-        # The members may agree on this version's protocol at any moment.
-        if hello.peer_version.protocol < PROTOCOL:
+        # The members may agree on that protocol at any moment.
+        if hello.peer_version.protocol < CHUNKS_PROTOCOL:
             raise ValueError(f"the node at {address} is too old: start it with version {VERSION}")
         if (moved := node.membership.get(hello.sender)) is not None:
             raise ValueError(
@@ -188,7 +188,7 @@ class MembershipChanger:
                 "start it there, or with an empty directory"
             )
         is_witness = self._is_witness(host, port)
-        if is_witness and node.driver.machine.protocol < PROTOCOL:
+        if is_witness and node.driver.machine.protocol < CHUNKS_PROTOCOL:
             raise BusyError(f"a witness can be added once all members run version {VERSION}")
         if known is not None:
             self._commit_membership_change(known.member_id, None)

@@ -18,6 +18,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
@@ -36,7 +37,7 @@ from raft.driver.leader_eligibility import LeaderEligibility
 from raft.driver.peers import Peers
 from raft.driver.timer import Ticker
 from raft.requests.pending import PendingRequest, wait_for
-from raft.status import NodeStatus, collect_status
+from raft.status import NodeStatus, collect_status, stall_reason
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink, PeerLinks
 from raft.transport.listener import PeerListener
@@ -213,6 +214,26 @@ class RaftNode:
     def hold_back_when(self, is_so: Callable[[], bool]) -> None:
         """Hold queued and forwarded writes while ``is_so()``. Wake the loop when that ends."""
         self.driver.tracker.should_hold_writes = is_so
+
+    @contextmanager
+    def long_work(self) -> Iterator[None]:
+        """A context for work that may keep the interpreter lock for seconds, such as a large sort.
+
+        The peers are told, and do not take silence for a failure before the election timeout.
+        """
+        with self._lock:
+            self.driver.long_work_count += 1
+            self.driver.leader_changed.notify_all()  # wakes the timer, which tells them
+        try:
+            yield
+        finally:
+            with self._lock:
+                self.driver.long_work_count -= 1
+
+    @property
+    def network_delay_s(self) -> float:
+        """The round trip to the leader, or on a leader to its nearest voter, without any queueing."""
+        return self._core.detector.network_delay_ms / 1000
 
     # ---- Writes --------------------------------------------------------------------------------
 
@@ -517,6 +538,11 @@ class RaftNode:
     def halt_reason(self) -> str:
         """Why this node has stopped applying the log; "" if it has not."""
         return self.driver.hash_check.halt_reason or self.driver.applier.halt_reason
+
+    @property
+    def stall_reason(self) -> str:
+        """Why this follower refuses requests although a leader works; "" if it does not."""
+        return stall_reason(self.driver)
 
     # ---- Access to the state and log, for backups  ---------------------------------------------
 

@@ -34,7 +34,7 @@ from raft.core.errors import (
     RaftError,
 )
 from raft.core.membership import Identity, Member, new_id
-from raft.core.version import FORWARDING_PROTOCOL, PROTOCOL
+from raft.core.version import CHUNKS_PROTOCOL, FORWARDING_PROTOCOL
 from raft.driver.bootstrap import bootstrap_cluster, open_log, reconcile_log
 from raft.membership_changes import MembershipChanger, parse_address, role_reply
 from raft.node import RaftNode
@@ -48,7 +48,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_PROTOCOL_ENTRY: Final = AgreedProtocol(b"%d" % PROTOCOL)
+_PROTOCOL_ENTRY: Final = AgreedProtocol(b"%d" % CHUNKS_PROTOCOL)
 _REMOVED: Final = "this node was removed from its cluster"
 
 
@@ -220,9 +220,9 @@ class Replica:
     def _due_protocol_upgrade(self) -> Iterator[Sequence[bytes]]:
         """On the leader: yield the PROTOCOL entry once all members are upgraded."""
         node = self._node
-        if node is None or self._machine.protocol >= PROTOCOL:
+        if node is None or self._machine.protocol >= CHUNKS_PROTOCOL:
             return
-        if all(each.protocol >= PROTOCOL for each in node.peers.versions()):
+        if all(each.protocol >= CHUNKS_PROTOCOL for each in node.peers.versions()):
             yield [_PROTOCOL_ENTRY]
 
     # ---- Shutdown ------------------------------------------------------------------------------

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Final
 
 from raft.core.config import TICK_S
 from raft.core.consensus import RaftCore
+from raft.core.failure_detector import failures_tolerated_despite
 from raft.core.membership import Identity, Member, MemberId
 from raft.core.messages import PeerVersion
 from raft.core.ready import Role
 from raft.driver.driver import Driver
 from raft.requests.tracker import APPLY_LAG_MAX
+
+CATCH_UP_LAG_MAX: Final = 1000  # committed entries that a follower may lack, and count as caught up
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,14 +26,20 @@ class MemberStatus:
     is_leader: bool
     match_index: int | None  # its log agrees with the leader's up to here
     lag: int | None  # entries that it does not have yet
-    # From this node to it: "up", or why not; "" for this node itself. Only a leader knows of a
-    # silent member whose connection still looks open.
+    # From this node to it: "up", or why not; "" for this node itself.
     link: str
     snapshot: float | None  # the fraction received of a snapshot in transfer, else None
     program: PeerVersion | None  # None: not known yet
     clock_ahead_ms: int | None  # of what the members' clocks say; None: not known
     # Since it was last heard. A leader knows it of all, the others only of their leader: None.
     silent_s: float | None = None
+    # The rest is known of other voters, while the cluster has requests.
+    round_trip_ms: int | None = None  # the median of the last seconds
+    is_slow: bool = (
+        False  # its answers are late, those of another voter are not, and it is not busy
+    )
+    is_busy: bool = False  # it uses much of a core
+    has_bad_disk: bool = False  # as it reports: slow, stuck or almost full
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,6 +70,14 @@ class NodeStatus:
     is_witness: bool = False
     # The witness leads, and can't give the other voters what they lack: ``trouble`` says what to start.
     is_stranded: bool = False
+    # It has applied nearly all that its leader has committed, and waits for no snapshot.
+    has_caught_up: bool = False
+    is_disk_stuck: bool = False  # so it neither acknowledges entries nor votes
+    is_disk_slow: bool = False
+    sync_s: float = 0.0  # of the last small write to the log
+    is_busy: bool = False  # it uses much of a core
+    # The names of other voters that this node reaches, but which can't reach each other.
+    cut_links: tuple[tuple[str, str], ...] = ()
 
 
 def collect_status(driver: Driver) -> NodeStatus:
@@ -88,7 +106,30 @@ def collect_status(driver: Driver) -> NodeStatus:
             left_behind=driver.snapshotter.left_behind(core.membership),
             is_witness=core.is_witness,
             is_stranded=bool(stranded_voters(core)),
+            has_caught_up=_has_caught_up_locked(driver),
+            is_disk_stuck=driver.disk_health.is_stuck,
+            is_disk_slow=driver.disk_health.is_slow,
+            sync_s=driver.disk_health.sync_s,
+            is_busy=core.detector.local.is_busy,
+            cut_links=_cut_link_names(core),
         )
+
+
+def _has_caught_up_locked(driver: Driver) -> bool:
+    core = driver.core
+    if core.role is Role.LEADER:
+        return core.committed_in_own_term and core.leadership.first_index <= driver.applied_index
+    # While it waits for a snapshot, heartbeats do not tell a follower the commit index.
+    is_sent_log = not core.rejected_last_append and core.last_append_commit_index > 0
+    is_near = core.leaders_commit_index - core.log.commit_index <= CATCH_UP_LAG_MAX
+    is_applied = core.log.commit_index - driver.applied_index <= APPLY_LAG_MAX
+    return driver.has_caught_up_once and is_sent_log and is_near and is_applied
+
+
+def _cut_link_names(core: RaftCore) -> tuple[tuple[str, str], ...]:
+    names = {member.member_id: member.node_id for member in core.membership.members}
+    pairs = (sorted(names.get(each, each) for each in link) for link in core.detector.cut_links)
+    return tuple(sorted((first, second) for first, second in pairs))
 
 
 def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
@@ -99,12 +140,11 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
         match_index = progress.match_index if progress else core.log.stable_index
     link = driver.links.get(member_id)
     state = "" if link is None else "up" if link.is_up else link.last_error or "not tried yet"
-    if (
-        state == "up"
-        and core.role is Role.LEADER
-        and member_id not in core.leadership.active_members
-    ):
+    is_inactive = core.role is Role.LEADER and member_id not in core.leadership.active_members
+    if state == "up" and (is_inactive or core.detector.is_silent(member_id)):
         state = "connected, but silent"
+    health = core.detector.peers.get(member_id)
+    report = core.detector.standing_report(member_id)
     is_me = member_id == core.member_id
     # A witness has not applied what the clocks are compared with.
     ahead_ms = {} if core.is_witness else driver.cluster_clock.skews_ms([member_id])
@@ -119,6 +159,10 @@ def _member_status_locked(driver: Driver, member: Member) -> MemberStatus:
         program=driver.config.program if is_me else driver.links.versions.get(member_id),
         clock_ahead_ms=ahead_ms.get(member_id),
         silent_s=None if silent_ticks is None else silent_ticks * TICK_S,
+        round_trip_ms=None if health is None else health.median_ms,
+        is_slow=member_id in core.detector.slow_peers,
+        is_busy=report is not None and report.is_busy,
+        has_bad_disk=report is not None and report.has_bad_disk,
     )
 
 
@@ -127,7 +171,16 @@ def _outage_reason_locked(driver: Driver, unreachable: Mapping[MemberId, str]) -
         return "the node is stopping"
     if driver.core.is_serving_leader and driver.lease.must_wait():
         return "the last leader's lease has not run out: nothing is served until then"
-    return outage_reason(driver.core, unreachable, driver.applied_index)
+    return stall_reason(driver) or outage_reason(driver.core, unreachable, driver.applied_index)
+
+
+def stall_reason(driver: Driver) -> str:
+    """Why this follower refuses requests although a leader works; "" if it does not. Needs no lock."""
+    if not driver.core.is_log_stalled:
+        return ""
+    if driver.core.is_writing:
+        return f"this node can't write its log ({driver.disk_health.hang_cause}): use another node"
+    return "this node is catching up with the leader: use another node, or try again"
 
 
 def _alarms_locked(driver: Driver) -> tuple[str, ...]:
@@ -162,8 +215,8 @@ def outage_reason(core: RaftCore, unreachable: Mapping[MemberId, str], applied_i
     if core.role is Role.LEADER:
         if silence:
             return silence
-        # One round begins at each heartbeat, whether the last was answered or not.
-        if core.leadership.round - core.leadership.confirmed_round > 1:
+        ticks_max = min(core.config.suspicion_ticks, 2 * core.config.heartbeat_ticks)
+        if core.leadership.unconfirmed_ticks >= ticks_max or core.detector.is_cut_off:
             return "no majority of the voters answers"
         if not core.committed_in_own_term:
             return "this node was elected just now: no majority has confirmed it yet"
@@ -175,7 +228,8 @@ def outage_reason(core: RaftCore, unreachable: Mapping[MemberId, str], applied_i
             )
         return ""
     if core.leader_id is not None:
-        return ""
+        is_silent = core.detector.suspects_leader or core.detector.is_silent(core.leader_id)
+        return "the leader does not answer this node" if is_silent else ""
     if not members.members:
         return "no leader has contacted this node yet"
     return f"no leader is known: {silence or 'one is yet to be elected'}"
@@ -215,5 +269,8 @@ def failures_tolerated(core: RaftCore, unreachable: Mapping[MemberId, str]) -> i
     if core.serving_id is None:
         return 0
     members = core.membership
-    reached = len(set(members.voters) - set(unreachable))
-    return max(0, min(core.failures_tolerated, reached - members.quorum))
+    reached = set(members.voters) - set(unreachable)
+    tolerated = min(core.failures_tolerated, len(reached) - members.quorum)
+    if cut_links := core.detector.cut_links:
+        tolerated = min(tolerated, failures_tolerated_despite(cut_links, reached, members))
+    return max(0, tolerated)

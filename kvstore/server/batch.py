@@ -8,6 +8,7 @@ loop (thread ``raft-loop``) and must not block. Slow work goes to the clients' o
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
@@ -42,6 +43,10 @@ from raft.requests.pending import PendingRequest
 
 # A whole batch must fit in one message to the primary. A request on the fast path came from one recv.
 _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // LOOP_REQUEST_BYTES_MAX
+# A batch waits this long for the one in flight, so that a request's deadline counts from about its
+# arrival. If the network alone takes longer than the second time, it waits only that.
+LATE_S: Final = 0.1
+DISTANT_LATE_S: Final = 0.003
 _BATCHED: Final = ConnectionState.BATCHED
 _MIXED_ACL_REVISIONS: Final = -1  # matches no real ACL revision
 
@@ -50,7 +55,7 @@ class Batch:
     """Collects requests from many clients and submits them together.
 
     The event loop fills it, and starts it once per iteration unless the previous requests are still
-    in flight. Larger batches cost less per request.
+    in flight. Larger batches cost less per request. If those are late, the next ones follow them.
     """
 
     def __init__(self, service: Service) -> None:
@@ -62,9 +67,9 @@ class Batch:
         # Keyed by whether a secondary may answer them.
         self._reads: dict[bool, list[Request]] = {}
         self._acl_revisions: dict[bool, int] = {}  # the ACL revision when the reads were admitted
-        # The keys of ``_writes`` and ``_reads`` that have a batch in flight.
-        self._writes_in_flight: set[bool] = set()
-        self._reads_in_flight: set[bool] = set()
+        # For the keys of ``_writes`` and ``_reads`` with a batch in flight: when the last one began.
+        self._writes_in_flight: dict[bool, float] = {}
+        self._reads_in_flight: dict[bool, float] = {}
         self._scripts: list[Request] = []
         # The ACL index and revision, sampled before the incoming request is admitted.
         self._acl_snapshot = 0, 0
@@ -204,8 +209,8 @@ class Batch:
         """Whether a proposal of this batch is not answered yet."""
         return bool(self._writes_in_flight)
 
-    def start(self) -> None:
-        """Submit the collected reads, writes and scripts.
+    def start(self) -> float | None:
+        """Submit the collected reads, writes and scripts. Returns the seconds until more are due.
 
         Continues in ``_finish_reads``, ``_finish_writes`` and ``_finish_script``. Requests that
         Raft refuses go back to their clients' threads.
@@ -219,16 +224,24 @@ class Batch:
                     self._acl_indexes.pop(ack_before_apply),
                     ack_before_apply,
                 )
-        for forward_to_leader in self._reads.keys() - self._reads_in_flight:
-            self._reads_in_flight.add(forward_to_leader)
+        now_s = time.monotonic()
+        for forward_to_leader in [*self._reads]:
+            if now_s < self._reads_in_flight.get(forward_to_leader, -math.inf) + LATE_S:
+                continue
+            self._reads_in_flight[forward_to_leader] = now_s
             self._start_reads(
                 self._reads.pop(forward_to_leader),
                 self._acl_revisions.pop(forward_to_leader),
                 forward_to_leader,
+                now_s,
             )
-        gate = self._service.scripts.gate
-        for ack_before_apply in self._writes.keys() - self._writes_in_flight:
-            self._writes_in_flight.add(ack_before_apply)
+        gate, late_s = self._service.scripts.gate, LATE_S
+        for ack_before_apply in [*self._writes]:
+            if (began_s := self._writes_in_flight.get(ack_before_apply)) is not None:
+                late_s = DISTANT_LATE_S if self._is_distant else LATE_S
+                if now_s < began_s + late_s:
+                    continue
+            self._writes_in_flight[ack_before_apply] = now_s
             writes, acl_index = (
                 self._writes.pop(ack_before_apply),
                 self._acl_indexes.pop(ack_before_apply),
@@ -238,7 +251,7 @@ class Batch:
                 self._writes[ack_before_apply] = rest
                 self._acl_indexes[ack_before_apply] = acl_index
             propose = partial(
-                self._propose_writes, writes[:count], acl_index, time.monotonic(), ack_before_apply
+                self._propose_writes, writes[:count], acl_index, now_s, ack_before_apply
             )
             # Continues in ``_propose_writes``: now, or from ``WriteGate.open`` if it is deferred.
             if not (gate.is_closed and gate.defer_if_closed(propose)):
@@ -251,24 +264,26 @@ class Batch:
         while self._scripts:
             count = _fitting_count(self._scripts)
             scripts, self._scripts = self._scripts[:count], self._scripts[count:]
-            store_operations.submit_scripts(
-                self._service, scripts, partial(_finish_script, time.monotonic())
-            )
+            store_operations.submit_scripts(self._service, scripts, partial(_finish_script, now_s))
+        return late_s if self._writes or self._reads else None
+
+    @property
+    def _is_distant(self) -> bool:
+        return self._service.node.network_delay_s >= DISTANT_LATE_S
 
     def _start_reads(
-        self, reads: list[Request], acl_revision: int, forward_to_leader: bool
+        self, reads: list[Request], acl_revision: int, forward_to_leader: bool, began_s: float
     ) -> None:
         """Start a read barrier. Continues in ``_finish_reads``."""
-        began_s = time.monotonic()
 
         def end(pending: PendingRequest) -> None:
-            self._reads_in_flight.discard(forward_to_leader)
+            _end_flight(self._reads_in_flight, forward_to_leader, began_s)
             _finish_reads(self._service, reads, began_s, pending, acl_revision)
 
         try:
             self._service.node.read_later(end, forward_to_leader=forward_to_leader)
         except RaftError:
-            self._reads_in_flight.discard(forward_to_leader)
+            _end_flight(self._reads_in_flight, forward_to_leader, began_s)
             _return_to_client_threads(reads)
 
     def _propose_writes(
@@ -278,7 +293,7 @@ class Batch:
         service = self._service
 
         def end(pending: PendingRequest) -> None:
-            self._writes_in_flight.discard(ack_before_apply)
+            _end_flight(self._writes_in_flight, ack_before_apply, began_s)
             if isinstance(pending.error, AskAgainError):
                 self._retry_writes(writes, acl_index, ack_before_apply)
             else:
@@ -289,7 +304,7 @@ class Batch:
                 service, writes, end, ack_before_apply=ack_before_apply, acl_index=acl_index
             )
         except RaftError:
-            self._writes_in_flight.discard(ack_before_apply)
+            _end_flight(self._writes_in_flight, ack_before_apply, began_s)
             _return_to_client_threads(writes)
             service.node.loop.wake()  # more writes may be queued, and this may be another thread
 
@@ -313,6 +328,12 @@ class Batch:
         for request in itertools.compress(writes, gave_up):
             request.error = NoPrimaryError()
             _send_replies([request])
+
+
+def _end_flight(in_flight: dict[bool, float], key: bool, began_s: float) -> None:
+    """Let the next batch start, unless a later one than that of ``began_s`` is in flight."""
+    if in_flight.get(key) == began_s:
+        in_flight.pop(key, None)
 
 
 def _may_begin_request(client: Client, items: Sequence[ParsedRequest]) -> bool:

@@ -74,9 +74,9 @@ class ClientReader:
             next_s = earliest_timeout(next_s, self._advance_logins())
         flush_s = self._feeds.before_sleep()
         is_busy = self._batch.has_writes_in_flight
-        self._batch.start()
+        batch_s = self._batch.start()
         acks_s = self._pop_acks.before_sleep(has_writes_in_flight=is_busy)
-        return earliest_timeout(next_s, flush_s, acks_s)
+        return earliest_timeout(next_s, flush_s, batch_s, acks_s)
 
     def _on_readable(self, connection: Connection) -> None:
         try:

@@ -13,6 +13,7 @@ from kvstore.protocol import resp
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
     Argv,
+    ChunkedBytes,
     ChunkedList,
     Encoded,
     LazyReply,
@@ -45,7 +46,8 @@ def error_for_client(client: Client, error: KVError) -> KVError:
         return error
     if client.is_cluster_aware or client.is_readonly or not client.may_be_served_by_any_node:
         return error
-    reason = client.service.node.halt_reason or str(error).rstrip(".")
+    node = client.service.node
+    reason = node.halt_reason or node.stall_reason or str(error).rstrip(".")
     return LoadingError(f"{reason}. To find out more: cluster_manager.py --action status")
 
 
@@ -70,10 +72,15 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
             yield line
         elif isinstance(reply, LazyReply | ChunkedList):  # a copy for each client
             budget = client.service.request_budget
-            yield budget.build_reply(client, partial(resp.encode_chunked, reply, client.protocol))
+            yield budget.build_reply(client, partial(_build_long_reply, client, reply))
             budget.release(client)
         else:
             yield resp.encode_chunked(reply, client.protocol)
+
+
+def _build_long_reply(client: Client, reply: Reply) -> ChunkedBytes:
+    with client.service.node.long_work():
+        return resp.encode_chunked(reply, client.protocol)
 
 
 def _hash_slot(argv: Argv) -> int:

@@ -152,6 +152,8 @@ class RequestRunner:
     def _is_final_error(self, error: RaftError) -> bool:
         """Whether retrying on this node is useless for this client."""
         client = self._client
+        if self._node.stall_reason:
+            return True
         if client.is_served_by_any_node:
             # The client may have retried on another node by now.
             return client.socket.has_peer_closed() or self._node.driver.stopping

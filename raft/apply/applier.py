@@ -89,6 +89,11 @@ class Applier:
         is_free = not (self._is_taken or self._is_slow or self.halt_reason)
         return is_free and self.applied_index < self._core.log.commit_index
 
+    @property
+    def is_applying(self) -> bool:
+        """Whether a thread owns the state machine while committed entries wait."""
+        return self._is_taken and self.applied_index < self._core.log.commit_index
+
     def apply_committed(self, *, may_take_long: bool = False) -> None:
         """Apply the committed entries, unless another thread is applying: it will pick them up."""
         if self.applied_index == self._core.log.commit_index or self._is_taken:

@@ -32,6 +32,11 @@ class NodeConfig:
     half of it at the latest.
 
     ``program``: the entries that the state machine understands (see ``StateMachine.level``).
+
+    ``early_failover``: while there are requests, a leader that is silent is replaced after about a
+    second, and one that is slow or misses a link after some seconds.
+
+    ``preferred_leader``: the id of the node that should lead whenever it is healthy.
     """
 
     heartbeat_interval_s: float = 2.0
@@ -41,6 +46,8 @@ class NodeConfig:
     lease_reads: bool = False
     log_bytes_max: int = 64 * 1024 * 1024
     program: PeerVersion = DEFAULT_VERSION
+    early_failover: bool = True
+    preferred_leader: str = ""
 
     def in_ticks(self) -> RaftConfig:
         """Convert to the core's config. Raises ValueError if the timeouts are inconsistent."""
@@ -48,4 +55,6 @@ class NodeConfig:
             heartbeat_ticks=max(1, round(self.heartbeat_interval_s / TICK_S)),
             election_ticks_min=round(self.election_timeout_min_s / TICK_S),
             election_ticks_max=round(self.election_timeout_max_s / TICK_S),
+            early_failover=self.early_failover,
+            preferred_leader=self.preferred_leader,
         )

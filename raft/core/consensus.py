@@ -13,8 +13,8 @@ Calls and messages go in, values come out:
 
 Parts of the core with a subject of their own have their own files: ``raft/core/leadership.py`` (the
 leader's side of replication), ``raft/core/log.py``, ``raft/core/election_timer.py``,
-``raft/core/learners.py``. ``raft/apply/witness.py`` explains what is special about a witness; skip
-that at first.
+``raft/core/learners.py``. Skip two subjects at first: witnesses (``raft/apply/witness.py``), and early
+failover (``raft/core/failure_detector.py``).
 
 Rule 1: no socket, disk, thread, lock, clock or global random. Time is a count of ticks, and
 randomness comes from the ``random.Random`` passed in. So the core is deterministic.
@@ -35,6 +35,7 @@ from collections.abc import Container, Iterable, Sequence
 from raft.core.election_timer import ElectionTimer
 from raft.core.entries import Entry, EntryKind, HardState, entry_kind_of
 from raft.core.errors import BusyError, NoLeaderError, NotLeaderError
+from raft.core.failure_detector import TICKS_AT_ONCE_MAX, FailureDetector, LocalHealth
 from raft.core.leadership import Leadership, ProgressState
 from raft.core.learners import next_learner_change
 from raft.core.log import RaftLog
@@ -47,6 +48,7 @@ from raft.core.messages import (
     LegacyChunk,
     LegacyChunkReply,
     Message,
+    Ping,
     SnapshotChunk,
     SnapshotOutcome,
     SnapshotReply,
@@ -55,6 +57,7 @@ from raft.core.messages import (
     VoteRequest,
 )
 from raft.core.ready import RaftConfig, Ready, Role
+from raft.core.transfer_policy import TransferPolicy
 
 
 class RaftCore:
@@ -99,6 +102,7 @@ class RaftCore:
         self._log_events: list[str] = []
         self.leadership = Leadership(member_id, config, log, self._log_events)
         self.leaders_commit_index = 0  # as last received by this follower
+        self.last_append_commit_index = 0  # 0 while the leader sends it a snapshot
         self.rejected_last_append = False  # its log does not match the leader's yet
         # Left from earlier leaderships: how far the last one had committed, and its term. A
         # server that voted for itself before it was started may have led.
@@ -109,6 +113,14 @@ class RaftCore:
         self._log_base: tuple[int, int] | None = None
         self._ready_out: Ready | None = None
         self.truncated_count = 0  # total entries rolled back on this server
+        # Messages that claim nothing new, and need not wait for the disk.
+        self._immediate_messages: list[Message] = []
+        self.detector = FailureDetector(self)
+        self._transfer_policy = TransferPolicy(self.detector)
+        self._given_up_term = 0  # the last whose leader this server has given up early
+        self._ignored_term = -1  # the same, while a majority still suspects that leader
+        # How long this follower's log has not followed a leader that answers, and where it stands.
+        self.lagging_ticks = self._lagging_index = 0
 
     # ---- Time ----------------------------------------------------------------------------------
 
@@ -130,6 +142,10 @@ class RaftCore:
 
     def _tick_leader(self) -> None:
         self.leadership.tick()
+        if self.leadership.steps_down_after_transfer and self.leadership.transferee is None:
+            self._log_events.append("nobody has taken over in time, so this node steps down")
+            self._become_follower(self.term, None)
+            return
         if not self.membership.has_quorum(self.leadership.active_members):
             # Check-quorum: clients must not wait for a leader that is cut off (thesis 6.2).
             self._become_follower(self.term, None)
@@ -144,8 +160,10 @@ class RaftCore:
     def on_partial_message(self, member_id: MemberId) -> bool:
         """Count a partly received message as a sign of life. True if it is from the leader."""
         self.leadership.mark_active(member_id)
+        self.detector.on_partial_message(member_id)
         if self.role is not Role.FOLLOWER or self.leader_id != member_id:
             return False
+        self.lagging_ticks = 0
         self._timer.reset_elapsed()
         return True
 
@@ -162,6 +180,91 @@ class RaftCore:
             rank = sum(self.is_witness or other < self.member_id for other in others)
             self._timer.on_leader_died(rank)
 
+    # ---- Early failover (docs/adr/0037) --------------------------------------------------------
+
+    def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
+        """Run the failure detector, and act on its findings. Call it even while a Ready is out."""
+        self._immediate_messages += self.detector.tick(ticks, now_ms, local)
+        self._give_up_suspected_leader()
+        self._count_lagging_ticks(min(ticks, TICKS_AT_ONCE_MAX))
+        if not self.is_serving_leader:
+            self.detector.transfer_pause_s = 0
+        elif self.leadership.transferee is None:
+            self.detector.transfer_pause_s = 0
+            self._start_due_transfer()
+
+    def on_ping(self, ping: Ping, now_ms: int) -> None:
+        """Process a ping or its answer."""
+        self._immediate_messages += self.detector.on_ping(ping, now_ms)
+        self._transfer_policy.on_ping(ping)
+        self._give_up_suspected_leader()
+        if ping.term != self.term or self.role is Role.LEADER or not self.config.early_failover:
+            return
+        if not ping.is_leader:
+            self.on_leader_died(ping.sender)  # if it led this term, it has stepped down for good
+        elif ping.is_answer and self.leader_id is None and self._given_up_term == self.term:
+            self._on_leader_contact(ping.sender)  # it has answered before another was elected
+
+    def _give_up_suspected_leader(self) -> None:
+        """Begin an election if a majority suspects the leader. Ignore that leader meanwhile.
+
+        One that can send, but not receive, would otherwise end each campaign with its next append.
+        """
+        if not self.detector.majority_suspects_leader:
+            self._ignored_term = -1
+        elif self._ignored_term != self.term and self.detector.leader_id is not None:
+            self._ignored_term = self._given_up_term = self.term
+            self._log_events.append("a majority gets no answer from the leader: electing another")
+            self.detector.on_leader_given_up()
+            self.on_leader_died(self.detector.leader_id)
+
+    def _count_lagging_ticks(self, ticks: int) -> None:
+        commit_index = self.log.commit_index
+        is_behind = any(
+            report.is_leader and report.commit_index > commit_index
+            for report in self.detector.reports()
+        )
+        is_stuck = is_behind and commit_index == self._lagging_index
+        cannot_follow = self.leader_id is not None and not self.is_term_durable
+        self.lagging_ticks = self.lagging_ticks + ticks if is_stuck or cannot_follow else 0
+        self._lagging_index = commit_index
+
+    @property
+    def is_log_stalled(self) -> bool:
+        """Whether a leader works, but this follower's log does not follow: other servers do better."""
+        return self.lagging_ticks >= self.config.stalled_log_ticks and self.role is not Role.LEADER
+
+    def _start_due_transfer(self) -> None:
+        due = self._transfer_policy.due_transfer(self.leadership)
+        if due is None or not self.committed_in_own_term:
+            return
+        member = self.membership.get(due.target)
+        assert member is not None
+        self._log_events.append(f"the leadership goes to node={member.node_id}: {due.reason}")
+        self.detector.transfer_pause_s = self._transfer_policy.on_transfer()
+        self._immediate_messages += self.detector.pings()
+        self._start_transfer(due.target, self.config.own_transfer_ticks)
+        self.leadership.steps_down_after_transfer = due.is_leader_sick
+
+    def resign(self, *, unfit: Container[MemberId] = frozenset()) -> None:
+        """Stop leading soon: by a transfer if a voter can take over, which spares an election timeout."""
+        target = self.leadership.transferee or self.leadership.pick_transferee(None, unfit)
+        if target is None or not (self.is_serving_leader and self.committed_in_own_term):
+            self.step_down_temporarily()
+        elif not self.leadership.steps_down_after_transfer:
+            self._start_transfer(target, self.config.own_transfer_ticks)
+            self.leadership.steps_down_after_transfer = True
+
+    def take_immediate_messages(self) -> list[Message]:
+        """Return and clear the messages to send at once, whether or not a Ready is out."""
+        messages, self._immediate_messages = self._immediate_messages, []
+        return messages
+
+    @property
+    def has_immediate_messages(self) -> bool:
+        """Whether ``take_immediate_messages`` would return any."""
+        return bool(self._immediate_messages)
+
     # ---- Messages ------------------------------------------------------------------------------
 
     def step(self, message: Message) -> None:
@@ -174,7 +277,8 @@ class RaftCore:
             return
         match message:
             case AppendEntries():
-                self._on_append(message)
+                if message.term != self._ignored_term:
+                    self._on_append(message)
             case AppendReply():
                 self._on_append_reply(message)
             case VoteRequest():
@@ -402,6 +506,7 @@ class RaftCore:
     def _on_append(self, message: AppendEntries) -> None:
         self._on_leader_contact(message.sender)
         self.leaders_commit_index = max(self.leaders_commit_index, message.commit_index)
+        self.last_append_commit_index = message.commit_index
         log = self.log
         base = log.first_index - 1
         if message.prev_index >= base and message.prev_term < log.term_at(base):
@@ -640,10 +745,11 @@ class RaftCore:
         transferee = self.leadership.pick_transferee(target, unfit)
         if transferee is None:
             raise BusyError("no other voter can take over now, or not the one that is named")
-        self.leadership.transferee, self.leadership.transfer_started_ticks = (
-            transferee,
-            self.leadership.now_ticks,
-        )
+        self._start_transfer(transferee, self.config.election_ticks_min)
+
+    def _start_transfer(self, transferee: MemberId, ticks_max: int) -> None:
+        self.leadership.transferee = transferee
+        self.leadership.transfer_until_ticks = self.leadership.now_ticks + ticks_max
         self._continue_leader_transfer()
 
     def _continue_leader_transfer(self) -> None:
@@ -656,7 +762,9 @@ class RaftCore:
         if target is None or self.log.commit_index < self.log.last_index:
             return
         if self.leadership.progress[target].match_index == self.log.last_index:
-            self._messages.append(TimeoutNow(self.member_id, target, self.term))
+            # It claims only the term, which a leader has on disk. That disk may hang by now.
+            messages = self._immediate_messages if self.is_writing else self._messages
+            messages.append(TimeoutNow(self.member_id, target, self.term))
 
     def _on_timeout_now(self) -> None:
         if self.role is Role.FOLLOWER and self.may_campaign and self._has_vote:

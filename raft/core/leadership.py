@@ -10,7 +10,7 @@ states:
     PROBE       The leader does not know yet where the logs agree. It sends one append and waits
                 for the answer. Each refusal says how far to go back.
     REPLICATE   The logs agree. Entries are sent as soon as there are any, unless an append with
-                others still waits for its answer.
+                others still waits for its answer. If that answer is *late*, they are pipelined.
     SNAPSHOT    The follower needs entries that the leader's log has dropped. The driver sends it a
                 snapshot instead; meanwhile it gets heartbeats only.
 
@@ -46,6 +46,10 @@ from raft.core.ready import DiskReadNeeded, RaftConfig, SnapshotDue
 # Appends with entries that may wait for their answer at one follower. While one waits, entries
 # gather for the next. With sixteen, most messages carried a single entry under load.
 INFLIGHT_MESSAGES_MAX = 1
+# The limits when the answer is late: the follower is far away, or its disk is slow. It applies what
+# the others have committed from memory, and acknowledges only what its disk has.
+PIPELINED_MESSAGES_MAX = 4096
+PIPELINED_BYTES_MAX = 8 * 1024 * 1024
 
 
 # ---- One follower ------------------------------------------------------------------------------
@@ -100,7 +104,8 @@ class Progress:
         self.catch_up_index = next_index - 1
         self.catch_up_since_ticks = now_ticks
         self.followed_since_ticks = now_ticks
-        self._inflight: deque[int] = deque()  # the last index of each append, ascending
+        self._inflight: deque[tuple[int, int]] = deque()  # last index and bytes of each append
+        self._inflight_bytes = 0
 
     def may_send_entries(self, last_index: int) -> bool:
         """Whether an append with entries may go out now, if our log ends at ``last_index``."""
@@ -109,6 +114,14 @@ class Progress:
         if self.state is ProgressState.REPLICATE:
             return len(self._inflight) < INFLIGHT_MESSAGES_MAX
         return self.state is ProgressState.PROBE and not self.probe_sent
+
+    def may_pipeline_entries(self, last_index: int) -> bool:
+        """Like ``may_send_entries``, if the answer to the appends in flight is late."""
+        is_within_limits = (
+            0 < len(self._inflight) < PIPELINED_MESSAGES_MAX
+            and self._inflight_bytes < PIPELINED_BYTES_MAX
+        )
+        return is_within_limits and self.next_index <= last_index
 
     def needs_empty_append(self, commit_index: int) -> bool:
         """Whether an append without entries is due: for a new round, or a new commit index.
@@ -120,22 +133,25 @@ class Progress:
         known = self.next_index - 1
         return self.state is ProgressState.REPLICATE and min(commit_index, known) > self.sent_commit
 
-    def record_sent(self, prev_index: int, last_index: int, commit_index: int) -> None:
-        """Record that an append with the entries ``prev_index + 1 .. last_index`` is in flight."""
+    def record_sent(self, prev_index: int, entries: Sequence[Entry], commit_index: int) -> None:
+        """Record that an append with these entries after ``prev_index`` is in flight."""
+        last_index = prev_index + len(entries)
         self.sent_commit = max(self.sent_commit, min(commit_index, last_index))
         if self.state is ProgressState.PROBE:
             self.probe_sent = True
-        elif last_index > prev_index:
+        elif entries:
             self.next_index = last_index + 1
-            self._inflight.append(last_index)
+            size_bytes = sum(map(entry_bytes, entries))
+            self._inflight.append((last_index, size_bytes))
+            self._inflight_bytes += size_bytes
 
     def record_match(self, index: int, current_round: int) -> bool:
         """Record that the follower has everything up to ``index``. True if match_index advanced.
 
         Answers may arrive out of order, so an older one must not take match_index back.
         """
-        while self._inflight and self._inflight[0] <= index:
-            self._inflight.popleft()
+        while self._inflight and self._inflight[0][0] <= index:
+            self._inflight_bytes -= self._inflight.popleft()[1]
         advanced = index > self.match_index
         if advanced:
             self.matched_round = current_round
@@ -154,6 +170,7 @@ class Progress:
         self.snapshot_due = False
         self.sent_commit = min(self.sent_commit, self.match_index)
         self._inflight.clear()
+        self._inflight_bytes = 0
 
     @property
     def is_receiving_snapshot(self) -> bool:
@@ -204,6 +221,8 @@ class Leadership:
         # When the last round for all began, and the newest round at the last tick.
         self._round_began_ticks = 0
         self._round_at_tick = 0
+        # How long a round has waited for a majority, and the confirmed round when that began.
+        self.unconfirmed_ticks = self._confirmed_at_tick = 0
         # The newest round that has begun for reads, and the newest that a read waits for.
         self._read_round = self._wanted_round = 0
         # Followers that are no members: until when they get the log, and their match_index when
@@ -212,7 +231,8 @@ class Leadership:
         self._uncommitted: deque[tuple[int, int]] = deque()  # (last index, bytes) by proposal
         self._uncommitted_bytes = 0
         self.transferee: MemberId | None = None  # the server that is to lead instead (thesis 3.10)
-        self.transfer_started_ticks = 0
+        self.transfer_until_ticks = 0
+        self.steps_down_after_transfer = False  # even if that fails
         self._next_successor_ticks = 0  # when this witness may ask another server to take over
         # The commit index of one or two election timeouts ago, and the one that takes its place next.
         self._earlier_commits = log.commit_index, log.commit_index
@@ -319,23 +339,27 @@ class Leadership:
         self.now_ticks += 1
         if not self.now_ticks % self.config.election_ticks_min:
             self._earlier_commits = self._earlier_commits[1], self.log.commit_index
-        if self.now_ticks - self.transfer_started_ticks >= self.config.election_ticks_min:
+        if self.now_ticks >= self.transfer_until_ticks:
             self.transferee = None  # the transfer timed out: resume (thesis 3.10)
+        confirmed_round = self.confirmed_round
+        is_stuck = self._confirmed_at_tick == confirmed_round < self._round_at_tick
+        self.unconfirmed_ticks = self.unconfirmed_ticks + 1 if is_stuck else 0
+        self._confirmed_at_tick = confirmed_round
         if self.now_ticks - self._round_began_ticks >= self.config.heartbeat_ticks:
             self.start_round()
-        elif self.confirmed_round < self._round_at_tick:
+        elif confirmed_round < self._round_at_tick:
             self._include_all_in_round()  # the ones that a read round has asked do not answer
         self._round_at_tick = self.round
 
     def next_append_for_follower(
-        self, member_id: MemberId, *, send_commit: bool = True
+        self, member_id: MemberId, *, send_commit: bool = True, is_late: bool = False
     ) -> AppendEntries | DiskReadNeeded | SnapshotDue | None:
         """The next append for this follower, with all entries accumulated for it.
 
         May instead return what the driver must do first, or None if there is nothing to send.
 
         ``send_commit``: send a new commit index even without entries. Under load, the next entries
-        carry it anyway.
+        carry it anyway. ``is_late``: don't wait for the answer to the appends in flight.
         """
         progress = self.progress.get(member_id)
         if progress is None:
@@ -345,11 +369,21 @@ class Leadership:
             if entries is None:
                 return DiskReadNeeded(progress.next_index, self.log.stable_index)
             return self._append(member_id, progress, entries)
+        if is_late and progress.may_pipeline_entries(self.log.last_index):
+            # Only from memory: a follower that catches up from the disk sets its own pace.
+            newest = self.log.entries(progress.next_index, self.config.append_bytes_max)
+            if newest is not None:
+                return self._append(member_id, progress, newest)
         if progress.needs_empty_append(self.log.commit_index if send_commit else 0):
             return self._append(member_id, progress, ())
         if progress.snapshot_due:
             return SnapshotDue(progress.next_index)
         return None
+
+    def has_entries_to_pipeline(self, member_id: MemberId) -> bool:
+        """Whether entries wait only because this follower's answer is not late yet."""
+        progress = self.progress.get(member_id)
+        return progress is not None and progress.may_pipeline_entries(self.log.last_index)
 
     def append_from_disk_entries(
         self, member_id: MemberId, entries: Sequence[Entry]
@@ -379,7 +413,7 @@ class Leadership:
             return AppendEntries(self._member_id, member_id, self.term, 0, 0, (), 0, heartbeat)
         prev_index = progress.next_index - 1
         commit_index = self.log.commit_index
-        progress.record_sent(prev_index, prev_index + len(entries), commit_index)
+        progress.record_sent(prev_index, entries, commit_index)
         return AppendEntries(
             sender=self._member_id,
             to=member_id,
@@ -534,17 +568,18 @@ class Leadership:
         if self.membership.witness_id is not None:
             # One full voter must remain that has everything, or can get it from the witness's log.
             # The leader does not know how far back that reaches.
-            whole = [each for each in self._full_voters if self._is_follower_keeping_up(each)]
+            whole = [each for each in self.full_voters if self.is_keeping_up(each)]
             tolerated = min(tolerated, len(whole))
         return max(0, tolerated)
 
-    def _is_follower_keeping_up(self, member_id: MemberId) -> bool:
+    def is_keeping_up(self, member_id: MemberId) -> bool:
+        """Whether this follower has all that was committed one or two election timeouts ago."""
         progress = self.progress[member_id]
         is_sent_log = progress.state is not ProgressState.SNAPSHOT
         return is_sent_log and progress.match_index >= self._earlier_commits[0]
 
     @property
-    def _full_voters(self) -> list[MemberId]:
+    def full_voters(self) -> list[MemberId]:
         """The other voters that answer, and have a state."""
         voters = self.membership.full.voters
         return [each for each in self.active_members if each != self._member_id and each in voters]
@@ -563,7 +598,7 @@ class Leadership:
         fails, the voters are tried in turn, as one may be ineligible.
         """
         last_index, progress = self.log.last_index, self.progress
-        able = [each for each in self._full_voters if progress[each].match_index == last_index]
+        able = [each for each in self.full_voters if progress[each].match_index == last_index]
         if not able or self.now_ticks < self._next_successor_ticks:
             return None
         chosen = min(able, key=lambda each: progress[each].asked_ticks)
@@ -578,7 +613,7 @@ class Leadership:
 
         None if it can't take over. Servers that are ``unfit`` would not stand for election.
         """
-        able = [member_id for member_id in self._full_voters if member_id not in unfit]
+        able = [member_id for member_id in self.full_voters if member_id not in unfit]
         if target is not None:
             return target if target in able else None
         return max(able, key=lambda member_id: self.progress[member_id].match_index, default=None)
@@ -602,7 +637,7 @@ class Leadership:
         """
         if not self.term or own is DiskSpace.PLENTY or self._majority_disk_space(own) >= own:
             return None
-        voters = [(self.progress[each].match_index, each) for each in self._full_voters]
+        voters = [(self.progress[each].match_index, each) for each in self.full_voters]
         # A follower that has acknowledged nothing yet has not said either what its disk has left.
         heirs = [(m, i) for m, i in voters if m and self.progress[i].disk_space < own]
         return max(heirs)[1] if heirs else None

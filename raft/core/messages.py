@@ -244,6 +244,31 @@ class DiskSpaceReport(NamedTuple):
     disk_space: DiskSpace
 
 
+class Ping(NamedTuple):
+    """A request for a sign of life, or its answer. Both carry the sender's view of the cluster.
+
+    Not part of Raft: its term changes nobody's. See ``raft/core/failure_detector.py``.
+    """
+
+    sender: MemberId
+    to: MemberId
+    term: int
+    sent_ms: int  # by the clock of the server that asks; the answer repeats it
+    commit_index: int = 0
+    unreachable_bits: int = 0  # bit n: the sender can't reach voter n of its membership
+    transfer_pause_s: int = 0  # set while it transfers the leadership by itself
+    is_answer: bool = False
+    is_leader: bool = False
+    has_requests: bool = False  # lately, so the receiver should ping too
+    is_in_long_work: bool = False  # so it may be silent for seconds
+    is_busy: bool = False
+    has_bad_disk: bool = False
+    suspects_leader: bool = False  # of this term, for not answering
+    finds_leader_slow: bool = False
+    reaches_all: bool = False  # all other voters have answered it promptly for some seconds
+    padding: bytes = b""
+
+
 class ClockReport(NamedTuple):
     """A member's cluster time and wall clock. Not part of Raft: ``raft/apply/cluster_clock.py``."""
 
@@ -344,6 +369,7 @@ Message = (
     | LegacyChunkReply
     | AppendReference
     | AppMessage
+    | Ping
 )
 
 # Message types by the protocol that added them. A type that is not here can't be sent.
@@ -357,6 +383,7 @@ MESSAGES_BY_PROTOCOL: Final[Mapping[int, Sequence[type[Message]]]] = {
         *(LegacyChunk, LegacyChunkReply, AppendReference),
     ),
     6: (Proposal, ProposalReply, DiskSpaceReport),
+    8: (Ping,),
 }
 _SINCE_PROTOCOL: Final = {
     kind: since for since, kinds in MESSAGES_BY_PROTOCOL.items() for kind in kinds

@@ -24,6 +24,16 @@ class RaftConfig:
     startup_prevote_ticks: int = 10
     # In both cases a server that has voted waits this long for the outcome.
     vote_ticks: int = 50
+    # raft/core/failure_detector.py and raft/core/transfer_policy.py explain these. A follower
+    # suspects a leader that has not answered for this long.
+    early_failover: bool = True
+    suspicion_ticks: int = 100
+    preferred_leader: str = ""  # a node id
+    tick_ms: int = 10
+    # A transfer that the leader has begun by itself holds writes up for this long at most.
+    own_transfer_ticks: int = 100
+    # A follower refuses requests once its log has not followed the leader's for this long.
+    stalled_log_ticks: int = 200
     # Entries in one message, unless a single one is larger.
     append_bytes_max: int = 1024 * 1024
     # A longer command is logged in chunks of the second size (raft/requests/chunked_writes.py). On

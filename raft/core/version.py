@@ -10,6 +10,7 @@ a new kind of entry before all members have agreed on its protocol (``StateMachi
 | 4 | 0.4.0 | reads on followers, cluster time, app messages, large entries in legacy chunks |
 | 6 | 0.5.0 | proposals through followers |
 | 7 | 0.6.0 | chunked commands replace legacy chunks; witnesses; servers announce their protocol |
+| 8 | 0.7.0 | pings, for early failover |
 
 Rule: a release that adds a frame or a kind of entry needs a new row. No row is ever changed.
 """
@@ -19,9 +20,10 @@ from __future__ import annotations
 from typing import Final
 
 VERSION: Final = "0.7.0"
-PROTOCOL: Final = 7
+PROTOCOL: Final = 8
 
 FORWARDING_PROTOCOL: Final = 6
-CHUNKS_PROTOCOL: Final = 7
+CHUNKS_PROTOCOL: Final = 7  # the last that added entries, on which members have to agree
+PINGS_PROTOCOL: Final = 8
 # Up to this protocol, servers did not announce it: their level was their protocol too.
 IMPLICIT_PROTOCOL_MAX: Final = 6

@@ -107,6 +107,8 @@ class Driver:
         )
         self.links = links
         self.stopping = False
+        self.long_work_count = 0  # see ``RaftNode.long_work``
+        self._has_caught_up_once = False
         self.leader_changes = 0  # that this node has seen
         # Notified when another node leads, and when this one may begin to serve.
         self.leader_changed = threading.Condition(self.lock)
@@ -234,10 +236,10 @@ class Driver:
             self._commit_index, self._committed_s = commit_index, now_s
         is_under_load = now_s - self._committed_s < COMMIT_NOTIFY_DELAY_S
         awaiting_commit = self.tracker.take_commit_waiters()
-        self.replicator.queue_due_locked(
-            send_commit=not is_under_load, awaiting_commit=awaiting_commit
+        late_s = self.replicator.queue_due_locked(
+            now_s, send_commit=not is_under_load, awaiting_commit=awaiting_commit
         )
-        return COMMIT_NOTIFY_DELAY_S if is_under_load else None
+        return COMMIT_NOTIFY_DELAY_S if is_under_load else late_s
 
     def after_change_locked(self) -> None:
         """React to a change of the core, before unlocking: lease, members, role and ready reads."""
@@ -247,6 +249,8 @@ class Driver:
             self._on_membership_change_locked()
         if (core.role, core.term, core.leader_id) != self._seen:
             self._on_role_change_locked()
+        if core.has_immediate_messages:
+            self.links.put(core.take_immediate_messages())
         self.tracker.complete_ready_reads()
         if (request := self.tracker.read_index_client.next_request()) is not None:
             self.links.put([request])
@@ -293,7 +297,9 @@ class Driver:
         core.advance(ready)
         self.after_change_locked()
         self.links.put(ready.messages)
-        if self.config.async_replication and core.role is Role.LEADER:
+        # A leader that is cut off may have been replaced: its writes wait for the commit.
+        acks_early = self.config.async_replication and core.role is Role.LEADER
+        if acks_early and not (self.config.early_failover and core.detector.is_cut_off):
             self.tracker.finish(self.tracker.writes.on_durable(core.log.stable_index))
         if self.tracker.has_commit_waiters:
             self._replicate_locked()  # notify waiting followers now, before the loop wakes
@@ -320,6 +326,12 @@ class Driver:
         level = self.machine.level
         voters = self.core.membership.voters
         return {voter for voter in voters if self.links.version_of(voter).level < level}
+
+    @property
+    def has_caught_up_once(self) -> bool:
+        """Whether this node has, since its start, applied all that a leader had committed."""
+        self._has_caught_up_once |= 0 < self.core.leaders_commit_index <= self.applied_index
+        return self._has_caught_up_once
 
     @property
     def clock_skew_warning(self) -> str:

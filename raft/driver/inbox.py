@@ -29,6 +29,7 @@ from raft.core.messages import (
     LegacyChunk,
     LegacyChunkReply,
     Message,
+    Ping,
     Proposal,
     ProposalReply,
     ReadIndexReply,
@@ -45,7 +46,7 @@ log = logging.getLogger(__name__)
 
 _NOT_FOR_THE_CORE: Final = {
     *(Proposal, ProposalReply, ReadIndexRequest, ReadIndexReply),
-    *(AppMessage, HashReport, ClockReport, DiskSpaceReport),
+    *(AppMessage, HashReport, ClockReport, DiskSpaceReport, Ping),
 }
 
 
@@ -77,6 +78,7 @@ class Inbox:
             self._driver.callbacks.append(self._links.ensure_link(peer))
             # Replies on the peer's old connection may be lost, so probe again.
             self._core.leadership.on_connected(hello.sender)
+            self._links.put(self._core.detector.on_connected(hello.sender))
         self._driver.snapshotter.resend(hello.sender)
 
     def on_disconnected(self, member_id: MemberId) -> None:
@@ -94,6 +96,7 @@ class Inbox:
             # The time first, so that a candidate that has just started knows it before it wins.
             self._driver.send_clock_reports_locked([member_id])
             self._core.leadership.on_connected(member_id)
+            self._links.put(self._core.detector.on_connected(member_id))
             if member_id == self._core.leader_id:
                 self._driver.tracker.forwarder.resync()
         self._driver.snapshotter.resend(member_id)
@@ -134,6 +137,8 @@ class Inbox:
         match message:
             case Proposal():
                 self._driver.tracker.proposals.append(message)
+            case Ping():
+                self._core.on_ping(message, int(time.monotonic() * 1000))
             case DiskSpaceReport():
                 if (message.term, message.sender) == (self._core.term, self._core.leader_id):
                     self._driver.tracker.leader_disk_space = message.disk_space

@@ -1,6 +1,7 @@
 """Decides whether this node is eligible to lead.
 
-- Its disk hangs: it steps down. Heartbeats would still flow, but clients would wait.
+- Its disk hangs: it transfers the leadership, or steps down if that fails. Until then the followers
+  commit without it.
 - Its disk is almost full: it rejects writes that need space. If another voter has free space, it
   transfers leadership to that one.
 - It is far behind in applying, can't apply the log, or has a corrupt state: it does not campaign.
@@ -53,11 +54,13 @@ class LeaderEligibility:
             or applier.halt_reason
             or self._driver.hash_check.halt_reason
         )
+        has_other_voters = core.membership.voters != (core.member_id,)
+        if disk_health.is_hung and core.role is Role.LEADER and has_other_voters:
+            core.resign(unfit=self._driver.outdated_voters_locked())
         if changed and disk_health.is_hung:
-            if core.membership.voters != (core.member_id,):  # else nobody could do better
-                core.step_down_temporarily()
             self._log_later(
-                logging.ERROR, "the disk hangs: this node does not lead until it answers"
+                logging.ERROR,
+                f"{disk_health.hang_cause}: this node does not lead until it can write",
             )
         elif changed:
             self._log_later(logging.WARNING, "the disk answers again")

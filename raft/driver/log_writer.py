@@ -119,8 +119,8 @@ class LogWriter:
         except RecoverableDiskError as error:
             self._disk_health.on_write_refused(error)
             return False
-        self._disk_health.on_write_succeeded()
         took_s = time.monotonic() - began_s
+        self._disk_health.on_write_succeeded(took_s, ready.entries)
         self.write_durations.record(took_s)
         if ready.entries:
             self._was_last_write_fast, self._has_recent_writes = took_s < FAST_WRITE_S, True

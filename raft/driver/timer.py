@@ -15,9 +15,11 @@ from functools import partial
 from typing import Final
 
 from raft.core.config import TICK_S
+from raft.core.failure_detector import PING_TICKS
 from raft.core.messages import DiskSpace
 from raft.core.ready import Role
 from raft.driver.driver import Driver
+from raft.driver.health_probe import HealthProbe
 from raft.driver.leader_eligibility import LeaderEligibility
 
 log = logging.getLogger(__name__)
@@ -33,6 +35,7 @@ class Ticker:
         self._driver = driver
         self._core = driver.core
         self._eligibility = eligibility
+        self._probe = HealthProbe(driver)
         # How long the thread sleeps when idle.
         self._idle_sleep_s = max(
             TICK_S, driver.config.heartbeat_interval_s / IDLE_TICKS_PER_HEARTBEAT
@@ -48,7 +51,7 @@ class Ticker:
         while not driver.stopping:
             with driver.lock:
                 leader_id = self._core.leader_id
-                driver.leader_changed.wait(self._idle_sleep_s if self._is_idle_locked() else TICK_S)
+                driver.leader_changed.wait(self._sleep_s_locked())
                 if self._core.leader_id != leader_id:
                     last_s = time.monotonic()  # the time before counts for nothing that begins now
             driver.loop.replace_thread_if_blocked()
@@ -60,12 +63,17 @@ class Ticker:
             if ticks:
                 with driver.core_lock:
                     self._tick_locked(ticks, now_s)
+                    links = driver.links.take_links_with_messages()
+                for link in links:  # not left to the event loop, which may be in long work
+                    link.send()
 
-    def _is_idle_locked(self) -> bool:
-        """Whether there is a leader, no transfer, and no pending request."""
+    def _sleep_s_locked(self) -> float:
+        """One tick, unless there is a leader, no transfer, and no pending request."""
         driver, core = self._driver, self._core
         is_led = core.leader_id is not None and core.leadership.transferee is None
-        return is_led and driver.tracker.is_empty
+        if not (is_led and driver.tracker.is_empty):
+            return TICK_S
+        return min(self._idle_sleep_s, PING_TICKS * TICK_S)
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:
         driver, core = self._driver, self._core
@@ -75,6 +83,7 @@ class Ticker:
         if core.role is Role.LEADER or not core.is_writing:
             for _ in range(ticks):
                 core.tick()
+        core.monitor(ticks, int(now_s * 1000), self._probe.measure_locked(now_s))
         if driver.lease.just_ended():
             driver.leader_changed.notify_all()
         self._eligibility.tick_locked(ticks)

@@ -34,8 +34,8 @@ from raft.requests.pending_writes import ForwardedBatch, PendingWrites
 
 # After this long without news of a batch, the follower starts a new stream.
 RESYNC_TICKS: Final = 50
-# Batches in flight at a time. More are no faster: writes accumulate, and are sent together.
-INFLIGHT_BATCHES_MAX: Final = 8
+# Batches in flight at a time, enough for a distant leader. Further writes accumulate.
+INFLIGHT_BATCHES_MAX: Final = 32
 
 
 class ForwardingState(Enum):

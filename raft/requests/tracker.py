@@ -53,6 +53,7 @@ from raft.transport.links import PeerLinks
 
 # To apply this many entries takes some 0.2 s.
 APPLY_LAG_MAX: Final = 20_000
+FORWARDING_LAG_TICKS_MAX: Final = 30
 # Large values may travel as slowly as this, to the leader and back.
 SLOW_BYTES_PER_S: Final = 1024 * 1024
 # The read_round of a read that this leader could not start yet. No round has this number.
@@ -93,6 +94,7 @@ class RequestTracker:
         self._wake = wake
         self._now_s = now_s
         self._is_closed = False
+        self._has_had_requests = False  # since ``take_has_requests``
         self._leaderless_since_s: float | None = now_s()  # None: a leader is known
         self.reads = PendingReads()
         rng = random.Random(boot_id)
@@ -122,6 +124,11 @@ class RequestTracker:
     def is_empty(self) -> bool:
         """Whether no request is pending."""
         return self.writes.is_empty and not (self.reads.waiting or self._chunked_writes.waiting)
+
+    def take_has_requests(self) -> bool:
+        """Whether a request is pending, or has come since the last call."""
+        has_requests, self._has_had_requests = self._has_had_requests, False
+        return has_requests or not self.is_empty
 
     @property
     def leaderless_s(self) -> float:
@@ -194,6 +201,10 @@ class RequestTracker:
             with_error(self.reads.take(lambda reader: reader.deadline_s <= now_s), error)
         )
         self._finish_failed(self.writes.fail_timed_out(now_s, OutcomeUnknownError(text), error))
+        if self._core.is_log_stalled:
+            # Forwarded writes wait on: a definite error is no longer possible for them.
+            self._finish_failed(with_error(self.reads.take(), error))
+            self._finish_failed(self.writes.reject_queued(error, math.inf))
 
     def finish(self, done: Sequence[PendingRequest]) -> None:
         """Complete successful requests. Continues in each one's ``on_done`` on raft-loop."""
@@ -242,6 +253,8 @@ class RequestTracker:
         # Its state does not follow the log.
         if self._hash_check.halt_reason or self._applier.halt_reason or self._core.is_witness:
             raise self._core.not_leader_error()
+        if self._core.is_log_stalled:
+            raise self._core.not_leader_error()
 
     def deadline_s(self, size_bytes: int = 0) -> float:
         """The deadline for a request that starts now and writes ``size_bytes``."""
@@ -260,6 +273,7 @@ class RequestTracker:
 
         Raises what ``RaftNode.propose_later`` raises; then nothing was proposed.
         """
+        self._has_had_requests = True
         is_long = max(map(len, pending.commands)) > self._core.config.chunk_threshold_bytes
         if is_long and self._machine.protocol >= CHUNKS_PROTOCOL:
             self._check_can_serve()
@@ -362,7 +376,12 @@ class RequestTracker:
         if self._core.role is not Role.LEADER:
             self.proposals.clear()
             # A node that is far behind would answer late. Until it has caught up, its writes wait here.
-            if self._core.leaders_commit_index - self._applier.applied_index <= APPLY_LAG_MAX:
+            # So do those of a node whose log may have stalled, which can then get a definite error.
+            is_behind = (
+                self._core.leaders_commit_index - self._applier.applied_index > APPLY_LAG_MAX
+            )
+            is_lagging = self._core.lagging_ticks > FORWARDING_LAG_TICKS_MAX
+            if self._core.is_term_durable and not (is_behind or is_lagging):
                 self._links.put(self.forwarder.next_messages())
             return
         if not (self.writes.has_queued or self.proposals) or self.should_hold_writes():
@@ -434,6 +453,7 @@ class RequestTracker:
         With ``needs_timestamp``, a timestamp is logged first. Raises NotLeaderError, NoLeaderError,
         and in that case also BusyError or NoSpaceError.
         """
+        self._has_had_requests = True
         self.check_leading()
         core = self._core
         reader.term = core.term  # it may have changed while the reader waited for the lock
@@ -464,7 +484,7 @@ class RequestTracker:
         Raises NotLeaderError if only the leader can serve it. On the leader, raises like ``read``,
         except for NoLeaderError: the read then waits until some node can serve it.
         """
-        core = self._core
+        core, self._has_had_requests = self._core, True
         self._check_can_serve()
         asks_first = (
             core.leader_id is not None and self._links.version_of(core.leader_id).is_protocol_1

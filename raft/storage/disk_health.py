@@ -7,8 +7,11 @@ that runs its methods, and whether the node's lock is held.
 from __future__ import annotations
 
 import logging
+import time
+from collections.abc import Sequence
 from typing import Final
 
+from raft.core.entries import Entry
 from raft.core.messages import DiskSpace
 from raft.core.state_machine import StateMachine
 from raft.storage.disk import RECOVERABLE_DISK_ERRORS, RecoverableDiskError
@@ -28,6 +31,12 @@ DISK_FLOOR_SHARE: Final = 1 / 8
 # Hysteresis: a low disk recovers only at this many times the reserve. Otherwise two nodes at the
 # limit would pass the leadership back and forth.
 RECOVERY_FACTOR: Final = 1.25
+# A disk is slow if this many small writes in a row took this long, until it has been idle for a
+# while. Large writes are slow anywhere.
+SLOW_WRITES_MIN: Final = 3
+SLOW_WRITE_S: Final = 0.25
+SMALL_WRITE_BYTES: Final = 1024 * 1024
+SLOW_FOR_S: Final = 30.0
 
 
 class DiskHealth:
@@ -43,6 +52,31 @@ class DiskHealth:
         # How many ticks the current write has taken. A paused process counts none.
         self._writing_ticks = 0
         self._writes_done = self._writes_watched = 0
+        self.sync_s = 0.0  # the duration of the last small write, with its sync
+        self._slow_count = 0  # of such writes in a row
+        self._synced_s = 0.0  # when the last one ended
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether every recent write was slow."""
+        return (
+            self._slow_count >= SLOW_WRITES_MIN and time.monotonic() < self._synced_s + SLOW_FOR_S
+        )
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the disk takes no writes, so that this node neither acknowledges nor votes."""
+        return self.is_hung or bool(self._write_error)
+
+    @property
+    def is_bad(self) -> bool:
+        """Whether the disk is slow, stuck or almost full."""
+        return self.is_stuck or self.is_slow or self.disk_space is not DiskSpace.PLENTY
+
+    @property
+    def hang_cause(self) -> str:
+        """Why a write does not end."""
+        return self._write_error or "the disk hangs"
 
     @property
     def alarm(self) -> str:
@@ -53,6 +87,8 @@ class DiskHealth:
             return "the disk hangs"
         if self.disk_space is not DiskSpace.PLENTY:
             return "the disk is almost full"
+        if self.is_slow:
+            return f"the disk is slow: a sync takes more than {SLOW_WRITE_S:g} s"
         if self._free_bytes < self._warning_bytes:
             return f"the disk has {self._free_bytes >> 20} MiB left"
         return ""
@@ -99,8 +135,19 @@ class DiskHealth:
             log.error("%s: this node can't write until that is solved (%s)", refusal, error)
         self._write_error = refusal
 
-    def on_write_succeeded(self) -> None:
+    def on_write_succeeded(self, took_s: float, entries: Sequence[Entry]) -> None:
+        """Record a write that has synced ``entries``, or had nothing to do."""
         self._writes_done += 1
+        is_slow = took_s >= SLOW_WRITE_S
+        if entries and not (
+            is_slow and sum(len(each.data) for each in entries) > SMALL_WRITE_BYTES
+        ):
+            was_slow, self.sync_s = self.is_slow, took_s
+            self._slow_count = self._slow_count + 1 if is_slow else 0
+            if is_slow:
+                self._synced_s = time.monotonic()
+            if self.is_slow != was_slow:
+                log.warning("%s", self.alarm if self.is_slow else "the disk is fast again")
         if self._write_error:
             self._write_error = ""
             log.warning("the disk can be written to again")

@@ -47,6 +47,7 @@ from raft.core.messages import (
     LegacyChunkReply,
     Message,
     PeerVersion,
+    Ping,
     Proposal,
     ProposalReply,
     ReadIndexReply,
@@ -105,6 +106,7 @@ class FrameType(IntEnum):
     PROPOSAL = 20
     PROPOSAL_REPLY = 21
     DISK_SPACE_REPORT = 22
+    PING = 23
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +169,7 @@ _LEGACY_CHUNK = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, which
 _APP_MESSAGE = struct.Struct(">Q")  # the term; the data follows
 # Term, boot, stream, number, ACL index, count of commands. Their lengths and the commands follow.
 _PROPOSAL = struct.Struct(">QQQQQI")
+_PING = struct.Struct(">QQQQH9?")  # all but the padding, which follows
 _IS_CHUNK: Final = 1 << 31  # added to such a length
 _legacy_chunk_numbers = attrgetter("term", "digest", "size_bytes", "offset")
 
@@ -301,6 +304,8 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
         lengths = [len(each) | _IS_CHUNK * (type(each) is EntryChunk) for each in commands]
         sizes = struct.pack(f">{len(commands)}I", *lengths)
         return _build_frame(FrameType.PROPOSAL, ids, numbers + sizes, *commands)
+    if isinstance(message, Ping):
+        return _build_frame(FrameType.PING, ids, _PING.pack(*message[2:-1]), message.padding)
     body = _BODY_BY_CLASS[type(message)]
     return _build_frame(body.frame_type, ids, body.layout.pack(*message[2:]))
 
@@ -404,6 +409,9 @@ class FrameDecoder:
                 (term,) = _APP_MESSAGE.unpack_from(frame, _HEADER.size)
                 data = bytes(frame[_HEADER.size + _APP_MESSAGE.size :])
                 return AppMessage(sender, to, term, data)
+            if frame_type == FrameType.PING:
+                padding = bytes(frame[_HEADER.size + _PING.size :])
+                return Ping._make((sender, to, *_PING.unpack_from(frame, _HEADER.size), padding))
             if frame_type == FrameType.PROPOSAL:
                 return _decode_proposal(frame, sender, to)
         except (struct.error, ValueError) as error:

@@ -205,6 +205,12 @@ class PeerLink:
         return self._connection is not None
 
     @property
+    def has_backlog(self) -> bool:
+        """Whether the socket is full, so that part of a message waits for it."""
+        connection = self._connection
+        return connection is not None and connection.has_unsent
+
+    @property
     def last_error(self) -> str:
         """Why the link is down; empty while it is up, and before the first attempt."""
         return self._last_error

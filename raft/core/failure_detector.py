@@ -1,0 +1,369 @@
+"""The failure detector: finds silent peers, slow peers and cut links, much sooner than the timers.
+
+While clients are active, every server pings the voters ten times a second, and their event loops
+answer at once. Each ping and answer carries the sender's own view. An idle, healthy cluster sends
+none. Pings claim nothing that must be durable, so they do not wait for the disk.
+
+Rule 1: nothing here matters for safety. The core only campaigns or transfers earlier than it would
+have, by the usual rules (docs/adr/0037).
+Rule 2: no server acts alone. A leader is given up when a majority *suspects* it, each for its own
+unanswered pings. So one cut link starts no election.
+Rule 3: peers are compared with each other, and with their own past. A server that is slow itself
+finds all peers late, and accuses none.
+Rule 4: a busy leader is not sick, because the next one would be as slow.
+
+No I/O. ``raft/core/transfer_policy.py`` decides what a leader does about the findings.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterator, Mapping
+from itertools import combinations
+from typing import Final, NamedTuple, Protocol
+
+from raft.core.log import RaftLog
+from raft.core.membership import MemberId, Membership
+from raft.core.messages import Ping
+from raft.core.peer_health import PeerHealth
+from raft.core.ready import RaftConfig, Role
+
+PING_TICKS: Final = 10
+TICKS_AT_ONCE_MAX: Final = 12  # more means that this server did not run, which accuses nobody
+ACTIVE_TICKS: Final = 500  # pings go on for this long after a request
+JOINED_TICKS: Final = 100  # and for this long after a ping of a server with requests
+# Every fifth ping fills a packet, because some broken links lose only large ones.
+PADDED_EVERY: Final = 5
+PADDING: Final = bytes(1500)
+SILENT_TICKS: Final = 200  # a peer that answers nothing for this long counts as unreachable
+ROUND_TRIPS_MIN: Final = 10  # a leader is not suspected sooner than this many
+LONGEST_ROUND_TRIPS_MIN: Final = 4  # nor a busy one sooner than this many of its longest
+CALM_MS: Final = 600_000  # without a needless election, after which the timeout is halved again
+LINK_EVIDENCE_MS: Final = 3000  # before a link counts as working, or as cut
+# A peer is slow if it was late in this many seconds of the window, and another one was not.
+LATE_SECONDS_MIN: Final = 4
+COMPLAINT_WINDOW_S: Final = 5  # the shorter window for a leader
+
+
+class LocalHealth(NamedTuple):
+    """What only the driver knows of this server."""
+
+    has_requests: bool = False  # since the last tick
+    is_in_long_work: bool = False  # which may keep the event loop from answering for seconds
+    is_busy: bool = False  # it uses much of a core
+    has_bad_disk: bool = False
+    down_links: Collection[MemberId] = ()
+    old_peers: Collection[MemberId] = ()  # their version has no pings
+    unfit_peers: Collection[MemberId] = ()  # they would not campaign
+
+
+class CoreState(Protocol):
+    """The part of ``RaftCore`` that the detector reads."""
+
+    member_id: MemberId
+    config: RaftConfig
+    log: RaftLog
+    term: int
+    role: Role
+    leader_id: MemberId | None
+    leaders_commit_index: int
+    membership: Membership
+
+
+class FailureDetector:
+    """Sends and answers pings, and judges the peers by them."""
+
+    def __init__(self, core: CoreState) -> None:
+        self._core = core
+        self.peers: defaultdict[MemberId, PeerHealth] = defaultdict(PeerHealth)
+        self.local = LocalHealth()
+        self.now_ms = 0  # at the last call
+        self._active_ticks = self._joined_ticks = 0  # left
+        self._ticks_since_ping = 0
+        self._pings_count = 0
+        self._sent_view: tuple[object, ...] = (False, False, False, 0)  # its urgent part
+        # Set by the transfer policy: how long all servers refrain from another transfer.
+        self.transfer_pause_s = 0
+        # The present term's leader, even while the core has given it up.
+        self.leader_id: MemberId | None = None
+        self._term = 0
+        self._doubt_ticks = 0  # since that leader last answered, or was seen to commit
+        self._seen_commit_index = 0
+        self.suspects_leader = False
+        # The timeout is doubled this often. The leader that was given up last, and until when it
+        # can prove that needless.
+        self._backoff, self._backoff_ms = 0, 0
+        self._given_up: tuple[MemberId, int] | None = None
+        # The findings, as of the last ping.
+        self.slow_peers: frozenset[MemberId] = frozenset()
+        self.network_delay_ms = 0  # to the leader, or from it to the nearest voter
+        self._finds_leader_slow = False
+        self._cut_since_ms: Mapping[frozenset[MemberId], int] = {}
+
+    # ---- Time and messages ----
+
+    def tick(self, ticks: int, now_ms: int, local: LocalHealth) -> list[Ping]:
+        """Advance by ``ticks``, and return the pings to send now."""
+        self.now_ms, self.local = now_ms, local
+        ticks = min(ticks, TICKS_AT_ONCE_MAX)
+        self._active_ticks = ACTIVE_TICKS if local.has_requests else self._active_ticks - ticks
+        self._joined_ticks -= ticks
+        self._ticks_since_ping += ticks
+        if local.is_in_long_work:
+            ticks = 0  # answers may be waiting to be read
+        for peer in self.peers.values():
+            peer.silent_ticks += ticks * peer.is_awaited
+        self._update_suspicion(ticks)
+        view = (
+            self.suspects_leader,
+            local.is_in_long_work,
+            local.has_bad_disk,
+            self.unreachable_bits,
+        )
+        if self.is_active:
+            interval_ticks: float = PING_TICKS
+        else:
+            interval_ticks = self._core.config.heartbeat_ticks if any(view) else math.inf
+        if view == self._sent_view and self._ticks_since_ping < interval_ticks:
+            if not self.is_active:
+                self._judge()  # let the findings expire, and follow the peers' reports
+            return []
+        self._sent_view = view
+        return self.pings()
+
+    def pings(self) -> list[Ping]:
+        """Judge the peers afresh, and return a ping for each."""
+        self._ticks_since_ping = 0
+        self._pings_count += 1
+        self._judge()
+        padding = b"" if self._pings_count % PADDED_EVERY else PADDING
+        report = self._report("", self.now_ms, is_answer=False)
+        for voter in self._pinged:
+            self.peers[voter].is_awaited = True
+        return [report._replace(to=voter, padding=padding) for voter in self._pinged]
+
+    def on_ping(self, ping: Ping, now_ms: int) -> list[Ping]:
+        """Record a ping or an answer. Returns the answer to send, if any."""
+        self.now_ms = now_ms
+        if self._core.membership.is_voter(ping.sender):
+            self.peers[ping.sender].on_report(ping, now_ms)
+        if ping.has_requests:
+            self._joined_ticks = JOINED_TICKS
+        if not ping.is_answer:
+            return [self._report(ping.sender, ping.sent_ms, is_answer=True)]
+        if ping.sender == self.leader_id and self.is_from_leader(ping):
+            self._doubt_ticks, self.suspects_leader = 0, False
+        if self._given_up is not None and self._given_up[0] == ping.sender:
+            if now_ms <= self._given_up[1]:  # the usual timeout would have kept this leader
+                self._backoff, self._backoff_ms = self._backoff + 1, now_ms
+            self._given_up = None
+        return []
+
+    def on_connected(self, member_id: MemberId) -> list[Ping]:
+        """Return a ping for a new connection's peer, if the last one may have been lost."""
+        peer = self.peers.get(member_id)
+        is_lost = peer is not None and peer.is_awaited
+        return [self._report(member_id, self.now_ms, is_answer=False)] if is_lost else []
+
+    def on_partial_message(self, member_id: MemberId) -> None:
+        """Count part of a long message as an answer: the real one is queued behind it."""
+        if member_id in self.peers:
+            self.peers[member_id].silent_ticks = 0
+        if member_id == self.leader_id:
+            self._doubt_ticks = 0
+
+    @property
+    def is_active(self) -> bool:
+        """Whether this server or another one has had requests lately."""
+        return max(self._active_ticks, self._joined_ticks) > 0
+
+    @property
+    def _pinged(self) -> list[MemberId]:
+        me, old = self._core.member_id, self.local.old_peers
+        return [each for each in self._core.membership.voters if each != me and each not in old]
+
+    def _report(self, to: MemberId, sent_ms: int, *, is_answer: bool) -> Ping:
+        core, local = self._core, self.local
+        return Ping(
+            *(core.member_id, to, core.term, sent_ms, core.log.commit_index),
+            unreachable_bits=self.unreachable_bits,
+            transfer_pause_s=self.transfer_pause_s,
+            is_answer=is_answer,
+            is_leader=core.role is Role.LEADER,
+            has_requests=self._active_ticks > 0,
+            is_in_long_work=local.is_in_long_work,
+            is_busy=local.is_busy,
+            has_bad_disk=local.has_bad_disk,
+            suspects_leader=self.suspects_leader and self._term == core.term,
+            finds_leader_slow=self._finds_leader_slow and self._term == core.term,
+            reaches_all=all(
+                self.peers[each].is_prompt_for(LINK_EVIDENCE_MS, self.now_ms)
+                for each in self._pinged
+            ),
+        )
+
+    def reports(self) -> Iterator[Ping]:
+        """The voters' fresh reports of the present term."""
+        for peer in self.peers.values():
+            report = peer.fresh_report(self.now_ms)
+            if report is not None and report.term == self._core.term:
+                yield report
+
+    def standing_report(self, member_id: MemberId) -> Ping | None:
+        """A peer's report of a lasting problem, which it repeats at each heartbeat even when idle."""
+        config, peer = self._core.config, self.peers.get(member_id)
+        age_ms_max = config.election_ticks_min * config.tick_ms
+        return None if peer is None else peer.fresh_report(self.now_ms, age_ms_max)
+
+    def is_from_leader(self, ping: Ping) -> bool:
+        """Whether the sender led the present term when it sent this."""
+        return ping.is_leader and ping.term == self._core.term
+
+    # ---- A silent leader ----
+
+    def _update_suspicion(self, ticks: int) -> None:
+        core = self._core
+        if self._term != core.term or (core.leader_id or self.leader_id) != self.leader_id:
+            self._term, self.leader_id = core.term, core.leader_id
+            self._doubt_ticks, self._finds_leader_slow = 0, False
+        if self._backoff and self.now_ms - self._backoff_ms >= CALM_MS:
+            self._backoff, self._backoff_ms = self._backoff - 1, self.now_ms
+        # A leader that commits has a majority, even if its answers are queued behind entries.
+        has_committed = core.leaders_commit_index != self._seen_commit_index
+        self._seen_commit_index = core.leaders_commit_index
+        leader = self.peers.get(self.leader_id or "")
+        if leader is None or has_committed or not core.config.early_failover:
+            self._doubt_ticks = 0
+        elif leader.is_awaited:
+            self._doubt_ticks += ticks
+        self.suspects_leader = (
+            leader is not None
+            and self._doubt_ticks >= core.config.suspicion_ticks
+            and self._doubt_ticks >= self._suspicion_ticks(leader)
+        )
+
+    def _suspicion_ticks(self, leader: PeerHealth) -> float:
+        """How long this leader may be silent. At most until the election timer takes over."""
+        config, report = self._core.config, leader.report
+        if report is not None and report.is_in_long_work:
+            return config.election_ticks_min
+        wait_ms = ROUND_TRIPS_MIN * (leader.median_ms or 0)
+        if report is not None and report.is_busy:
+            wait_ms = max(wait_ms, LONGEST_ROUND_TRIPS_MIN * leader.longest_ms)
+        ticks = max(config.suspicion_ticks << self._backoff, wait_ms / config.tick_ms)
+        return min(ticks, config.election_ticks_min)
+
+    @property
+    def majority_suspects_leader(self) -> bool:
+        """Whether this voter and enough others suspect the present term's leader."""
+        core = self._core
+        if not (self.suspects_leader and self._term == core.term):
+            return False
+        others = (report.sender for report in self.reports() if report.suspects_leader)
+        return core.membership.has_quorum((core.member_id, *others))
+
+    def on_leader_given_up(self) -> None:
+        """Watch whether the suspected leader answers within the election timeout after all."""
+        config = self._core.config
+        is_at_limit = config.suspicion_ticks << self._backoff >= config.election_ticks_min
+        if self.leader_id is not None and not is_at_limit:
+            left_ms = (config.election_ticks_min - self._doubt_ticks) * config.tick_ms
+            self._given_up = self.leader_id, self.now_ms + left_ms
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether so many voters are silent that they may be electing another leader."""
+        core = self._core
+        limit = core.config.suspicion_ticks
+        silent = {each for each, peer in self.peers.items() if peer.silent_ticks >= limit}
+        return bool(silent) and not core.membership.has_quorum({*core.membership.voters} - silent)
+
+    # ---- Slow peers and cut links ----
+
+    def is_silent(self, member_id: MemberId) -> bool:
+        """Whether this peer has stopped answering, without having announced long work."""
+        peer = self.peers.get(member_id)
+        if peer is None or peer.silent_ticks < SILENT_TICKS:
+            return False
+        is_excused = peer.report is not None and peer.report.is_in_long_work
+        return not is_excused or peer.silent_ticks >= self._core.config.election_ticks_min
+
+    def _is_unreachable(self, member_id: MemberId) -> bool:
+        return member_id in self.local.down_links or self.is_silent(member_id)
+
+    @property
+    def unreachable_bits(self) -> int:
+        """The voters that this server can't reach, as in ``Ping``."""
+        voters = self._core.membership.voters[:64]
+        return sum(1 << at for at, each in enumerate(voters) if self._is_unreachable(each))
+
+    def _judge(self) -> None:
+        pinged = self._pinged
+        for member_id in self.peers.keys() - pinged:
+            del self.peers[member_id]
+        medians: dict[MemberId, int] = {}
+        for member_id, peer in self.peers.items():
+            peer.expire(self.now_ms)
+            if (median_ms := peer.median_ms) is not None:
+                medians[member_id] = median_ms
+        slow, self._finds_leader_slow = set(), False
+        for member_id, peer in self.peers.items():
+            others = [each for each in medians if each != member_id]
+            if not others or (peer.report is not None and peer.report.is_busy):
+                continue
+            best = min(others, key=medians.__getitem__)
+            late = peer.late_seconds(medians[best], self.now_ms)
+            if len(late) < LATE_SECONDS_MIN:
+                continue
+            best_late = self.peers[best].late_seconds(medians[best], self.now_ms)
+            if len(best_late) <= 2:
+                slow.add(member_id)
+                peer.sick_ms = self.now_ms
+            if member_id == self.leader_id:
+                recent = set(range(COMPLAINT_WINDOW_S))
+                is_late = len(late & recent) >= LATE_SECONDS_MIN
+                self._finds_leader_slow = is_late and len(best_late & recent) <= 1
+        self.slow_peers = frozenset(slow)
+        asked = [each for each in medians if self.leader_id in (each, self._core.member_id)]
+        self.network_delay_ms = min((self.peers[each].baseline_ms for each in asked), default=0)
+        self._cut_since_ms = {
+            link: self._cut_since_ms.get(link, self.now_ms) for link in self._reported_cuts()
+        }
+
+    def _reported_cuts(self) -> Iterator[frozenset[MemberId]]:
+        """The links that are down between two peers which this server reaches."""
+        voters = self._core.membership.voters
+        reached = [each for each in self._pinged if not self._is_unreachable(each)]
+        for member_id in reached:
+            if (report := self.standing_report(member_id)) is not None and report.unreachable_bits:
+                for other in reached:
+                    if report.unreachable_bits >> voters.index(other) & 1:
+                        yield frozenset((member_id, other))
+
+    @property
+    def cut_links(self) -> list[frozenset[MemberId]]:
+        """The pairs of other voters that are alive, but have been unable to reach each other for a while."""
+        until_ms = self.now_ms - LINK_EVIDENCE_MS
+        return [link for link, since_ms in self._cut_since_ms.items() if since_ms <= until_ms]
+
+
+def failures_tolerated_despite(
+    cut_links: Collection[frozenset[MemberId]],
+    alive: Collection[MemberId],
+    membership: Membership,
+) -> int:
+    """How many of the ``alive`` voters may fail, so that a full one still reaches a majority."""
+
+    def can_serve(left: set[MemberId]) -> bool:
+        return any(
+            membership.has_quorum(
+                each for each in left if frozenset((each, leader)) not in cut_links
+            )
+            for leader in left - {membership.witness_id}
+        )
+
+    for count in range(1, len(alive) + 1):
+        if not all(can_serve({*alive} - {*failed}) for failed in combinations(alive, count)):
+            return count - 1
+    return 0

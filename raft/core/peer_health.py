@@ -1,0 +1,96 @@
+"""What one server has measured of one peer by pings: round trips, silence, and the peer's own report.
+
+Silence is counted in ticks, so that time in which this server did not run accuses nobody. Round
+trips need a finer clock, whose milliseconds the caller passes in. Used by
+``raft/core/failure_detector.py``.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+from raft.core.messages import Ping
+
+WINDOW_MS: Final = 10_000  # round trips are kept for this long
+# A round trip is late above this, plus the factor times the usual one.
+LATE_MS: Final = 50
+LATE_FACTOR: Final = 3
+BASELINE_SAMPLES: Final = 6000  # ten minutes of pings: a distance that lasts so long is normal
+PROMPT_MS: Final = 500  # a link with a slower answer is not known to work
+REPORT_MS_MAX: Final = 1000  # an older report is stale
+
+
+class PeerHealth:
+    """The measurements of one peer."""
+
+    def __init__(self) -> None:
+        self.silent_ticks = 0  # with a ping unanswered, and nothing of a long message arriving
+        self.is_awaited = False  # a ping was sent after the last answer
+        self.report: Ping | None = None  # the last ping or answer from it
+        self._reported_ms = -math.inf
+        self._round_trips: deque[tuple[int, int]] = deque()  # arrival and duration, oldest first
+        self._answered_ms = -math.inf
+        self._prompt_since_ms = math.inf  # every answer since then was prompt
+        # The shortest round trips of the previous and the present BASELINE_SAMPLES.
+        self._shortest_ms = [math.inf, math.inf]
+        self._samples_count = 0
+        self.sick_ms = -math.inf  # when it was last slow, or had a bad disk
+
+    def on_report(self, ping: Ping, now_ms: int) -> None:
+        """Record a ping or an answer from this peer."""
+        self.report, self._reported_ms = ping, now_ms
+        if ping.has_bad_disk:
+            self.sick_ms = now_ms
+        if not ping.is_answer:
+            return
+        took_ms = max(0, now_ms - ping.sent_ms)
+        self.silent_ticks, self.is_awaited = 0, False
+        if max(took_ms, now_ms - self._answered_ms) > PROMPT_MS:
+            self._prompt_since_ms = now_ms
+        self._answered_ms = now_ms
+        self._round_trips.append((now_ms, took_ms))
+        self._samples_count += 1
+        if not self._samples_count % BASELINE_SAMPLES:
+            self._shortest_ms = [self._shortest_ms[1], math.inf]
+        self._shortest_ms[1] = min(self._shortest_ms[1], took_ms)
+
+    def expire(self, now_ms: int) -> None:
+        """Drop the round trips that have left the window."""
+        while self._round_trips and self._round_trips[0][0] <= now_ms - WINDOW_MS:
+            self._round_trips.popleft()
+
+    def fresh_report(self, now_ms: int, age_ms_max: int = REPORT_MS_MAX) -> Ping | None:
+        """The peer's last report, unless it is stale."""
+        return self.report if now_ms - self._reported_ms <= age_ms_max else None
+
+    def is_prompt_for(self, duration_ms: int, now_ms: int) -> bool:
+        """Whether it has answered every ping promptly for this long."""
+        is_answering = now_ms - self._answered_ms <= PROMPT_MS
+        return is_answering and self._prompt_since_ms <= now_ms - duration_ms
+
+    @property
+    def baseline_ms(self) -> int:
+        """The shortest recent round trip, which is the network's share. 0 if none is known."""
+        shortest_ms = min(self._shortest_ms)
+        return 0 if shortest_ms == math.inf else int(shortest_ms)
+
+    @property
+    def median_ms(self) -> int | None:
+        """The median round trip in the window; None if there is none."""
+        durations = sorted(took_ms for _, took_ms in self._round_trips)
+        return durations[len(durations) // 2] if durations else None
+
+    @property
+    def longest_ms(self) -> int:
+        """The longest round trip in the window."""
+        return max((took_ms for _, took_ms in self._round_trips), default=0)
+
+    def late_seconds(self, usual_ms: int, now_ms: int) -> set[int]:
+        """The seconds, counted back from now, in which a late answer arrived.
+
+        By arrival, so that one stall is one late second, however many pings it has held up.
+        """
+        limit_ms = LATE_MS + LATE_FACTOR * max(usual_ms, self.baseline_ms)
+        return {(now_ms - at) // 1000 for at, took_ms in self._round_trips if took_ms > limit_ms}

@@ -1,0 +1,131 @@
+"""Decides when a working leader transfers the leadership by itself, and to whom.
+
+It does so if a majority finds it slow, if it misses a voter that another one reaches, or if it is
+not the preferred leader. ``raft/core/failure_detector.py`` has the evidence.
+
+Rule 1: the leadership settles. After a transfer, no server starts another for a minute, and the
+pause doubles with each that follows soon. It never goes to a voter that was sick lately.
+Rule 2: sickness outranks the preference.
+
+No I/O.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Final, NamedTuple
+
+from raft.core.failure_detector import LINK_EVIDENCE_MS, FailureDetector
+from raft.core.leadership import Leadership
+from raft.core.membership import MemberId
+from raft.core.messages import Ping
+
+PAUSE_S_MIN: Final = 60
+PAUSE_S_MAX: Final = 3600
+SICK_MS: Final = 600_000  # a voter is no candidate for this long after it was sick
+HELPED_MS: Final = 600_000  # a transfer has helped if no other is due this long after its pause
+BUSY_MS: Final = 5000  # complaints are ignored for this long after the leader was busy
+PREFERRED_MS: Final = 60_000  # the preferred leader must have kept up for this long
+
+
+class Transfer(NamedTuple):
+    """A decision to transfer the leadership."""
+
+    target: MemberId
+    reason: str
+    is_leader_sick: bool  # so it steps down even if the transfer fails
+
+
+class TransferPolicy:
+    """One server's policy. Followers keep it too, so that the pause outlasts a leader."""
+
+    def __init__(self, detector: FailureDetector) -> None:
+        self._detector = detector
+        self._pause_s = 0
+        self._paused_until_ms = -math.inf
+        self._busy_ms = -math.inf  # when this server was last busy
+        # The term in which the preferred leader has kept up, and since when.
+        self._preferred_since: tuple[int, int] | None = None
+
+    def on_ping(self, ping: Ping) -> None:
+        """Adopt the pause that a transferring leader announces."""
+        if ping.transfer_pause_s:
+            self._pause_for(min(ping.transfer_pause_s, PAUSE_S_MAX))
+
+    def on_transfer(self) -> int:
+        """Begin the pause after a transfer, and return its seconds."""
+        has_helped = self._detector.now_ms >= self._paused_until_ms + HELPED_MS
+        self._pause_for(PAUSE_S_MIN if has_helped else min(2 * self._pause_s, PAUSE_S_MAX))
+        return self._pause_s
+
+    def _pause_for(self, pause_s: int) -> None:
+        self._pause_s, self._paused_until_ms = pause_s, self._detector.now_ms + 1000 * pause_s
+
+    def due_transfer(self, leadership: Leadership) -> Transfer | None:
+        """The transfer that this leader should start now, if any. Called at each tick."""
+        detector = self._detector
+        if detector.local.is_busy:
+            self._busy_ms = detector.now_ms
+        if not (detector.is_active or leadership.config.preferred_leader):
+            return None
+        candidates = [each for each in leadership.full_voters if self._is_healthy(each)]
+        preferred = self._due_preferred(leadership, candidates)
+        if detector.now_ms < self._paused_until_ms:
+            return None
+        if leadership.config.early_failover and (
+            sick := self._for_sickness(leadership, candidates)
+        ):
+            return sick
+        return None if preferred is None else Transfer(preferred, "it is preferred", False)
+
+    def _is_healthy(self, member_id: MemberId) -> bool:
+        detector = self._detector
+        peer = detector.peers.get(member_id)
+        if member_id in detector.local.unfit_peers or member_id in detector.local.down_links:
+            return False
+        return peer is None or peer.sick_ms <= detector.now_ms - SICK_MS
+
+    def _for_sickness(self, leadership: Leadership, candidates: list[MemberId]) -> Transfer | None:
+        reports = [*self._detector.reports()]
+
+        def most_up_to_date(voters: list[MemberId]) -> MemberId | None:
+            able = [each for each in voters if each in candidates]
+            return max(able, key=lambda each: leadership.progress[each].match_index, default=None)
+
+        complainers = [report.sender for report in reports if report.finds_leader_slow]
+        was_busy = self._busy_ms > self._detector.now_ms - BUSY_MS
+        is_slow = leadership.membership.has_quorum(complainers) and not was_busy
+        if is_slow and (target := most_up_to_date(complainers)):
+            return Transfer(target, "a majority finds this node slow", True)
+        connected = [report.sender for report in reports if report.reaches_all]
+        if self._misses_full_voter(leadership) and (target := most_up_to_date(connected)):
+            return Transfer(target, "it reaches a voter that this node can't", False)
+        return None
+
+    def _misses_full_voter(self, leadership: Leadership) -> bool:
+        """Whether a voter that may have clients has answered neither pings nor appends for a while."""
+        ticks_min = LINK_EVIDENCE_MS // leadership.config.tick_ms
+        return any(
+            peer.silent_ticks >= ticks_min
+            and leadership.now_ticks - leadership.progress[each].heard_ticks >= ticks_min
+            for each, peer in self._detector.peers.items()
+            if each in leadership.progress and each != leadership.membership.witness_id
+        )
+
+    def _due_preferred(self, leadership: Leadership, candidates: list[MemberId]) -> MemberId | None:
+        """The preferred leader, if it is another server and has been fit for long enough."""
+        name, now_ms = leadership.config.preferred_leader, self._detector.now_ms
+        members = leadership.membership.members
+        preferred = next((each.member_id for each in members if each.node_id == name), None)
+        report = self._detector.standing_report(preferred or "")
+        # With a cut link it would only hand the leadership on.
+        misses_more = (
+            report is not None and report.unreachable_bits & ~self._detector.unreachable_bits
+        )
+        is_fit = preferred is not None and preferred in candidates and not misses_more
+        if preferred is None or not (is_fit and leadership.is_keeping_up(preferred)):
+            self._preferred_since = None
+            return None
+        if self._preferred_since is None or self._preferred_since[0] != leadership.term:
+            self._preferred_since = leadership.term, now_ms
+        return preferred if now_ms - self._preferred_since[1] >= PREFERRED_MS else None

@@ -1,0 +1,62 @@
+"""Measures this node for the failure detector: its requests, its load, its disk and its links.
+
+``raft/core/failure_detector.py`` decides what follows. Runs on the thread ``raft-timer``, with the
+node's lock held.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Final
+
+from raft.core.failure_detector import LocalHealth
+from raft.core.version import PINGS_PROTOCOL
+from raft.driver.driver import Driver
+
+LOAD_WINDOW_S: Final = 1.0
+# A process that gets this share of a core is working, not starved. It can't get much more on a
+# machine that several nodes and their clients share.
+BUSY_SHARE: Final = 0.2
+LONG_APPLY_S: Final = 0.05  # of processor time for one batch of entries
+
+
+class HealthProbe:
+    """Collects a ``LocalHealth`` at each tick."""
+
+    def __init__(self, driver: Driver, cpu_clock: Callable[[], float] = time.process_time) -> None:
+        self._driver = driver
+        self._cpu_clock = cpu_clock
+        self._window_start = time.monotonic(), cpu_clock()
+        self._is_busy = False
+        # The applied index and the processor time when the present batch was first seen.
+        self._applying: tuple[int, float] | None = None
+
+    def measure_locked(self, now_s: float) -> LocalHealth:
+        """Return this node's present state."""
+        driver, cpu_s = self._driver, self._cpu_clock()
+        began_s, began_cpu_s = self._window_start
+        if now_s - began_s >= LOAD_WINDOW_S:
+            self._is_busy = cpu_s - began_cpu_s >= BUSY_SHARE * (now_s - began_s)
+            self._window_start = now_s, cpu_s
+        links = driver.links
+        return LocalHealth(
+            has_requests=driver.tracker.take_has_requests(),
+            is_in_long_work=self._is_applying_long(cpu_s) or driver.long_work_count > 0,
+            is_busy=self._is_busy,
+            has_bad_disk=driver.disk_health.is_bad,
+            down_links=[each for each, link in links.items() if not link.is_up],
+            old_peers=[
+                each for each, its in links.versions.items() if its.protocol < PINGS_PROTOCOL
+            ],
+            unfit_peers=driver.outdated_voters_locked(),
+        )
+
+    def _is_applying_long(self, cpu_s: float) -> bool:
+        """Whether one batch of entries is taking long. A single call in it may then hold the GIL."""
+        applier = self._driver.applier
+        if not applier.is_applying:
+            self._applying = None
+        elif self._applying is None or self._applying[0] != applier.applied_index:
+            self._applying = applier.applied_index, cpu_s
+        return self._applying is not None and cpu_s - self._applying[1] >= LONG_APPLY_S
