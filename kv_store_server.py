@@ -438,6 +438,8 @@ def node_config(settings: Settings) -> NodeConfig:
         lease_reads=settings.read_mode == "lease",
         log_bytes_max=settings.log_bytes_max,
         program=PROGRAM,
+        early_failover=settings.early_failover,
+        preferred_leader=settings.preferred_primary or "",
     )
 
 

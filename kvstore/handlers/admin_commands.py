@@ -96,6 +96,17 @@ def memory_warning_text(store: KeyValueStore, settings: Settings) -> str:
     return f"the data takes {store.memory_bytes / limit:.0%} of --max-memory"
 
 
+def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
+    """Return a warning if ``--preferred-primary`` names a node that can never lead; else ""."""
+    if name is None or not status.members:
+        return ""
+    found = next((each.member for each in status.members if each.member.node_id == name), None)
+    if found is not None and not (found.witness or found.stays_learner):
+        return ""
+    what = "no member" if found is None else "the witness" if found.witness else "a learner"
+    return f"--preferred-primary has no effect: {name} is {what}. Name a voter with data"
+
+
 def raft_problem_text(status: NodeStatus) -> str:
     """Return Raft's current problem as human-readable text."""
     return (
@@ -157,7 +168,13 @@ def _status_fields(
     moved_to = str(other_shards[0].master) if other_shards else None
     if moved_to:
         behind.append(f"all keys have moved to {moved_to}")
-    problems = [*alarms, raft_problem_text(status), *behind, memory_warning_text(store, settings)]
+    problems = [
+        *alarms,
+        raft_problem_text(status),
+        *behind,
+        memory_warning_text(store, settings),
+        preferred_primary_warning(status, settings.preferred_primary),
+    ]
     return {
         "status": "OK",
         "node_id": status.identity.node_id,

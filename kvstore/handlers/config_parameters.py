@@ -371,6 +371,12 @@ _OWN: Final[dict[str, Parameter]] = {
         lambda s: f"{s.settings.election_timeout_min_s:g}-{s.settings.election_timeout_max_s:g}",
         "election-timeout",
     ),
+    "early-failover": _startup_only_parameter(
+        lambda s: _yes_or_no(s.settings.early_failover), "early-failover"
+    ),
+    "preferred-primary": _startup_only_parameter(
+        lambda s: s.settings.preferred_primary or "", "preferred-primary"
+    ),
     **{name: _ignored_parameter(name, *row) for name, row in SETTABLE.items()},
     **{name: _fixed_parameter(*row) for name, row in FIXED.items()},
 }

@@ -97,6 +97,8 @@ class Settings:
     heartbeat_interval_s: float
     election_timeout_min_s: float
     election_timeout_max_s: float
+    early_failover: bool
+    preferred_primary: str | None
     password_file: Path | None
     cluster_secret_file: Path | None  # None: see kvstore/node/cluster_secret.py
     tls_cert: Path | None  # these three are given together, or none
@@ -322,6 +324,20 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             f"a random number in this range. MIN must be at least {HEARTBEATS_PER_ELECTION_TIMEOUT_MIN} "
             "heartbeat intervals.",
             "5.0-8.0",
+        ),
+        Setting(
+            "early-failover",
+            "yes|no",
+            "Whether a primary is replaced before the election timeout while there are requests: after "
+            "about a second if it is silent, after some seconds if it is slow or misses a link. The same "
+            "on every node.",
+            "yes",
+        ),
+        Setting(
+            "preferred-primary",
+            "NAME",
+            "Name of the voter that becomes the primary whenever it has been healthy and up to date for a "
+            "minute. The same on every node.",
         ),
     ),
     "Passwords and TLS": (
