@@ -4,8 +4,8 @@
 
 The time runs from just before ``kill -9`` to the answer to the next write of a ``KVStoreClient``
 that was connected to the old primary. So it includes the election, and the client's search for the
-new primary. Before the next kill the node is started again, and has caught up and votes. Hangs and
-partitions are not measured: they take the election timeout (5 to 8 s by default).
+new primary. Before the next kill the node is started again, and has caught up and votes. A primary
+that hangs is measured by ``benchmarks/redis_clients.py``.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
     python -m benchmarks.redis_clients --record
     python -m benchmarks.redis_clients --only learner,sentinel --record
+    python -m benchmarks.redis_clients --fault SIGSTOP --record
 
 For each kind of client there is a program with each library, unmodified and with default settings,
 that increments counters without a pause: ``incrementer.py`` and its like. During that time the
@@ -11,8 +12,8 @@ primary is killed, stopped, suspended and failed over, and all voters are restar
 - ``learner`` is a plain client as well, but of a learner on the same machine.
 - ``sentinel`` and ``cluster`` clients know all nodes.
 
-Then the same happens to Redis with Sentinel, as far as it has such clients. Clients that are left
-out by ``--only`` keep the figures that were recorded before.
+Then the same happens to Redis with Sentinel, as far as it has such clients. Clients and faults that
+are left out by ``--only`` or ``--fault`` keep the figures that were recorded before.
 
 The libraries come from PyPI, npm and Debian (``php-redis`` and ``ruby-redis``).
 """
@@ -30,6 +31,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack
+from operator import itemgetter
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -46,6 +48,8 @@ from kvstore.settings.address import Address
 CLIENTS: Final = Path(__file__).with_name("clients")
 CALM_S: Final = 1.0  # before each fault
 FOLLOW_S: Final = 2.0  # for clients to find the new primary, before the old one is back
+# The same for each system: a client without a timeout waits until the hang is over.
+HANG_S: Final = 10.0
 ERRORS_SHOWN: Final = 3  # of each round
 KEYS_READ: Final = 10_000  # with one request
 
@@ -85,12 +89,12 @@ def _await_new_primary(cluster: FailingCluster, old: Address) -> None:
 
 
 def suspend(cluster: FailingCluster) -> Address:
-    """Let the primary hang until there is another."""
+    """Let the primary hang for ``HANG_S``, with its connections open."""
     primary = cluster.primary()
     process = cluster.process(primary)
     process.suspend()
     try:
-        _await_new_primary(cluster, primary)
+        time.sleep(HANG_S)
     finally:
         process.resume()
     return primary
@@ -274,10 +278,11 @@ def parse_kinds(text: str) -> list[str]:
 
 
 def recorded_before(programs: Sequence[Mapping[str, object]]) -> list[Mapping[str, object]]:
-    """The figures of all kinds of clients that were not measured now."""
-    measured = {(program["system"], program["kind"]) for program in programs}
+    """The figures of all kinds of clients, and of all faults, that were not measured now."""
+    subject = itemgetter("system", "kind", "fault")
+    measured = set(map(subject, programs))
     old = doc_tables.load_results("redis_clients")["programs"]
-    return [program for program in old if (program["system"], program["kind"]) not in measured]
+    return [program for program in old if subject(program) not in measured]
 
 
 def main() -> None:
@@ -290,6 +295,7 @@ def main() -> None:
         metavar="KIND,...",
         help=f"which clients of {','.join(WithLearner.clients)}",
     )
+    parser.add_argument("--fault", choices=FAULTS, help="only this one")
     add_record_option(parser)
     args = parser.parse_args()
     require_programs("npm", "php", "ruby", "redis-server")
@@ -299,17 +305,19 @@ def main() -> None:
         libraries = list(install_libraries(directory))
         for cluster, faults in ((WithLearner(), FAULTS), (RedisWithSentinel(), COMPARED)):
             kinds = [kind for kind in cluster.clients if kind in args.only]
-            if not kinds:
+            counts = {fault: args.rounds for fault in faults if args.fault in (None, fault)}
+            if not (kinds and counts):
                 continue
             cluster.start(directory / cluster.name)
             try:
-                found = measure(cluster, libraries, kinds, dict.fromkeys(faults, args.rounds))
+                found = measure(cluster, libraries, kinds, counts)
                 programs += [{**program, "date": machine["date"]} for program in found]
             finally:
                 cluster.stop()
     if args.record:
         programs += recorded_before(programs)
-    note = f"Each fault came {args.rounds} times."
+    programs.sort(key=lambda program: [*FAULTS].index(str(program["fault"])))
+    note = f"Each fault came {args.rounds} times. A date in a row is that of its oldest figures."
     report("redis_clients", machine, {"programs": programs}, is_recorded=args.record, note=note)
 
 

@@ -321,8 +321,8 @@ CLIENTS: Final = {
 
 
 def _date_suffix(programs: Sequence[Figures], figures: Figures) -> str:
-    """Return the date of these results, if the others are newer."""
-    date = programs[0]["date"]
+    """Return the date of the oldest of these results, if others are newer."""
+    date = min(program["date"] for program in programs)
     return "" if date == figures["machine"]["date"] else f" ({date})"
 
 
@@ -370,11 +370,15 @@ COMPARED: Final = {
     "this store, the same clients": {"system": "this store", "kind": "sentinel"},
     "this store, a learner on the client's machine": {"system": "this store", "kind": "learner"},
 }
-FAILOVERS: Final = {"kill -9": "`kill -9`", "FAILOVER": "planned failover"}
+FAILOVERS: Final = {
+    "kill -9": "`kill -9`",
+    "SIGSTOP": "hangs for 10 s",
+    "FAILOVER": "planned failover",
+}
 
 
 def failovers_table(figures: Figures) -> str:
-    """Format the README's table of what clients see in a crash or a planned failover."""
+    """Format the README's table of what clients see in a crash, a hang or a planned failover."""
     rows = []
     for client, wanted in COMPARED.items():
         cells, lost, twice = [], 0, 0
