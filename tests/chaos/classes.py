@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from tests.chaos import sickness
 from tests.chaos.disks import FULL, behind, disk_full, disk_slow, disk_stall, snapshot, wipe
 from tests.chaos.faults import (
     clients,
@@ -35,6 +36,11 @@ MANY_CLIENTS: Final = ("--max-clients", "11000")
 STALL_ERRORS: Final = ("the disk hangs",)
 # The disks of both secondaries may hang for ten seconds.
 STALL_PAUSE_S_MAX: Final = 25.0
+
+# What nodes log when they replace a primary early.
+SILENT_LEADER: Final = "a majority gets no answer from the leader"
+SLOW_LEADER: Final = "a majority finds this node slow"
+CUT_LINK: Final = "it reaches a voter that this node can't"
 
 SINGLE: Final = (
     FaultClass("kill", (kill,)),
@@ -68,6 +74,57 @@ MIXED: Final = FaultClass(
     server_script=FAILPOINT_SERVER,
     expected=tuple({word for fault in SINGLE for word in fault.expected}),
 )
+# With the short timers, the election timeout comes before an early failover. These classes have the
+# default timers. Transfers are a minute apart, so a class demands only one kind of them.
+EARLY: Final = (
+    FaultClass(
+        "sick-five",
+        (sickness.flaps, sickness.lossy, sickness.large_packets_vanish),
+        nodes=5,
+        timers=(),
+        logged=(SILENT_LEADER,),
+    ),
+    FaultClass(
+        "sick-witness",
+        (sickness.power_off, sickness.hung_disk, sickness.full_disk),
+        witness=True,
+        timers=(),
+        server_script=TROUBLED_SERVER,
+        expected=(*STALL_ERRORS, FULL),
+        logged=(SILENT_LEADER,),
+    ),
+    FaultClass(
+        "sick-learner",
+        (sickness.frozen, sickness.starved, sickness.distant),
+        learner=True,
+        timers=(),
+        logged=(SILENT_LEADER, SLOW_LEADER),
+    ),
+    FaultClass(
+        "sick-tls",
+        (sickness.port_blocked, sickness.stutters, sickness.crawling_disk),
+        tls=True,
+        timers=(),
+        server_script=TROUBLED_SERVER,
+        logged=(SILENT_LEADER,),
+    ),
+    FaultClass(
+        "sick-lease",
+        (sickness.cut_link, sickness.mute),
+        timers=(),
+        server_args=("--read-mode", "lease"),
+        logged=(SILENT_LEADER, CUT_LINK),
+    ),
+)
+# All these rounds with three plain nodes.
+SICK: Final = FaultClass(
+    "sick",
+    tuple(one for fault in EARLY for one in fault.rounds),
+    timers=(),
+    server_script=TROUBLED_SERVER,
+    expected=(*STALL_ERRORS, FULL),
+    logged=(SILENT_LEADER,),
+)
 # Left out of "mixed" are the classes that need another mode of the nodes.
 CLASSES: Final = (
     *SINGLE,
@@ -90,5 +147,7 @@ CLASSES: Final = (
         expected=(*STALL_ERRORS, FULL, "lacks writes that the witness no longer has"),
         pause_s_max=STALL_PAUSE_S_MAX,
     ),
+    *EARLY,
+    SICK,
     MIXED,
 )

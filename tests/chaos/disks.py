@@ -98,13 +98,10 @@ def disk_stall(stage: Stage) -> None:
     stage.record_event(
         f"disk of {' '.join(victims)} stalls for {seconds:.1f} s (primary {primary})"
     )
-    processes = [p for p in map(cluster.process, victims) if p is not None]
-    marks = list(map(cluster.hangs, processes))
-    for mark in marks:
-        mark.touch()
-    stage.hold(seconds, seconds)
-    for mark in marks:
-        mark.unlink()
+    with contextlib.ExitStack() as stack:
+        for victim in victims:
+            stack.enter_context(cluster.disk_is("hung", victim))
+        stage.hold(seconds, seconds)
     stage.hold(0.2, 1.0)
 
 

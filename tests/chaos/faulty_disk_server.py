@@ -1,7 +1,7 @@
 """The server, patched by tests: the disk of its log can be slow or full, and can hang.
 
 KV_TEST_DISK names a directory, as for ``tests/crash_points/failpoint_server.py``. The disk is slow while
-that has a file ``PID.slow``, and full while it has a file ``PID.full``.
+that has a file ``PID.slow``, far slower with ``PID.crawling``, and full with ``PID.full``.
 """
 
 from __future__ import annotations
@@ -24,18 +24,22 @@ from tests.crash_points.failpoint_server import DISK, inject_disk_faults
 # About an SD card.
 SLOW_WRITE_S: Final = 0.02
 SLOW_BYTES_PER_S: Final = 20_000_000
+CRAWLING_WRITE_S: Final = 0.5  # a disk that is about to fail
 
 Write = Callable[[int, bytes, int], int]
 
 
 def with_disk_faults(write: Write, directory: Path) -> Write:
-    slow, full = (directory / f"{os.getpid()}.{word}" for word in ("slow", "full"))
+    words = "slow", "crawling", "full"
+    slow, crawling, full = (directory / f"{os.getpid()}.{word}" for word in words)
 
     def write_badly(fd: int, data: bytes, offset: int) -> int:
         if full.exists():
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         if slow.exists():
             time.sleep(SLOW_WRITE_S + len(data) / SLOW_BYTES_PER_S)
+        if crawling.exists():
+            time.sleep(CRAWLING_WRITE_S)
         return write(fd, data, offset)
 
     return write_badly

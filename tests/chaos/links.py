@@ -5,11 +5,11 @@ listens there, and forwards the bytes between the two addresses.
 
 A node sends to a peer over a connection that it dials itself, and says its name in the first frame.
 So each connection between nodes is a link in *one* direction: A to B may be dead while B to A
-works.
+works. With TLS that name is unreadable, and all callers count as ``ENCRYPTED``.
 
 Rule 1: the network behaves like TCP: bytes may be late or never arrive, but they are not changed.
 What is sent over a link that is cut waits, and arrives when the link heals, unless somebody gives
-up before.
+up before. A lost packet holds up all that follows it, until it has been sent again.
 Rule 2: ``lose`` and ``repeat`` concern whole frames between nodes. TCP would do neither, but nodes
 must bear both, because connections break (``raft/transport/links.py``).
 Rule 3: when a node's process has died, connections to it are refused here too. By that the others
@@ -35,12 +35,16 @@ from pathlib import Path
 from typing import Final
 
 from raft.transport.frames import PREFIX_BYTES, Hello, decode_handshake, handshake_remaining_bytes
+from raft.transport.tls import HELLO_BYTE
 
 log = logging.getLogger(__name__)
 
 INSIDE: Final = "127.0.0.1"
 OUTSIDE: Final = "127.0.0.2"
 CLIENT: Final = "client"  # the name of everybody who calls a node's client port
+ENCRYPTED: Final = "tls"  # and of everybody who calls its peer port with TLS
+# TCP sends a lost packet again after these times in turn. Here the last attempt succeeds.
+RETRANSMIT_S: Final = (0.2, 0.4, 0.8, 1.6)
 RECEIVE_BYTES: Final = 64 * 1024
 # How much is held back for one connection. Then its sender has to wait, as for a full TCP window.
 HELD_BYTES_MAX: Final = 1024 * 1024
@@ -62,6 +66,8 @@ class LinkConditions:
     lose: float = 0.0  # the share of frames that never arrive
     repeat: float = 0.0  # the share of frames that arrive twice
     bytes_per_s: float = 0.0  # 0: as fast as it goes
+    packet_loss: float = 0.0  # the share of packets that TCP has to send again
+    packet_bytes_max: int = sys.maxsize  # the connection stalls at the first longer frame
 
 
 HEALTHY: Final = LinkConditions()
@@ -158,6 +164,12 @@ class Network:
         Clients still reach them. All others are reached again.
         """
         self._run_on_thread(lambda: self._refuse(frozenset(node_ids)))
+
+    def callers(self) -> set[str]:
+        """The names of all who have a connection now."""
+        names: set[str] = set()
+        self._run_on_thread(lambda: names.update(c.link[0] for c in self._connections if c.link))
+        return names
 
     def has_broken(self, port: int, since_s: float, until_s: float) -> bool:
         """Whether the test broke a connection to this port in this time, or the port was closed."""
@@ -325,7 +337,7 @@ class Network:
             other.ended = True
         elif connection.link is None:
             self._identify_caller(connection, data)
-        elif end is connection.caller and connection.link[0] != CLIENT:
+        elif end is connection.caller and connection.link[0] not in (CLIENT, ENCRYPTED):
             connection.frames += data
             self._pass_frames(connection)
         elif other is not None:
@@ -337,6 +349,12 @@ class Network:
         """Find out the caller's name, and only then dial the node."""
         connection.unnamed += data
         first = bytes(connection.unnamed)
+        if first.startswith(HELLO_BYTE):
+            connection.link = ENCRYPTED, connection.node_id
+            self._dial(connection)
+            if connection.callee is not None:
+                connection.callee.put(0.0, first)
+            return
         if len(first) < PREFIX_BYTES:
             return
         try:
@@ -382,6 +400,10 @@ class Network:
         due = time.monotonic()
         if conditions.delay_s:
             due += conditions.delay_s + self._rng.uniform(-conditions.jitter_s, conditions.jitter_s)
+        if conditions.packet_loss:
+            due += sum(
+                takewhile(lambda _: self._rng.random() < conditions.packet_loss, RETRANSMIT_S)
+            )
         if conditions.bytes_per_s:
             due = max(due, end.last_due) + len(data) / conditions.bytes_per_s
         end.put(due, data)
@@ -393,11 +415,14 @@ class Network:
     def _send_due(self, connection: _Connection, now: float) -> float:
         """Send what is due; returns the seconds until more is due."""
         wait_s = 1.0
-        if self._conditions_of(connection).cut:
+        conditions = self._conditions_of(connection)
+        if conditions.cut:
             return wait_s
         for end in connection.ends:
             while end.waiting and end.waiting[0][0] <= now:
                 due, data = end.waiting[0]
+                if len(data) > conditions.packet_bytes_max:
+                    return wait_s
                 try:
                     sent = end.sock.send(data)
                 except BlockingIOError:

@@ -8,7 +8,8 @@ Rule 1: a client gets an error only if its own node exited, or had found no majo
 limit, or if the test broke the connection. A client that asks late in an outage gets its error no
 later than the others, so the time counts from the client's last reply. It may also get ``UNKNOWN``
 if its node was sent a snapshot that hides the outcome of the write
-(``raft/requests/pending_writes.py``, rule 3).
+(``raft/requests/pending_writes.py``, rule 3). A node whose log has stalled sends its clients to
+another node, but only if its disk is bad, or it has kept them waiting.
 Rule 2: what was acknowledged is done once. What was refused is not done. Anything else is done at
 most once.
 Rule 3: scripts and transactions also count in a key that they share, at all nodes. It holds the
@@ -52,6 +53,9 @@ KEYS_AT_ONCE: Final = 1000
 SCRIPT: Final = "redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])"
 CHANGED: Final = "a watched key has changed"  # so the transaction was not done
 HIDDEN: Final = "UNKNOWN another node's state has it"
+STALLED: Final = "use another node"
+# A node says that after two seconds. Its last replies may have taken half of them.
+STALLED_S: Final = 1.0
 # The first words of replies that do not say whether a write was done.
 UNKNOWN: Final = ("UNKNOWN", "FORGOTTEN")
 
@@ -220,9 +224,19 @@ class PlainClients(Workload):
             and not call.error.startswith(HIDDEN)
             and call.address
             and call.began_s > self.serves_since_s
-            and call.ended_s - (since_s := max(call.since_s, self.serves_since_s)) < MAJORITY_S
-            and self._cluster.was_reachable(Address.parse(call.address).port, since_s, call.ended_s)
+            and not self._is_explained_by_fault(call)
         ]
+
+    def _is_explained_by_fault(self, call: Call) -> bool:
+        port, since_s = Address.parse(call.address).port, max(call.since_s, self.serves_since_s)
+        waited_s = call.ended_s - since_s
+        if STALLED in call.error and (
+            waited_s >= STALLED_S or self._cluster.had_bad_disk(port, call.ended_s)
+        ):
+            return True
+        return waited_s >= MAJORITY_S or not self._cluster.was_reachable(
+            port, since_s, call.ended_s
+        )
 
 
 def _describe_error(error: redis.RedisError) -> tuple[str, bool]:

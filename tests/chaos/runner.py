@@ -35,8 +35,9 @@ from typing import Final
 import psutil
 
 from kvstore.errors import BusyError, NoPrimaryError
+from kvstore.progress_reports import silent
 from tests.chaos.classes import CLASSES
-from tests.chaos.links import Network
+from tests.chaos.links import CLIENT, ENCRYPTED, Network
 from tests.chaos.redis_clients import PlainClients, node_programs
 from tests.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Rounds, Stage, repeat
 from tests.chaos.workers import Workers
@@ -80,6 +81,11 @@ class Result:
     @property
     def verdict(self) -> str:
         return "FAILED" if self.problems else "INVALID" if self.inconclusive else "passed"
+
+    @property
+    def report(self) -> str:
+        """Where the artifacts are, and why the run has not passed."""
+        return "\n".join([f"kept in {self.kept}", *self.problems, *self.inconclusive])
 
     @property
     def exit_status(self) -> int:
@@ -129,6 +135,16 @@ def unexpected_log_errors(cluster: ChaosCluster, expected: Sequence[str]) -> lis
     return found
 
 
+def missing_log_lines(cluster: ChaosCluster, wanted: Sequence[str]) -> list[str]:
+    """The texts of ``wanted`` that no node has logged."""
+    paths = [*cluster.manager.data_dir.glob("*.log")]
+    return [
+        f"no node has logged {text!r}"
+        for text in wanted
+        if not any(text in path.read_text(errors="replace") for path in paths)
+    ]
+
+
 # ---- One run -----------------------------------------------------------------------------------
 
 
@@ -154,11 +170,18 @@ def run(
         nodes=fault.nodes,
         witness=fault.witness,
         server_script=server_script or fault.server_script,
+        first_server_script=fault.first_server_script,
+        timers=fault.timers,
+        tls=fault.tls,
     )
     notes = Observations()
     stage = Stage(cluster, network, seed, until=0.0)
     try:
         cluster.heal()
+        if fault.learner:
+            cluster.manager.add("learner", learner=True, report=silent)
+        if fault.tls:  # nodes that admit clients without TLS would also fall back to that
+            cluster.eventually(lambda: network.callers() - {CLIENT} == {ENCRYPTED}, "nodes use TLS")
         _run(fault, seconds, stage, PlainClients(cluster, notes, seed, programs), result)
     except CannotTestError as error:
         result.inconclusive.append(str(error))
@@ -185,7 +208,9 @@ def _run(
 
     def enough() -> bool:
         is_late = time.monotonic() > stage.until + LONGER_MAX * seconds
-        return is_late or not undersampled_kinds(load, notes, seconds)
+        return is_late or not (
+            undersampled_kinds(load, notes, seconds) or missing_log_lines(cluster, fault.logged)
+        )
 
     with TermWatch(cluster) as watch:
         with load:
@@ -207,6 +232,7 @@ def _run(
     result.problems += watch.problems()
     result.problems += leaked_resources(cluster, before)
     result.problems += unexpected_log_errors(cluster, fault.expected)
+    result.problems += missing_log_lines(cluster, fault.logged)
     result.problems += [
         f"a client got {code}, which no fault can cause: {text}"
         for code, text in notes.refusals.items()

@@ -1,8 +1,8 @@
 """The context of a chaos round: a cluster, and the network between its nodes and clients.
 
 A round is a function that takes a ``Stage`` and makes something fail. The rounds are in
-``faults.py`` (processes, links, clients), ``disks.py``, ``members.py`` and ``witness.py``;
-``classes.py`` puts them together.
+``faults.py`` (processes, links, clients), ``disks.py``, ``members.py``, ``witness.py`` and
+``sickness.py``; ``classes.py`` puts them together.
 
 Rule 1: a round begins with a healthy cluster, and ``repeat`` heals the cluster afterwards.
 Rule 2: faults come from outside, as in life: signals, limits of the system, bad links, hostile
@@ -30,7 +30,9 @@ from typing import Any, Final
 import psutil
 
 from cluster_manager import ClusterManager, ManagerError
+from kvstore.manager.certificates import write_certificates
 from kvstore.manager.manager import SERVER_SCRIPT
+from kvstore.progress_reports import silent
 from kvstore.settings.address import Address
 from tests.chaos.links import OUTSIDE, Link, LinkConditions, Network
 from tests.crash_points.failpoint_server import DISK
@@ -52,12 +54,16 @@ class NotDoneError(Exception):
 
 
 @dataclass
-class ProcessLifetime:
-    """When a node's process was running, by the monotonic clock."""
+class Interval:
+    """A time in the life of a node, by the monotonic clock."""
 
     port: int  # for clients
     began_s: float
     ended_s: float = float("inf")
+
+
+class ProcessLifetime(Interval):
+    """When a node's process was running."""
 
     def watch(self, pid: int) -> None:
         """Wait until it ends. Leaves its exit status to others."""
@@ -79,15 +85,26 @@ class ChaosCluster(Cluster):
         nodes: int,
         witness: bool = False,
         server_script: Path = SERVER_SCRIPT,
+        first_server_script: Path | None = None,
+        timers: Sequence[str] = SHORT_TIMERS,
+        tls: bool = False,
     ) -> None:
+        """The parameters are those of ``FaultClass``."""
         self._network = network
         self._lives: list[ProcessLifetime] = []
-        super().__init__(*SHORT_TIMERS, f"--advertise-host={OUTSIDE}", *server_args, nodes=nodes)
+        self._first_server_script = first_server_script
+        self._bad_disks: list[Interval] = []
+        super().__init__(nodes=nodes)
         self.manager = ClusterManager(
             nodes,
             None,
             self.directory / "data",
-            (*SHORT_TIMERS, f"--advertise-host={OUTSIDE}", *server_args),
+            (
+                *timers,
+                f"--advertise-host={OUTSIDE}",
+                *(self._set_up_tls() if tls else ()),
+                *server_args,
+            ),
             witness=witness,
             spawn=self._spawn,
             server_script=server_script,
@@ -95,11 +112,21 @@ class ChaosCluster(Cluster):
         self._disk_faults = self.directory / "disk-troubles"  # for ``FAILPOINT_SERVER``
         self._disk_faults.mkdir()
 
+    def _set_up_tls(self) -> list[str]:
+        """Write certificates, and return the flags for TLS between nodes. Clients need none."""
+        write_certificates(self.directory / "tls", [OUTSIDE], report=silent)
+        own = self.directory / "tls" / OUTSIDE
+        files = {"cert": "node.pem", "key": "node-key.pem", "ca": "ca.pem"}
+        return ["--access-optional", *(f"--tls-{k}={own / name}" for k, name in files.items())]
+
     def _spawn(
         self, command: Sequence[str], *, env: Mapping[str, str], **more: Any
     ) -> psutil.Popen:
         flags = dict(w.removeprefix("--").split("=", 1) for w in command if "=" in w)
         node_id = flags["node-id"]
+        if self._first_server_script and node_id == self.node_ids[0]:
+            usual = str(self.manager.server_script)
+            command = [str(self._first_server_script) if w == usual else w for w in command]
         self._network.serve(node_id, int(flags["port"]), int(flags["peer-port"]))
         env = {**env, DISK: str(self._disk_faults)}
         life = ProcessLifetime(int(flags["port"]), time.monotonic())
@@ -123,21 +150,27 @@ class ChaosCluster(Cluster):
 
     # ---- Disks ----
 
-    def hangs(self, process: psutil.Process) -> Path:
-        """While this file exists, the process waits for its disk."""
-        return self._disk_faults / str(process.pid)
-
     @contextlib.contextmanager
     def disk_is(self, how: str, node_id: str) -> Iterator[None]:
-        """Meanwhile this node's disk is "slow" or "full", if it runs ``faulty_disk_server.py``."""
+        """Meanwhile this node's disk is "hung", or a word that ``faulty_disk_server.py`` knows."""
         process = self.process(node_id)
         assert process is not None
-        mark = self.hangs(process).with_suffix(f".{how}")
+        mark = self._disk_faults / (str(process.pid) if how == "hung" else f"{process.pid}.{how}")
+        interval = Interval(self.node(node_id).port, time.monotonic())
+        self._bad_disks.append(interval)
         mark.touch()
         try:
             yield
         finally:
             mark.unlink()
+            interval.ended_s = time.monotonic()
+
+    def had_bad_disk(self, port: int, at_s: float) -> bool:
+        """Whether the disk of the node with this port had a fault at that time, or just before."""
+        return any(
+            bad.port == port and bad.began_s <= at_s <= bad.ended_s + NOTICED_WITHIN_S
+            for bad in tuple(self._bad_disks)
+        )
 
     def address(self, node_id: str) -> Address:
         """The address at which the test itself asks a node, past the network that misbehaves."""
@@ -219,14 +252,20 @@ class FaultClass:
     rounds: tuple[Callable[[Stage], None], ...]
     nodes: int = 3
     witness: bool = False  # the last node is one
+    learner: bool = False  # one more node
+    timers: tuple[str, ...] = SHORT_TIMERS  # (): the default timers
+    tls: bool = False  # between the nodes
     server_args: tuple[str, ...] = ()
     server_script: Path = SERVER_SCRIPT
+    first_server_script: Path | None = None  # of the first node, if that differs
     is_mixed: bool = False  # in half of the rounds all links are bad, whatever else fails
     # How long all clients together may be without an answer. That is enough for some elections that
     # nobody wins, and for a round that stops a majority.
     pause_s_max: float = 15.0
     # Errors that the nodes may log. They may always complain of a neighbour that fails.
     expected: tuple[str, ...] = ()
+    # Each of these must be logged by some node. The run goes on until then, and fails otherwise.
+    logged: tuple[str, ...] = ()
 
 
 @dataclass

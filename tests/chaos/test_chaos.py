@@ -6,6 +6,7 @@ takes to play each round once.
 
 from __future__ import annotations
 
+import select
 import shutil
 import socket
 from collections import Counter
@@ -28,7 +29,14 @@ from tests.chaos import runner, workloads
 from tests.chaos.classes import CLASSES
 from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, LinkConditions, Network
 from tests.chaos.members import transfer_unheard
-from tests.chaos.redis_clients import CHANGED, MAJORITY_S, Call, PlainClients, wrong_counts
+from tests.chaos.redis_clients import (
+    CHANGED,
+    MAJORITY_S,
+    STALLED_S,
+    Call,
+    PlainClients,
+    wrong_counts,
+)
 from tests.chaos.runner import Result, run
 from tests.chaos.stage import CUT, ChaosCluster, FaultClass, Rounds, Stage
 from tests.chaos.workers import Workers
@@ -47,10 +55,6 @@ SEED = 7
 T = TypeVar("T")
 
 
-def format_result(result: Result) -> str:
-    return "\n".join([f"kept in {result.kept}", *result.problems, *result.inconclusive])
-
-
 @pytest.mark.cluster
 @pytest.mark.slow
 @pytest.mark.parametrize("name", SMOKE)
@@ -61,7 +65,7 @@ def test_cluster_when_faults_are_injected_then_clients_see_one_store(name: str) 
     # How long clients wait is judged by `make chaos`, which has the machine for itself.
     result = run(replace(fault, pause_s_max=WAIT_TIMEOUT_S), SMOKE_S, SEED)
 
-    assert result.verdict == "passed", format_result(result)
+    assert result.verdict == "passed", result.report
 
 
 # ---- What must not pass ------------------------------------------------------------------------
@@ -90,7 +94,7 @@ def assert_run_fails(fault: FaultClass, verdict: str = "FAILED", **options: Any)
         if result.verdict != "passed":
             break
 
-    assert result.verdict == verdict, format_result(result)
+    assert result.verdict == verdict, result.report
     assert result.exit_status == {"FAILED": 1, "INVALID": 2}[verdict]
     assert result.kept is not None
     assert (result.kept / "verdict.txt").read_text().count("\n") > 1
@@ -125,9 +129,7 @@ def test_store_that_loses_writes_or_shows_old_ones_does_not_pass(
 
     # And not because a node did not start, or the test itself failed.
     words = ("not linearizable", "lost", "acknowledged before")
-    assert any(word in problem for word in words for problem in result.problems), format_result(
-        result
-    )
+    assert any(word in problem for word in words for problem in result.problems), result.report
 
 
 @pytest.mark.cluster
@@ -239,6 +241,23 @@ def test_error_of_a_plain_client_when_its_node_lived_then_it_is_noticed(
     plain = PlainClients(cast("ChaosCluster", cluster), Observations(), SEED, {})
     ended_s = 1.0 + after_s
     call = Call(str(NOBODY), "increment", "key", 1.0, ended_s - 0.1, ended_s, error, True)
+
+    assert bool(plain.wrong_errors([call])) is is_wrong
+
+
+@pytest.mark.parametrize(
+    ("after_s", "had_bad_disk", "is_wrong"),
+    [(0.1, False, True), (0.1, True, False), (STALLED_S, False, False)],
+)
+def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
+    after_s: float, had_bad_disk: bool, is_wrong: bool
+) -> None:
+    cluster = SimpleNamespace(
+        full_addresses=[NOBODY], was_reachable=lambda *_: True, had_bad_disk=lambda *_: had_bad_disk
+    )
+    plain = PlainClients(cast("ChaosCluster", cluster), Observations(), SEED, {})
+    error = "LOADING this node is catching up with the leader: use another node"
+    call = Call(str(NOBODY), "increment", "key", 1.0, 1.0, 1.0 + after_s, error, True)
 
     assert bool(plain.wrong_errors([call])) is is_wrong
 
@@ -399,6 +418,22 @@ def test_network_when_frames_are_lost_then_whole_ones(place: OneNodeNetwork) -> 
     caller.sendall(b"ut")
 
     assert recv_exactly(callee, 14) == frame_of(b"cut") * 2
+
+
+def test_network_when_large_packets_vanish_then_the_connection_stalls_until_it_heals(
+    place: OneNodeNetwork,
+) -> None:
+    caller, callee = place.link("a")
+    small, large = frame_of(b"small"), frame_of(bytes(100))
+
+    place.network.change([("a", "b")], LinkConditions(packet_bytes_max=100))
+    caller.sendall(small + large + small)
+
+    assert recv_exactly(callee, len(small)) == small
+    place.network.change([], LinkConditions())  # by now it has sent all that it would
+    assert not select.select([callee], [], [], 0)[0]
+    place.network.heal()
+    assert recv_exactly(callee, len(large + small)) == large + small
 
 
 def test_network_when_connections_are_reset_then_both_ends_see_that(place: OneNodeNetwork) -> None:

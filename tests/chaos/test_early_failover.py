@@ -1,0 +1,67 @@
+"""Chaos runs with the default timers, in which sick primaries are replaced early."""
+
+from __future__ import annotations
+
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from tests.chaos import runner
+from tests.chaos.classes import EARLY, SILENT_LEADER
+from tests.chaos.runner import run
+from tests.chaos.sickness import frozen, mute, power_off
+from tests.chaos.stage import FaultClass
+from tests.support.cluster import WAIT_TIMEOUT_S
+from tests.support.older_server import older_program
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow]
+
+SEED: Final = 7
+RUN_S: Final = 10.0  # or as long as it takes to play each round once
+
+
+@pytest.mark.parametrize("fault", EARLY, ids=lambda fault: fault.name)
+def test_primary_when_sick_then_it_is_replaced_early_and_clients_see_one_store(
+    fault: FaultClass,
+) -> None:
+    # How long clients wait is judged by `make chaos`, which has the machine for itself.
+    result = run(replace(fault, pause_s_max=WAIT_TIMEOUT_S), RUN_S, SEED)
+
+    assert result.verdict == "passed", result.report
+
+
+def test_primary_when_silent_and_one_voter_is_older_then_the_others_replace_it_early(
+    tmp_path: Path,
+) -> None:
+    """The older node leads first. It answers no pings, so the election timeout replaces it."""
+    fault = FaultClass(
+        "mixed versions",
+        (power_off, mute),
+        nodes=5,
+        timers=(),
+        first_server_script=older_program(tmp_path, "0.6.0"),
+        pause_s_max=WAIT_TIMEOUT_S,
+        logged=(SILENT_LEADER,),
+    )
+
+    result = run(fault, RUN_S, SEED)
+
+    assert result.verdict == "passed", result.report
+
+
+def test_run_when_early_failover_is_off_then_it_does_not_pass(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(runner, "LONGER_MAX", 0)
+    fault = FaultClass(
+        "off", (frozen,), timers=(), pause_s_max=WAIT_TIMEOUT_S, logged=(SILENT_LEADER,)
+    )
+
+    result = run(fault, 1.0, SEED, server_args=("--early-failover", "no"))
+
+    assert result.problems == [f"no node has logged {SILENT_LEADER!r}"], result.report
+    assert result.kept is not None
+    shutil.rmtree(result.kept)
