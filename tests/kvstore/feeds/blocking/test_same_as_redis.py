@@ -14,6 +14,7 @@ from select import select
 
 import pytest
 
+from kvstore.server.connection import ConnectionState
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
@@ -43,7 +44,17 @@ def test_blocked_clients_get_the_same_replies_as_from_redis(
                 eventually(partial(_is_above, server, count), text)
             else:  # the others come after it
                 select([talks[name].sock], [], [], WAIT_TIMEOUT_S)
+                eventually(partial(_is_settled, server), text)  # replies may come in several parts
 
 
 def _is_above(server: TCPServer, count: int) -> bool:
     return blocked(server) > count
+
+
+def _is_settled(server: TCPServer) -> bool:
+    """Whether every client is blocked, or has had all its requests answered."""
+    asleep = ConnectionState.IDLE, ConnectionState.LISTENING
+    return all(
+        each.client.is_blocked or (not each.items and each.state in asleep)
+        for each in server._connections.copy()
+    )
