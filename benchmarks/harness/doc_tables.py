@@ -133,7 +133,10 @@ TRAFFIC_SYSTEMS: Final = {
     "everysec": "Redis, everysec",
 }
 QUEUE_LOADS: Final = ("queue-list", "queue-stream")
-HEADLINE_LOADS: Final = ("set", "get", "session", "script-50c", "publish-100", *QUEUE_LOADS)
+HEADLINE_LOADS: Final = (
+    *("set", "get", "session", "connect", "script-50c", "publish-100"),
+    *QUEUE_LOADS,
+)
 
 
 def _is_lower_bound(run: Figures) -> bool:
@@ -530,8 +533,8 @@ def _application_ratios(figures: Figures) -> str:
     parts = []
     for name, found in ratios.items():
         ends = dict.fromkeys(f"{ratio:.1f}" for ratio in (min(found), max(found)))
-        parts.append(f"{name} {' to '.join(ends)}")
-    return ", ".join(parts)
+        parts.append(f"{' to '.join(ends)} for {name}")
+    return "; ".join(parts)
 
 
 def applications_summary(figures: Figures) -> str:
