@@ -32,7 +32,7 @@ def sickness(fault: Callable[[Stage, str], Iterator[None]]) -> Callable[[Stage],
         cluster = stage.cluster
         secondary = stage.pick(cluster.secondaries())
         stage.record_event(f"{fault.__name__}: secondary {secondary}")
-        with during(stage, secondary):
+        with cluster.recording_sickness(secondary), during(stage, secondary):
             stage.hold(1.0, 2.0)  # any longer, and it might be no candidate for ten minutes
         stage.heal()
         primary = cluster.primary()
@@ -42,7 +42,7 @@ def sickness(fault: Callable[[Stage, str], Iterator[None]]) -> Callable[[Stage],
             return any(status["role"] == "PRIMARY" for status in statuses)
 
         stage.record_event(f"{fault.__name__}: primary {primary}")
-        with during(stage, primary):
+        with cluster.recording_sickness(primary), during(stage, primary):
             with contextlib.suppress(AssertionError):
                 eventually(is_replaced, "another node leads", within_s=PRIMARY_SICK_S_MAX)
                 stage.record_event(f"{primary} is replaced")
@@ -165,7 +165,8 @@ def distant(stage: Stage, victim: str) -> Iterator[None]:
 def cut_link(stage: Stage, victim: str) -> Iterator[None]:
     """The link between a node and one secondary is cut. The other nodes reach both."""
     other = stage.pick(stage.cluster.others(victim, stage.cluster.primary()))
-    return _degrade(stage, stage.both_ways([victim], [other]), CUT)
+    with stage.cluster.recording_sickness(other):
+        yield from _degrade(stage, stage.both_ways([victim], [other]), CUT)
 
 
 @sickness

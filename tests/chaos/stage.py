@@ -61,6 +61,9 @@ class Interval:
     began_s: float
     ended_s: float = float("inf")
 
+    def overlaps(self, port: int, since_s: float, until_s: float) -> bool:
+        return self.port == port and self.began_s <= until_s and since_s <= self.ended_s
+
 
 class ProcessLifetime(Interval):
     """When a node's process was running."""
@@ -94,6 +97,7 @@ class ChaosCluster(Cluster):
         self._lives: list[ProcessLifetime] = []
         self._first_server_script = first_server_script
         self._bad_disks: list[Interval] = []
+        self._sicknesses: list[Interval] = []
         super().__init__(nodes=nodes)
         self.manager = ClusterManager(
             nodes,
@@ -148,6 +152,23 @@ class ChaosCluster(Cluster):
             for life in tuple(self._lives)
         ) and not self._network.has_broken(port, since_s - NOTICED_WITHIN_S, until_s)
 
+    @contextlib.contextmanager
+    def _recording(self, intervals: list[Interval], node_id: str) -> Iterator[None]:
+        interval = Interval(self.node(node_id).port, time.monotonic())
+        intervals.append(interval)
+        try:
+            yield
+        finally:
+            interval.ended_s = time.monotonic()
+
+    def recording_sickness(self, node_id: str) -> contextlib.AbstractContextManager[None]:
+        """A context in which this node may be unable to reach the primary."""
+        return self._recording(self._sicknesses, node_id)
+
+    def was_sick(self, port: int, since_s: float, until_s: float) -> bool:
+        """Whether the node with this port was in such a context during the interval."""
+        return any(each.overlaps(port, since_s, until_s) for each in self._sicknesses)
+
     # ---- Disks ----
 
     @contextlib.contextmanager
@@ -156,21 +177,16 @@ class ChaosCluster(Cluster):
         process = self.process(node_id)
         assert process is not None
         mark = self._disk_faults / (str(process.pid) if how == "hung" else f"{process.pid}.{how}")
-        interval = Interval(self.node(node_id).port, time.monotonic())
-        self._bad_disks.append(interval)
         mark.touch()
         try:
-            yield
+            with self._recording(self._bad_disks, node_id):
+                yield
         finally:
             mark.unlink()
-            interval.ended_s = time.monotonic()
 
     def had_bad_disk(self, port: int, at_s: float) -> bool:
         """Whether the disk of the node with this port had a fault at that time, or just before."""
-        return any(
-            bad.port == port and bad.began_s <= at_s <= bad.ended_s + NOTICED_WITHIN_S
-            for bad in tuple(self._bad_disks)
-        )
+        return any(each.overlaps(port, at_s - NOTICED_WITHIN_S, at_s) for each in self._bad_disks)
 
     def address(self, node_id: str) -> Address:
         """The address at which the test itself asks a node, past the network that misbehaves."""

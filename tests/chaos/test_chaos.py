@@ -262,17 +262,24 @@ def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
     assert bool(plain.wrong_errors([call])) is is_wrong
 
 
+@pytest.mark.parametrize("was_sick", [True, False])
 @pytest.mark.parametrize("was_reachable", [True, False])
-def test_task_when_lost_or_done_twice_then_it_is_noticed(was_reachable: bool) -> None:
-    """A second delivery is justified if the first node exited."""
-    cluster = SimpleNamespace(full_addresses=[NOBODY], was_reachable=lambda *_: was_reachable)
+def test_task_when_lost_or_done_twice_then_it_is_noticed(
+    was_reachable: bool, was_sick: bool
+) -> None:
+    """A second delivery is justified if the first node exited, or fell sick."""
+    cluster = SimpleNamespace(
+        full_addresses=[NOBODY],
+        was_reachable=lambda *_: was_reachable,
+        was_sick=lambda *_: was_sick,
+    )
     workers = Workers(cast("ChaosCluster", cluster), Observations(), SEED)
     workers.pushed |= {"done", "waits", "lost", "twice"}
     workers.got |= {"done": [(1, 0.0)], "twice": [(1, 0.0), (2, 5.0)]}
     final = cast("KVStoreClient", SimpleNamespace(execute=lambda *_: [b"waits"]))
 
     assert workers.lost(final) == {"lost"}
-    assert len(workers.repeated()) == was_reachable
+    assert len(workers.repeated()) == (was_reachable and not was_sick)
 
 
 def nothing(stage: Stage) -> None:

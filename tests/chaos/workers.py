@@ -2,7 +2,7 @@
 
 Rule 1: like all ``PlainClients``, they notice only what happens to their own node.
 Rule 2: each task that was pushed reaches a worker. It reaches two only if the first worker's node
-exited, or was cut off, before it could notify the others that the task had arrived.
+exited, was cut off or fell sick before it could notify the others that the task had arrived.
 """
 
 from __future__ import annotations
@@ -81,4 +81,5 @@ class Workers(PlainClients):
             for task, times in self.got.items()
             for port, at_s in times[:-1]
             if self._cluster.was_reachable(port, at_s - GIVEN_UP_S, at_s + GIVEN_UP_S)
+            and not self._cluster.was_sick(port, at_s, at_s + GIVEN_UP_S)
         ]
