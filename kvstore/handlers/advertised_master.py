@@ -2,7 +2,8 @@
 
 Every node serves every client (``Service.serves_as_secondary``), so clients need not know the
 leader. Some libraries reconnect at each new master and resend what was in flight. So the advertised
-master stays when leadership moves, and changes only when that node dies, is partitioned or leaves.
+master stays when leadership moves, and changes only when that node dies, is partitioned, is sick
+or leaves.
 
 Its member id is a system key, so all nodes name the same one, and INFO agrees with SENTINEL. The
 leader maintains it: see ``MasterAdvertiser``. If secondaries refuse clients, or a member runs an
@@ -114,7 +115,12 @@ class MasterAdvertiser:
             self._missing_since_s = None
             return None
         me, advertised = status.identity.member_id, service.routing.master
-        return me if advertised != me and self._is_gone(_find_member(status, advertised)) else None
+        if advertised == me:
+            return None
+        master = _find_member(status, advertised)
+        is_fit = not (status.is_disk_slow or status.is_disk_stuck)
+        is_sick = master is not None and (master.is_slow or master.has_bad_disk)
+        return me if self._is_gone(master) or (is_sick and is_fit) else None
 
     def _is_gone(self, advertised: MemberStatus | None) -> bool:
         if advertised is None or not advertised.member.voter:

@@ -253,6 +253,17 @@ def test_advertised_master_when_it_votes_no_more_then_is_replaced(
     assert scene.announcer.due_master() == "m1"
 
 
+@pytest.mark.parametrize("sickness", ["is_slow", "has_bad_disk"])
+def test_advertised_master_when_sick_then_is_replaced_by_a_healthy_leader(
+    scene: Scene, sickness: str
+) -> None:
+    """Sentinel clients would otherwise stay with a node that is slow, or refuses them."""
+    scene.node.seen = status_of(second=replace(member(2), **{sickness: True}))
+    assert scene.announcer.due_master() == "m1"
+    scene.node.seen = replace(scene.node.seen, is_disk_slow=True)
+    assert scene.announcer.due_master() is None
+
+
 @pytest.mark.parametrize(("dead", "patience_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
 def test_advertised_master_when_unreachable_then_is_replaced_soon(
     scene: Scene, times: list[float], dead: str, patience_s: float
