@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.errors import OutcomeUnknownError
-from tests.chaos.links import LinkConditions
+from tests.chaos.links import CLIENT, LinkConditions
 from tests.chaos.stage import CUT, NotDoneError, Stage
 
 FULL: Final = "the disk is full"
@@ -36,6 +36,8 @@ def fall_behind(stage: Stage, follower: str, log_of: str = "PRIMARY") -> None:
     with cluster.client() as client:
         for key in FILLERS:
             if cut_behind():
+                # Entries that wait in the link would otherwise let it catch up without a snapshot.
+                stage.network.reset(lambda link: link[0] != CLIENT and link[1] == follower)
                 stage.record_event(f"{follower} is behind the log")
                 return
             with contextlib.suppress(OutcomeUnknownError):
