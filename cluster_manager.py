@@ -208,7 +208,7 @@ def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -
     elif options.action == "monitor":
         _monitor(operator)
     elif options.action == "remove":
-        operator.remove(options.node_id, report, progress)
+        operator.remove(options.node_id, report, progress, force=options.force)
     elif options.action == "failover":
         operator.failover(options.to, report, progress)
     elif options.action == "backup" and options.from_node:
@@ -347,7 +347,7 @@ _OPTIONS: Final[Mapping[str, Mapping[str, bool]]] = {
     "status": {"--json": False, "--wait": False, "--watch": False, "--endpoints": False},
     "monitor": {"--endpoints": False},
     "add": {"--node-id": True, "--learner": False, "--witness": False},
-    "remove": {"--node-id": True, "--endpoints": False},
+    "remove": {"--node-id": True, "--force": False, "--endpoints": False},
     "replace": {"--node-id": True},
     "failover": {"--to": False, "--endpoints": False},
     "backup": {"--to": True, "--from-node": False, "--endpoints": False},
@@ -549,7 +549,8 @@ def _add_data_options(parser: argparse.ArgumentParser) -> None:
     force = (
         "With restore: replace the cluster in --data-dir. Its data is renamed, not deleted. With import "
         "from a running Redis: copy even if some keys exist here. These keep their values. With import of "
-        "a dump.rdb: read it although Redis has written to the log next to it since."
+        "a dump.rdb: read it although Redis has written to the log next to it since. With remove: "
+        "even if only one node with data and the witness are left."
     )
     add("--force", action="store_true", help=force)
     one_of = group.add_mutually_exclusive_group()

@@ -20,7 +20,7 @@ groups:
           summary: "{{ $labels.instance }} does not answer"
           description: "Its process has ended, or its machine is off or can't be reached."
       - alert: NothingIsServed
-        expr: kv_up == 0
+        expr: kv_up == 0 unless on (job) kv_up == 1
         for: 1m
         labels:
           severity: critical
@@ -42,7 +42,7 @@ groups:
           severity: warning
         annotations:
           summary: "The next failure ends the service"
-          description: "A node is missing. cluster_manager.py --action status names it."
+          description: "A node or a link is missing. cluster_manager.py --action status names it."
       - alert: MemberLags
         expr: max by (member) (kv_member_lag_entries) > 10000
         for: 5m
@@ -51,6 +51,38 @@ groups:
         annotations:
           summary: "{{ $labels.member }} is {{ $value }} entries behind"
           description: "Its disk or its network is too slow, or it hangs."
+      - alert: NodeIsNotReady
+        expr: kv_up == 0 and on (job) kv_up == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is not ready, while other nodes serve"
+          description: "STATUS says why: it is catching up, is cut off, or its disk takes no writes."
+      - alert: MemberIsSlow
+        expr: max by (member) (kv_member_is_slow) == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.member }} answers late"
+          description: "Its machine is overloaded, or its network is bad."
+      - alert: LinkIsCut
+        expr: kv_cut_links > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} reaches two nodes that can't reach each other"
+          description: "cluster_manager.py --action status names them. Check firewalls and certificates."
+      - alert: DiskIsStuck
+        expr: kv_disk_is_stuck == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The disk of {{ $labels.instance }} takes no writes"
+          description: "It hangs or is full. The node does not count for the majority."
       - alert: ManyElections
         expr: increase(kv_leader_changes_total[1h]) > 3
         for: 0m

@@ -32,7 +32,7 @@ spec:
   serviceName: kv
   replicas: 3
   podManagementPolicy: Parallel  # a cluster is founded when all three are there
-  minReadySeconds: 10  # an upgrade gives each node time to catch up
+  minReadySeconds: 10  # an upgrade goes on once a node has stayed ready for this long
   selector: {matchLabels: {app: kv}}
   template:
     metadata: {labels: {app: kv}}

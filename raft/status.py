@@ -35,9 +35,7 @@ class MemberStatus:
     silent_s: float | None = None
     # The rest is known of other voters, while the cluster has requests.
     round_trip_ms: int | None = None  # the median of the last seconds
-    is_slow: bool = (
-        False  # its answers are late, those of another voter are not, and it is not busy
-    )
+    is_slow: bool = False  # it answers late although it is not busy, and another voter does not
     is_busy: bool = False  # it uses much of a core
     has_bad_disk: bool = False  # as it reports: slow, stuck or almost full
 
@@ -87,6 +85,9 @@ def collect_status(driver: Driver) -> NodeStatus:
         members = tuple(_member_status_locked(driver, m) for m in core.membership.members)
         unreachable = {m.member.member_id: m.link for m in members if m.link not in ("", "up")}
         why_not = _outage_reason_locked(driver, unreachable)
+        failed = {**unreachable}
+        if driver.disk_health.is_stuck:
+            failed[core.member_id] = driver.disk_health.hang_cause
         return NodeStatus(
             identity=driver.identity,
             trouble="; ".join(filter(None, (why_not, *_alarms_locked(driver)))),
@@ -101,7 +102,7 @@ def collect_status(driver: Driver) -> NodeStatus:
             last_index=core.log.last_index,
             last_term=core.log.last_term,
             voters=len(core.membership.voters),
-            failures_tolerated=failures_tolerated(core, unreachable),
+            failures_tolerated=failures_tolerated(core, failed),
             members=members,
             left_behind=driver.snapshotter.left_behind(core.membership),
             is_witness=core.is_witness,
@@ -228,7 +229,7 @@ def outage_reason(core: RaftCore, unreachable: Mapping[MemberId, str], applied_i
             )
         return ""
     if core.leader_id is not None:
-        is_silent = core.detector.suspects_leader or core.detector.is_silent(core.leader_id)
+        is_silent = core.detector.suspects_leader or core.leader_id in unreachable
         return "the leader does not answer this node" if is_silent else ""
     if not members.members:
         return "no leader has contacted this node yet"

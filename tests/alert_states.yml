@@ -69,7 +69,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "The next failure ends the service"
-              description: "A node is missing. cluster_manager.py --action status names it."
+              description: "A node or a link is missing. cluster_manager.py --action status names it."
       - eval_time: 10m
         alertname: NodeHasTrouble
         exp_alerts:
@@ -140,3 +140,42 @@ tests:
             exp_annotations:
               summary: "The data has reached 90 % of --max-memory"
               description: "Writes are refused at 100 %, unless --max-memory-policy deletes keys."
+
+  - name: one node has a stuck disk, another is slow, and a link is cut
+    interval: 1m
+    input_series:
+      - {series: 'kv_up{job="kv", instance="a"}', values: "1x30"}
+      - {series: 'kv_up{job="kv", instance="b"}', values: "0x30"}
+      - {series: 'kv_disk_is_stuck{instance="b"}', values: "1x30"}
+      - {series: 'kv_member_is_slow{instance="a", member="node3"}', values: "1x30"}
+      - {series: 'kv_cut_links{instance="a"}', values: "1x30"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: NothingIsServed}
+      - eval_time: 10m
+        alertname: NodeIsNotReady
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kv, instance: b}
+            exp_annotations:
+              summary: "b is not ready, while other nodes serve"
+              description: "STATUS says why: it is catching up, is cut off, or its disk takes no writes."
+      - eval_time: 10m
+        alertname: MemberIsSlow
+        exp_alerts:
+          - exp_labels: {severity: warning, member: node3}
+            exp_annotations:
+              summary: "node3 answers late"
+              description: "Its machine is overloaded, or its network is bad."
+      - eval_time: 10m
+        alertname: LinkIsCut
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: a}
+            exp_annotations:
+              summary: "a reaches two nodes that can't reach each other"
+              description: "cluster_manager.py --action status names them. Check firewalls and certificates."
+      - eval_time: 10m
+        alertname: DiskIsStuck
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: b}
+            exp_annotations:
+              summary: "The disk of b takes no writes"
+              description: "It hangs or is full. The node does not count for the majority."

@@ -83,7 +83,8 @@ Argument = str | bytes | int
 
 DEFAULT_NODES: Final = ("127.0.0.1:6379", "127.0.0.1:6380", "127.0.0.1:6381")
 # A node that answers nothing on a new connection within this time is skipped for a while. The
-# others may still redirect to a primary that hangs, until they elect another one.
+# others may still redirect to a primary that hangs, until they elect another one. The time
+# doubles in each pass over the nodes, because all of them may be slow.
 PROBE_S_MAX: Final = 1.0
 BACKOFF_S_MIN: Final = 0.020
 BACKOFF_S_MAX: Final = 0.500
@@ -573,6 +574,7 @@ class KVStoreClient:
         # Why each node failed. It is tried again only after a backoff, because nodes may redirect
         # to each other, or to a dead one.
         failures: dict[Address, str] = {}
+        patience_s: dict[Address, float] = {}  # for the nodes that have not answered
         waiting = deque(calls)
         while waiting:
             pool = self._pool_for_this_process()
@@ -600,12 +602,20 @@ class KVStoreClient:
             if not chunk:
                 continue
             failure = self._attempt(
-                caller, pool, address, chunk, deadline, may_redirect=not failures
+                caller,
+                pool,
+                address,
+                chunk,
+                deadline,
+                patience_s.get(address, 0.0),
+                may_redirect=not failures,
             )
             if failure is None:  # no call is open
                 backoff = _backoff_delays()
                 failures.clear()
                 continue
+            is_silent = pool.directory.is_unreachable(address)
+            patience_s[address] = 2 * (patience_s.get(address) or PROBE_S_MAX) if is_silent else 0.0
             fail_overtaken_reads(chunk)
             waiting.extendleft(call for call in reversed(chunk) if call.open)
             # An attempt that the deadline has cut short tells less than the one before it.
@@ -621,6 +631,7 @@ class KVStoreClient:
         address: Address,
         calls: Sequence[Call],
         deadline: float,
+        patience_s: float,
         *,
         may_redirect: bool,
     ) -> KVError | None:
@@ -632,7 +643,7 @@ class KVStoreClient:
         sent = 0  # how many calls may have reached the node
         must_wait = not all(call.repeatable for call in calls)
         try:
-            connection, primary = self._connect(caller, pool, address, deadline)
+            connection, primary = self._connect(caller, pool, address, deadline, patience_s)
             if may_redirect and primary and not pool.directory.is_unreachable(primary):
                 self._release_connection(caller, pool)
                 pool.directory.on_redirect(primary)
@@ -713,24 +724,32 @@ class KVStoreClient:
     # ---- Connections ----
 
     def _connect(
-        self, caller: object, pool: ConnectionPool, address: Address, deadline: float
+        self,
+        caller: object,
+        pool: ConnectionPool,
+        address: Address,
+        deadline: float,
+        patience_s: float = 0.0,
     ) -> tuple[NodeConnection, Address | None]:
         """A connection for the caller, to a node that lives and belongs to this cluster. Raises OSError.
 
         If the node was asked, and has said that another one is the primary, also where that is.
 
         The kernel accepts connections for a process that hangs. So the first request on a new
-        connection is one that can be repeated.
+        connection is one that can be repeated. ``patience_s`` extends the usual waits for both.
         """
         directory = pool.directory
         connection = pool.take_idle(caller, address)
         if connection is not None and not directory.is_stale:
             return connection, None
         begun_s = time.monotonic()
-        connect_timeout_s = min(directory.connect_timeout_s(address), seconds_until(deadline))
+        patience_s = min(max(patience_s, 2 * directory.answer_s(address)), self._idle_timeout_s)
+        connect_s = max(directory.connect_timeout_s(address), patience_s)
         try:
-            connection = connection or pool.open(caller, address, connect_timeout_s)
-            hung_at = time.monotonic() + min(self._idle_timeout_s, PROBE_S_MAX)
+            connection = connection or pool.open(
+                caller, address, min(connect_s, seconds_until(deadline))
+            )
+            hung_at = time.monotonic() + min(self._idle_timeout_s, max(PROBE_S_MAX, patience_s))
             view = ClusterView.parse(connection.ask([b"CLUSTER"], min(deadline, hung_at)))
             if directory.is_replaced_by(view):
                 self._change_cluster(pool, view)
@@ -738,7 +757,7 @@ class KVStoreClient:
         except OSError:
             directory.mark_unreachable(address, time.monotonic() - begun_s)
             raise
-        directory.mark_reachable(address)
+        directory.mark_reachable(address, time.monotonic() - begun_s)
         return connection, view.primary if view.primary != address else None
 
     def _change_cluster(self, pool: ConnectionPool, view: ClusterView) -> None:

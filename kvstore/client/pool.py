@@ -217,6 +217,7 @@ class NodeDirectory:
         self._get_replicaof: Address | None = None  # a guess: only the node's own answer counts
         # Nodes that did not answer when last tried, and until when (monotonic) each is skipped.
         self._unreachable: dict[Address, float] = {}
+        self._answer_s: dict[Address, float] = {}  # how long each node's last first answer took
         self._round_robin = itertools.count()
 
     def nodes(self) -> list[Address]:
@@ -283,8 +284,13 @@ class NodeDirectory:
     def connect_timeout_s(self, address: Address) -> float:
         return CONNECT_S_MAX if self.is_unreachable(address) else CONNECT_S_MIN
 
-    def mark_reachable(self, address: Address) -> None:
+    def answer_s(self, address: Address) -> float:
+        """How long the node took to describe the cluster when it last did; 0 if it never has."""
+        return self._answer_s.get(address, 0.0)
+
+    def mark_reachable(self, address: Address, waited_s: float = 0.0) -> None:
         """Record that the node answers, whatever its role."""
+        self._answer_s[address] = waited_s
         self._unreachable.pop(address, None)
 
     def mark_unreachable(self, address: Address, waited_s: float) -> None:

@@ -28,6 +28,7 @@ from kvstore.errors import (
     NotPrimaryError,
     from_raft,
 )
+from kvstore.handlers.readiness import unready_reason
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.service import Service
@@ -107,6 +108,15 @@ def preferred_primary_warning(status: NodeStatus, name: str | None) -> str:
     return f"--preferred-primary has no effect: {name} is {what}. Name a voter with data"
 
 
+def peer_warnings(status: NodeStatus) -> list[str]:
+    """Return a warning for each slow voter, and for each cut link between two other voters."""
+    slow = [each.member.node_id for each in status.members if each.is_slow]
+    return [
+        *(f"{name} is slow: its machine is overloaded, or its network is bad" for name in slow),
+        *(f"{first} and {second} can't reach each other" for first, second in status.cut_links),
+    ]
+
+
 def raft_problem_text(status: NodeStatus) -> str:
     """Return Raft's current problem as human-readable text."""
     return (
@@ -163,7 +173,7 @@ def _status_fields(
     config_set: Mapping[str, str] | None = None,
     other_shards: Sequence[Shard] = (),
 ) -> dict[str, object]:
-    primary = status.leader
+    primary, unready = status.leader, unready_reason(status)
     behind = [f"{n} can't keep up with the log: raise --max-log" for n in status.left_behind]
     moved_to = str(other_shards[0].master) if other_shards else None
     if moved_to:
@@ -172,6 +182,7 @@ def _status_fields(
         *alarms,
         raft_problem_text(status),
         *behind,
+        *peer_warnings(status),
         memory_warning_text(store, settings),
         preferred_primary_warning(status, settings.preferred_primary),
     ]
@@ -199,6 +210,12 @@ def _status_fields(
         "voters": status.voters,
         "failures_tolerated": status.failures_tolerated,
         "serving": status.is_serving,
+        "ready": not unready,
+        "unready_reason": unready or None,
+        "disk": "stuck" if status.is_disk_stuck else "slow" if status.is_disk_slow else "ok",
+        "sync_ms": round(1000 * status.sync_s, 1),
+        "busy": status.is_busy,
+        "cut_links": status.cut_links,
         "trouble": "; ".join(filter(None, problems)) or None,
         "level": None if status.is_witness else store.cluster_level.level,
         "program_level": PROGRAM.level,
@@ -226,6 +243,10 @@ def _member_fields(status: MemberStatus) -> dict[str, object]:
         "match_index": status.match_index,
         "lag": status.lag,
         "link": status.link,
+        "round_trip_ms": status.round_trip_ms,
+        "slow": status.is_slow,
+        "busy": status.is_busy,
+        "bad_disk": status.has_bad_disk,
         "snapshot": status.snapshot,
         "level": None if status.program is None else status.program.level,
         "version": None if status.program is None else status.program.version,

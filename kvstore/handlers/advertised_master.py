@@ -2,7 +2,8 @@
 
 Every node serves every client (``Service.serves_as_secondary``), so clients need not know the
 leader. Some libraries reconnect at each new master and resend what was in flight. So the advertised
-master stays when leadership moves, and changes only when that node dies, is partitioned or leaves.
+master stays when leadership moves, and changes only when that node dies, is partitioned, is
+unhealthy or leaves.
 
 Its member id is a system key, so all nodes name the same one, and INFO agrees with SENTINEL. The
 leader maintains it: see ``MasterAdvertiser``. If secondaries refuse clients, or a member runs an
@@ -38,11 +39,10 @@ def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None
 def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStatus:
     """Return the status as if the advertised master were the leader.
 
-    It is unchanged while there is no leader, because then no node serves.
+    It is unchanged while this node can't serve, because then it names no master.
     """
     master = _find_member(status, advertised)
-    leads_unsure = status.role is Role.LEADER and not status.is_serving
-    if master is None or status.leader is None or leads_unsure:
+    if master is None or status.leader is None or not status.is_serving:
         return status
     return replace(
         status,
@@ -103,7 +103,7 @@ class MasterAdvertiser:
     def __init__(self, service: Service, clock: Callable[[], float] = time.monotonic) -> None:
         self._service = service
         self._clock = clock
-        # Since when the advertised master is unreachable.
+        # Since when the advertised master is unreachable or unhealthy.
         self._missing_since_s: float | None = None
 
     def due_master(self) -> MemberId | None:
@@ -119,7 +119,11 @@ class MasterAdvertiser:
     def _is_gone(self, advertised: MemberStatus | None) -> bool:
         if advertised is None or not advertised.member.voter:
             return True
-        if advertised.link == "up":
+        # Such a node may refuse its clients, and no longer call itself the master.
+        is_unhealthy = (
+            advertised.is_slow or advertised.has_bad_disk or advertised.snapshot is not None
+        )
+        if advertised.link == "up" and not is_unhealthy:
             self._missing_since_s = None
             return False
         now_s = self._clock()

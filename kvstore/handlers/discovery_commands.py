@@ -4,7 +4,8 @@ To a Sentinel client, every node is a Sentinel that monitors one master. To a Cl
 nodes are a Redis Cluster with one shard that owns all slots. The master is the advertised one, or
 else the primary: see ``kvstore/handlers/advertised_master.py``.
 
-Rule 1: a leader names itself only while it can serve, because it may have been deposed.
+Rule 1: a node names a master only while it can serve. If it is cut off or stalled, the others may
+have chosen another one.
 Rule 2: Sentinel clients are told of replicas only if every node serves every client. They read from
 replicas without READONLY, which a secondary may refuse. With no replicas, most read from the
 master.
@@ -62,9 +63,8 @@ def depends_on_primary(argv: Argv) -> bool:
 
 
 def known_primary(status: NodeStatus) -> Member | None:
-    """Return the leader, or None if it is unknown or is this node but can't serve now."""
-    is_unsure = status.role is Role.LEADER and not status.is_serving
-    return None if is_unsure else status.leader
+    """Return the leader, or None if it is unknown or this node can't serve now."""
+    return status.leader if status.is_serving else None
 
 
 def is_serving_primary(status: NodeStatus) -> bool:

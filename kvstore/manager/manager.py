@@ -542,14 +542,21 @@ class ClusterManager(ClusterOperator):
                 self._roll_back_add(node_id, report)
                 raise
 
-    def remove(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
+    def remove(
+        self,
+        node_id: str,
+        report: Report = print,
+        progress: Report = silent,
+        *,
+        force: bool = False,
+    ) -> None:
         """Remove a member from the cluster, stop its process, and move its directory aside."""
         with self._locked(report):
             if not self.is_founded and (foreign_cluster := self.status().stranger):
                 raise ManagerError(
                     f"{foreign_cluster}. Nothing was removed. Use that --data-dir, or --endpoints"
                 )
-            super().remove(node_id, report, progress)
+            super().remove(node_id, report, progress, force=force)
 
     def replace(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
         """Remove a member whose directory or machine was lost, and start a new one of that name."""

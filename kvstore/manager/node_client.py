@@ -5,19 +5,22 @@ from __future__ import annotations
 import socket
 import ssl
 import time
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from kvstore.client.login import Login
-from kvstore.errors import AccessError
+from kvstore.errors import AccessError, NoPrimaryError
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import Address
+from raft.transport.sockets import dial
 from raft.util.json_input import parse_json
 
 REPLY_TIMEOUT_S: Final = 1.0
 REPLY_BYTES_MAX: Final = 1024**2
+# In RESP, because a node refuses a connection before it knows the protocol.
+_TOO_MANY_CLIENTS: Final = (b"-ERR max number of clients", b"-ERR the server has no thread left")
 # OpenSSL's numbers: the certificate is for another name, or address.
 _HOSTNAME_MISMATCH_CODES: Final = (62, 64)
 
@@ -40,6 +43,19 @@ class LoginError(RefusedError):
         self.args = (f"{message.rstrip('.')}{_login_hint(message) if hint is None else hint}",)
 
 
+class OverloadedError(OSError):
+    """The node's process is there, but it has no time or no connection left for us."""
+
+
+@contextmanager
+def _awaiting_reply() -> Iterator[None]:
+    """A context on an open connection, where a timeout does not mean that the machine is gone."""
+    try:
+        yield
+    except TimeoutError:
+        raise OverloadedError("it accepts connections, but is overloaded or hangs") from None
+
+
 def _login_hint(message: str) -> str:
     if "--password-file" in message:
         return ""  # it is the node that has to change
@@ -60,7 +76,7 @@ def query_node(
     ValueError if whatever answers is not a node.
     """
     try:
-        return parse_reply(_request_line(command, address, time.monotonic() + timeout_s))
+        return _request(connect_node(address, timeout_s), command, timeout_s)
     except ssl.SSLCertVerificationError as error:
         hint = None
         if error.verify_code in _HOSTNAME_MISMATCH_CODES:
@@ -68,14 +84,30 @@ def query_node(
         raise LoginError(f"its TLS certificate is refused: {error.verify_message}", hint) from None
     except ssl.SSLError as error:
         if error.reason == "WRONG_VERSION_NUMBER":
+            if command == "CLUSTER" and (status := _status_of_waiting_node(address, timeout_s)):
+                return status
             why = "it is still waiting for its cluster. Its log says why"
             raise LoginError(f"no TLS with it: {why}", hint="") from None
         raise LoginError(f"no TLS with it: {error.reason}") from None
 
 
-def _request_line(command: str, address: Address, deadline: float) -> bytes:
-    line = b""
-    with connect_node(address, REPLY_TIMEOUT_S) as connection:
+def _status_of_waiting_node(address: Address, timeout_s: float) -> Mapping[str, object] | None:
+    """The status of a node that has no cluster yet, and so no TLS. Raises OSError.
+
+    No password is sent. Anybody could have sent the answer, so only "I am waiting" is believed.
+    """
+    with suppress(ValueError):
+        status = _request(dial(address, timeout_s), "CLUSTER", timeout_s)
+        is_member = status.get("cluster_id") or status.get("members") or status.get("serving")
+        if not is_member and status.get("role") in ("LEARNER", "WITNESS"):
+            return status
+    return None
+
+
+def _request(connection: socket.socket, command: str, timeout_s: float) -> Mapping[str, object]:
+    """Send the command, close the connection, and return the answer."""
+    line, deadline = b"", time.monotonic() + timeout_s
+    with connection, _awaiting_reply():
         connection.sendall(command.encode() + b"\n")
         while not line.endswith(b"\n"):
             connection.settimeout(max(0.001, deadline - time.monotonic()))
@@ -85,7 +117,7 @@ def _request_line(command: str, address: Address, deadline: float) -> bytes:
             line += received
             if len(line) > REPLY_BYTES_MAX:
                 raise ValueError("its answer is too long")
-    return line
+    return parse_reply(line)
 
 
 _login = Login.from_environment()
@@ -123,12 +155,22 @@ def connect_node(address: Address, timeout_s: float) -> socket.socket:
         raise ManagerError(str(error)) from None
     if auth:
         try:
-            connection.sendall(auth + b"\n")
-            parse_reply(_first_line(connection))
+            _log_in(connection, auth)
         except BaseException:
             connection.close()
             raise
     return connection
+
+
+def _log_in(connection: socket.socket, auth: bytes) -> None:
+    try:
+        with _awaiting_reply():
+            connection.sendall(auth + b"\n")
+            parse_reply(_first_line(connection))
+    except RefusedError as error:
+        # A node that waits for its cluster has no users yet, and tells its status to anybody.
+        if error.code != NoPrimaryError.code:
+            raise
 
 
 def _first_line(connection: socket.socket) -> bytes:
@@ -139,7 +181,13 @@ def _first_line(connection: socket.socket) -> bytes:
 
 
 def parse_reply(line: bytes) -> Mapping[str, object]:
-    """The JSON object in a line. Raises RefusedError for an error, ValueError for anything else."""
+    """The JSON object in a line.
+
+    Raises RefusedError for an error, OverloadedError if the node has too many clients, and ValueError
+    for anything else.
+    """
+    if line.startswith(_TOO_MANY_CLIENTS):
+        raise OverloadedError("it is full of clients (see --max-clients, and its log)")
     if not line:
         raise ValueError("it has closed the connection without an answer")
     answer = None

@@ -22,7 +22,7 @@ import psutil
 
 from kvstore.client.login import Login
 from kvstore.manager.local_node_registry import LocalNode, node_environment, write_durably
-from kvstore.manager.node_client import LoginError, query_node, use_login
+from kvstore.manager.node_client import LoginError, OverloadedError, query_node, use_login
 from kvstore.manager.ports import is_port_free
 from kvstore.manager.status import NodeReport
 from kvstore.node.host_checks import describe_process
@@ -195,7 +195,7 @@ class NodeProcesses:
                 # As its own flags say: the cluster may be about to get others.
                 use_login(Login.of(_settings_of(*process.cmdline()[2:])), node.local_address)
         try:
-            return seen.with_status_reply(query_node(node.local_address, "STATUS"))
+            return seen.with_status_reply(query_node(node.local_address, "CLUSTER"))
         except (OSError, LoginError) as error:
             with suppress(OSError, ValueError, KeyError, TypeError):
                 identity = node.identity()
@@ -208,7 +208,8 @@ class NodeProcesses:
                 problem = f"refuses access: {error}"
                 return replace(seen, alive=True, locked=True, problem=problem)
             why = f": {error.strerror or error}" if seen.alive else ""
-            return replace(seen, problem=f"{seen.problem}{why}")
+            overloaded = isinstance(error, OverloadedError)
+            return replace(seen, problem=f"{seen.problem}{why}", overloaded=overloaded)
         except ValueError as error:
             return replace(seen, problem=f"does not report its status on port {node.port}: {error}")
 

@@ -21,8 +21,8 @@ from kvstore.manager.migration import migrate
 from kvstore.manager.migration.source_cluster import SourceCluster
 from kvstore.manager.node_client import RefusedError, current_login, query_node
 from kvstore.manager.point_in_time import PointInTimeRestore
-from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
-from kvstore.manager.status_table import health_summary
+from kvstore.manager.status import ClusterStatus, collect_status, query_nodes, retry_overloaded
+from kvstore.manager.status_table import health_summary, outage_section
 from kvstore.progress_reports import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
@@ -42,12 +42,26 @@ LAG_S: Final = 1.0
 
 def quorum_risk(status: ClusterStatus, without: str, *, voters: int) -> str:
     """Why a cluster of ``voters`` cannot do without that node; "" if it can."""
-    left, needed = len(status.following - {without}), voters // 2 + 1
-    if status.healthy and left >= needed:
-        return ""
+    left, needed = status.following - {without}, voters // 2 + 1
     if not status.healthy:
         return "no majority of the voters follows a primary"
-    return f"it takes {needed} of {pluralize(voters, 'voter')}, and {left} would be left"
+    if len(left) < needed:
+        return f"it takes {needed} of {pluralize(voters, 'voter')}, and {len(left)} would be left"
+    cut = sorted({tuple(sorted(link)) for link in status.cut_links if left.issuperset(link)})
+    if all(len(left) - sum(name in link for link in cut) < needed for name in left):
+        return f"there is no majority, as {' and '.join(cut[0])} can't reach each other"
+    return ""
+
+
+def _check_witness_keeps_two_nodes(node_id: str, status: ClusterStatus) -> None:
+    """Raises ManagerError if only one voter with data and the witness would be left."""
+    witness = next((member.node_id for member in status.members if member.witness), None)
+    if witness and node_id in status.data_voters and len(status.data_voters) == 2:
+        raise ManagerError(
+            f"{node_id} is not removed: one node with data and the witness would be left, and the "
+            f"failure of either would stop the service. First add another node, or remove {witness}. "
+            "To remove it anyway: --force"
+        )
 
 
 class ClusterOperator:
@@ -75,8 +89,10 @@ class ClusterOperator:
     # ---- Status ----
 
     def status(self) -> ClusterStatus:
-        """The cluster as it is now. Takes no longer than two slow answers."""
+        """The cluster as it is now. Takes some seconds if nodes hang."""
         seen = query_nodes([(address, "") for address in self._endpoints])
+        if not any(node.role for node in seen):
+            seen = retry_overloaded(seen)
         # Two addresses may lead to the same node.
         status = collect_status(
             list({node.node_id: node for node in seen if node.node_id}.values())
@@ -193,14 +209,26 @@ class ClusterOperator:
         status = self._send_to_primary_and_wait(command, done, progress, TRANSFER_TIMEOUT_S)
         report(f"{status.primary} is the primary now, in place of {old}.")
 
-    def remove(self, node_id: str, report: Report = print, progress: Report = silent) -> None:
-        """Remove a member from the cluster; its process then exits by itself."""
+    def remove(
+        self,
+        node_id: str,
+        report: Report = print,
+        progress: Report = silent,
+        *,
+        force: bool = False,
+    ) -> None:
+        """Remove a member from the cluster; its process then exits by itself.
+
+        Only with ``force`` may that leave one voter with data and the witness.
+        """
         status = self._require_primary()
         is_here = any(node.node_id == node_id for node in self.nodes)
         if status.member(node_id) is None and not is_here:
             names = ", ".join(member.node_id for member in status.members)
             raise ManagerError(f"there is no {node_id} in this cluster of {names}")
         self._check_quorum_without(node_id, status)
+        if not force:
+            _check_witness_keeps_two_nodes(node_id, status)
         if status.primary == node_id:
             self._transfer_leadership(node_id, None, report, progress)
         self._remove_member(node_id, report, progress)
@@ -250,6 +278,11 @@ class ClusterOperator:
             )
         if not status.healthy or not status.members:
             self.check_founded()  # only now: nodes that were started by hand have no record
+            if outage_section(status) != manual_links.LOST_QUORUM:
+                raise ManagerError(
+                    f"no primary is available: {status.outage_reason}. --action status says more"
+                    f"{otherwise}. See {manual_links.MESSAGES}"
+                )
             raise ManagerError(
                 "the cluster does not serve: no majority of the voters follows a primary. Start the "
                 f"missing nodes (--action status lists them){otherwise}. See {manual_links.LOST_QUORUM}"

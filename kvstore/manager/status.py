@@ -1,8 +1,8 @@
 """The status of a cluster, collected from its nodes' client ports.
 
-``STATUS`` tells how a node is, ``CLUSTER`` which other members there are. The primary of the
-highest term decides who belongs to the cluster and who votes. ``kvstore/manager/status_table.py``
-shows the result to people.
+``CLUSTER`` tells how a node is, which other members there are, and which of them it reaches. The
+primary of the highest term decides who belongs to the cluster and who votes. Every voter's view
+counts for the links. ``kvstore/manager/status_table.py`` shows the result to people.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from kvstore import manual_links
-from kvstore.manager.node_client import LoginError, query_node
+from kvstore.manager.node_client import LoginError, OverloadedError, query_node
 from kvstore.progress_reports import pluralize
 from kvstore.settings.address import Address
 
+PATIENT_TIMEOUT_S: Final = 3.0  # for an overloaded node, if no primary has answered
 _NO_PRIMARY: Final = "no primary is elected"
 NOT_JOINED: Final = "no node that answers has joined a cluster yet"
 
@@ -59,6 +60,12 @@ class NodeReport:
     config_set: Mapping[str, str] = field(default_factory=dict)  # settings of all nodes
     locked: bool = False  # it answers, but does not let us in
     witness: bool = False  # it votes, and has no data
+    overloaded: bool = False  # it accepts connections, but is too slow, hangs or is full of clients
+    primary: str | None = None  # the one that it names
+    voters: int | None = None  # according to this node
+    unready_reason: str | None = None  # as in /readyz; versions before 0.7.0 do not report it
+    disk: str | None = None  # "ok", "slow" or "stuck"
+    unreachable: Mapping[str, str] = field(default_factory=dict)  # why it can't reach these members
 
     @property
     def address(self) -> Address:
@@ -70,7 +77,7 @@ class NodeReport:
         return self.learner and not self.managed and (self.locked or not self.alive)
 
     def with_status_reply(self, status: Mapping[str, object]) -> NodeReport:
-        """This row with a node's answer to STATUS. ValueError if another node answered."""
+        """This row with a node's answer to CLUSTER. ValueError if another node answered."""
 
         def number(name: str) -> float:
             value = status.get(name)
@@ -82,7 +89,7 @@ class NodeReport:
             value = status.get(name)
             return value if isinstance(value, int) else None
 
-        config_set = status.get("config_set")
+        config_set, primary = status.get("config_set"), status.get("primary")
         node_id = str(status.get("node_id"))
         if self.node_id not in ("", node_id):
             raise ValueError(f"it is {node_id}")
@@ -109,7 +116,22 @@ class NodeReport:
             serving=status.get("serving") is not False,
             restorable_since_ms=integer_or_none("restorable_since_ms"),
             config_set=config_set if isinstance(config_set, dict) else {},
+            overloaded=False,
+            primary=str(primary.get("node_id")) if isinstance(primary, dict) else None,
+            voters=integer_or_none("voters"),
+            unready_reason=str(status.get("unready_reason") or "") or None,
+            disk=str(status.get("disk") or "") or None,
+            unreachable=_down_links(status.get("members")),
         )
+
+
+def _down_links(members: object) -> dict[str, str]:
+    """What is wrong with a node's links, by the member at the other end."""
+    return {
+        str(member.get("node_id")): str(member["link"])
+        for member in (members if isinstance(members, list) else ())
+        if isinstance(member, dict) and member.get("link") not in (None, "", "up")
+    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,7 +181,57 @@ class ClusterStatus:
     @property
     def is_unreachable(self) -> bool:
         """Whether no node answers, and others may run of which nothing is known here."""
-        return not any(node.alive or node.managed for node in self.nodes)
+        return not any(node.alive or node.managed or node.overloaded for node in self.nodes)
+
+    @property
+    def unknown_reason(self) -> str:
+        """Why the cluster may serve although no primary has answered; "" if nothing suggests that."""
+        if self.primary:
+            return ""
+        overloaded = [node.node_id for node in self.nodes if node.overloaded]
+        for node in self.nodes:
+            if node.serving and node.primary in overloaded:
+                return (
+                    f"{node.node_id} follows {node.primary}, which is too busy to answer, or hangs"
+                )
+        if overloaded and not any(node.role for node in self.nodes):
+            return "the nodes that run are too busy to answer, or hang"
+        return ""
+
+    @property
+    def has_lost_majority(self) -> bool:
+        """Whether no node follows a primary, and at least half of the voters are gone."""
+        if any(node.serving and node.primary not in (None, node.node_id) for node in self.nodes):
+            return False
+        voters = self.voters or max((node.voters or 0 for node in self.nodes), default=0)
+        present = sum(
+            bool(node.cluster_id and node.role != "LEARNER")
+            if node.role
+            else (node.overloaded or node.locked) and not node.learner
+            for node in self.nodes
+        )
+        return 2 * present <= (voters or len(self.nodes))
+
+    @property
+    def outage_reason(self) -> str:
+        """Why a cluster that is not ``healthy`` is not known to serve."""
+        if self.primary and not self.node(self.primary).serving:
+            return f"{self.primary} is primary, but can't serve now"
+        if self.awaits_bootstrap:
+            return NOT_JOINED
+        why = self.stranded_reason or self.unknown_reason
+        return why or "no majority of the voters follows a primary"
+
+    @property
+    def cut_links(self) -> dict[tuple[str, str], str]:
+        """Why the first voter can't reach the second, for pairs of voters that both answer."""
+        voters = [node for node in self.nodes if node.voter and not node.problem]
+        return {
+            (node.node_id, other.node_id): node.unreachable[other.node_id]
+            for node in voters
+            for other in voters
+            if other.node_id in node.unreachable
+        }
 
     @property
     def awaits_bootstrap(self) -> bool:
@@ -221,8 +293,9 @@ class ClusterStatus:
         """Why these nodes are not ready yet, a sentence each; empty if they are.
 
         A node is ready when it follows the primary as a voter, or is a learner that is meant to
-        stay one, and has applied the entry ``committed``. ``node_ids=None`` checks all nodes but
-        learners that are away, and that the primary reaches every voter.
+        stay one, has applied the entry ``committed``, calls itself ready, and has no cut link.
+        ``node_ids=None`` checks all nodes but learners that are away, and that the primary reaches
+        every voter.
         """
         if node_ids is None:
             rows = [node for node in self.nodes if not node.is_unreachable_learner]
@@ -231,23 +304,34 @@ class ClusterStatus:
         found = [f"{node.node_id} {node.problem}" for node in rows if node.problem]
         if self.primary is None:
             return [*found, NOT_JOINED if self.awaits_bootstrap else _NO_PRIMARY]
-        for node in rows:
-            if node.problem:
-                continue
-            if node.installing is not None:
-                found.append(f"{node.node_id} is copying the data: {node.installing:.0%}")
-            elif not (node.voter or node.learner):
-                found.append(f"{node.node_id} is not a voter yet")
-            elif (node.applied_index or 0) < committed and not node.locked:
-                applied = f"{node.applied_index} of {committed} entries"
-                found.append(f"{node.node_id} has applied {applied}")
-            elif node.voter and not node.follows:
-                found.append(f"{node.node_id} does not follow {self.primary} yet")
+        reasons = ((n, self._unready_reason(n, committed)) for n in rows if not n.problem)
+        found += [f"{node.node_id} {reason}" for node, reason in reasons if reason]
+        found += [
+            f"{first} can't reach {second}: {why}"
+            for (first, second), why in self.cut_links.items()
+            if node_ids is None or first in node_ids or second in node_ids
+        ]
         if not found and node_ids is None and self.failures_tolerated < (self.voters - 1) // 2:
             found.append(f"{self.primary} has not reached every voter yet")
         if not found and not self.healthy:
             found.append(f"{self.primary} is primary, but can't serve now")
         return found
+
+    def _unready_reason(self, node: NodeReport, committed: int) -> str:
+        if node.installing is not None:
+            return f"is copying the data: {node.installing:.0%}"
+        if not (node.voter or node.learner):
+            return "is not a voter yet"
+        if (node.applied_index or 0) < committed and not node.locked:
+            return f"has applied {node.applied_index} of {committed} entries"
+        if node.disk == "stuck":
+            return "can't write to its disk"
+        if node.voter and not node.follows:
+            return f"does not follow {self.primary} yet"
+        if not (node.unready_reason and self.healthy):
+            return ""
+        is_trouble = node.unready_reason in (node.trouble or "")  # which ``with_flaws`` reports
+        return "is not ready" if is_trouble else f"is not ready: {node.unready_reason}"
 
     def has_lagging_node(self, committed: int) -> bool:
         """Whether a node that answers has not applied the entry ``committed``."""
@@ -272,7 +356,7 @@ class ClusterStatus:
 
 def collect_status(seen: Sequence[NodeReport], cluster_id: str | None = None) -> ClusterStatus:
     """The status of the cluster to which these nodes belong, with its members on other hosts."""
-    rows = list(seen)
+    rows, has_waited = list(seen), False
     while True:
         primary = find_primary(rows, cluster_id)
         informed = primary or max(
@@ -283,9 +367,27 @@ def collect_status(seen: Sequence[NodeReport], cluster_id: str | None = None) ->
         members = _members_known_to(informed.address) if informed else ()
         named = {node.node_id for node in rows}
         others = [(m.address, m.node_id) for m in members if m.node_id not in named]
-        if not others:
+        if others:
+            rows += query_nodes(others)
+        elif primary or has_waited or not any(node.overloaded for node in rows):
             return summarize(rows, primary, members if primary else ())
-        rows += query_nodes(others)
+        else:
+            rows, has_waited = retry_overloaded(rows), True
+
+
+def retry_overloaded(rows: Sequence[NodeReport]) -> list[NodeReport]:
+    """The rows, after the overloaded nodes were asked again with more patience."""
+
+    def retry(node: NodeReport) -> NodeReport:
+        if node.overloaded:
+            with suppress(OSError, ValueError):
+                return node.with_status_reply(
+                    query_node(node.address, "CLUSTER", PATIENT_TIMEOUT_S)
+                )
+        return node
+
+    with ThreadPoolExecutor(len(rows) or 1, thread_name_prefix="ask") as pool:
+        return list(pool.map(retry, rows))
 
 
 def query_nodes(targets: Collection[tuple[Address, str]]) -> list[NodeReport]:
@@ -298,9 +400,10 @@ def _query_node(address: Address, node_id: str) -> NodeReport:
     seen = NodeReport(node_id, address[1], host=address[0])
     where = f" at {address}" if node_id else ""
     try:
-        return seen.with_status_reply(query_node(address, "STATUS"))
+        return seen.with_status_reply(query_node(address, "CLUSTER"))
     except OSError as error:
-        return replace(seen, problem=f"does not answer{where}: {error.strerror or error}")
+        problem = f"does not answer{where}: {error.strerror or error}"
+        return replace(seen, problem=problem, overloaded=isinstance(error, OverloadedError))
     except LoginError as error:
         problem = f"refuses access{where}: {error}"
         return replace(seen, alive=True, locked=True, problem=problem)
@@ -311,7 +414,7 @@ def _query_node(address: Address, node_id: str) -> NodeReport:
 def _members_known_to(address: Address) -> tuple[MemberReport, ...]:
     """The members that the node at this address names; none if it does not answer."""
     with suppress(OSError, ValueError):
-        members = query_node(address, "CLUSTER").get("members")
+        members = query_node(address, "CLUSTER", PATIENT_TIMEOUT_S).get("members")
         if isinstance(members, list):
             return tuple(
                 MemberReport(
@@ -360,7 +463,7 @@ def summarize(
             behind = (primary.commit_index or 0) - node.applied_index
             # One that has just started is still in the term, but has not heard the primary yet.
             hears = node.term == primary.term and node.role != "CANDIDATE" and node.knows_primary
-            follows = bool(node.voter) and hears
+            follows = bool(node.voter) and hears and node.disk != "stuck"
             node = replace(node, lag=max(0, behind), follows=follows)
         elif member and member.witness and node.locked and member.link == "up":
             # It knows no users but the default one, so rely on the primary's report.
@@ -369,8 +472,11 @@ def summarize(
         rows.append(node)
     majority = voters // 2 + 1
     tolerated = following - majority
-    if primary and primary.tolerates is not None:
-        tolerated = min(tolerated, primary.tolerates)  # it knows which nodes have lost their data
+    # The primary knows which nodes have lost their data, and each voter which links it lacks. One that
+    # has yet to hear of a change of members counts the wrong ones.
+    views = [primary] if primary else []
+    views += [node for node in rows if node.follows and node.voters == voters]
+    tolerated = min([tolerated, *(node.tolerates for node in views if node.tolerates is not None)])
     return ClusterStatus(
         healthy=following >= majority and primary is not None and primary.serving,
         primary=primary.node_id if primary else None,

@@ -11,7 +11,7 @@ from rich.text import Text
 
 from kvstore import manual_links
 from kvstore.client.terminal_output import escaped, escaped_line
-from kvstore.manager.status import NOT_JOINED, ClusterStatus, NodeReport
+from kvstore.manager.status import ClusterStatus, NodeReport
 from kvstore.manager.timestamps import local_datetime
 
 _GOOD: Final = "green"
@@ -59,14 +59,8 @@ def health_summary(status: ClusterStatus) -> Text:
     if not status.is_known:
         return _text("Not known: the nodes answer, but refuse access.", style=_BAD)
     if not status.healthy:
-        why = (
-            NOT_JOINED if status.awaits_bootstrap else "no majority of the voters follows a primary"
-        )
-        if stranded := status.stranded_reason:
-            why = stranded
-        if status.primary and not status.node(status.primary).serving:
-            why = f"{status.primary} is primary, but can't serve now"
-        return _text(f"Not healthy: {why}.", style=_BAD)
+        how = "Not known" if status.unknown_reason else "Not healthy"
+        return _text(f"{how}: {status.outage_reason}.", style=_BAD)
     how, style = ("Degraded", _DOUBTFUL) if status.degraded else ("Healthy", _GOOD)
     if status.stranger:
         how, style = f"{how}, but another cluster", _DOUBTFUL
@@ -85,15 +79,19 @@ def _advice(status: ClusterStatus) -> list[str]:
     if status.stranded_reason:
         return [f"What to do: {manual_links.STRANDED}"]
     if not status.healthy:
-        return [
-            f"What to do: {manual_links.MESSAGES if status.awaits_bootstrap else manual_links.LOST_QUORUM}"
-        ]
+        return [f"What to do: {outage_section(status)}"]
     if status.degraded:
         if any(manual_links.SPLIT_BRAIN in flaw for flaw in status.flaws):
             return [f"What to do: {manual_links.SPLIT_BRAIN}"]
-        is_down = any(node.problem for node in status.nodes)
+        is_down = any(node.problem and not node.overloaded for node in status.nodes)
         return [f"What to do: {manual_links.DEAD_NODE if is_down else manual_links.MESSAGES}"]
     return []
+
+
+def outage_section(status: ClusterStatus) -> str:
+    """The manual's section for a cluster that is not healthy."""
+    is_lost = status.has_lost_majority and not (status.awaits_bootstrap or status.unknown_reason)
+    return manual_links.LOST_QUORUM if is_lost else manual_links.MESSAGES
 
 
 def _status_hints(status: ClusterStatus) -> list[str]:
@@ -164,6 +162,8 @@ def _role_cell(node: NodeReport) -> str:
         return "removed"
     if node.installing is not None:
         return f"loads {node.installing:.0%}"
+    if node.overloaded:
+        return "overloaded"
     if node.locked:
         return "no access" if node.problem else "WITNESS"
     return node.role or ("down" if node.managed and not node.alive else "no answer")

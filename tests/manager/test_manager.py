@@ -542,7 +542,8 @@ def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
     said = cluster.end()
 
     hung = status.nodes[1]
-    assert (hung.alive, hung.role, hung.problem) == (True, None, "does not answer: timed out")
+    assert (hung.alive, hung.role, hung.overloaded) == (True, None, True)
+    assert hung.problem == "does not answer: it accepts connections, but is overloaded or hangs"
     assert not status.healthy
     assert not [line for line in said if "SIGKILL" in line]
     assert cluster.running() == []

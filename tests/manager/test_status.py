@@ -399,3 +399,65 @@ def test_errors_when_a_file_name_has_control_characters_then_show_them_escaped(c
 
     said = capsys.readouterr().err
     assert r"a\u001b]0;b\u0007 is not a file" in said and r"arguments: b\u001b" in said
+
+
+# ---- Every node's view ---------------------------------------------------------------------------
+
+
+def test_status_when_two_secondaries_miss_each_other_then_no_failure_is_tolerated():
+    """The primary reaches both. The answer has only the fields of version 0.6.0."""
+    links = [{"node_id": "node1", "link": "up"}, {"node_id": "node3", "link": "timed out"}]
+    second = NodeReport("node2", 6379).with_status_reply(
+        {"node_id": "node2", "member_id": "m-node2", "cluster_id": "c", "role": "SECONDARY"}
+        | dict.fromkeys(("term", "voters", "keys", "uptime_seconds"), 3)
+        | {"commit_index": 10, "applied_index": 10, "failures_tolerated": 0, "members": links}
+    )
+
+    status = status_of(healthy("node1", "PRIMARY", tolerates=1), second, healthy("node3"))
+
+    assert status.failures_tolerated == 0
+    assert status.unready_reasons(10) == ["node2 can't reach node3: timed out"]
+    assert status.unready_reasons(10, ["node3"]) == status.unready_reasons(10)
+    assert status.with_flaws(10).degraded
+    assert "node2 and node3 can't reach each other" in quorum_risk(status, "node1", voters=3)
+    assert quorum_risk(status, "node3", voters=3) == ""
+
+
+def test_status_when_a_node_counts_a_removed_voter_then_its_view_is_ignored():
+    behind = healthy("node2", voters=4, tolerates=0)
+
+    assert status_of(healthy("node1", "PRIMARY"), behind, healthy("node3")).failures_tolerated == 1
+
+
+@pytest.mark.parametrize(
+    ("third", "reason", "tolerated"),
+    [
+        (healthy("node3", disk="stuck"), "node3 can't write to its disk", 0),
+        (healthy("node3", unready_reason="catching up"), "node3 is not ready: catching up", 1),
+    ],
+)
+def test_wait_when_a_node_is_not_ready_by_its_own_account_then_goes_on(third, reason, tolerated):
+    status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third)
+
+    assert (status.unready_reasons(10), status.failures_tolerated) == ([reason], tolerated)
+
+
+OVERLOADED = NodeReport("node1", 6379, overloaded=True, problem="does not answer")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "said", "section"),
+    [
+        (OVERLOADED, {"primary": "node1"}, "Not known: node2 follows node1", manual_links.MESSAGES),
+        (OVERLOADED, {}, "Not healthy: ", manual_links.MESSAGES),
+        (down("node1"), {"primary": "node1"}, "Not healthy: ", manual_links.MESSAGES),
+        (healthy("node1", "CANDIDATE"), {}, "Not healthy: ", manual_links.MESSAGES),
+        (down("node1"), {}, "Not healthy: ", manual_links.LOST_QUORUM),
+        (healthy("node1", cluster_id=None), {}, "Not healthy: ", manual_links.LOST_QUORUM),
+    ],
+)
+def test_disaster_recovery_is_advised_only_if_the_majority_is_gone(first, second, said, section):
+    status = status_of(first, healthy("node2", voters=3, **second), down("node3"))
+
+    assert health_summary(status).plain.startswith(said)
+    assert shown(status)[-1] == f"What to do: {section}"

@@ -191,7 +191,9 @@ class PromptNode(RaftNode):
 
     def status(self) -> NodeStatus:
         role = Role.LEADER if self.is_leader else Role.FOLLOWER
-        return NodeStatus(self.identity, is_serving=self.is_leader, role=role)
+        return NodeStatus(
+            self.identity, is_serving=self.is_leader, role=role, is_voter=True, has_caught_up=True
+        )
 
 
 @contextmanager

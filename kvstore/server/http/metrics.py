@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 from kvstore.handlers.admin_commands import NodeRole, cluster_fields
+from kvstore.handlers.readiness import unready_reason
 from kvstore.service.resident_memory import resident_bytes
 from kvstore.service.service import Service
 from kvstore.service.stats import Statistics
@@ -97,6 +98,16 @@ class _Collector:
             "How far a member's clock is ahead of the members' common time.",
             labels=["member"],
         )
+        round_trip = GaugeMetricFamily(
+            "kv_member_round_trip_seconds",
+            "Median round trip to a voter; measured only while the cluster has requests.",
+            labels=["member"],
+        )
+        slow = GaugeMetricFamily(
+            "kv_member_is_slow",
+            "Whether a voter answers late although it is not busy.",
+            labels=["member"],
+        )
         for each in members:
             labels = [each.member.node_id]
             # A permanent learner may be off for days, which affects only its local applications.
@@ -107,7 +118,11 @@ class _Collector:
                 link.add_metric(labels, each.link == "up")
             if each.clock_ahead_ms is not None:
                 clock.add_metric(labels, each.clock_ahead_ms / 1000)
-        yield from (lag, link, clock)
+            if each.round_trip_ms is not None:
+                round_trip.add_metric(labels, each.round_trip_ms / 1000)
+            if each.link and each.member.voter:
+                slow.add_metric(labels, each.is_slow)
+        yield from (lag, link, clock, round_trip, slow)
 
 
 def _request_counts(statistics: Statistics) -> Mapping[tuple[str, str], int]:
@@ -147,7 +162,7 @@ def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
 
 
 def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, float]]:
-    yield "kv_up", "Whether reads and writes are served, here or by the primary.", status.is_serving
+    yield "kv_up", "Whether this node is ready, as in /readyz.", not unready_reason(status)
     yield (
         "kv_is_primary",
         "Whether this node is the primary.",
@@ -162,6 +177,15 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
     yield "kv_log_entries", "Entries in the log.", status.last_index - status.first_index + 1
     yield "kv_voters", "Members that vote.", status.voters
     yield "kv_failures_tolerated", "How many more voters may fail.", status.failures_tolerated
+    yield (
+        "kv_cut_links",
+        "Pairs of other voters that can't reach each other.",
+        len(status.cut_links),
+    )
+    yield "kv_is_busy", "Whether this node uses much of a core.", status.is_busy
+    yield "kv_disk_is_slow", "Whether the last syncs of the log were slow.", status.is_disk_slow
+    yield "kv_disk_is_stuck", "Whether the disk takes no writes.", status.is_disk_stuck
+    yield "kv_log_sync_seconds", "Duration of the last small write to the log.", status.sync_s
     yield "kv_log_bytes", "Size of the log on disk.", service.node.disk.size_bytes
     yield "kv_disk_free_bytes", "Free disk space for the log.", service.node.disk.bytes_free()
     yield "kv_connected_clients", "Open client connections.", len(service.clients)

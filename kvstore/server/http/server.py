@@ -3,7 +3,7 @@
 | path | answers |
 |---|---|
 | ``/livez`` | 200 while the process works |
-| ``/readyz`` | 200 if this node serves by itself or through the primary, else 503; never on a witness |
+| ``/readyz`` | 200 if this node is ready (``kvstore/handlers/readiness.py``), else 503; never on a witness |
 | ``/readyz?primary`` | 200 on the primary alone |
 | ``/metrics`` | ``kvstore/server/http/metrics.py`` |
 | ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
@@ -32,6 +32,7 @@ from typing import Final
 
 from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
+from kvstore.handlers.readiness import unready_reason
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
 from kvstore.server.http import changes_route, command_route
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
@@ -151,8 +152,8 @@ class _Router(BaseHttpHandler):
         status = node.status()
         if status.is_witness:
             raise self.not_ready_error(NO_DATA_AT_WITNESS)
-        if not status.is_serving:
-            raise self.not_ready_error(status.trouble or "no primary is known")
+        if reason := unready_reason(status):
+            raise self.not_ready_error(reason)
         if needs_primary and not node.is_leader:
             name = status.leader.node_id if status.leader else "another node"
             raise self.not_ready_error(f"{name} is the primary")

@@ -13,7 +13,13 @@ import pytest
 
 from kvstore.client import Address, KVStoreClient
 from kvstore.client.login import Login
-from kvstore.client.pool import CONNECT_S_MIN, ClusterView, NodeConnection, NodeDirectory
+from kvstore.client.pool import (
+    CONNECT_S_MIN,
+    ClusterView,
+    NodeConnection,
+    NodeDirectory,
+    seconds_until,
+)
 from kvstore.errors import BadRequestError, KVError, NoPrimaryError, OutcomeUnknownError
 from kvstore.protocol.replies import Reply
 from kvstore.state.store import KeyValueStore
@@ -267,3 +273,49 @@ def test_cluster_when_it_is_restored_under_running_clients_then_they_go_on(tmp_p
             assert one.incr("n", 5) == 110
             assert two.incr("n", 100) == 210
             assert one.get("n") == 210
+
+
+# ---- Slow nodes ----------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_nodes_when_all_miss_the_first_timeout_then_each_pass_waits_twice_as_long(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    timeouts_s: list[float] = []
+    connect, ask = NodeConnection.__init__, NodeConnection.ask
+
+    def noted(connection: NodeConnection, address: Address, timeout_s: float, login: Login) -> None:
+        timeouts_s.append(timeout_s)
+        connect(connection, address, timeout_s, login)
+
+    def slowly(connection: NodeConnection, argv: list[bytes], deadline: float) -> Reply:
+        if seconds_until(deadline) < 2.1:
+            raise TimeoutError
+        return ask(connection, argv, deadline)
+
+    monkeypatch.setattr(NodeConnection, "__init__", noted)
+    monkeypatch.setattr(NodeConnection, "ask", slowly)
+    with KVStoreClient(cluster.addresses[:1], timeout_s=60) as client:
+        assert client.get("k") is None
+
+    assert timeouts_s == [CONNECT_S_MIN, 2, 4]
+
+
+def test_node_when_its_last_answer_was_slow_then_the_next_call_waits_longer_at_once(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise every call would lose a pass over the nodes."""
+    waits_s: list[float] = []
+    ask = NodeConnection.ask
+
+    def noted(connection: NodeConnection, argv: list[bytes], deadline: float) -> Reply:
+        waits_s.append(seconds_until(deadline))
+        return ask(connection, argv, deadline)
+
+    monkeypatch.setattr(NodeConnection, "ask", noted)
+    with KVStoreClient(cluster.addresses[:1], timeout_s=60) as client:
+        client._pool.directory.mark_reachable(Address.parse(cluster.addresses[0]), 5.0)
+        client.get("k")
+
+    assert waits_s[0] > 5

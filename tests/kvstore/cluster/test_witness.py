@@ -379,7 +379,9 @@ def test_members_come_and_go_and_one_with_data_always_stays(cluster: Cluster) ->
     manager.replace(WITNESS, silent)
     assert manager.status().node(WITNESS).witness
 
-    manager.remove("node1", silent)
+    with pytest.raises(ManagerError, match="one node with data and the witness would be left"):
+        manager.remove("node1", silent)
+    manager.remove("node1", silent, force=True)
     with pytest.raises(ManagerError, match="last voter with data"):
         manager.remove("node2", silent)
     assert "has the data" in cluster.ask("node2", "MEMBER REMOVE node2")["message"]

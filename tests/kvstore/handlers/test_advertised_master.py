@@ -75,6 +75,13 @@ def test_advertised_status_when_nobody_serves_then_there_is_no_master() -> None:
     assert known_primary(with_advertised_leader(leaderless, "m2")) is None
 
 
+@pytest.mark.parametrize("advertised", ["m1", "m2"])
+def test_secondary_when_it_is_stalled_or_cut_off_then_names_no_master(advertised: str) -> None:
+    """Not itself either: the others may have chosen another one."""
+    told = with_advertised_leader(replace(status_of(me=2), is_serving=False), advertised)
+    assert (known_primary(told), told.role) == (None, Role.FOLLOWER)
+
+
 def test_advertised_status_when_no_member_is_advertised_then_the_leader_is_the_master() -> None:
     """So it is in a new cluster, and after a restore."""
     status = status_of()
@@ -268,6 +275,23 @@ def test_advertised_master_when_unreachable_then_is_replaced_soon(
     scene.node.seen = status_of(second=member(2, link="refused"))
     assert scene.announcer.due_master() is None
     times.append(times[-1] + 1.1 * patience_s)
+    assert scene.announcer.due_master() == "m1"
+
+
+@pytest.mark.parametrize(
+    "second",
+    [
+        replace(member(2), is_slow=True),
+        replace(member(2), has_bad_disk=True),
+        replace(member(2), snapshot=0.5),
+    ],
+)
+def test_advertised_master_when_it_is_reachable_but_unhealthy_then_is_replaced(
+    scene: Scene, times: list[float], second: MemberStatus
+) -> None:
+    scene.node.seen = status_of(second=second)
+    assert scene.announcer.due_master() is None
+    times.append(times[-1] + 1.1 * PARTITIONED_S)
     assert scene.announcer.due_master() == "m1"
 
 

@@ -504,3 +504,11 @@ def test_in_memory_when_the_system_has_no_memory_file_system_then_says_so(
 
     with pytest.raises(ConfigError, match="only Linux has"):
         check_files(settings)
+
+
+def test_failover_settings_reach_raft() -> None:
+    usual = node_config(settings())
+    given = node_config(settings("--early-failover=no", KV_PREFERRED_PRIMARY="node2"))
+
+    assert (usual.early_failover, usual.preferred_leader) == (True, "")
+    assert (given.early_failover, given.preferred_leader) == (False, "node2")

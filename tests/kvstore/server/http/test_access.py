@@ -129,10 +129,11 @@ def test_node_when_it_is_not_ready_then_unauthenticated_clients_see_no_other_mem
     port: HttpServer, guarded: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     why = (503, "another node is the primary\n")
+    ready = NodeStatus(ME, is_serving=True, is_voter=True, has_caught_up=True)
     for each in (port, guarded):
         assert each.service is not None
         monkeypatch.setattr(each.service.node, "is_leader", False)
-        monkeypatch.setattr(each.service.node, "status", lambda: NodeStatus(ME, is_serving=True))
+        monkeypatch.setattr(each.service.node, "status", lambda: ready)
     assert answer(port, "/readyz?primary") == why
     assert answer(port, "/readyz?primary", headers={"Host": "evil.example"}) == (503, "not ready\n")
     assert answer(guarded, "/readyz?primary") == (503, "not ready\n")

@@ -1,0 +1,102 @@
+"""How the manager describes nodes that run, but do not simply tell their status."""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from kvstore.client.login import Login
+from kvstore.handlers.admin_commands import unjoined_fields
+from kvstore.manager import node_client
+from kvstore.manager.node_client import OverloadedError, query_node
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.manager.status_table import health_summary
+from kvstore.settings.address import Address
+from kvstore.settings.parsing import parse_settings
+from raft.core.membership import Identity
+from tests.raft.support.certificates import make_certificates
+
+WAITING = unjoined_fields(Identity("", "m", "node1"), "waiting", parse_settings([], {}), 0.0)
+NOT_JOINED = "Not healthy: no node that answers has joined a cluster yet."
+
+
+@contextmanager
+def answering(reply: Callable[[bytes], bytes]) -> Iterator[Address]:
+    """A node that serves one connection at a time."""
+
+    def serve() -> None:
+        while not done.is_set():
+            with listener.accept()[0] as connection, suppress(OSError):
+                while request := connection.recv(65536):
+                    connection.sendall(reply(request))
+
+    done = threading.Event()
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        address, thread = Address(*listener.getsockname()), threading.Thread(target=serve)
+        thread.start()
+        try:
+            yield address
+        finally:
+            done.set()
+            socket.create_connection(address).close()
+            thread.join()
+
+
+def as_waiting_node(request: bytes, **fields: object) -> bytes:
+    refusal = {"status": "ERROR", "code": "NO_PRIMARY", "message": "not joined"}
+    return json.dumps(WAITING | fields if request == b"CLUSTER\n" else refusal).encode() + b"\n"
+
+
+def verdict(address: Address) -> str:
+    return health_summary(ClusterOperator([address]).status()).plain
+
+
+def test_waiting_node_when_asked_with_a_password_then_tells_its_status(monkeypatch):
+    monkeypatch.setattr(node_client, "_login", Login(password="secret"))
+    with answering(as_waiting_node) as address:
+        assert verdict(address) == NOT_JOINED
+
+
+@pytest.mark.slow
+def test_node_without_tls_is_believed_only_that_it_waits(monkeypatch, tmp_path: Path):
+    """It never gets the password."""
+    authority = make_certificates(tmp_path).authority
+    login = Login(password="secret", speaks_tls=True, authority=authority)
+    monkeypatch.setattr(node_client, "_login", login)
+    received, claims = [], {}
+
+    def reply(request: bytes) -> bytes:
+        received.append(request)
+        return as_waiting_node(request, **claims)
+
+    with answering(reply) as address:
+        assert verdict(address) == NOT_JOINED
+        claims.update(cluster_id="c", role="PRIMARY")
+        assert verdict(address) == "Not known: the nodes answer, but refuse access."
+    assert b"secret" not in b"".join(received)
+
+
+def test_node_when_it_is_full_of_clients_then_is_called_that():
+    with answering(lambda _: b"-ERR max number of clients reached\r\n") as address:
+        status = ClusterOperator([address]).status()
+
+    assert "it is full of clients" in status.nodes[0].problem
+    assert health_summary(status).plain.startswith("Not known: the nodes that run are too busy")
+
+
+def test_node_when_it_accepts_but_never_answers_then_is_overloaded_or_hangs():
+    with answering(lambda _: b"") as address, pytest.raises(OverloadedError, match="or hangs"):
+        query_node(address, "CLUSTER", 0.2)
+
+
+@pytest.mark.slow
+def test_node_when_it_misses_the_first_request_then_is_asked_again():
+    ignored = [b""]
+    with answering(lambda line: ignored.pop() if ignored else as_waiting_node(line)) as address:
+        assert verdict(address) == NOT_JOINED
