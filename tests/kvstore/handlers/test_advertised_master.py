@@ -260,6 +260,17 @@ def test_advertised_master_when_it_votes_no_more_then_is_replaced(
     assert scene.announcer.due_master() == "m1"
 
 
+@pytest.mark.parametrize("sickness", ["is_slow", "has_bad_disk"])
+def test_advertised_master_when_sick_then_is_replaced_by_a_healthy_leader(
+    scene: Scene, sickness: str
+) -> None:
+    """Sentinel clients would otherwise stay with a node that is slow, or refuses them."""
+    scene.node.seen = status_of(second=replace(member(2), **{sickness: True}))
+    assert scene.announcer.due_master() == "m1"
+    scene.node.seen = replace(scene.node.seen, is_disk_slow=True)
+    assert scene.announcer.due_master() is None
+
+
 @pytest.mark.parametrize(("dead", "patience_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
 def test_advertised_master_when_unreachable_then_is_replaced_soon(
     scene: Scene, times: list[float], dead: str, patience_s: float
@@ -278,20 +289,9 @@ def test_advertised_master_when_unreachable_then_is_replaced_soon(
     assert scene.announcer.due_master() == "m1"
 
 
-@pytest.mark.parametrize(
-    "second",
-    [
-        replace(member(2), is_slow=True),
-        replace(member(2), has_bad_disk=True),
-        replace(member(2), snapshot=0.5),
-    ],
-)
-def test_advertised_master_when_it_is_reachable_but_unhealthy_then_is_replaced(
-    scene: Scene, times: list[float], second: MemberStatus
-) -> None:
-    scene.node.seen = status_of(second=second)
-    assert scene.announcer.due_master() is None
-    times.append(times[-1] + 1.1 * PARTITIONED_S)
+def test_advertised_master_when_it_copies_the_state_then_is_replaced(scene: Scene) -> None:
+    """It refuses its clients meanwhile."""
+    scene.node.seen = status_of(second=replace(member(2), snapshot=0.5))
     assert scene.announcer.due_master() == "m1"
 
 
