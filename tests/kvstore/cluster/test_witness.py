@@ -285,8 +285,11 @@ def test_empty_witness_when_no_majority_runs_then_its_old_directory_still_counts
         cluster.kill(next(each for each in FULL if each != cluster.primary()))
         cluster.kill(WITNESS)
         shutil.move(witness.directory, disk)
+        earlier = len(witness.log.read_text())  # it may have waited at its first start too
         cluster.start(WITNESS)
-        cluster.eventually(lambda: "waiting to join" in witness.log.read_text(), "it has asked")
+        cluster.eventually(
+            lambda: "waiting to join" in witness.log.read_text()[earlier:], "it has asked"
+        )
         cluster.kill(WITNESS)
         shutil.rmtree(witness.directory)
         shutil.move(disk, witness.directory)
