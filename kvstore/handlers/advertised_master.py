@@ -39,11 +39,10 @@ def _find_member(status: NodeStatus, member_id: MemberId) -> MemberStatus | None
 def with_advertised_leader(status: NodeStatus, advertised: MemberId) -> NodeStatus:
     """Return the status as if the advertised master were the leader.
 
-    It is unchanged while there is no leader, because then no node serves.
+    It is unchanged while this node can't serve, because then it names no master.
     """
     master = _find_member(status, advertised)
-    leads_unsure = status.role is Role.LEADER and not status.is_serving
-    if master is None or status.leader is None or leads_unsure:
+    if master is None or status.leader is None or not status.is_serving:
         return status
     return replace(
         status,
@@ -119,7 +118,9 @@ class MasterAdvertiser:
             return None
         master = _find_member(status, advertised)
         is_fit = not (status.is_disk_slow or status.is_disk_stuck)
-        is_sick = master is not None and (master.is_slow or master.has_bad_disk)
+        is_sick = master is not None and (
+            master.is_slow or master.has_bad_disk or master.snapshot is not None
+        )
         return me if self._is_gone(master) or (is_sick and is_fit) else None
 
     def _is_gone(self, advertised: MemberStatus | None) -> bool:

@@ -285,8 +285,11 @@ def test_empty_witness_when_no_majority_runs_then_its_old_directory_still_counts
         cluster.kill(next(each for each in FULL if each != cluster.primary()))
         cluster.kill(WITNESS)
         shutil.move(witness.directory, disk)
+        earlier = len(witness.log.read_text())  # it may have waited at its first start too
         cluster.start(WITNESS)
-        cluster.eventually(lambda: "waiting to join" in witness.log.read_text(), "it has asked")
+        cluster.eventually(
+            lambda: "waiting to join" in witness.log.read_text()[earlier:], "it has asked"
+        )
         cluster.kill(WITNESS)
         shutil.rmtree(witness.directory)
         shutil.move(disk, witness.directory)
@@ -379,7 +382,9 @@ def test_members_come_and_go_and_one_with_data_always_stays(cluster: Cluster) ->
     manager.replace(WITNESS, silent)
     assert manager.status().node(WITNESS).witness
 
-    manager.remove("node1", silent)
+    with pytest.raises(ManagerError, match="one node with data and the witness would be left"):
+        manager.remove("node1", silent)
+    manager.remove("node1", silent, force=True)
     with pytest.raises(ManagerError, match="last voter with data"):
         manager.remove("node2", silent)
     assert "has the data" in cluster.ask("node2", "MEMBER REMOVE node2")["message"]
