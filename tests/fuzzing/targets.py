@@ -60,6 +60,7 @@ from raft.core.messages import (
     AppendReply,
     HashReport,
     Message,
+    Ping,
     Proposal,
     ProposalReply,
     RejectReason,
@@ -747,6 +748,7 @@ class PeerPort(ClientPort):
             SnapshotChunk(A, member, 0, 2**64 - 1, 0, b"state", True),
             Proposal(A, member, 0, 1, 0, 1, (b"one", b"two")),
             ProposalReply(A, member, 0, 1, 0, 1, RejectReason.NOT_NOW),
+            Ping(A, member, 0, 1, 8, 2**64 - 1, 60, has_requests=True, padding=b"padding"),
         ]
         self._frames = [encode_message(cluster, message) for message in messages]
         self._send(self._address, self._hello + self._frames[1], "half")

@@ -613,7 +613,7 @@ MUTANTS: Final = (
         "transfer-never-given-up",
         "a leader waits for ever for a target that does not take over",
         "raft/core/leadership.py",
-        "        if self.now_ticks - self.transfer_started_ticks >= self.config.election_ticks_min:\n",
+        "        if self.now_ticks >= self.transfer_until_ticks:\n",
         "        if self.now_ticks < 0:\n",
         "tests/raft/core/test_leadership_transfer.py::test_leader_goes_on_if_the_target_does_not_take_over",
     ),

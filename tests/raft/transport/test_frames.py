@@ -31,6 +31,7 @@ from raft.core.messages import (
     LegacyChunkReply,
     Message,
     PeerVersion,
+    Ping,
     Proposal,
     ProposalReply,
     ReadIndexReply,
@@ -95,6 +96,8 @@ MESSAGES: list[Message] = [
     Proposal(A, B, 4, 1, 2, 0, ()),
     ProposalReply(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, RejectReason.NO_SPACE),
     DiskSpaceReport(A, B, 4, DiskSpace.LOW),
+    Ping(A, B, TERM_MAX, HIGH, HIGH - 1, HIGH - 2, 2**16 - 1, *(True, False) * 4, True),
+    Ping(A, B, 4, 1, 2, 3, 5, *(False, True, True) * 3, padding=b"\x00padding"),
 ]
 each_message = pytest.mark.parametrize("message", MESSAGES, ids=lambda m: type(m).__name__)
 
