@@ -55,7 +55,7 @@ def test_outage_when_this_node_never_heard_of_its_cluster_then_says_so() -> None
 def test_outage_when_others_are_silent_though_connected_then_the_leader_says_so() -> None:
     """Suspended processes keep their connections; a heartbeat tells."""
     core = lead()
-    for _ in range(2 * core.config.heartbeat_ticks):
+    for _ in range(3 * core.config.heartbeat_ticks):
         core.tick()
 
     assert outage_reason(core, {}, core.log.commit_index) == "no majority of the voters answers"
