@@ -148,7 +148,9 @@ class FailureDetector:
         self.now_ms = now_ms
         if self._core.membership.is_voter(ping.sender):
             self.peers[ping.sender].on_report(ping, now_ms)
-        if ping.has_requests:
+        # The leader may be cut off from the only server with requests. It then joins a voter that
+        # pings all others. Nobody joins the leader in turn, so the pings still end.
+        if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):
             self._joined_ticks = JOINED_TICKS
         if not ping.is_answer:
             return [self._report(ping.sender, ping.sent_ms, is_answer=True)]
