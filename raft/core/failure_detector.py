@@ -340,7 +340,7 @@ class FailureDetector:
         for member_id in reached:
             if (report := self.standing_report(member_id)) is not None and report.unreachable_bits:
                 for other in reached:
-                    if report.unreachable_bits >> voters.index(other) & 1:
+                    if other != member_id and report.unreachable_bits >> voters.index(other) & 1:
                         yield frozenset((member_id, other))
 
     @property
