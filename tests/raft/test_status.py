@@ -60,6 +60,7 @@ def test_outage_when_others_are_silent_though_connected_then_the_leader_says_so(
 
     assert outage_reason(core, {}, core.log.commit_index) == "no majority of the voters answers"
     acknowledge(core, "b")
+    core.tick()
     assert outage_reason(core, {}, core.log.commit_index) == ""
 
 
