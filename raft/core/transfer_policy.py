@@ -83,7 +83,8 @@ class TransferPolicy:
         peer = detector.peers.get(member_id)
         if member_id in detector.local.unfit_peers or member_id in detector.local.down_links:
             return False
-        return peer is None or peer.sick_ms <= detector.now_ms - SICK_MS
+        was_sick = peer is not None and peer.sick_ms > detector.now_ms - SICK_MS
+        return not (was_sick or detector.is_silent(member_id))
 
     def _for_sickness(self, leadership: Leadership, candidates: list[MemberId]) -> Transfer | None:
         reports = [*self._detector.reports()]
