@@ -16,6 +16,7 @@ Rule 4: in every fourth history one server is a witness. Its store stays empty.
     network.py      links that are cut
     clocks.py       clocks, right and wrong
     faults.py       what goes wrong, and when
+    health.py       pings, and what the failure detector is told
     members.py      servers that join, leave, and lose their disks
     clients.py      requests, and what clients saw
     pipelines.py    clients that send several writes at once
@@ -67,6 +68,7 @@ from tests.simulation.clients import Clients
 from tests.simulation.clocks import Clocks, SimClock, WallClock
 from tests.simulation.faults import Faults
 from tests.simulation.hash_check import HashChecks
+from tests.simulation.health import DETECTOR_TICK_MS, Health, has_pings
 from tests.simulation.invariants import Invariants, ObservedServer
 from tests.simulation.ledger import Ledger
 from tests.simulation.members import Members
@@ -110,6 +112,12 @@ def _config(rng: random.Random, *, reads_by_lease: bool) -> RaftConfig:
         dead_leader_ticks=5,
         startup_prevote_ticks=2,
         vote_ticks=6,
+        early_failover=rng.random() < 0.8,
+        suspicion_ticks=5,
+        preferred_leader=rng.choice(("", "", "", "a", "c")),
+        tick_ms=DETECTOR_TICK_MS,
+        own_transfer_ticks=5,
+        stalled_log_ticks=rng.choice((6, 40)),
         append_bytes_max=rng.choice((1, 150, 1000)),  # 1: each entry is a message of its own
         uncommitted_bytes_max=rng.choice((400, 100_000)),
         chunk_threshold_bytes=rng.choice((45, 80, 80)),  # 45: most commands are long
@@ -174,6 +182,7 @@ class SimServer(ObservedServer):
         self.peers = self
         self.up = True
         self.asleep_until = 0.0  # as after SIGSTOP
+        self.is_busy = False  # as it tells its peers
         # The log writer: it has a Ready from ``ready`` until ``advance``.
         self.writing = False
         self.writing_ticks = 0
@@ -279,6 +288,7 @@ class SimCluster(World):
         self.faults = Faults(self)
         self.audits = HashChecks(self)
         self.clocks = Clocks(self)
+        self.health = Health(self)
 
     @property
     def has_level_1(self) -> bool:
@@ -326,6 +336,7 @@ class SimCluster(World):
             *(name, core, disk, self.machines[name], tick_length, lease),
         )
         server.callers = SimRequestTracker(self, server)
+        server.is_busy = self.chance(0.1)
         self.invariants.on_start(server)
         held = f"{core.log.first_index}..{core.log.last_index}"
         self.add_trace(
@@ -395,14 +406,18 @@ class SimCluster(World):
         self.later(server.tick_length, server, self._tick)
 
     def _watch_disk(self, server: SimServer) -> None:
-        """Let a leader give way if its own disk hangs, though its heartbeats still flow."""
+        """Run the failure detector. A leader resigns if its disk hangs, though heartbeats flow."""
         core = server.core
         server.writing_ticks = server.writing_ticks + 1 if core.is_writing else 0
         hangs = server.writing_ticks > self.config.election_ticks_min
         core.may_campaign = not (hangs or server.halt_reason or server.audit.halt_reason)
-        if hangs:
-            self.counts["way given for a disk"] += core.role is Role.LEADER
-            core.step_down_temporarily()
+        self.health.monitor(server, disk_hangs=hangs)
+        if hangs and core.role is Role.LEADER:
+            self.counts["way given for a disk"] += not core.leadership.steps_down_after_transfer
+            if has_pings(server):
+                core.resign()
+            else:
+                core.step_down_temporarily()
 
     def after_step(self, server: SimServer) -> None:
         """Act on what has changed in a core that was just called, as the driver does."""
@@ -428,6 +443,8 @@ class SimCluster(World):
             assert "has lost" not in notice, notice  # no simulated disk forgets what it synced
             self.add_trace(f"{server.name} says: {notice}")
             self.counts["learners dropped"] += "dropped" in notice
+            self.health.count(notice)
+        self.health.send_immediate(server)
         if not self.chance(self.fault_rates.late):
             self._write(server)
         self._push(server)
@@ -519,7 +536,14 @@ class SimCluster(World):
             # A link looks for entries by itself, or the core is asked what is due.
             told = self.chance(self.habits.looks) or self.chance(self.habits.commits_told)
             while peer not in server.reading:
-                append = core.leadership.next_append_for_follower(peer, send_commit=told)
+                is_late = (
+                    core.leadership.has_entries_to_pipeline(peer)
+                    and has_pings(server)
+                    and self.chance(self.habits.pipelines)
+                )
+                append = core.leadership.next_append_for_follower(
+                    peer, send_commit=told, is_late=is_late
+                )
                 if append is None:
                     break
                 if isinstance(append, SnapshotDue):
@@ -532,6 +556,7 @@ class SimCluster(World):
                     self.later(self._sync_ticks(), server, self._read_disk, peer, append)
                 else:
                     assert isinstance(append, AppendEntries), append
+                    self.counts["appends pipelined"] += is_late and bool(append.entries)
                     self.send(server, append)
 
     def _read_disk(self, server: SimServer, peer: MemberId, wanted: DiskReadNeeded) -> None:
@@ -865,9 +890,13 @@ class SimCluster(World):
             copies = 2
             self.counts["duplicated"] += 1
         for _ in range(copies):
-            delay = self.delay()
-            self.last_arrival = max(self.last_arrival, self.now + delay)
-            self.at(delay, self._deliver, message, server, greeting, self.now)
+            self.at(self.flight_ticks(message), self._deliver, message, server, greeting, self.now)
+
+    def flight_ticks(self, message: Message) -> float:
+        """Draw how long a message that is sent now is in flight."""
+        ticks = self.delay() + self.network.added_ticks(message.sender, message.to)
+        self.last_arrival = max(self.last_arrival, self.now + ticks)
+        return ticks
 
     def is_lost(self, sender: MemberId, to: MemberId) -> bool:
         """Whether a message that is sent now gets lost."""

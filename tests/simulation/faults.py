@@ -144,6 +144,21 @@ class Faults:
     def _cut(self) -> None:
         self._cluster.network.break_somehow(list(self._cluster.servers), self._cut_ticks())
 
+    def _cut_one_link(self) -> None:
+        cluster, server = self._cluster, self._some_server()
+        if server is not None and (others := sorted(cluster.servers.keys() - {server.name})):
+            cluster.network.cut_one_link(server.name, cluster.rng.choice(others), self._cut_ticks())
+
+    def _flap(self) -> None:
+        cluster, server = self._cluster, self._some_server()
+        if server is not None:
+            cluster.network.flap(server.name, cluster.disks, cluster.rng.uniform(2, 10))
+
+    def _slow_down(self) -> None:
+        server = self._some_server()
+        if server is not None:
+            self._cluster.network.slow_down(server.name, self._cluster.rng.uniform(10, 60))
+
     def _cut_ticks(self) -> float:
         return self._cluster.rng.uniform(1, self._cluster.fault_rates.cut_ticks)
 
@@ -228,6 +243,9 @@ FAULTS: dict[str, tuple[int, Callable[[Faults], None]]] = {
     "crash-all": (1, Faults._crash_all),
     "isolate": (4, Faults._isolate_leader),
     "cut": (4, Faults._cut),
+    "cut-one": (2, Faults._cut_one_link),
+    "flap": (1, Faults._flap),
+    "slow": (2, Faults._slow_down),
     "heal": (8, lambda faults: faults._cluster.heal()),
     "mistake": (2, Faults._mistake_for_dead),
     "differ": (1, Faults._differ),

@@ -271,14 +271,19 @@ class History(SimCluster):
         ]
         if not followers:
             return
-        ticks = 3 * self.config.election_ticks_max
+        ticks, transfers = 3 * self.config.election_ticks_max, self._transfers_for_other_reasons()
         self.network.isolate(self.rng.choice(followers), self.disks, ticks)
         self.run_until(self.now + ticks)
         self.heal()
         self.run_until(self.now + self.config.election_ticks_max)
         self._settle()
         held = leader.core.role is Role.LEADER and leader.core.term == term
+        held |= self._transfers_for_other_reasons() > transfers
         self.invariants.require(held, "a returning follower cost the leader its leadership")
+
+    def _transfers_for_other_reasons(self) -> int:
+        """Automatic transfers so far: to the preferred leader, or for slowness in a storm."""
+        return sum(self.counts[f"automatic transfers: {why}"] for why in ("preferred", "slow"))
 
     def _find_who_differs(self) -> None:
         """A server whose state differs from the majority's is found, and stops serving."""

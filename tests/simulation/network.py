@@ -15,6 +15,7 @@ from raft.core.membership import MemberId
 from tests.simulation.world import CALM, World
 
 Link = tuple[MemberId, MemberId]  # sender, receiver
+SLOW_TICKS = 1.5  # added to each message from or to a slow server
 
 
 def both_ways(one: MemberId, others: Iterable[MemberId]) -> list[Link]:
@@ -30,10 +31,16 @@ class Network:
         self._world = world
         self._on_mended = on_restored
         self._cuts: dict[Link, float] = {}  # until when
+        self._slow: dict[MemberId, float] = {}  # servers, and until when
 
     def is_cut(self, sender: MemberId, to: MemberId) -> bool:
         """Whether nothing gets from ``sender`` to ``to`` now."""
         return self._cuts.get((sender, to), 0) > self._world.now
+
+    def added_ticks(self, sender: MemberId, to: MemberId) -> float:
+        """How much longer a message takes now, because one of the two is slow."""
+        until = max(self._slow.get(sender, 0), self._slow.get(to, 0))
+        return SLOW_TICKS if until > self._world.now and self._world.fault_rates is not CALM else 0
 
     def heal(self) -> None:
         """Let all links work again."""
@@ -65,6 +72,22 @@ class Network:
         """Let a server hear nobody, though the others hear it; or the other way round."""
         self._trace_cut("deaf" if is_deaf else "mute", [name], ticks)
         self.cut([(other, name) if is_deaf else (name, other) for other in others], ticks)
+
+    def slow_down(self, name: MemberId, ticks: float) -> None:
+        """Delay all that a server sends and receives, as if it were starved or far away."""
+        self._world.add_trace(f"{name} is slow for {ticks:.1f}")
+        self._slow[name] = self._world.now + ticks
+
+    def cut_one_link(self, one: MemberId, other: MemberId, ticks: float) -> None:
+        """Separate two servers that both reach all others."""
+        self._trace_cut("one link", [one, other], ticks)
+        self.cut(both_ways(one, [other]), ticks)
+
+    def flap(self, name: MemberId, names: Iterable[MemberId], ticks: float) -> None:
+        """Cut one server off three times, for ``ticks`` each, with shorter pauses in between."""
+        self._trace_cut("flapping", [name], ticks)
+        for time in range(3):
+            self._world.at(1.7 * ticks * time, self._cut_later, both_ways(name, names), ticks)
 
     # ---- Shapes ----
 

@@ -17,6 +17,7 @@ from collections.abc import Callable
 from unittest.mock import patch
 
 from raft.core import chunks
+from tests.simulation.health import short_times
 from tests.simulation.history import STEPS, History
 from tests.simulation.invariants import InvalidRunError, ViolationError
 from tests.support.states import small_blocks
@@ -66,7 +67,11 @@ def run(
     history = History(seed, trace)
     replay = f"replay: python -m tests.simulation --seed {seed} --steps {steps}"
     try:
-        with small_blocks(), patch.object(chunks, "INCOMPLETE_BYTES_MAX", BEGUN_BYTES_MAX):
+        with (
+            small_blocks(),
+            short_times(),
+            patch.object(chunks, "INCOMPLETE_BYTES_MAX", BEGUN_BYTES_MAX),
+        ):
             happened = history.run(steps)
     except Exception as error:  # whatever a node would die of
         raise ViolationError(

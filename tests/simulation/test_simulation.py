@@ -131,8 +131,18 @@ EXPECTED = {
     "transfers": 40,
     "transfers refused": 150,
     "transfers to the dead": 1,
+    "leaders given up early": 500,
+    "leaders taken back after a ping": 20,
+    "automatic transfers: slow": 8,
+    "automatic transfers: cut link": 2,
+    "automatic transfers: preferred": 10,
+    "steps down after a failed transfer": 8,
+    "TimeoutNow while writing": 10,
+    "appends pipelined": 10_000,
+    "ticks with a stalled log": 1000,
+    "pings not sent to an older program": 1000,
     **{f"cut: {shape}": 20 for shape in ("ring", "chain", "split", "swizzle", "bridge", "one way")},
-    **{f"cut: {shape}": 15 for shape in ("deaf", "mute", "one alone")},
+    **{f"cut: {shape}": 15 for shape in ("deaf", "mute", "one alone", "one link", "flapping")},
 }
 
 

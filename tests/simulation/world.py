@@ -76,6 +76,7 @@ class Tendencies(NamedTuple):
     # A link looks for entries by itself, without asking the core whether there are any.
     looks: float
     commits_told: float  # a link sends also when nothing but the commit index is new
+    pipelines: float  # a link sends entries though earlier ones are unanswered
     picks_leader: float  # a fault strikes a leader, not any server
     picks_anyone: float  # a change is asked of any server, not of the leader
     hands_over_at_once: float  # the leadership is handed over soon after a learner was added
@@ -95,6 +96,7 @@ def draw_tendencies(rng: random.Random) -> Tendencies:
         links_up=rng.choice((0, 0.5, 0.9)),
         looks=rng.choice((0, 0.1, 0.5)),
         commits_told=rng.choice((0, 0.9, 1)),
+        pipelines=rng.choice((0, 0.1, 1)),
         picks_leader=rng.choice((0.3, 0.6, 0.9)),
         picks_anyone=rng.choice((0, 0.1, 0.3)),
         hands_over_at_once=rng.choice((0, 1, 1)),
