@@ -1,19 +1,28 @@
-"""How much free space a disk has, and what is logged about it."""
+"""How much free space a disk has, whether it is slow or stuck, and what is logged about it."""
 
 from __future__ import annotations
 
+import errno
 import logging
 import sys
+import time
 from unittest.mock import Mock
 
 import pytest
 
+from raft.core.entries import Entry, EntryKind
 from raft.core.messages import DiskSpace
+from raft.storage import disk_health
+from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import (
     DISK_FLOOR_BYTES,
     DISK_RESERVE_BYTES,
     DISK_WARNING_BYTES,
     RECOVERY_FACTOR,
+    SLOW_FOR_S,
+    SLOW_WRITE_S,
+    SLOW_WRITES_MIN,
+    SMALL_WRITE_BYTES,
     DiskHealth,
 )
 
@@ -69,3 +78,65 @@ def test_free_space_when_it_shrinks_and_grows_then_each_step_is_logged(
         "the disk has 80 MiB left",
         "the disk has free space again",
     ]
+
+
+def writes(health: DiskHealth, count: int, took_s: float, size_bytes: int = 1) -> None:
+    for _ in range(count):
+        health.on_write_succeeded(took_s, [Entry(1, 1, EntryKind.COMMAND, bytes(size_bytes))])
+
+
+@pytest.fixture
+def health() -> DiskHealth:
+    disk = Mock(bytes_total=lambda: 1 << 40, bytes_free=lambda: 1 << 40)
+    health = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize))
+    health.check_disk_space()
+    return health
+
+
+def test_disk_is_slow_after_several_slow_writes_in_a_row_until_a_fast_one(
+    health: DiskHealth,
+) -> None:
+    for _ in range(2):
+        writes(health, 1, 0.001)
+        writes(health, SLOW_WRITES_MIN - 1, SLOW_WRITE_S)
+    assert not health.is_bad
+
+    writes(health, 1, SLOW_WRITE_S)
+    health.on_write_succeeded(0.0, [])  # it had nothing to sync
+
+    assert (health.is_slow, health.is_bad, health.is_stuck) == (True, True, False)
+    assert health.alarm.startswith("the disk is slow")
+    writes(health, 1, 0.001)
+    assert (health.is_bad, health.alarm, health.sync_s) == (False, "", 0.001)
+
+
+def test_disk_when_only_large_writes_take_long_then_is_not_slow(health: DiskHealth) -> None:
+    writes(health, SLOW_WRITES_MIN, 10 * SLOW_WRITE_S, SMALL_WRITE_BYTES + 1)
+
+    assert not health.is_slow
+
+
+def test_disk_when_idle_for_long_then_is_no_longer_slow(
+    health: DiskHealth, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise the alarm would stay until the next write."""
+    writes(health, SLOW_WRITES_MIN, SLOW_WRITE_S)
+    later_s = time.monotonic() + SLOW_FOR_S
+
+    monkeypatch.setattr(disk_health, "time", Mock(monotonic=lambda: later_s))
+
+    assert not health.is_slow
+
+
+def test_disk_is_stuck_while_a_write_hangs_or_is_refused(health: DiskHealth) -> None:
+    """A full disk is not said to hang."""
+    health.tick(11, 10, is_writing=True)
+    assert (health.is_stuck, health.is_bad, health.hang_cause) == (True, True, "the disk hangs")
+    health.tick(1, 10, is_writing=False)
+    assert not health.is_stuck
+
+    health.on_write_refused(RecoverableDiskError(errno.ENOSPC, "no space"))
+    assert health.is_stuck
+    assert "full" in health.hang_cause
+    writes(health, 1, 0.001)
+    assert not health.is_stuck

@@ -1,0 +1,318 @@
+"""Transfers that a leader starts by itself: for a hung disk, slowness, a cut link or a preference.
+
+Times are those of ``tests/raft/support/timed_cluster.py``: simulated, with the default timers.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raft.core.ready import Role
+from raft.core.transfer_policy import HELPED_MS, PAUSE_S_MIN, PREFERRED_MS, SICK_MS
+from tests.raft.support.timed_cluster import TimedCluster
+
+pytestmark = pytest.mark.slow
+
+SLOW_MS = 100  # each way
+SICK_S, PREFERRED_S = SICK_MS // 1000, PREFERRED_MS // 1000
+
+
+def wait(cluster: TimedCluster, seconds: int) -> None:
+    """Let a long time pass, with ticks only at its beginning and end."""
+    cluster.run(1)
+    cluster.skip(seconds - 2)
+    cluster.run(1)
+
+
+# ---- A hung disk ---------------------------------------------------------------------------------
+
+
+def with_hung_leader() -> TimedCluster:
+    cluster = TimedCluster()
+    cluster.has_writes, cluster.hung_disks = True, "a"
+    cluster.run(1)
+    assert cluster["a"].is_writing
+    return cluster
+
+
+def test_resign_when_the_disk_hangs_then_timeout_now_does_not_wait_for_it() -> None:
+    cluster = with_hung_leader()
+
+    cluster["a"].resign(unfit={"b"})
+
+    assert cluster.seconds_until_replaced() <= 0.1
+    assert cluster.leader == "c"
+    assert cluster["a"].is_writing
+
+
+def test_resign_when_nobody_takes_over_then_the_leader_steps_down_after_a_second() -> None:
+    """The driver calls it at each tick, which must not prolong the transfer."""
+    cluster = with_hung_leader()
+    cluster["b"].may_campaign = cluster["c"].may_campaign = False
+
+    def has_stepped_down() -> bool:
+        cluster["a"].resign()
+        return cluster["a"].role is not Role.LEADER
+
+    assert 0.9 <= cluster.seconds_until(has_stepped_down) <= 1.1
+    assert cluster.events == ["nobody has taken over in time, so this node steps down"]
+
+
+def test_resign_when_no_voter_is_fit_then_the_leader_steps_down_at_once() -> None:
+    cluster = with_hung_leader()
+
+    cluster["a"].resign(unfit={"b", "c"})
+
+    assert cluster["a"].role is Role.FOLLOWER
+
+
+# ---- A slow leader -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "setup", [{}, {"voters": "abcde"}, {"witness": "b", "clients": "c"}, {"learners": "d"}], ids=str
+)
+def test_leader_when_slow_then_transfers_after_some_seconds(setup: dict[str, Any]) -> None:
+    cluster = TimedCluster(**setup)
+    cluster.has_writes = True
+
+    cluster.slow_ms["a"] = SLOW_MS
+
+    assert 3 <= cluster.seconds_until_replaced() <= 5
+    assert cluster.events == [
+        f"the leadership goes to node={cluster.leader}: a majority finds this node slow"
+    ]
+
+
+def test_leader_when_slow_and_the_transfer_fails_then_steps_down() -> None:
+    cluster = TimedCluster()
+    cluster["b"].may_campaign = cluster["c"].may_campaign = False
+
+    cluster.slow_ms["a"] = SLOW_MS
+
+    assert cluster.seconds_until(lambda: cluster.leader is None) <= 6
+
+
+def test_leader_when_slow_because_busy_then_stays() -> None:
+    """The next one would be as slow. Late answers from the busy time do not count afterwards."""
+    cluster = TimedCluster()
+    cluster.report("a", is_busy=True)
+    cluster.slow_ms["a"] = SLOW_MS
+    cluster.run(6)
+    assert cluster["b"].detector.slow_peers == set()
+
+    cluster.report("a", is_busy=False)
+    cluster.slow_ms.clear()
+    cluster.run(6)
+
+    assert cluster.is_undisturbed
+
+
+@pytest.mark.parametrize(("slow", "found"), [("abc", ""), ("b", "b")])
+def test_leader_when_all_are_slow_or_only_a_follower_then_stays(slow: str, found: str) -> None:
+    """A slow server finds all peers late, and accuses none."""
+    cluster = TimedCluster()
+
+    cluster.slow_ms = dict.fromkeys(slow, SLOW_MS)
+    cluster.run(8)
+
+    assert cluster.is_undisturbed
+    assert cluster["a"].detector.slow_peers == {*found}
+    assert cluster["b"].detector.slow_peers == set()
+
+
+def test_leader_when_only_a_minority_finds_it_slow_then_stays(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = TimedCluster()
+    # To c, the leader has always been this far away.
+    monkeypatch.setattr(cluster["c"].detector.peers["a"], "late_seconds", lambda *_: set())
+
+    cluster.slow_ms["a"] = SLOW_MS
+    cluster.run(6)
+
+    assert cluster["b"].detector.slow_peers == {"a"}
+    assert cluster.is_undisturbed
+
+
+def test_leader_when_it_was_always_distant_then_stays() -> None:
+    cluster = TimedCluster(clients="")
+    cluster.slow_ms["a"], cluster.clients = SLOW_MS, "b"
+
+    cluster.run(6)
+
+    assert cluster.is_undisturbed
+
+
+def test_leader_when_it_stalls_twice_then_stays() -> None:
+    """One stall is one late second, however many pings it holds up."""
+    cluster = TimedCluster()
+
+    for _ in range(2):
+        cluster.freeze("a", 0.8)
+        cluster.run(1)
+
+    assert cluster.is_undisturbed
+
+
+# ---- A cut link ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("clients", "abc")
+def test_leader_when_it_misses_a_voter_then_transfers_to_one_that_reaches_all(
+    clients: str,
+) -> None:
+    """The leader may never hear from the only server that has requests."""
+    cluster = TimedCluster(clients=clients)
+    cluster.run(2)
+
+    cluster.cut("a", "b")
+
+    assert 3 <= cluster.seconds_until_replaced() <= 4
+    cluster.run(6)
+    assert [core.leader_id for core in cluster.cores.values()] == ["c"] * 3
+    assert cluster.term == 2
+
+
+@pytest.mark.parametrize(
+    ("setup", "cut_from"),
+    [({}, "ac"), ({"witness": "b"}, "a"), ({"early_failover": False}, "a")],
+    ids=["dead voter", "witness", "switched off"],
+)
+def test_leader_when_a_transfer_would_help_no_client_or_is_switched_off_then_stays(
+    setup: dict[str, Any], cut_from: str
+) -> None:
+    cluster = TimedCluster(clients="a", **setup)
+
+    cluster.cut("b", cut_from)
+    cluster.run(7)
+
+    assert cluster.is_undisturbed
+
+
+def test_leader_when_a_transfer_for_a_cut_link_fails_then_goes_on() -> None:
+    cluster = TimedCluster()
+    cluster["c"].may_campaign = False
+
+    cluster.cut("a", "b")
+    cluster.run(7)
+
+    assert (cluster.leader, cluster["a"].leadership.transferee) == ("a", None)
+    assert len(cluster.events) == 1
+
+
+# ---- The leadership settles ----------------------------------------------------------------------
+
+
+def cut_leader_from_b(cluster: TimedCluster) -> None:
+    cluster.cuts.clear()
+    cluster.cut(cluster.leader or "", "b")
+
+
+def test_transfers_when_the_fault_follows_the_leader_then_the_pause_doubles() -> None:
+    """Each pause binds the next leader too. After a long calm it is short again."""
+    cluster = TimedCluster(clients="abc")
+    cut_leader_from_b(cluster)
+    cluster.seconds_until_replaced()
+
+    for pause_s in (PAUSE_S_MIN, 2 * PAUSE_S_MIN, 4 * PAUSE_S_MIN):
+        cluster.cuts.clear()
+        wait(cluster, pause_s - 6)
+        cut_leader_from_b(cluster)
+        assert 5.5 <= cluster.seconds_until_replaced() <= 6.5
+
+    cluster.cuts.clear()
+    wait(cluster, 8 * PAUSE_S_MIN + HELPED_MS // 1000)
+    cut_leader_from_b(cluster)
+    cluster.seconds_until_replaced()
+    assert [ping.transfer_pause_s for ping in cluster.pings if ping.transfer_pause_s][-1] == (
+        PAUSE_S_MIN
+    )
+
+
+@pytest.mark.parametrize("sickness", ["bad disk", "slow"])
+def test_transfer_goes_to_no_voter_that_was_sick_lately(sickness: str) -> None:
+    cluster = TimedCluster()
+    cluster.report("c", has_bad_disk=sickness == "bad disk")
+    cluster.slow_ms["c"] = SLOW_MS * (sickness == "slow")
+    cluster.run(5)
+    cluster.report("c", has_bad_disk=False)
+    cluster.slow_ms.clear()
+
+    cluster.cut("a", "b")
+    cluster.run(6)
+
+    assert cluster.is_undisturbed
+    cluster.skip(SICK_S)
+    cluster.seconds_until_replaced()
+
+
+# ---- The preferred leader ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("setup", [{}, {"clients": ""}, {"early_failover": False}], ids=str)
+def test_preferred_leader_when_it_has_kept_up_for_a_minute_then_leads(
+    setup: dict[str, Any],
+) -> None:
+    cluster = TimedCluster(preferred_leader="c", **setup)
+
+    wait(cluster, PREFERRED_S - 4)
+
+    assert 1.5 <= cluster.seconds_until_replaced() <= 2.5
+    assert cluster.events == ["the leadership goes to node=c: it is preferred"]
+    wait(cluster, 3 * PREFERRED_S)
+    assert (cluster.leader, cluster.term) == ("c", 2)
+
+
+@pytest.mark.parametrize(
+    "setup", [{"witness": "c"}, {"voters": "ab", "learners": "c"}, {"voters": "abd"}], ids=str
+)
+def test_preferred_leader_when_it_is_no_full_voter_then_is_ignored(setup: dict[str, Any]) -> None:
+    cluster = TimedCluster(preferred_leader="c", **setup)
+
+    wait(cluster, 2 * PREFERRED_S)
+
+    assert cluster.is_undisturbed
+
+
+@pytest.mark.parametrize("fault", ["cut link", "outdated", "bad disk"])
+def test_preferred_leader_when_it_is_unfit_then_does_not_lead(fault: str) -> None:
+    cluster = TimedCluster(preferred_leader="c")
+    cluster.cut("c", "b" if fault == "cut link" else "c")
+    cluster.report("a", unfit_peers=["c"] * (fault == "outdated"))
+    cluster.report("c", has_bad_disk=fault == "bad disk")
+    cluster.run(3)
+
+    cluster.skip(2 * PREFERRED_S)
+    cluster.run(1)
+
+    assert cluster.is_undisturbed
+
+
+def test_preferred_leader_when_it_was_silent_for_seconds_then_its_minute_begins_again() -> None:
+    """A machine that flaps would get the leadership, and lose it with an outage."""
+    cluster = TimedCluster(preferred_leader="c")
+    wait(cluster, PREFERRED_S - 10)
+    cluster.freeze("c", 2.5)
+
+    wait(cluster, PREFERRED_S - 10)
+
+    assert cluster.is_undisturbed
+
+
+def test_preferred_leader_when_slow_then_loses_the_leadership_for_ten_minutes() -> None:
+    """Sickness outranks the preference."""
+    cluster = TimedCluster(preferred_leader="a")
+    cluster.slow_ms["a"] = SLOW_MS
+    cluster.seconds_until_replaced()
+    cluster.slow_ms.clear()
+
+    for _ in range(2):
+        wait(cluster, 3 * PREFERRED_S)
+    assert cluster.term == 2
+
+    wait(cluster, SICK_S - 5 * PREFERRED_S)
+    wait(cluster, PREFERRED_S + 2)
+    assert cluster.leader == "a"

@@ -1,0 +1,366 @@
+"""The failure detector: a silent leader is replaced after a second, and a working one is not.
+
+Times are those of ``tests/raft/support/timed_cluster.py``: simulated, with the default timers.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raft.core.failure_detector import CALM_MS, PADDING, failures_tolerated_despite
+from raft.core.messages import Ping
+from tests.raft.support.raft_servers import membership
+from tests.raft.support.timed_cluster import TimedCluster
+
+# The election timer can't end sooner after a fault: its minimum, less a heartbeat interval.
+TIMER_S_MIN = 3
+
+
+# ---- A silent leader -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "setup",
+    [
+        {"clients": "b"},
+        {"clients": "c"},
+        {"voters": "abcde"},
+        {"witness": "c"},
+        {"witness": "b", "clients": "c"},
+        {"learners": "d", "clients": "d"},
+        {"voters": "abcde", "old": "e"},
+    ],
+    ids=str,
+)
+def test_leader_when_silent_then_is_replaced_after_a_second(setup: dict[str, Any]) -> None:
+    """Requests on one server are enough: the others join in its pings."""
+    cluster = TimedCluster(**setup)
+
+    cluster.cut("a")
+
+    assert 0.9 <= cluster.seconds_until_replaced() <= 1.5
+    assert cluster.term == 2
+
+
+@pytest.mark.parametrize(
+    "setup", [{"clients": ""}, {"early_failover": False}, {"old": "a"}], ids=str
+)
+def test_leader_when_idle_or_old_or_switched_off_then_only_the_timer_replaces_it(
+    setup: dict[str, Any],
+) -> None:
+    """A leader of an older version answers no ping, however well it is."""
+    cluster = TimedCluster(**setup)
+    cluster.run(2)
+    assert cluster.is_undisturbed
+
+    cluster.cut("a")
+
+    assert cluster.seconds_until_replaced() >= TIMER_S_MIN
+
+
+@pytest.mark.parametrize("lost", [("ba", "ca"), ("ab", "ac")], ids=["receives", "sends"])
+def test_leader_when_it_only_sends_or_only_receives_then_is_replaced(lost: tuple[str, ...]) -> None:
+    """The appends of a leader that hears nothing must not end each campaign."""
+    cluster = TimedCluster()
+    cluster.has_writes = True
+
+    cluster.cuts = {(sender, to) for sender, to in lost}
+
+    assert cluster.seconds_until_replaced() <= 1.5
+
+
+def test_leader_when_it_answers_before_another_is_elected_then_is_followed_at_once() -> None:
+    cluster = TimedCluster()
+    cluster["b"].may_campaign = cluster["c"].may_campaign = False
+    cluster.freeze("a", 1.5)
+    assert cluster["b"].leader_id is None
+
+    cluster.run(0.1)
+
+    assert cluster["b"].leader_id == cluster["c"].leader_id == "a"
+
+
+def test_leader_when_it_steps_down_then_its_pings_spare_the_others_the_timeout() -> None:
+    cluster = TimedCluster()
+
+    cluster["a"].step_down_temporarily()
+
+    assert cluster.seconds_until_replaced() <= 0.5
+
+
+def test_leader_when_a_majority_is_silent_then_knows_that_it_is_cut_off() -> None:
+    cluster = TimedCluster(clients="a")
+    cluster.cut("b")
+    cluster.run(2)
+    assert not cluster["a"].detector.is_cut_off
+
+    cluster.cut("c")
+
+    assert 0.9 <= cluster.seconds_until(lambda: cluster["a"].detector.is_cut_off) <= 1.2
+
+
+# ---- No needless election ------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(("voters", "minority"), [("abc", "b"), ("abcde", "bc"), ("abc", "bd")])
+def test_minority_when_it_suspects_the_leader_then_deposes_nobody(
+    voters: str, minority: str
+) -> None:
+    """Among three voters d is a learner, which does not count."""
+    cluster = TimedCluster(voters, learners="" if "d" in voters else "d", clients=minority)
+
+    cluster.cut("a", minority)
+    cluster.run(2)
+
+    assert all(cluster[name].detector.suspects_leader for name in minority)
+    assert all(core.leader_id == "a" for core in cluster.cores.values())
+    assert cluster.is_undisturbed
+
+
+def test_pause_of_all_servers_causes_no_election() -> None:
+    """Time in which a server did not run accuses nobody."""
+    cluster = TimedCluster()
+
+    cluster.freeze("abc", 2.5)
+    cluster.run(1)
+
+    assert cluster.is_undisturbed
+
+
+@pytest.mark.parametrize("working", ["a", "bc"])
+def test_long_work_when_announced_then_causes_no_election(working: str) -> None:
+    """The leader can't answer then, and followers can't read its answers."""
+    cluster = TimedCluster()
+    for name in working:
+        cluster.report(name, is_in_long_work=True)
+    cluster.run(0.2)
+
+    cluster.freeze("a", 2.5)
+    cluster.run(1)
+
+    assert cluster.is_undisturbed
+
+
+@pytest.mark.parametrize("is_busy", [True, False])
+def test_leader_when_busy_then_may_stall_for_longer_than_it_did_before(is_busy: bool) -> None:
+    cluster = TimedCluster()
+    cluster.report("a", is_busy=is_busy)
+    cluster.freeze("a", 0.7)
+    cluster.run(1)
+
+    cluster.freeze("a", 2)
+
+    assert cluster.is_undisturbed is is_busy
+
+
+def test_leader_when_it_commits_then_is_not_suspected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has a majority, though its answers may be queued behind entries."""
+    cluster = TimedCluster()
+    cluster.has_writes = True
+
+    monkeypatch.setattr(cluster["a"], "take_immediate_messages", list)
+    cluster.run(2.5)
+
+    assert cluster.is_undisturbed
+
+
+def test_leader_when_a_long_message_of_it_is_arriving_then_is_not_suspected() -> None:
+    cluster = TimedCluster()
+
+    for _ in range(5):
+        cluster.freeze("a", 0.5)
+        cluster["b"].on_partial_message("a")
+
+    assert cluster.is_undisturbed
+
+
+def test_leader_when_distant_then_gets_ten_round_trips() -> None:
+    cluster = TimedCluster(delay_ms=100)
+
+    cluster.cut("a")
+
+    assert 2 <= cluster.seconds_until(lambda: bool(cluster.events)) <= 2.5
+    assert cluster["b"].detector.network_delay_ms == 200
+
+
+@pytest.mark.parametrize(
+    ("silent_s", "calm_s", "timeout_s"),
+    [(2, 0, 2), (2, CALM_MS // 1000 - 10, 2), (2, CALM_MS // 1000, 1), (6, 0, 1)],
+)
+def test_timeout_when_an_election_was_needless_then_is_doubled_until_it_has_been_calm(
+    silent_s: int, calm_s: int, timeout_s: int
+) -> None:
+    """An election was needless if the election timer would have kept the old leader."""
+    cluster = TimedCluster(clients="abc")
+    cluster.freeze("a", silent_s)
+    cluster.run(1)
+    cluster.skip(calm_s)
+    cluster.run(1)
+    assert cluster.leader == "b"
+
+    cluster.cut("b")
+
+    assert timeout_s - 0.1 <= cluster.seconds_until_replaced() <= timeout_s + 0.5
+
+
+@pytest.mark.slow
+def test_leaders_when_each_stalls_in_turn_then_the_leadership_settles() -> None:
+    cluster = TimedCluster(clients="abc")
+    terms = []
+
+    for _ in range(6):
+        cluster.freeze(cluster.leader or "", 1.7)
+        cluster.run(1)
+        terms.append(cluster.term)
+
+    assert terms == [2] * 6
+
+
+# ---- Pings ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+def test_cluster_when_idle_then_sends_no_pings() -> None:
+    """Also after it was active: servers must not keep each other pinging."""
+    cluster = TimedCluster(clients="")
+    assert cluster.pings == []
+    cluster.clients = "b"
+    cluster.run(4)
+    assert {ping.sender for ping in cluster.pings if not ping.is_answer} == {*"abc"}
+    cluster.clients = ""
+    cluster.run(8)
+
+    cluster.pings.clear()
+    cluster.run(5)
+
+    assert cluster.pings == []
+
+
+def test_pings_go_only_to_voters_that_know_them_and_some_fill_a_packet() -> None:
+    cluster = TimedCluster(learners="d", old="c")
+
+    assert {ping.to for ping in cluster.pings if not ping.is_answer} == {*"ab"}
+    assert {ping.padding for ping in cluster.pings} == {b"", PADDING}
+
+
+def test_ping_when_unanswered_then_is_repeated_on_a_new_connection() -> None:
+    """Otherwise a server that has become idle would await the lost answer."""
+    cluster = TimedCluster()
+    detector = cluster["b"].detector
+    cluster.cut("a", "b")
+    cluster.run(0.2)
+    cluster.skip(1)
+
+    assert [ping.to for ping in detector.on_connected("a")] == ["a"]
+    assert detector.on_connected("c") == []
+
+
+def test_ping_of_a_later_term_changes_no_term() -> None:
+    """Its sender may not have that term on disk."""
+    cluster = TimedCluster()
+
+    for name in "ab":
+        cluster[name].on_ping(Ping("c", name, 9, 0, is_leader=True), cluster.now_ms)
+    cluster.run(0.5)
+
+    assert cluster.is_undisturbed
+
+
+# ---- A follower's log ----------------------------------------------------------------------------
+
+
+def test_follower_when_its_disk_hangs_then_commits_pipelined_entries() -> None:
+    """But it acknowledges none of them."""
+    cluster = TimedCluster()
+    synced_index = cluster["c"].log.last_index
+    cluster.has_writes, cluster.hung_disks = True, "c"
+
+    cluster.run(3)
+
+    assert cluster["c"].log.commit_index == cluster["a"].log.commit_index > synced_index + 20
+    assert cluster["a"].leadership.progress["c"].match_index == synced_index
+    assert not cluster["c"].is_log_stalled
+
+
+def test_follower_when_it_gets_no_more_entries_then_its_log_is_stalled_until_it_does() -> None:
+    cluster = TimedCluster()
+    cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
+
+    assert 2 <= cluster.seconds_until(lambda: cluster["c"].is_log_stalled) <= 2.6
+    assert not cluster["b"].is_log_stalled
+    cluster.hung_disks = ""
+    assert cluster.seconds_until(lambda: not cluster["c"].is_log_stalled) <= 0.3
+
+
+def test_follower_when_it_can_not_save_a_new_leaders_term_then_its_log_is_stalled() -> None:
+    cluster = TimedCluster(clients="")
+    cluster.hung_disks = "c"
+
+    cluster["a"].transfer_leadership_to("b")
+
+    assert cluster.seconds_until(lambda: cluster["c"].is_log_stalled) <= 2.5
+
+
+def test_follower_when_the_leader_is_gone_then_its_log_is_not_stalled() -> None:
+    """No other server would do better, so its requests wait for the next leader."""
+    cluster = TimedCluster(early_failover=False)
+    cluster.has_writes, cluster.hung_disks, cluster.pipelines = True, "c", False
+    cluster.run(0.5)
+    assert cluster["c"].lagging_ticks
+
+    cluster.cut("a")
+    cluster.run(2.5)
+
+    assert not cluster["c"].is_log_stalled
+
+
+# ---- Cut links -----------------------------------------------------------------------------------
+
+
+def test_link_when_cut_between_followers_then_the_leader_knows_after_some_seconds() -> None:
+    cluster = TimedCluster()
+    detector = cluster["a"].detector
+
+    cluster.cut("b", "c")
+
+    assert 3 <= cluster.seconds_until(lambda: bool(detector.cut_links)) <= 6
+    assert detector.cut_links == [{"b", "c"}]
+    cluster.cuts.clear()
+    assert cluster.seconds_until(lambda: not detector.cut_links) <= 0.5
+    assert cluster.is_undisturbed
+
+
+def test_link_when_a_peer_numbers_the_voters_differently_then_is_not_cut_from_itself() -> None:
+    """A peer that lacks a change of the membership reports by the old positions."""
+    cluster = TimedCluster(clients="")
+
+    cluster["a"].on_ping(Ping("b", "a", 1, 0, unreachable_bits=0b010), cluster.now_ms)
+    cluster.run(4)
+
+    assert cluster["a"].detector.cut_links == []
+
+
+@pytest.mark.parametrize(
+    ("voters", "witness", "alive", "cuts", "tolerated"),
+    [
+        ("abc", "", "abc", [], 1),
+        ("abc", "", "ab", [], 0),
+        ("abc", "", "abc", ["bc"], 0),
+        ("abc", "c", "abc", [], 1),
+        ("abc", "c", "abc", ["bc"], 0),
+        ("abcde", "", "abcde", [], 2),
+        ("abcde", "", "abcde", ["bc"], 2),
+        ("abcde", "", "abcde", ["bc", "bd"], 1),
+        ("abcde", "e", "abcde", ["bc"], 1),  # of b, c and e, only the witness reaches both
+        ("abcde", "", "abcd", ["bc"], 1),
+        ("a", "", "a", [], 0),
+    ],
+)
+def test_failures_tolerated_when_links_are_cut_then_a_full_voter_must_reach_a_majority(
+    voters: str, witness: str, alive: str, cuts: list[str], tolerated: int
+) -> None:
+    members = membership(voters, witness=witness)
+
+    assert failures_tolerated_despite([*map(frozenset, cuts)], alive, members) == tolerated

@@ -1,0 +1,76 @@
+"""What a node tells its failure detector about itself."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from raft.core.failure_detector import LocalHealth
+from raft.core.messages import PeerVersion
+from raft.core.version import PINGS_PROTOCOL
+from raft.driver import health_probe
+from raft.driver.health_probe import BUSY_SHARE, LOAD_WINDOW_S, LONG_APPLY_S, HealthProbe
+
+
+class Node:
+    """A probe, a stub of its driver, and both clocks."""
+
+    def __init__(self) -> None:
+        self.driver = Mock(long_work_count=0, outdated_voters_locked=set)
+        self.driver.applier = SimpleNamespace(is_applying=False, applied_index=0)
+        self.driver.links = Mock(items=list, versions={})
+        self._now_s = self._cpu_s = 0.0
+        self._probe = HealthProbe(self.driver, lambda: self._cpu_s)
+
+    def after(self, wall_s: float, cpu_s: float) -> LocalHealth:
+        self._now_s += wall_s
+        self._cpu_s += cpu_s
+        return self._probe.measure_locked(self._now_s)
+
+
+@pytest.fixture
+def node(monkeypatch: pytest.MonkeyPatch) -> Node:
+    monkeypatch.setattr(health_probe, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    return Node()
+
+
+def test_node_is_busy_by_its_share_of_a_core_in_the_last_window(node: Node) -> None:
+    """A starved process gets less, however much it has to do."""
+    enough_s = BUSY_SHARE * LOAD_WINDOW_S
+
+    assert node.after(LOAD_WINDOW_S, 1.1 * enough_s).is_busy
+    assert node.after(LOAD_WINDOW_S / 2, 0).is_busy
+    assert not node.after(LOAD_WINDOW_S, enough_s).is_busy
+
+
+def test_applying_is_long_work_by_the_processor_time_of_one_batch(node: Node) -> None:
+    applier = node.driver.applier
+    applier.is_applying = True
+
+    assert not node.after(0, 1).is_in_long_work
+    assert not node.after(10, LONG_APPLY_S / 2).is_in_long_work, "it is starved"
+    assert node.after(0, LONG_APPLY_S).is_in_long_work
+    applier.applied_index += 1
+    assert not node.after(0, 1).is_in_long_work, "the next batch"
+    applier.is_applying = False
+    assert not node.after(0, 1).is_in_long_work
+
+
+def test_long_work_of_the_application_is_reported(node: Node) -> None:
+    node.driver.long_work_count = 1
+
+    assert node.after(0, 0).is_in_long_work
+
+
+def test_links_that_are_down_and_peers_without_pings_are_reported(node: Node) -> None:
+    node.driver.links.items = {"b": Mock(is_up=True), "c": Mock(is_up=False)}.items
+    node.driver.links.versions = {
+        "b": PeerVersion(1, "old", PINGS_PROTOCOL - 1),
+        "c": PeerVersion(1, "new", PINGS_PROTOCOL),
+    }
+
+    health = node.after(0, 0)
+
+    assert (health.down_links, health.old_peers) == (["c"], ["b"])

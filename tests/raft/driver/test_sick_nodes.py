@@ -1,0 +1,122 @@
+"""Early failover with real threads and sockets. ``tests/raft/core/test_early_failover.py`` has its rules."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from raft.core import leadership
+from raft.core.errors import NotLeaderError
+from raft.core.messages import Message, PeerVersion, Ping
+from raft.core.version import PINGS_PROTOCOL
+from raft.requests.pending import PendingRequest
+from raft.requests.tracker import FORWARDING_LAG_TICKS_MAX
+from raft.transport.links import PeerLink
+from tests.raft.driver.test_disk_faults import hang
+from tests.raft.support.keys import command
+from tests.raft.support.trio import ENDLESS, Trio
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
+
+pytestmark = pytest.mark.proof
+
+
+def test_leader_when_cut_off_then_a_waiting_request_has_it_replaced(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """No election timeout passes in this test."""
+    trio = make_trio(ENDLESS)
+    old = trio.leader()
+    follower = trio.others(old)[0]
+    trio.isolate(old)
+
+    in_thread(lambda: follower.node.propose([command("SET", "k", "v")], forward_to_leader=True))
+
+    trio.leader(among=trio.others(old))
+
+
+def test_async_write_when_the_leader_is_cut_off_then_gets_no_early_ok(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """The others may have elected another leader, which would drop it."""
+    trio = make_trio(replace(ENDLESS, async_replication=True))
+    leader = trio.leader()
+    core = leader.driver.core
+    leader.set("k", "before")
+    trio.isolate(leader)
+    in_thread(leader.node.read_barrier)
+    eventually(lambda: core.detector.is_cut_off, "it notices")
+    done: list[PendingRequest] = []
+
+    for _ in range(2):  # the second sync comes after the first one's replies
+        leader.node.propose_later([command("SET", "k", "v")], done.append, ack_before_apply=True)
+        eventually(lambda: core.log.stable_index == core.log.last_index, "its disk has the write")
+
+    assert not leader.driver.tracker.writes.is_empty
+    assert done == []
+
+
+def test_follower_when_its_disk_hangs_then_serves_until_the_pipeline_is_full(
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    sick = trio.others(leader)[0]
+    trio.await_applied(leader.set("k", "before"))
+    hangs, answers = hang(sick, monkeypatch)
+    try:
+        leader.set("k", "first")
+        assert hangs.wait(WAIT_TIMEOUT_S)
+        trio.await_applied(leader.set("k", "pipelined"))
+
+        monkeypatch.setattr(leadership, "PIPELINED_MESSAGES_MAX", 0)
+        reason = eventually(lambda: leader.set("k", "v") and sick.node.stall_reason, "it stalls")
+    finally:
+        answers.set()
+
+    assert "can't write its log (the disk hangs)" in str(reason)
+    eventually(lambda: not sick.node.stall_reason, "it follows again")
+
+
+def test_follower_when_its_log_stalls_then_refuses_writes_before_forwarding_them(
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """So the error is definite, also for a write that came while the stall was only suspected."""
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    sick = trio.others(leader)[0]
+    core, last_index = sick.driver.core, leader.set("k", "before")
+    with sick.driver.lock:
+        monkeypatch.setattr(core, "_count_lagging_ticks", lambda _: None)
+        core.lagging_ticks = FORWARDING_LAG_TICKS_MAX + 1
+    done: list[PendingRequest] = []
+    sick.node.propose_later([command("SET", "k", "v")], done.append, forward_to_leader=True)
+    with sick.driver.core_lock:
+        sick.driver.tracker.flush_writes()
+
+    core.lagging_ticks = core.config.stalled_log_ticks
+
+    assert isinstance(eventually(lambda: done, "it is refused")[0].error, NotLeaderError)
+    with pytest.raises(NotLeaderError):
+        sick.node.propose_later([command("SET", "k", "w")], done.append, forward_to_leader=True)
+    assert leader.set("other", "v") == last_index + 1
+
+
+@pytest.mark.parametrize("protocol", [PINGS_PROTOCOL - 1, PINGS_PROTOCOL])
+def test_ping_is_sent_only_to_a_peer_whose_protocol_has_it(
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch, protocol: int
+) -> None:
+    """An older peer would end the connection."""
+    trio = make_trio(replace(ENDLESS, program=PeerVersion(1, "any", protocol)))
+    leader = trio.leader()
+    trio.await_applied(leader.set("k", "v"))
+    ping = Ping(leader.member.member_id, trio.others(leader)[0].member.member_id, 1, 0)
+    queued: list[Message] = []
+    monkeypatch.setattr(PeerLink, "send", lambda link: queued.extend(link._queue))
+    link = leader.driver.links[ping.to]
+
+    link.put(ping)
+    link.send()
+
+    assert (ping in queued) is (protocol == PINGS_PROTOCOL)
