@@ -137,7 +137,7 @@ def test_writes_and_reads_when_the_timer_sleeps_then_none_waits_for_it(
 ) -> None:
     """Whatever makes work due wakes the loop. If it did not, the next tick would hide that."""
     leader = make_trio(NodeConfig(20_000.0, 50_000.0, 60_000.0)).leader()
-    monkeypatch.setattr(Ticker, "_is_idle_locked", lambda ticker: True)
+    monkeypatch.setattr(Ticker, "_sleep_s_locked", lambda ticker: 20_000.0)
 
     def write_and_read(name: str) -> None:
         for number in range(200):

@@ -132,9 +132,10 @@ def test_disk_when_it_takes_nothing_then_the_node_waits_and_goes_on_by_itself(
         index = leader.set("k", "v")
         eventually(lambda: "read-only" in victim.status.trouble, "it says so")
         index = leader.set("k", "w")
-        assert victim.status.applied_index < index
+        trio.await_applied(index)  # from memory
+        assert victim.driver.core.log.stable_index < index
 
-    trio.await_applied(index)
+    eventually(lambda: victim.driver.core.log.stable_index == index, "it writes again")
     assert not victim.status.trouble
 
 

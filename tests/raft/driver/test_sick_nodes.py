@@ -21,12 +21,14 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 pytestmark = pytest.mark.proof
 
+EARLY = replace(ENDLESS, early_failover=True)
+
 
 def test_leader_when_cut_off_then_a_waiting_request_has_it_replaced(
     make_trio: Callable[..., Trio],
 ) -> None:
     """No election timeout passes in this test."""
-    trio = make_trio(ENDLESS)
+    trio = make_trio(EARLY)
     old = trio.leader()
     follower = trio.others(old)[0]
     trio.isolate(old)
@@ -40,7 +42,7 @@ def test_async_write_when_the_leader_is_cut_off_then_gets_no_early_ok(
     make_trio: Callable[..., Trio],
 ) -> None:
     """The others may have elected another leader, which would drop it."""
-    trio = make_trio(replace(ENDLESS, async_replication=True))
+    trio = make_trio(replace(EARLY, async_replication=True))
     leader = trio.leader()
     core = leader.driver.core
     leader.set("k", "before")

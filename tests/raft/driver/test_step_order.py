@@ -109,10 +109,10 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
 
     with driver.lock:
         index = driver.core.propose([command("SET", "k", "2")])
-        driver.replicator.queue_due_locked(send_commit=True)
+        driver.replicator.queue_due_locked(0.0, send_commit=True)
         with_entry = driver.links.take_links_with_messages()
         driver.core.leadership.start_round()
-        driver.replicator.queue_due_locked(send_commit=True)
+        driver.replicator.queue_due_locked(0.0, send_commit=True)
         heartbeats = driver.links.take_links_with_messages()
     for link in (*heartbeats, *with_entry):
         link.send()

@@ -37,7 +37,7 @@ T = TypeVar("T", bound="BaseTrio[Any]")
 # Three missed heartbeats and more, so that a busy machine causes no election by itself.
 QUICK = NodeConfig(0.2, 0.8, 1.2)
 # No timeout passes while a test waits: only evidence of death causes an election.
-ENDLESS = NodeConfig(0.2, 600.0, 900.0)
+ENDLESS = NodeConfig(0.2, 600.0, 900.0, early_failover=False)
 PORTS = 40  # two for each member, and more members than the tests of one trio place
 
 
