@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from raft.core.version import PROTOCOL
+from raft.core.version import CHUNKS_PROTOCOL
 from tests.raft.support.ports import find_free_ports
 from tests.raft.support.released import RELEASED, older_tree
 from tests.raft.support.root import ROOT
@@ -110,7 +110,7 @@ def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
 ) -> None:
     """Each version follows the other, and reads its states. Then every node takes calls."""
     old = older_tree(tmp_path / "old", version)
-    is_older_protocol = RELEASED[version].level < PROTOCOL
+    is_older_protocol = RELEASED[version].level < CHUNKS_PROTOCOL
     for number in range(3):
         nodes.start(number, old)
         eventually(lambda: nodes.add(number) == "None", "it is let in")  # noqa: B023
