@@ -180,7 +180,7 @@ class RaftCore:
             rank = sum(self.is_witness or other < self.member_id for other in others)
             self._timer.on_leader_died(rank)
 
-    # ---- Early failover (docs/adr/0037) --------------------------------------------------------
+    # ---- Early failover ------------------------------------------------------------------------
 
     def monitor(self, ticks: int, now_ms: int, local: LocalHealth) -> None:
         """Run the failure detector, and act on its findings. Call it even while a Ready is out."""

@@ -5,7 +5,7 @@ answer at once. Each ping and answer carries the sender's own view. An idle, hea
 none. Pings claim nothing that must be durable, so they do not wait for the disk.
 
 Rule 1: nothing here matters for safety. The core only campaigns or transfers earlier than it would
-have, by the usual rules (docs/adr/0037).
+have, by the usual rules.
 Rule 2: no server acts alone. A leader is given up when a majority *suspects* it, each for its own
 unanswered pings. So one cut link starts no election.
 Rule 3: peers are compared with each other, and with their own past. A server that is slow itself
