@@ -31,7 +31,7 @@ from kvstore.errors import (
     NoSessionError,
     SerialReusedError,
 )
-from kvstore.protocol.replies import DeduplicatedReply, Reply
+from kvstore.protocol.replies import NULL_ARRAY, DeduplicatedReply, Reply
 from kvstore.state.entry_payload import decode_payload
 from raft.core.membership import MemberId
 from tests.simulation.clocks import STARTED_MS
@@ -514,7 +514,8 @@ class Clients:
         self.counts["answers"] += 1
         if cluster.tracing:
             where = "" if wanted.is_read else f" at {place}, revision {revision}"
-            cluster.add_trace(f"client {client.number} hears {reply!r}{where}")
+            heard = None if reply is NULL_ARRAY else reply  # whose repr is a memory address
+            cluster.add_trace(f"client {client.number} hears {heard!r}{where}")
         if not wanted.is_read:
             done = cluster.ledger.commands.get(revision, [])
             if place is not None:
