@@ -5,7 +5,7 @@ answer at once. Each ping and answer carries the sender's own view. An idle, hea
 none. Pings claim nothing that must be durable, so they do not wait for the disk.
 
 Rule 1: nothing here matters for safety. The core only campaigns or transfers earlier than it would
-have, by the usual rules (docs/adr/0037).
+have, by the usual rules.
 Rule 2: no server acts alone. A leader is given up when a majority *suspects* it, each for its own
 unanswered pings. So one cut link starts no election.
 Rule 3: peers are compared with each other, and with their own past. A server that is slow itself
@@ -148,7 +148,9 @@ class FailureDetector:
         self.now_ms = now_ms
         if self._core.membership.is_voter(ping.sender):
             self.peers[ping.sender].on_report(ping, now_ms)
-        if ping.has_requests:
+        # The leader may be cut off from the only server with requests. It then joins a voter that
+        # pings all others. Nobody joins the leader in turn, so the pings still end.
+        if ping.has_requests or (ping.reaches_all and self._core.role is Role.LEADER):
             self._joined_ticks = JOINED_TICKS
         if not ping.is_answer:
             return [self._report(ping.sender, ping.sent_ms, is_answer=True)]
@@ -338,7 +340,7 @@ class FailureDetector:
         for member_id in reached:
             if (report := self.standing_report(member_id)) is not None and report.unreachable_bits:
                 for other in reached:
-                    if report.unreachable_bits >> voters.index(other) & 1:
+                    if other != member_id and report.unreachable_bits >> voters.index(other) & 1:
                         yield frozenset((member_id, other))
 
     @property
