@@ -6,7 +6,11 @@ disruption budgets take a ready node for one that the majority can rely on, so s
 
 from __future__ import annotations
 
-from raft.status import NodeStatus
+from typing import Final
+
+from raft.status import MemberStatus, NodeStatus
+
+ROUND_TRIP_MS_MAX: Final = 1000  # to the primary. Above it, requests take many seconds
 
 
 def unready_reason(status: NodeStatus) -> str:
@@ -17,6 +21,14 @@ def unready_reason(status: NodeStatus) -> str:
         return status.trouble or "the disk takes no writes"
     if not status.has_caught_up:
         return "this node is catching up with the primary"
+    if any(map(_is_primary_behind_bad_link, status.members)):
+        return "answers of the primary take over a second: check this node's network and load"
     me = status.identity.member_id
     stays_learner = any(m.member.member_id == me and m.member.stays_learner for m in status.members)
     return "" if status.is_voter or stays_learner else "this node is not a voter yet"
+
+
+def _is_primary_behind_bad_link(member: MemberStatus) -> bool:
+    """Whether this is the primary, and answers late through no fault of its own."""
+    is_late = (member.round_trip_ms or 0) > ROUND_TRIP_MS_MAX
+    return member.is_leader and is_late and not (member.is_slow or member.is_busy)

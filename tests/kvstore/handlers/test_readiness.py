@@ -18,6 +18,7 @@ from tests.kvstore.handlers.test_advertised_master import as_learner, member, st
 from tests.kvstore.server.http.test_access import answer, http_port
 
 READY = replace(status_of(me=2), is_voter=True, has_caught_up=True)
+LATE_PRIMARY = replace(member(1), round_trip_ms=1001)
 WITNESS = replace(member(2), member=member(2).member._replace(witness=True))
 
 
@@ -51,6 +52,12 @@ def metrics_of(service: Service) -> set[str]:
         (replace(READY, is_serving=False, trouble="no majority"), "no majority"),
         (replace(READY, is_disk_stuck=True, trouble="the disk hangs"), "the disk hangs"),
         (replace(READY, has_caught_up=False), "this node is catching up with the primary"),
+        (
+            replace(READY, members=(LATE_PRIMARY, member(2))),
+            "answers of the primary take over a second: check this node's network and load",
+        ),
+        (replace(READY, members=(replace(LATE_PRIMARY, is_slow=True), member(2))), None),
+        (replace(READY, members=(replace(LATE_PRIMARY, is_busy=True), member(2))), None),
         (replace(READY, is_voter=False), "this node is not a voter yet"),
     ],
 )
