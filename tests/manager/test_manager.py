@@ -713,7 +713,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
             ["--action", "restore", "--at", "1:00", "--endpoints", "h:1"],
             "--endpoints goes with --keys",
         ),
-        (["--action", "start", "--force"], "--force goes with --action restore"),
+        (["--action", "start", "--force"], "--force goes with --action remove or restore"),
         (["--action", "start", "backup.kv"], "FILE goes with --action verify only"),
         (
             ["--action", "restart", "--to", "n"],
