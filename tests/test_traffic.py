@@ -136,7 +136,7 @@ def test_sentence_about_queues_follows_from_the_figures() -> None:
     text = queue_slowdown_summary(traffic, {"runs": runs}).replace("\n", " ")
 
     assert "moves 4.0 times as many jobs through a list, and at least 4.0 times" in text
-    assert text.endswith("Celery 1.5.")
+    assert text.endswith("1.5 for Celery.")
 
 
 def test_summary_when_one_run_has_a_save_then_its_processor_time_counts() -> None:

@@ -22,10 +22,10 @@ IDLE_S_MAX: Final = 1.0  # a thread without a connection exits after this long
 class ClientThread:
     """A thread that sleeps until it is given a task."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
         """Start the thread. Raises RuntimeError if the system has none left."""
         self._tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
-        self.thread = threading.Thread(target=self._run, daemon=True)
+        self.thread = threading.Thread(target=self._run, name=name, daemon=True)
         self.thread.start()
 
     def submit(self, task: Callable[[], None]) -> None:
@@ -59,13 +59,14 @@ class ClientThreadPool:
         """Whether ``acquire`` would need no new thread."""
         return bool(self._idle)
 
-    def acquire(self, name: str) -> ClientThread:
-        """Return a thread for a new connection. Raises RuntimeError if the system has none left."""
+    def acquire(self, number: int) -> ClientThread:
+        """Return a thread for connection ``number``. Raises RuntimeError if the system has none left."""
         with self._lock:
             idle = self._idle.pop()[1] if self._idle else None
-        acquired = idle or ClientThread()
-        acquired.thread.name = name
-        return acquired
+        if idle is None:
+            return ClientThread(name=f"client-{number}")
+        idle.thread.name = f"client-{number}"
+        return idle
 
     def release(self, released: ClientThread) -> None:
         """Take back the thread of a closed connection."""

@@ -159,7 +159,6 @@ class Connection:
         self._unsent: Iterator[Encoded] | None = None
         self._failure: Exception | None = None  # a bug on the event loop, for the client thread
         self._has_reservation = False  # the event loop has reserved memory for the current request
-        self._received_s = 0.0  # when the event loop last got part of a request
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
@@ -167,16 +166,11 @@ class Connection:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RD)
 
-    @property
-    def last_active_s(self) -> float:
-        """When the client last sent a request, or part of one. Any thread."""
-        return max(self._received_s, self.client.last_request.at_s)
-
     def disconnect_if_stalled(self, now_s: float) -> None:
         """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
         # Every request is partial while it is parsed, so read the time afterwards.
         is_partial = self.state is _IDLE and self._parser.has_partial
-        if is_partial and now_s > self.last_active_s + STALL_S:
+        if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self._disconnect()
 
     # ---- Opening and closing, by the thread that owns the connection ----
@@ -389,7 +383,8 @@ class Connection:
             self._record_received(len(data))
             record_arrival(self.client, commands)
         else:
-            self._received_s = time.monotonic()  # first: see ``disconnect_if_stalled``
+            # Part of a request counts as activity. First: see ``disconnect_if_stalled``.
+            self.client.last_request.at_s = time.monotonic()
             self._feed_parser(data)
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True

@@ -76,7 +76,7 @@ class ServerCron:
             return
         self._idle_checked_s = now_s
         for connection in self._connections():
-            idle_s = now_s - connection.last_active_s
+            idle_s = now_s - connection.client.last_request.at_s
             connection.disconnect_if_stalled(now_s)
             if connection.state is ConnectionState.IDLE and 0 < limit_s < idle_s:
                 connection.stop_reading()

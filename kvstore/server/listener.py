@@ -194,8 +194,7 @@ class TCPServer(LimitedTCPServer):
         """Give a connection its thread, which stays asleep unless there may be a TLS handshake."""
         assert isinstance(client_address, tuple)
         address = f"{client_address[0]}:{client_address[1]}"
-        name = f"client-{self.service.statistics.connections_count + 1}"
-        thread = self._client_threads.acquire(name)
+        thread = self._client_threads.acquire(self.service.statistics.connections_count + 1)
         if self.service.certificates is None or request.family == socket.AF_UNIX:
             self._open(request, request, address, thread)
         else:

@@ -32,7 +32,7 @@ class LastRequest:
 
     def __init__(self, at_s: float) -> None:
         self.command = ""  # for example CONFIG|GET
-        self.at_s = at_s
+        self.at_s = at_s  # or when part of the next one arrived
         self.leader_changes = 0  # the node's count when the command arrived
 
 

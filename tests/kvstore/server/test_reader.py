@@ -421,7 +421,7 @@ def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_th
 
 def test_client_thread_when_a_task_fails_then_it_runs_the_next_one() -> None:
     """A task that closes a connection has put the thread back into the pool by then."""
-    thread, has_run = ClientThread(), threading.Event()
+    thread, has_run = ClientThread("client-1"), threading.Event()
 
     thread.submit(Mock(side_effect=KeyError))
     thread.submit(has_run.set)
