@@ -47,7 +47,7 @@ from typing import Final, Protocol
 
 from kvstore.client_sockets import half_close_and_detect_unread, receive_some, wait_readable
 from kvstore.commands.request_parser import RequestParser
-from kvstore.errors import NoPrimaryError
+from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
 from kvstore.protocol import resp
@@ -538,7 +538,7 @@ class Connection:
             replies = self.executor.encode_results(commands, results)
             limit_bytes = TEXT_REPLY_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
             size_bytes = sum(reply_size_bytes(reply) for reply, _ in results)
-            refusal = next((each for each, _ in results if isinstance(each, NoPrimaryError)), None)
+            refusal = _first_refusal(results)
             if refusal is not None and self.items:
                 self.executor.runner.refuse_rest_of_pipeline(refusal)
                 self._defer_replies(replies)
@@ -614,3 +614,11 @@ def lingering_close(sock: socket.socket) -> None:
     until_s = time.monotonic() + LINGER_S
     while time.monotonic() < until_s and sock.recv(RECEIVE_BYTES):
         pass
+
+
+def _first_refusal(results: Sequence[Result]) -> KVError | None:
+    """The first error that says that this node can't serve now, though it may a moment later."""
+    for reply, _ in results:
+        if isinstance(reply, NoPrimaryError) or type(reply) is NotPrimaryError:
+            return reply
+    return None

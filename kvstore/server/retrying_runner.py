@@ -141,6 +141,8 @@ class RequestRunner:
             raise WouldBlockError
         if isinstance(error, AskAgainError):
             return True  # the attempt waited, and there is a primary now
+        if self._node.stall_reason:
+            return False  # other nodes serve
         if self._held_until_s is None:
             self._held_until_s = time.monotonic() + PRIMARY_WAIT_S
         left_s = self._held_until_s - time.monotonic()
@@ -152,8 +154,6 @@ class RequestRunner:
     def _is_final_error(self, error: RaftError) -> bool:
         """Whether retrying on this node is useless for this client."""
         client = self._client
-        if self._node.stall_reason:
-            return True
         if client.is_served_by_any_node:
             # The client may have retried on another node by now.
             return client.socket.has_peer_closed() or self._node.driver.stopping

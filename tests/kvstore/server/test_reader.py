@@ -22,7 +22,8 @@ from kvstore.server.listener import TCPServer
 from kvstore.service.feeds import Feeds
 from kvstore.state.store import READ_MAX
 from kvstore.version import PROGRAM
-from raft.core.errors import NoLeaderError
+from raft.core.errors import NoLeaderError, NotLeaderError, RaftError
+from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
@@ -238,16 +239,22 @@ def test_publish_when_there_is_no_primary_then_its_thread_waits_for_one(
     assert waiters == ["client-1"]
 
 
+@pytest.mark.parametrize(
+    "error", [NoLeaderError(), NotLeaderError(Member("n", "node2", "h", 1, 2, voter=True))]
+)
 def test_pipeline_when_a_batch_finds_no_primary_then_the_later_writes_are_refused_too(
-    sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+    sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch, error: RaftError
 ) -> None:
-    """A client's commands execute in order. The next pipeline starts afresh."""
+    """A client's commands execute in order. The next pipeline starts afresh.
+
+    A secondary whose log has stalled names the primary, and may serve again a moment later.
+    """
     propose_later = node.propose_later
 
     def time_out(commands: object, on_done: Callable[[PendingRequest], None], **_: object) -> None:
         monkeypatch.setattr(node, "propose_later", propose_later)
         pending = PendingRequest(1, 0.0, on_done)
-        pending.error = NoLeaderError()
+        pending.error = error
         pending.finish()
 
     monkeypatch.setattr(node, "propose_later", time_out)
@@ -255,6 +262,25 @@ def test_pipeline_when_a_batch_finds_no_primary_then_the_later_writes_are_refuse
 
     assert (selected, second) == ("OK", first)
     assert ask(sock, "EXISTS a b", "SELECT 0", "SET b 2") == [0, "OK", "OK"]
+
+
+def test_pipeline_when_a_stall_of_the_log_ends_within_it_then_the_later_writes_are_refused_too(
+    sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    propose = node.propose
+
+    def refuse(*_: object, **__: object) -> None:
+        monkeypatch.setattr(node, "propose", propose)
+        raise NoLeaderError
+
+    node.refusals = 1  # so the client's thread takes over
+    monkeypatch.setattr(node, "propose", refuse)
+    monkeypatch.setattr(PromptNode, "stall_reason", "this node is catching up")
+    monkeypatch.setattr(node, "wait_for_leader", Mock(side_effect=AssertionError("it waits")))
+    first, selected, second = ask(sock, "SET a 1", "SELECT 0", "SET b 2")
+
+    assert (selected, second) == ("OK", first)
+    assert ask(sock, "EXISTS a b") == [0]
 
 
 @pytest.mark.parametrize("change", [["SET k 1"], ["SET k 1", "DEL k"]])
