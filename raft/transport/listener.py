@@ -350,7 +350,7 @@ class PeerListener:
         if hello.sender == me.member_id:
             return f"{mine}, so no other node can be that member: never start a copy of a data directory"
         if not hello.nonce and self.auth.is_required():
-            if hello.peer_version.protocol < self._own_version.protocol:
+            if hello.peer_version.is_protocol_1 and not self._own_version.is_protocol_1:
                 return (
                     f"{hello.node_id} runs version {hello.peer_version.version}, which can't prove that it "
                     f"belongs here: start version {self._own_version.version}"

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raft.core.membership import Identity
-from raft.core.messages import FIRST_VERSION
+from raft.core.messages import DEFAULT_VERSION, FIRST_VERSION, PeerVersion
 from raft.membership_changes import UNKNOWN_ID
 from raft.transport.admin_requests import send_admin_request
 from raft.transport.frames import FrameType, Hello, encode_admin_frame, encode_handshake
@@ -105,6 +105,17 @@ def test_listener_when_a_caller_does_not_authenticate_then_it_objects(peers: Pee
     listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
     hello = Hello(CLUSTER, A, NODE_B.member_id, A, False, "a")
     assert "does not prove" in str(listener._rejection_reason(hello, NODE_B))
+
+
+@pytest.mark.parametrize(("protocol", "advice"), [(1, "start version"), (7, "secret")])
+def test_listener_when_an_older_caller_lacks_the_secret_then_blames_its_version_only_if_it_has_none(
+    peers: Peers, protocol: int, advice: str
+) -> None:
+    listener = peers.listener(Recorder(NODE_B), auth=peer_auth(ONE))
+    listener._own_version = DEFAULT_VERSION
+    version = PeerVersion(protocol, "older", protocol)
+    hello = Hello(CLUSTER, A, NODE_B.member_id, A, False, "a", peer_version=version)
+    assert advice in str(listener._rejection_reason(hello, NODE_B))
 
 
 @pytest.mark.parametrize("secrets", [(), (TWO,)])
