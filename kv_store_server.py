@@ -440,6 +440,7 @@ def node_config(settings: Settings) -> NodeConfig:
         program=PROGRAM,
         early_failover=settings.early_failover,
         preferred_leader=settings.preferred_primary or "",
+        refuse_when_stalled=True,
     )
 
 

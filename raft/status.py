@@ -178,7 +178,7 @@ def _outage_reason_locked(driver: Driver, unreachable: Mapping[MemberId, str]) -
 def stall_reason(driver: Driver) -> str:
     """Why this follower refuses requests although a leader works; "" if it does not. Needs no lock."""
     # While the witness leads, no other node does better.
-    if not driver.core.is_log_stalled or driver.core.serving_id is None:
+    if not driver.tracker.is_refusing or driver.core.serving_id is None:
         return ""
     if driver.core.is_writing:
         return f"this node can't write its log ({driver.disk_health.hang_cause}): use another node"

@@ -37,6 +37,9 @@ class NodeConfig:
     second, and one that is slow or misses a link after some seconds.
 
     ``preferred_leader``: the id of the node that should lead whenever it is healthy.
+
+    ``refuse_when_stalled``: a follower whose log has not followed a working leader for two seconds
+    raises NotLeaderError at once, so that callers can use another node. Otherwise they wait.
     """
 
     heartbeat_interval_s: float = 2.0
@@ -48,6 +51,7 @@ class NodeConfig:
     program: PeerVersion = DEFAULT_VERSION
     early_failover: bool = True
     preferred_leader: str = ""
+    refuse_when_stalled: bool = False
 
     def in_ticks(self) -> RaftConfig:
         """Convert to the core's config. Raises ValueError if the timeouts are inconsistent."""

@@ -125,6 +125,11 @@ class RequestTracker:
         """Whether no request is pending."""
         return self.writes.is_empty and not (self.reads.waiting or self._chunked_writes.waiting)
 
+    @property
+    def is_refusing(self) -> bool:
+        """Whether requests are refused because this follower's log has stalled. Needs no lock."""
+        return self._config.refuse_when_stalled and self._core.is_log_stalled
+
     def take_has_requests(self) -> bool:
         """Whether a request is pending, or has come since the last call."""
         has_requests, self._has_had_requests = self._has_had_requests, False
@@ -201,7 +206,7 @@ class RequestTracker:
             with_error(self.reads.take(lambda reader: reader.deadline_s <= now_s), error)
         )
         self._finish_failed(self.writes.fail_timed_out(now_s, OutcomeUnknownError(text), error))
-        if self._core.is_log_stalled:
+        if self.is_refusing:
             # Forwarded writes wait on: a definite error is no longer possible for them.
             self._finish_failed(with_error(self.reads.take(), error))
             self._finish_failed(self.writes.reject_queued(error, math.inf))
@@ -253,7 +258,7 @@ class RequestTracker:
         # Its state does not follow the log.
         if self._hash_check.halt_reason or self._applier.halt_reason or self._core.is_witness:
             raise self._core.not_leader_error()
-        if self._core.is_log_stalled:
+        if self.is_refusing:
             raise self._core.not_leader_error()
 
     def deadline_s(self, size_bytes: int = 0) -> float:

@@ -108,6 +108,14 @@ class Clocks:
         cluster.add_trace(f"the clock of {name} is set wrong by {self._wrong.wrong_ms} ms")
         cluster.counts["clocks set wrong"] += 1
 
+    def step_all(self, step_ms: int) -> None:
+        """Step all wall clocks alike, as a time server does that was wrong."""
+        if self._wrong is not None:
+            self.set_one()
+        self._cluster.add_trace(f"all clocks are stepped by {step_ms} ms")
+        for machine in self._cluster.machines.values():
+            machine.clock.wrong_ms += step_ms
+
     def fix_if_single_voter(self, core: RaftCore) -> None:
         """Set the wrong clock right if there is only one voter, which can ask nobody else."""
         if self._wrong is not None and len(core.membership.voters) == 1:

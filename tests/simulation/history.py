@@ -27,6 +27,7 @@ from raft.core.ready import Role
 from raft.driver.bootstrap import bootstrap_cluster
 from raft.storage.wal import ReplicationLog
 from tests.raft.support.raft_servers import SimDisk, member
+from tests.simulation.clocks import HOUR_MS
 from tests.simulation.cluster import SimCluster, SimServer
 from tests.simulation.invariants import Invariants
 from tests.simulation.ledger import Ledger
@@ -77,6 +78,7 @@ class History(SimCluster):
         self._write_through_changes()
         self._restart_all()
         self.invariants.check_timeouts()
+        self._step_all_clocks()
         self.counts["steps"] = self.steps
         return self.counts
 
@@ -387,3 +389,16 @@ class History(SimCluster):
         self.counts["leaders at once after a start of all"] += is_early
         self.counts["starts of all in the calm"] += 1
         self._settle()
+
+    def _step_all_clocks(self) -> None:
+        """When all wall clocks are stepped alike, the cluster agrees on a new offset to Unix time."""
+        if self.has_level_1 or self.upkeep_ticks > self.config.election_ticks_max:
+            return
+        (leader,) = self.leaders()
+        offset_ms = leader.store.cluster_level.clock_offset_ms
+        self.clocks.step_all(HOUR_MS)
+        self._wait(
+            ANSWER_TIMEOUTS,
+            lambda: leader.store.cluster_level.clock_offset_ms > offset_ms + HOUR_MS / 2,
+            "no new offset after all clocks were stepped",
+        )

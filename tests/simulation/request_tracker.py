@@ -95,7 +95,9 @@ class SimRequestTracker:
         self.boot = cluster.rng.getrandbits(64)
         needed: dict[str, Any] = {
             "config": SimpleNamespace(
-                async_replication=False, election_timeout_max_s=cluster.config.election_ticks_max
+                async_replication=False,
+                refuse_when_stalled=True,
+                election_timeout_max_s=cluster.config.election_ticks_max,
             ),
             "machine": SimMachine(server),
             "links": SimLinks(cluster, server),

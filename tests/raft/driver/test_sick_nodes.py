@@ -22,6 +22,7 @@ from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 pytestmark = pytest.mark.proof
 
 EARLY = replace(ENDLESS, early_failover=True)
+REFUSING = replace(ENDLESS, refuse_when_stalled=True)
 
 
 def test_leader_when_cut_off_then_a_waiting_request_has_it_replaced(
@@ -62,7 +63,7 @@ def test_async_write_when_the_leader_is_cut_off_then_gets_no_early_ok(
 def test_follower_when_its_disk_hangs_then_serves_until_the_pipeline_is_full(
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    trio = make_trio(ENDLESS)
+    trio = make_trio(REFUSING)
     leader = trio.leader()
     sick = trio.others(leader)[0]
     trio.await_applied(leader.set("k", "before"))
@@ -85,7 +86,7 @@ def test_follower_when_its_log_stalls_then_refuses_writes_before_forwarding_them
     make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """So the error is definite, also for a write that came while the stall was only suspected."""
-    trio = make_trio(ENDLESS)
+    trio = make_trio(REFUSING)
     leader = trio.leader()
     sick = trio.others(leader)[0]
     core, last_index = sick.driver.core, leader.set("k", "before")
@@ -103,6 +104,24 @@ def test_follower_when_its_log_stalls_then_refuses_writes_before_forwarding_them
     with pytest.raises(NotLeaderError):
         sick.node.propose_later([command("SET", "k", "w")], done.append, forward_to_leader=True)
     assert leader.set("other", "v") == last_index + 1
+
+
+def test_follower_when_its_log_stalls_then_by_default_lets_calls_wait(
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Programs written for 0.6.0 expect no NotLeaderError while a node catches up."""
+    trio = make_trio(ENDLESS)
+    sick = trio.others(trio.leader())[0]
+    core = sick.driver.core
+    with sick.driver.lock:
+        monkeypatch.setattr(core, "_count_lagging_ticks", lambda _: None)
+        core.lagging_ticks = core.config.stalled_log_ticks
+    done: list[PendingRequest] = []
+
+    sick.node.propose_later([command("SET", "k", "v")], done.append, forward_to_leader=True)
+    core.lagging_ticks = 0
+
+    assert eventually(lambda: done, "it is answered")[0].error is None
 
 
 @pytest.mark.parametrize("protocol", [PINGS_PROTOCOL - 1, PINGS_PROTOCOL])
