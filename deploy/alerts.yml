@@ -19,6 +19,7 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} does not answer"
           description: "Its process has ended, or its machine is off or can't be reached."
+      # Give each cluster a job of its own, or one that serves hides one that does not.
       - alert: NothingIsServed
         expr: kv_up == 0 unless on (job) kv_up == 1
         for: 1m

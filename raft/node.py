@@ -418,11 +418,7 @@ class RaftNode:
     @property
     def has_caught_up(self) -> bool:
         """Whether it has heard of a leader, and applied what that one had committed by then."""
-        core = self._core
-        committed = core.leaders_commit_index
-        if core.role is Role.LEADER:
-            committed = core.log.commit_index if core.committed_in_own_term else 0
-        return 0 < committed <= self.driver.applied_index
+        return self.driver.has_caught_up
 
     @property
     def has_leader(self) -> bool:

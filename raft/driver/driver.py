@@ -108,7 +108,7 @@ class Driver:
         self.links = links
         self.stopping = False
         self.long_work_count = 0  # see ``RaftNode.long_work``
-        self._has_caught_up_once = False
+        self.has_caught_up_once = False  # since the start; the timer sets it
         self.leader_changes = 0  # that this node has seen
         # Notified when another node leads, and when this one may begin to serve.
         self.leader_changed = threading.Condition(self.lock)
@@ -328,10 +328,13 @@ class Driver:
         return {voter for voter in voters if self.links.version_of(voter).level < level}
 
     @property
-    def has_caught_up_once(self) -> bool:
-        """Whether this node has, since its start, applied all that a leader had committed."""
-        self._has_caught_up_once |= 0 < self.core.leaders_commit_index <= self.applied_index
-        return self._has_caught_up_once
+    def has_caught_up(self) -> bool:
+        """Whether this node has heard of a leader, and applied all that it had committed by then."""
+        core = self.core
+        committed = core.leaders_commit_index
+        if core.role is Role.LEADER:
+            committed = core.log.commit_index if core.committed_in_own_term else 0
+        return 0 < committed <= self.applied_index
 
     @property
     def clock_skew_warning(self) -> str:

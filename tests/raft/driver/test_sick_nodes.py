@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from raft import status
 from raft.core import leadership
 from raft.core.errors import NotLeaderError
 from raft.core.messages import Message, PeerVersion, Ping
@@ -122,6 +123,27 @@ def test_follower_when_its_log_stalls_then_by_default_lets_calls_wait(
     core.lagging_ticks = 0
 
     assert eventually(lambda: done, "it is answered")[0].error is None
+
+
+def test_follower_when_it_hears_the_leader_but_lacks_entries_then_has_not_caught_up(
+    make_trio: Callable[..., Trio], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A rolling update would otherwise stop the next node."""
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    behind = trio.others(leader)[0]
+    trio.await_applied(leader.set("k", "before"))
+    eventually(lambda: behind.status.has_caught_up, "it has caught up")
+    monkeypatch.setattr(status, "CATCH_UP_LAG_MAX", 2)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(behind.driver.core.log, "commit_to", lambda _: None)
+        for number in range(3):
+            leader.set("k", str(number))
+        eventually(lambda: not behind.status.has_caught_up, "it says that it is behind")
+
+    leader.set("k", "after")
+    eventually(lambda: behind.status.has_caught_up, "it has caught up again")
 
 
 @pytest.mark.parametrize("protocol", [PINGS_PROTOCOL - 1, PINGS_PROTOCOL])
