@@ -95,7 +95,7 @@ MUTANTS: Final = (
         "            elif self.may_campaign:\n",
         "            elif self.may_campaign and not self.is_witness:\n",
         "tests/raft/core/test_witness.py::test_witness_hands_over_as_soon_as_one_has_its_log",
-        seed=11,
+        seed=15,
     ),
     Mutant(
         "witness-leads-on",
@@ -112,7 +112,7 @@ MUTANTS: Final = (
         "        return self.role is Role.LEADER and not self.is_witness\n",
         "        return self.role is Role.LEADER\n",
         "tests/raft/core/test_witness.py::test_witness_that_leads_takes_no_write_no_read_and_no_change",
-        seed=7,
+        seed=15,
     ),
     Mutant(
         "witness-waits-for-a-commit",
@@ -146,7 +146,7 @@ MUTANTS: Final = (
         "        voters = self.membership.full.voters\n",
         "        voters = self.membership.voters\n",
         "tests/raft/core/test_witness.py::test_nobody_hands_over_to_a_witness",
-        seed=3,
+        seed=7,
     ),
     Mutant(
         "two-witnesses",
@@ -250,7 +250,7 @@ MUTANTS: Final = (
         "        unheard = [v for v in self.membership.voters if v not in self._votes]\n"
         "        self._votes[unheard[0] if voter in self._votes and unheard else voter] = granted\n",
         "tests/raft/core/test_paper_rules.py::test_votes_are_counted_by_voter_not_by_message",
-        seed=1,
+        seed=13,
     ),
     Mutant(
         "pre-vote-without-log-check",
@@ -283,7 +283,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "                self._timer.reset_elapsed()\n",
         "",
-        seed=1,
+        seed=5,
     ),
     Mutant(
         "majority-enough-after-a-start",
@@ -361,7 +361,7 @@ MUTANTS: Final = (
         "self._commit_to(min(message.commit_index, last_verified))",
         "self._commit_to(min(message.commit_index, self.log.last_index))",
         "tests/raft/core/test_paper_rules.py::test_follower_commits_no_further_than_the_message_verified",
-        seed=2,
+        seed=0,
     ),
     Mutant(
         "match-goes-back",
@@ -379,7 +379,7 @@ MUTANTS: Final = (
         "        elif message.term < self.term:\n",
         "        elif message.term < self.term and not isinstance(message, AppendReply):\n",
         "tests/raft/core/test_paper_rules.py::test_replies_of_an_older_term_are_ignored",
-        seed=4,
+        seed=5,
     ),
     Mutant(
         "old-round-answered",
@@ -387,7 +387,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "self.term, False, 0, 0)",
         'self.term, False, 0, getattr(message, "round", 0))',
-        seed=14,
+        seed=5,
     ),
     Mutant(
         "loss-not-noticed",
@@ -414,7 +414,7 @@ MUTANTS: Final = (
         "        return max(self.log.commit_index, self.leadership.first_index)\n",
         "        return self.log.commit_index\n",
         "tests/raft/core/test_thesis_rules.py::test_read_waits_for_an_entry_of_the_own_term_to_be_committed",
-        seed=2,
+        seed=1,
     ),
     Mutant(
         "read-without-asking",
@@ -423,7 +423,7 @@ MUTANTS: Final = (
         "        return self._wanted_round\n",
         "        return self._wanted_round - 1\n",
         "tests/raft/core/test_thesis_rules.py::test_read_waits_for_a_round_that_started_after_it_arrived",
-        seed=34,
+        seed=51,
     ),
     Mutant(
         "read-round-not-awaited",
@@ -431,7 +431,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        return self._majority([each.acked_round for each in self._voters], self.round)\n",
         "        return self.round\n",
-        seed=5,
+        seed=6,
     ),
     Mutant(
         "read-though-deposed",
@@ -449,7 +449,7 @@ MUTANTS: Final = (
         "        return self.is_enabled and self._clock() < self._wait_until_s\n",
         "        return False\n",
         "tests/raft/test_node.py::test_lease_when_a_new_leader_is_elected_then_it_waits_until_the_old_lease_has_run_out",
-        seed=14,
+        seed=3,
     ),
     Mutant(
         "lease-too-long",
@@ -492,7 +492,7 @@ MUTANTS: Final = (
         "        may_change = self.committed_in_own_term and self.membership_is_settled\n",
         "        may_change = self.membership_is_settled\n",
         "tests/raft/core/test_membership_changes.py::test_membership_does_not_change_before_an_entry_of_the_own_term_is_committed",
-        seed=4,
+        seed=5,
     ),
     Mutant(
         "members-changed-twice-at-once",
@@ -509,7 +509,7 @@ MUTANTS: Final = (
         "        self._memberships.truncate_from(index)\n        self._use_latest_membership()\n",
         "",
         "tests/raft/core/test_membership_changes.py::test_membership_is_rolled_back_when_its_entry_is_truncated",
-        seed=33,
+        seed=0,
     ),
     Mutant(
         "members-removed-too-early",
@@ -518,7 +518,7 @@ MUTANTS: Final = (
         "self._memberships.is_removed(self.log.commit_index)\n",
         "self._memberships.is_removed(self.log.last_index)\n",
         "tests/raft/core/test_membership_changes.py::test_leader_that_removes_itself_steps_down_when_that_is_committed",
-        seed=4,
+        seed=6,
     ),
     Mutant(
         "members-without-majority",
@@ -534,7 +534,7 @@ MUTANTS: Final = (
         "raft/core/leadership.py",
         "        if self._has_vote:\n            reached.append(own)\n",
         "        reached.append(own)\n",
-        seed=4,
+        seed=7,
     ),
     Mutant(
         "removed-leader-stays",
@@ -542,7 +542,7 @@ MUTANTS: Final = (
         "raft/core/consensus.py",
         "            if not self._has_vote and self.membership_is_settled:\n",
         "            if not self.membership.members:\n",
-        seed=25,
+        seed=7,
     ),
     Mutant(
         "removed-server-not-told",
@@ -559,7 +559,7 @@ MUTANTS: Final = (
         "        voters = tuple(m.member_id for m in self.members if m.voter)\n",
         "        voters = tuple(m.member_id for m in self.members)\n",
         "tests/raft/core/test_membership_changes.py::test_learner_and_non_member_never_campaign",
-        seed=3,
+        seed=0,
     ),
     Mutant(
         "learner-promoted-at-once",
@@ -575,7 +575,7 @@ MUTANTS: Final = (
         "raft/core/learners.py",
         "            return membership.without_member(member.member_id)\n",
         "            return None\n",
-        seed=4,
+        seed=8,
     ),
     Mutant(
         "member-sought-at-its-old-address",
@@ -899,7 +899,7 @@ MUTANTS: Final = (
         "            if crc32(payload) != payload_crc:\n",
         "            if len(payload) != length:\n",
         "tests/raft/storage/test_wal_damage.py::test_open_when_a_torn_tail_is_cut_then_nothing_of_it_stays_behind_later_records",
-        seed=84,
+        seed=18,
     ),
     Mutant(
         "log-damage-taken-for-a-tear",
@@ -967,7 +967,7 @@ MUTANTS: Final = (
         "        if report.applied_index != index:\n"
         "            return []  # a reply to an older request\n",
         "",
-        seed=22,
+        seed=21,
     ),
     Mutant(
         "audit-without-a-majority",
@@ -991,7 +991,7 @@ MUTANTS: Final = (
         "raft/apply/hash_check.py",
         "        if self._own[0] == index and self._own[1] != state_hash:\n",
         "        if self._own[1] != state_hash:\n",
-        seed=5,
+        seed=14,
     ),
     Mutant(
         "audit-counts-an-old-hash",
@@ -1255,7 +1255,7 @@ MUTANTS: Final = (
         "        self.context.revision = max(self.context.revision, int(argv[1]))\n",
         "",
         "tests/kvstore/state/test_levels.py::test_cas_with_a_version_of_another_life_of_the_data_is_refused",
-        seed=2,
+        seed=0,
     ),
     Mutant(
         "hash-without-deadline",
@@ -1272,7 +1272,7 @@ MUTANTS: Final = (
         "        self.hash -= self._record_hash(key, value, version, expires_at or _NO_EXPIRY)\n",
         "",
         "tests/kvstore/state/test_store.py::test_command_when_said_is_answered_as_redis_does",
-        seed=1,
+        seed=2,
     ),
     Mutant(
         "lengths-unchecked",
@@ -1398,7 +1398,7 @@ MUTANTS: Final = (
         '                    raise locals()["reply"]\n'
         "                if self.migration is not None and _changes_keys",
         "tests/kvstore/state/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
-        seed=1,
+        seed=0,
     ),
     Mutant(
         "readers-clock-in-an-entry",
@@ -1592,7 +1592,7 @@ MUTANTS: Final = (
         "        return self._number + 1\n",
         "        return self._number + (self._request is None)\n",
         "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
-        seed=13,
+        seed=41,
     ),
     # ---- Writes through any node ----
     Mutant(
@@ -1630,7 +1630,7 @@ MUTANTS: Final = (
         "            self._stream += 1\n",
         "            pass\n",
         "tests/raft/requests/test_forwarding.py::test_batch_when_its_link_breaks_then_it_is_taken_once",
-        seed=21,
+        seed=4,
     ),
     Mutant(
         "mark-of-another-taken",
@@ -1647,7 +1647,7 @@ MUTANTS: Final = (
         "tests/simulation/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
-        seed=10,
+        seed=16,
     ),
     Mutant(
         "half-done-again",
@@ -1656,7 +1656,7 @@ MUTANTS: Final = (
         "            lost[-1].commands = lost[-1].commands[-count:]\n",
         "",
         "tests/raft/requests/test_pending_writes.py::test_write_when_only_its_first_entries_came_then_the_next_leader_gets_the_others",
-        seed=13,
+        seed=14,
     ),
     Mutant(
         "half-done-refused",
@@ -1675,7 +1675,7 @@ MUTANTS: Final = (
         "            )\n",
         "            pending.error = RaftError()\n",
         "tests/raft/requests/test_pending_writes.py::test_write_when_a_state_takes_the_place_of_its_entries_then_its_outcome_is_unknown",
-        seed=1,
+        seed=3,
     ),
     Mutant(
         "found-behind-newer",
@@ -1684,7 +1684,7 @@ MUTANTS: Final = (
         "        while position and self._appended[position - 1].term > term:\n",
         "        while position and self._appended[position - 1].term > term + 99:\n",
         "tests/raft/requests/test_pending_writes.py::test_write_when_its_mark_is_applied_after_this_node_has_led_then_both_are_answered",
-        seed=4,
+        seed=13,
     ),
     Mutant(
         "time-of-the-first-try",
@@ -1700,7 +1700,7 @@ MUTANTS: Final = (
         "raft/requests/tracker.py",
         "        self.read_index_client.clear()\n        self._restart_reads(self.reads.take())\n",
         "",
-        seed=2,
+        seed=0,
     ),
     Mutant(
         "result-of-anothers-entry",
@@ -1798,7 +1798,7 @@ MUTANTS: Final = (
         "kvstore/protocol/arguments.py",
         "        return now_ms + self.ms\n",
         "        return now_ms + self.ms // 2\n",
-        seed=1,
+        seed=0,
     ),
     Mutant(
         "expired-too-late",
@@ -1872,7 +1872,7 @@ MUTANTS: Final = (
         "kvstore/commands/registry.py",
         "    return spec.level\n",
         "    return 1\n",
-        seed=46,
+        seed=19,
     ),
     Mutant(
         "level-of-a-state-not-checked",
@@ -1897,7 +1897,7 @@ MUTANTS: Final = (
         "        self._record_hash = _record_hash\n        self.hash = self.recompute_hash()\n",
         "        self._record_hash = _record_hash\n",
         "tests/kvstore/state/test_levels.py::test_level_when_it_rises_then_the_hash_covers_the_older_keys_too",
-        seed=9,
+        seed=17,
     ),
     # ---- Replicas of other makers ----
     Mutant(
@@ -1980,7 +1980,7 @@ MUTANTS: Final = (
         "tests/simulation/cluster.py",
         "            if server.last_chunk.snapshot_id == chunk.snapshot_id:\n",
         "            server.last_chunk = chunk\n            if chunk:\n",
-        seed=26,
+        seed=25,
     ),
     Mutant(
         "simulated-log-emptied-too-early",
