@@ -163,7 +163,7 @@ def _role_cell(node: NodeReport) -> str:
     if node.installing is not None:
         return f"loads {node.installing:.0%}"
     if node.overloaded:
-        return "overloaded"
+        return "overloaded or hung"
     if node.locked:
         return "no access" if node.problem else "WITNESS"
     return node.role or ("down" if node.managed and not node.alive else "no answer")

@@ -336,7 +336,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
         Setting(
             "preferred-primary",
             "NAME",
-            "Name of the voter that becomes the primary whenever it has been healthy and up to date for a "
+            "Name of the voter that becomes the primary once it has been healthy and up to date for a "
             "minute. The same on every node.",
         ),
     ),
