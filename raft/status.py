@@ -36,7 +36,7 @@ class MemberStatus:
     # The rest is known of other voters, while the cluster has requests.
     round_trip_ms: int | None = None  # the median of the last seconds
     is_slow: bool = False  # it answers late although it is not busy, and another voter does not
-    is_busy: bool = False  # it uses much of a core
+    is_busy: bool = False  # it uses much of a core or network
     has_bad_disk: bool = False  # as it reports: slow, stuck or almost full
 
 
@@ -73,7 +73,7 @@ class NodeStatus:
     is_disk_stuck: bool = False  # so it neither acknowledges entries nor votes
     is_disk_slow: bool = False
     sync_s: float = 0.0  # of the last small write to the log
-    is_busy: bool = False  # it uses much of a core
+    is_busy: bool = False  # it uses much of a core or network
     # The names of other voters that this node reaches, but which can't reach each other.
     cut_links: tuple[tuple[str, str], ...] = ()
 

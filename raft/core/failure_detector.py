@@ -51,7 +51,7 @@ class LocalHealth(NamedTuple):
 
     has_requests: bool = False  # since the last tick
     is_in_long_work: bool = False  # which may keep the event loop from answering for seconds
-    is_busy: bool = False  # it uses much of a core
+    is_busy: bool = False  # it uses much of a core or network
     has_bad_disk: bool = False
     down_links: Collection[MemberId] = ()
     old_peers: Collection[MemberId] = ()  # their version has no pings

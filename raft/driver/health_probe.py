@@ -18,6 +18,8 @@ LOAD_WINDOW_S: Final = 1.0
 # A process that gets this share of a core is working, not starved. It can't get much more on a
 # machine that several nodes and their clients share.
 BUSY_SHARE: Final = 0.2
+# A node that sends this much may fill a slow link by itself, and so delay its own answers.
+BUSY_BYTES_PER_S: Final = 64 * 1024
 LONG_APPLY_S: Final = 0.05  # of processor time for one batch of entries
 
 
@@ -27,19 +29,22 @@ class HealthProbe:
     def __init__(self, driver: Driver, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._driver = driver
         self._cpu_clock = cpu_clock
-        self._window_start = time.monotonic(), cpu_clock()
+        self._window_start = time.monotonic(), cpu_clock(), 0
         self._is_busy = False
         # The applied index and the processor time when the present batch was first seen.
         self._applying: tuple[int, float] | None = None
 
     def measure_locked(self, now_s: float) -> LocalHealth:
         """Return this node's present state."""
-        driver, cpu_s = self._driver, self._cpu_clock()
-        began_s, began_cpu_s = self._window_start
-        if now_s - began_s >= LOAD_WINDOW_S:
-            self._is_busy = cpu_s - began_cpu_s >= BUSY_SHARE * (now_s - began_s)
-            self._window_start = now_s, cpu_s
-        links = driver.links
+        driver, links, cpu_s = self._driver, self._driver.links, self._cpu_clock()
+        began_s, began_cpu_s, began_bytes = self._window_start
+        if (window_s := now_s - began_s) >= LOAD_WINDOW_S:
+            sent_bytes = sum(link.sent_bytes for _, link in links.items())
+            self._is_busy = (
+                cpu_s - began_cpu_s >= BUSY_SHARE * window_s
+                or sent_bytes - began_bytes >= BUSY_BYTES_PER_S * window_s
+            )
+            self._window_start = now_s, cpu_s, sent_bytes
         return LocalHealth(
             has_requests=driver.tracker.take_has_requests(),
             is_in_long_work=self._is_applying_long(cpu_s) or driver.long_work_count > 0,

@@ -156,6 +156,7 @@ class PeerLink:
         self._app_messages_lock = threading.Lock()  # guards the next two
         self._app_messages: deque[AppMessage] = deque()
         self._app_messages_bytes = 0
+        self.sent_bytes = 0  # of all frames so far
         # How often the peer may have missed app messages; any thread may read it.
         self.gaps_count = 0
         self._connection: _Connection | None = None  # while the link is up
@@ -447,7 +448,9 @@ class PeerLink:
                 self._app_messages_bytes -= len(app_message.data)
         else:
             return b""
-        return encode_message(self._hello.cluster_id, message)
+        frame = encode_message(self._hello.cluster_id, message)
+        self.sent_bytes += len(frame)
+        return frame
 
 
 def backoff_s(failures: int) -> float:

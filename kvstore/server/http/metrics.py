@@ -182,7 +182,7 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
         "Pairs of other voters that can't reach each other.",
         len(status.cut_links),
     )
-    yield "kv_is_busy", "Whether this node uses much of a core.", status.is_busy
+    yield "kv_is_busy", "Whether this node uses much of a core or network.", status.is_busy
     yield "kv_disk_is_slow", "Whether the last syncs of the log were slow.", status.is_disk_slow
     yield "kv_disk_is_stuck", "Whether the disk takes no writes.", status.is_disk_stuck
     yield "kv_log_sync_seconds", "Duration of the last small write to the log.", status.sync_s

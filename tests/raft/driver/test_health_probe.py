@@ -11,7 +11,13 @@ from raft.core.failure_detector import LocalHealth
 from raft.core.messages import PeerVersion
 from raft.core.version import PINGS_PROTOCOL
 from raft.driver import health_probe
-from raft.driver.health_probe import BUSY_SHARE, LOAD_WINDOW_S, LONG_APPLY_S, HealthProbe
+from raft.driver.health_probe import (
+    BUSY_BYTES_PER_S,
+    BUSY_SHARE,
+    LOAD_WINDOW_S,
+    LONG_APPLY_S,
+    HealthProbe,
+)
 
 
 class Node:
@@ -43,6 +49,16 @@ def test_node_is_busy_by_its_share_of_a_core_in_the_last_window(node: Node) -> N
     assert node.after(LOAD_WINDOW_S, 1.1 * enough_s).is_busy
     assert node.after(LOAD_WINDOW_S / 2, 0).is_busy
     assert not node.after(LOAD_WINDOW_S, enough_s).is_busy
+
+
+def test_node_is_busy_while_it_sends_much(node: Node) -> None:
+    """Its pings wait behind that, and so would those of the next leader."""
+    link = Mock(sent_bytes=2 * BUSY_BYTES_PER_S * LOAD_WINDOW_S)
+    node.driver.links.items = {"b": link}.items
+
+    assert node.after(1.1 * LOAD_WINDOW_S, 0).is_busy
+    link.sent_bytes += BUSY_BYTES_PER_S * LOAD_WINDOW_S / 2
+    assert not node.after(1.1 * LOAD_WINDOW_S, 0).is_busy
 
 
 def test_applying_is_long_work_by_the_processor_time_of_one_batch(node: Node) -> None:
