@@ -328,10 +328,15 @@ class FailureDetector:
                 self._finds_leader_slow = is_late and len(best_late & recent) <= 1
         self.slow_peers = frozenset(slow)
         asked = [each for each in medians if self.leader_id in (each, self._core.member_id)]
-        self.network_delay_ms = min((self.peers[each].baseline_ms for each in asked), default=0)
+        self.network_delay_ms = min((self._delay_ms(self.peers[each]) for each in asked), default=0)
         self._cut_since_ms = {
             link: self._cut_since_ms.get(link, self.now_ms) for link in self._reported_cuts()
         }
+
+    def _delay_ms(self, peer: PeerHealth) -> int:
+        """The network's share of a round trip. Under load, even the shortest recent one has queued."""
+        is_loaded = self.local.is_busy or (peer.report is not None and peer.report.is_busy)
+        return peer.baseline_ms if is_loaded else peer.shortest_ms
 
     def _reported_cuts(self) -> Iterator[frozenset[MemberId]]:
         """The links that are down between two peers which this server reaches."""

@@ -83,6 +83,11 @@ class PeerHealth:
         return durations[len(durations) // 2] if durations else None
 
     @property
+    def shortest_ms(self) -> int:
+        """The shortest round trip in the window."""
+        return min((took_ms for _, took_ms in self._round_trips), default=0)
+
+    @property
     def longest_ms(self) -> int:
         """The longest round trip in the window."""
         return max((took_ms for _, took_ms in self._round_trips), default=0)

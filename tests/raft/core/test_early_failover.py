@@ -185,6 +185,19 @@ def test_leader_when_distant_then_gets_ten_round_trips() -> None:
     assert cluster["b"].detector.network_delay_ms == 200
 
 
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_network_delay_when_it_grows_then_is_noticed_unless_load_explains_it(is_busy: bool) -> None:
+    """Batches overlap only for distance. Under load that would make them small and costly."""
+    cluster = TimedCluster(early_failover=False)
+    cluster.report("a", is_busy=is_busy)
+    before_ms = cluster["b"].detector.network_delay_ms
+
+    cluster.slow_ms["a"] = 20
+    cluster.run(11)
+
+    assert (cluster["b"].detector.network_delay_ms >= before_ms + 20) is not is_busy
+
+
 @pytest.mark.parametrize(
     ("silent_s", "calm_s", "timeout_s"),
     [(2, 0, 2), (2, CALM_MS // 1000 - 10, 2), (2, CALM_MS // 1000, 1), (6, 0, 1)],
