@@ -16,7 +16,7 @@ level for each release is enough: those that are missing here were never release
 | 4 | 0.4.0 | revisions, cluster time, entries that hold many commands, databases, transactions, eviction, users, secrets |
 | 6 | 0.5.0 | envelopes around writes, expiries that stay in Unix time, partial updates of values, writes and scripts through any node |
 | 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, killing and tracing scripts from any node, script pipelines as one request, cluster queries, node numbers in client ids, settings for the whole cluster, loaded scripts in the state, key access gossip, chunked commands, a witness |
-| 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry, ACL rules that name commands of Redis 8 and Valkey 9, pings between nodes |
+| 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry, ACL rules that name commands of Redis 8 and Valkey 9, pings between nodes, batch sessions |
 """
 
 from __future__ import annotations
@@ -56,3 +56,4 @@ DRAWS_LEVEL: Final = 8  # each SPOP of a transaction or script has its own seed
 CONDITIONS_LEVEL: Final = 8  # IFNE, IFDEQ, IFDNE, DIGEST and DELIFEQ
 STREAM_CLAIMS_LEVEL: Final = 8  # XNACK, XDELEX, XACKDEL and their options
 FIELD_EXPIRY_LEVEL: Final = 8  # expiries of hash fields are sent to Redis replicas
+BATCH_SESSIONS_LEVEL: Final = 8  # ONCE, and the tags of its commands in the log

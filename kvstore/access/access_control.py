@@ -380,7 +380,7 @@ class AccessControl:
                 None if may_ask and self.allows_anonymous_sentinel else self.unauthenticated_error()
             )
         denial = user.denial(spec, argv)
-        if denial is None:
+        if denial is None or spec.name == "ONCE":  # the requests of a batch are checked one by one
             return None
         if denial.option:
             text = f"{denial.option} option of SORT denied due to insufficient ACL permissions."

@@ -206,7 +206,7 @@ def _status_fields(
         "keys": len(store),
         "databases": store.databases.count,
         "moved_to": moved_to,  # the store that has them now
-        "sessions": len(store.sessions),
+        "sessions": len(store.sessions) + len(store.sessions.batches),
         "voters": status.voters,
         "failures_tolerated": status.failures_tolerated,
         "serving": status.is_serving,

@@ -17,6 +17,7 @@ from kvstore.handlers import (
     follow_commands,
     function_commands,
     migration_commands,
+    once_commands,
     pubsub_commands,
     script_commands,
     server_commands,
@@ -38,4 +39,5 @@ FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {
     **script_commands.FUNCTIONS,
     **function_commands.FUNCTIONS,
     **migration_commands.FUNCTIONS,
+    **once_commands.FUNCTIONS,
 }

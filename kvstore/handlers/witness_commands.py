@@ -45,13 +45,14 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
     if spec.name == "PSUBSCRIBE" and [*argv[1:]] == _MATCH_ALL:
         return None
     service = client.service
+    follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
     # Plain-text clients need the real primary.
     status = service.node.status() if client.language == "lines" else advertised_status(service)
     if (primary := status.leader) is None:
         reason = f"{NO_DATA_AT_WITNESS}, and {raft_problem_text(status) or 'no primary is known'}"
-        return NoPrimaryError(reason) if _follows_redirects(client) else BadRequestError(reason)
+        return NoPrimaryError(reason) if follows_redirects else BadRequestError(reason)
     error = WitnessError(primary.node_id, primary.host, primary.port)
-    return error if _follows_redirects(client) else BadRequestError(str(error))
+    return error if follows_redirects else BadRequestError(str(error))
 
 
 def _follows_redirects(client: Client) -> bool:

@@ -57,6 +57,7 @@ class CommandSpec:
     Flags:
     ``write``     goes through the log
     ``read``      is answered from the store
+    ``logged``    is a read that goes through the log, for a batch session: see ``logged_spec``
     ``fast``      takes the same time however much is stored
     ``brief``     is a read that never blocks others for long: a large reply is built lazily
     ``admin``     is for operators
@@ -143,6 +144,10 @@ class CommandSpec:
         if only_reads:
             self.read_only_spec = copy(self)
             self.read_only_spec.flags = self.flags - {"write"} | {"read"}
+        self.logged_spec = self  # that of a read whose reply a batch session must keep
+        if "read" in self.read_only_spec.flags:
+            self.logged_spec = copy(self.read_only_spec)
+            self.logged_spec.flags = self.flags - {"read"} | {"write", "logged"}
         if node_subcommands:
             self.node_spec = CommandSpec(group, usage, arity, "", NO_KEYS, since, summary)
 

@@ -93,6 +93,19 @@ def _check_session_do(argv: Argv) -> None:
         raise BadRequestError("SESSION DO cannot run another SESSION")
 
 
+def check_once(argv: Argv) -> None:
+    """Validate ONCE. ``kvstore/service/batch_session.py`` parses the numbers of BATCH and RESUME."""
+    subcommand = argv[1].upper()
+    if subcommand in (b"BATCH", b"RESUME"):
+        return
+    if subcommand not in (b"HELLO", b"FAILWATCH", b"ACK"):
+        raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP ONCE.")
+    if len(argv) != (4 if subcommand == b"ACK" else 2):
+        raise wrong_arity(f"once|{subcommand.decode()}")
+    if not all(number.isdigit() and len(number) < 20 for number in argv[2:]):
+        raise BadRequestError("session and batch are positive integers")
+
+
 def check_channel(argv: Argv) -> None:
     if len(argv[1]) > CHANNEL_BYTES_MAX:
         raise TooLargeError(f"the name of a channel may have {CHANNEL_BYTES_MAX} bytes at most")

@@ -60,7 +60,7 @@ MISSING_TOP_LEVEL_COMMANDS: Final = {
 }
 # The commands, missing or not, that the ACL rules of version 0.6.0 can't name.
 NEWER_COMMANDS: Final = frozenset(
-    (*_ADDED_LATER, "DELIFEQ", "DIGEST", "WAITAOF", "XACKDEL", "XDELEX", "XNACK")
+    (*_ADDED_LATER, "DELIFEQ", "DIGEST", "ONCE", "WAITAOF", "XACKDEL", "XDELEX", "XNACK")
 )
 # The ACL categories of the modules that come with Redis 8 or Valkey.
 MODULE_CATEGORIES: Final = frozenset(

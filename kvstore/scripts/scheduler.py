@@ -291,7 +291,23 @@ class ScriptScheduler:
                 self._reruns.appendleft([*due.values()])
                 self._changed.notify()
 
+    def _drop_fenced(self, requests: Sequence[ScriptRequest]) -> Sequence[ScriptRequest]:
+        """Fail the requests that their batch sessions refuse, and return the others."""
+        tagged = [(request, request.first_tag) for request in requests if request.first_tag]
+        if not tagged:
+            return requests
+        with self._machine.lock:
+            store = self._machine.store
+            now_ms = max(self._node.cluster_clock.now_ms(), store.last_stamp_ms)
+            refusals = {each: store.sessions.batches.refusal(tag, now_ms) for each, tag in tagged}
+        for request, refusal in refusals.items():
+            if refusal is not None:
+                request.on_done(refusal, 0)
+        return [request for request in requests if refusals.get(request) is None]
+
     def _execute_batch(self, requests: Sequence[ScriptRequest]) -> None:
+        if not (requests := self._drop_fenced(requests)):
+            return
         try:
             if refusal := self._machine.store.migrated_error:
                 raise refusal
@@ -544,15 +560,19 @@ class ScriptScheduler:
 
     def _propose(self, batch: ScriptBatch) -> None:
         """Propose the entry, or a read barrier if nothing was written. Continues in ``_notify_clients``."""
+        keeps: list[list[Write]] = []
         for number, request in enumerate(batch.requests):
+            has_written = bool(batch.writes[number])
+            keeps.append(request.keep_commands(batch.replies[number], has_written=has_written))
             if request.name:
                 batch.writes[number] = [
                     _forwarded_result_command(request, batch.replies[number], batch.writes[number])
                 ]
-        self._trim_to_entry_size(batch)
+        self._trim_to_entry_size(batch, keeps)
         on_done = partial(self._notify_clients, batch)
         commands: list[Write] = []
         for number, (request, writes) in enumerate(zip(batch.requests, batch.writes, strict=True)):
+            commands += keeps[number]
             if request.wants_argv and (monitored := batch.calls.monitored.get(number)):
                 commands.append(
                     (NO_ENVELOPE, [b"CALLED", request.name, encode_monitored_calls(monitored)])
@@ -573,11 +593,11 @@ class ScriptScheduler:
         else:
             self._node.read_later(on_done)
 
-    def _trim_to_entry_size(self, batch: ScriptBatch) -> None:
+    def _trim_to_entry_size(self, batch: ScriptBatch, keeps: Sequence[list[Write]]) -> None:
         """Cut the batch to what fits in one entry, and rerun the remaining requests."""
         count = size_bytes = 0
-        for writes in batch.writes:
-            for _, argv in writes:
+        for writes, kept in zip(batch.writes, keeps, strict=True):
+            for _, argv in writes + kept:
                 size_bytes += queued_command_size_bound(argv)
             if size_bytes > COMMANDS_BYTES_MAX:
                 break

@@ -21,7 +21,13 @@ from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.scripts.call_observer import CallReport, decode_call_report
 from kvstore.scripts.script_cache import sha_of
 from kvstore.scripts.script_request import ScriptRequest
-from kvstore.state.entry_payload import Envelope, Write, inline_envelope, split_envelope
+from kvstore.state.entry_payload import (
+    Envelope,
+    Write,
+    inline_envelope,
+    split_envelope,
+    with_batch_tag,
+)
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import ReadVersion
 
@@ -129,7 +135,9 @@ class BatchEncoder:
                 self.eval_scripts.append(code)
         for key in registry.keys_of(spec, argv):
             self.keys[envelope.database, key] = None
-        return inline_envelope((envelope, argv))
+        write = envelope, argv
+        # The scheduler keeps the replies, so the worker needs no tags.
+        return inline_envelope(with_batch_tag(write, None) if envelope.batch_tag else write)
 
     def encode_rows(
         self, find_user: Callable[[str], User | None], *, has_blocked_clients: bool
@@ -168,8 +176,8 @@ def _validate_write(write: Write, user: User) -> CommandSpec:
     """Return a write's spec. Raises BadRequestError unless this user's script could have made it."""
     envelope, argv = write
     spec = validate(argv)
-    is_allowed = (spec.is_for_store and spec.name != "SESSION") or "primary" in spec.flags
-    if not is_allowed or envelope.session_tag is not None:
+    is_allowed = (spec.is_for_store and spec.group != "session") or "primary" in spec.flags
+    if not is_allowed or envelope.session_tag or envelope.batch_tag:
         raise BadRequestError(f"{spec.name} is not a write that a script can make")
     if not user.is_unrestricted and user.denial(spec, argv) is not None:
         raise BadRequestError(f"{spec.name} is not permitted for this user")

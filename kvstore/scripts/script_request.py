@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
+from itertools import accumulate, pairwise
 from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER, User
 from kvstore.errors import KVError
-from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.entry_payload import Write
+from kvstore.protocol.replies import Argv, EncodedReply, Reply
+from kvstore.state.batch_sessions import BATCH_REPLIES_BYTES_MAX, SHORT_REPLY_BYTES
+from kvstore.state.entry_payload import PRECEDES_WRITE, Envelope, Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 
@@ -64,6 +66,8 @@ class ScriptRequest:
         or blocked clients. ``touches`` is False after CLIENT NO-TOUCH.
         """
         self.commands = commands
+        # In a batch session, each step up to the batch's last write has a tag on its first command.
+        self.first_tag = next((each.batch_tag for each, _ in commands if each.batch_tag), None)
         self.steps = steps or (len(commands),)
         # The client's user may have been deleted since admission. It then has no permissions.
         self.user = user or NO_PERMISSIONS_USER
@@ -83,6 +87,27 @@ class ScriptRequest:
     def step_commands(self, step: int) -> Sequence[Argv]:
         begin = sum(self.steps[:step])
         return [argv for _, argv in self.commands[begin : begin + self.steps[step]]]
+
+    def keep_commands(self, replies: Sequence[Reply] | None, *, has_written: bool) -> list[Write]:
+        """The KEEP commands that record the executed steps in the client's batch session, if any.
+
+        Steps that only read need none, unless a write follows them in the batch.
+        """
+        if self.first_tag is None or not replies:
+            return []
+        encoded = [reply.data for reply in replies if isinstance(reply, EncodedReply)]
+        commands: list[Write] = []
+        left_bytes, precedes_write = BATCH_REPLIES_BYTES_MAX, False
+        for begin, end in pairwise(accumulate(self.steps, initial=0)):
+            if begin < len(encoded) and (tag := self.commands[begin][0].batch_tag):
+                kept = encoded[begin:end]
+                size_bytes = sum(map(len, kept))
+                if size_bytes > max(left_bytes, SHORT_REPLY_BYTES):
+                    kept, size_bytes = [], 0
+                left_bytes -= size_bytes
+                commands.append((Envelope(batch_tag=tag), [b"KEEP", *kept]))
+                precedes_write = bool(tag.flags & PRECEDES_WRITE)
+        return commands if has_written or precedes_write else []
 
     def fail(self, step: int, error: KVError) -> None:
         """Fail the request because of this step. Nothing took effect."""

@@ -243,7 +243,8 @@ class SpeculativeRunner:
             isinstance(reply, EncodedReply) and reply.data.startswith(b"-NOSCRIPT")
             for reply in replies
         )
-        return bool(writes or messages) or lacks_script
+        must_keep = batch.requests[number].keep_commands(replies, has_written=False)
+        return bool(writes or messages or must_keep) or lacks_script
 
     def _skip_speculation(self, request: ScriptRequest) -> None:
         """Forward this combination of scripts directly for a while. Its read-only members alone

@@ -62,9 +62,11 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
         return refusal
     if spec.node_subcommands and item[1].upper() in spec.node_subcommands:
         return spec.node_spec
-    if registry.only_reads(spec, item):
-        return spec.read_only_spec
-    return spec
+    if "write" in spec.flags and not registry.only_reads(spec, item):
+        return spec
+    if client.session_mode is not None and client.session_mode.precedes_write(item):
+        return spec.logged_spec
+    return spec.read_only_spec
 
 
 def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
@@ -82,7 +84,11 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
         needed = max(registry.required_cluster_level(argv), USERS_LEVEL if client.database else 1)
         if needed > level:
             return NotYetKnownError.at(level, needed)
-    takes_writes = is_write and (service.node.is_leader or client.is_served_by_any_node)
+    takes_writes = (
+        is_write
+        and "logged" not in spec.flags
+        and (service.node.is_leader or client.is_served_by_any_node)
+    )
     if takes_writes and (rejection := service.write_rejection()):
         acting = registry.lookup(registry.unwrap_session(argv))
         return None if "frees" in acting.flags else rejection

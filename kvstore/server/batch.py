@@ -96,7 +96,7 @@ class Batch:
         if may_join and client.queue is None and self._try_add_fast_path(connection, commands):
             connection.state = _BATCHED
             return True
-        connection.items += commands
+        connection.items += connection.as_items(commands)
         return may_join and self._try_add_admitted(connection)
 
     def _try_add_fast_path(self, connection: Connection, commands: Sequence[Argv]) -> bool:
@@ -138,13 +138,14 @@ class Batch:
             return False
         if not _may_begin_request(client, items):
             return False
-        spec = admit(client, items[0])
-        if isinstance(spec, KVError):
+        first = items[0]
+        spec = admit(client, first)
+        if isinstance(spec, KVError) or isinstance(first, KVError):
             return False
         if client.queue is None:
             request, end = next_request(client, items, 0, spec)
         elif client.queue.size_bytes <= LOOP_REQUEST_BYTES_MAX:
-            request, end = connection.executor.exec_request(), 1
+            request, end = connection.executor.exec_request(first), 1
         else:
             return False
         # The client's thread reads a long pipeline in larger pieces, and makes fewer requests of it.

@@ -43,7 +43,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, cast
 
 from kvstore.client_sockets import half_close_and_detect_unread, receive_some, wait_readable
 from kvstore.commands.request_parser import RequestParser
@@ -51,7 +51,7 @@ from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
 from kvstore.protocol import resp
-from kvstore.protocol.fast_path import FAST_PATH_TYPES
+from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
@@ -241,7 +241,7 @@ class Connection:
         try:
             if self.state is ConnectionState.RETURNED:
                 self._loop.unregister(self.fd)
-                self.items[:0] = map(list, self._returned)
+                self.items[:0] = self.as_items(self._returned)
                 self._returned = ()
                 self.state = ConnectionState.AWAKE
                 self._send_unsent()
@@ -356,9 +356,21 @@ class Connection:
 
     def _add_items(self, items: list[ParsedRequest]) -> None:
         self.client.language = self._parser.language
+        if (session := self.client.session_mode) is not None:
+            items = session.take(self.client, items)
+            if self._parser.broken:  # its error is the last reply, after those before it
+                items += session.release_held(self.client)
+            self._parser.broken |= session.is_broken
         if items:
             record_arrival(self.client, items)
             self.items += items
+
+    def as_items(self, commands: Sequence[Argv]) -> list[ParsedRequest]:
+        """Return received commands as a list. They are not copied: a batch session tags them by identity."""
+        items = cast("list[ParsedRequest]", [*commands])
+        if self.client.session_mode is not None and type(commands) is FastPathSets:
+            self.client.session_mode.unpack_columns(self.client, commands, items)
+        return items
 
     # ---- Thread raft-loop ----
 
@@ -378,7 +390,13 @@ class Connection:
         except OSError as error:  # a silent host may only have lost its network
             data, self._was_reset = b"", isinstance(error, ConnectionError)
         parser = self._parser
-        commands = parser.parse_resp_fast_path(data) if self.state is _IDLE else []
+        commands: Sequence[list[bytes]]
+        if self.state is not _IDLE:
+            commands = []
+        elif (session := self.client.session_mode) is None:
+            commands = parser.parse_resp_fast_path(data)
+        else:
+            commands = session.parse_fast_path(self.client, data, parser.parse_resp_fast_path)
         if type(commands) in FAST_PATH_TYPES or commands:
             self._record_received(len(data))
             record_arrival(self.client, commands)
@@ -389,7 +407,7 @@ class Connection:
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True
         if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
-            self.items += commands
+            self.items += self.as_items(commands)
             return False
         # Continues in ``Batch.try_add``, or in ``ClientReader._try_run_local``.
         return add_to_batch(self, commands) or run_local(self)

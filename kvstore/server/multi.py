@@ -14,7 +14,7 @@ from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryE
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
-from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, Reply, SimpleString
+from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, EncodedReply, Reply, SimpleString
 from kvstore.protocol.resp import error_text
 from kvstore.protocol.would_block import CatchUpNeededError, WouldBlockError
 from kvstore.server import admission, request_stats
@@ -22,6 +22,7 @@ from kvstore.server.request import QueuedTransaction, Request
 from kvstore.server.retrying_runner import RequestRunner
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
+from kvstore.state.batch_sessions import KeptReply
 from kvstore.state.transactions import (
     WATCHED_BYTES_MAX,
     CommandQueue,
@@ -33,6 +34,7 @@ from kvstore.version import USERS_LEVEL
 TRANSACTION_COMMANDS: Final = frozenset(("MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"))
 _NEVER_QUEUED: Final = frozenset(("BACKUP", "SAVE", "PSYNC", "SYNC"))
 _QUEUED: Final = SimpleString("QUEUED")
+_DISCARDED: Final = "Transaction discarded because of previous errors."
 
 
 class TransactionExecutor(Protocol):
@@ -69,7 +71,7 @@ class TransactionHandler:
             case "MULTI":
                 self._multi()
             case "EXEC":
-                return self._exec(caller)
+                return self._exec(argv, caller)
             case "DISCARD":
                 if client.queue is None:
                     raise BadRequestError("DISCARD without MULTI")
@@ -140,7 +142,7 @@ class TransactionHandler:
 
     # ---- EXEC ----
 
-    def _exec(self, caller: TransactionExecutor) -> Reply:
+    def _exec(self, argv: Argv, caller: TransactionExecutor) -> Reply:
         client, watched = self._client, self._client.watched
         if client.is_on_loop:  # which runs EXEC only as a request: see ``exec_request``
             raise (
@@ -149,7 +151,7 @@ class TransactionHandler:
         if client.queue is None:
             raise BadRequestError("EXEC without MULTI")
         try:
-            request = self._build_request(client.queue, caller)
+            request = self._build_request(client.queue, argv, caller)
             if request.watched and request.kind != "read":
                 # The client may have read a watched key on any node, so apply everything it could
                 # have seen before checking for changes.
@@ -172,7 +174,7 @@ class TransactionHandler:
             client.queue is not None and bool(client.watched.versions) and not client.has_caught_up
         )
 
-    def exec_request(self, caller: TransactionExecutor) -> QueuedTransaction | None:
+    def exec_request(self, argv: Argv, caller: TransactionExecutor) -> QueuedTransaction | None:
         """Return the admitted EXEC as a request for a batch, or None if it is not ready for one.
 
         A batch takes only transactions whose local commands can't block. Nothing is changed here.
@@ -185,22 +187,26 @@ class TransactionHandler:
         if not all(spec.is_for_store or "short" in spec.flags for spec in specs):
             return None
         try:
-            request = self._build_request(queue, caller)
+            request = self._build_request(queue, argv, caller)
         except KVError:
             return None
         is_known = self._service.store.cluster_level.level >= USERS_LEVEL
         return request if is_known and request.argvs else None
 
-    def _build_request(self, queue: CommandQueue, caller: TransactionExecutor) -> QueuedTransaction:
+    def _build_request(
+        self, queue: CommandQueue, exec_argv: Argv, caller: TransactionExecutor
+    ) -> QueuedTransaction:
         """Return the queue's store commands as one request. Raises KVError if none may run."""
         client = self._client
         if queue.is_aborted:
-            raise ExecAbortError("Transaction discarded because of previous errors.")
+            raise ExecAbortError(_DISCARDED)
         if client.user is not self._user_at_multi and not client.is_unrestricted:
             raise ForbiddenError(
                 "the rules of this user have changed since MULTI: nothing was done"
             )
-        request = QueuedTransaction(client, queue.store_commands(), partial(self._reply, caller))
+        request = QueuedTransaction(
+            client, queue.store_commands(), exec_argv, partial(self._reply, caller)
+        )
         # Memory or disk may have run out since they were queued.
         for spec, argv in request.commands_with_specs():
             if error := admission.check_availability(client, spec, argv):
@@ -217,17 +223,47 @@ class TransactionHandler:
     def _finish(self, caller: TransactionExecutor, request: QueuedTransaction) -> Reply:
         """End the transaction after its store commands: run the local ones, and return EXEC's reply."""
         client = self._client
-        queue, cache = client.queue, client.cache
-        assert queue is not None
         # The log checks the watched keys of a write.
         watch_failed = request.watch_failed or (
             request.kind == "read" and client.watched.is_touched
         )
-        client.queue = None
-        client.unwatch()
+        queue = self._end_transaction()
         if request.error is not None or watch_failed:
             return request.error or NULL_ARRAY
-        replies = (reply for reply, _ in request.results)
+        return self._run_queue(queue, (reply for reply, _ in request.results), caller)
+
+    def replay(self, kept: KeptReply, caller: TransactionExecutor, *, if_lost: KVError) -> Reply:
+        """Return the reply to an EXEC that an earlier attempt at its batch has executed."""
+        queue = self._end_transaction()
+        if kept is None:
+            return if_lost
+        if not kept:
+            return NULL_ARRAY
+        if len(kept) != len(queue.store_commands()):  # this node has refused to queue one
+            return if_lost
+        return self._run_queue(queue, map(EncodedReply, kept), caller)
+
+    def replay_unexecuted(self, caller: TransactionExecutor) -> Reply:
+        """Return the reply to an EXEC that an earlier attempt has passed without executing it."""
+        was_watching = bool(self._client.watched.versions)
+        queue = self._end_transaction()
+        if was_watching and not queue.is_aborted:
+            return NULL_ARRAY
+        if queue.is_aborted or queue.store_commands():
+            return ExecAbortError(_DISCARDED)
+        return self._run_queue(queue, iter(()), caller)
+
+    def _end_transaction(self) -> CommandQueue:
+        queue, self._client.queue = self._client.queue, None
+        assert queue is not None
+        self._client.unwatch()
+        return queue
+
+    def _run_queue(
+        self, queue: CommandQueue, replies: Iterator[Reply], caller: TransactionExecutor
+    ) -> Reply:
+        """Run the queue's local commands, and merge their replies with those of the store commands."""
+        client, cache = self._client, self._client.cache
         client.is_in_exec = True
         try:
             exec_replies = [self._reply_to(queued, replies, caller) for queued in queue.commands]

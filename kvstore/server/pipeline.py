@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache
 from itertools import islice
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 from kvstore.commands import registry
 from kvstore.errors import KVError, TooLargeError
@@ -107,9 +107,11 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
         "call" if "short" in flags else None,
     )
     # Next to scripts, DBSIZE would make the worker fetch all key names.
-    is_long = request_kind == "read" and ("fast" not in flags or name == "DBSIZE")
+    is_slow = "fast" not in flags or name == "DBSIZE"
     # The worker knows no sessions, and published messages would follow those of later scripts.
-    return _GroupingTraits(request_kind, is_long, name == "SESSION" or "primary" in flags)
+    excludes_scripts = spec.group == "session" or "primary" in flags
+    excludes_scripts |= is_slow and "logged" in flags
+    return _GroupingTraits(request_kind, is_slow and request_kind == "read", excludes_scripts)
 
 
 class _RequestBuilder:
@@ -247,7 +249,7 @@ class _RequestBuilder:
                 return False
             if spec.name == "EXEC":
                 break
-            if not spec.is_for_store:
+            if not spec.is_for_store or "immediate" in spec.flags:
                 return False
             try:
                 queue.add(spec, with_session_id(item))
@@ -262,7 +264,8 @@ class _RequestBuilder:
             return False
         if not argvs:
             return False
-        transaction = PipelinedTransaction(client, queue.store_commands(), argvs)
+        sent = cast("Sequence[Argv]", self._items[self._count : at + 1])
+        transaction = PipelinedTransaction(client, queue.store_commands(), sent)
         traits = _GroupingTraits(
             transaction.kind, is_long and transaction.kind == "read", excludes_scripts
         )

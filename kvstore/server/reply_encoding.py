@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from kvstore.commands import registry, text_protocol
-from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
+from kvstore.errors import BadRequestError, KVError, MovedAwayError, NoPrimaryError, NotPrimaryError
 from kvstore.protocol import resp
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
@@ -22,6 +22,7 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.service.client import Client
+from kvstore.state.batch_sessions import BatchExpiredError, ResumeError
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
 
@@ -29,6 +30,10 @@ from kvstore.state.store import Result
 _SMALL: Final = frozenset({SimpleString, int, type(None)})
 # Held while encoding a large plain-text reply, which briefly needs several times its size.
 _LARGE_LINE: Final = threading.Lock()
+# The codes of temporary errors and unknown outcomes. Those of forwarded scripts have no other mark.
+_RESUMABLE_CODES: Final = frozenset(
+    ("LOADING", "CLUSTERDOWN", "MOVED", "BUSY", "UNKNOWN", "RESUME")
+)
 
 
 class LoadingError(NoPrimaryError):
@@ -55,10 +60,24 @@ def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes
     """Encode the reply to a command. An empty ``argv`` selects no command-specific format."""
     if isinstance(reply, KVError):
         reply = error_for_client(client, reply)
+        if client.session_mode is not None:
+            reply = _end_batch_if_resumable(client, reply)
     if client.language == "lines":
         return text_protocol.encode_reply(argv, reply, revision)
     slot = _hash_slot(argv) if isinstance(reply, NotPrimaryError) else 0
     return resp.encode_reply(reply, client.protocol, slot)
+
+
+def _end_batch_if_resumable(client: Client, error: KVError) -> KVError:
+    """Replace a temporary error with RESUME, and close: the rest of the batch must not overtake."""
+    if error.resp_code == BatchExpiredError.resp_code:
+        client.close_after_reply = True
+    elif error.resp_code in _RESUMABLE_CODES and not isinstance(
+        error, BadRequestError | MovedAwayError
+    ):
+        client.close_after_reply = True
+        return ResumeError(str(error))
+    return error
 
 
 def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Iterator[Encoded]:

@@ -16,8 +16,9 @@ from kvstore.errors import KVError, MovedAwayError
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
+from kvstore.service.batch_session import BatchSessionMode
 from kvstore.service.client import Client
-from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Write, with_batch_tag
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
 from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
@@ -59,7 +60,7 @@ class Request:
 
     __slots__ = (
         *("client", "database", "delivery", "error", "results", "argvs", "size", "reply_target"),
-        *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes"),
+        *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags"),
     )
     watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
     reads_count = calls_count = 0  # reads and local commands between the writes
@@ -78,6 +79,10 @@ class Request:
         self.kind = kind
         self.reply_target = reply_target  # receives the results if no thread waits for them
         self.database = client.database
+        # In a batch session, the tags that make its commands execute once: see ``_find_tags``.
+        self.tags: Sequence[BatchTag | None] = ()
+        if client.session_mode is not None and kind != "read":
+            self.tags = self._find_tags(client.session_mode)
         self.size = len(argvs)  # the number of log commands, and of results
         self.size_bytes = 0  # in a batch: an upper bound on what it adds to the log
         # For a prefix of the commands; the rest have yet to run.
@@ -89,9 +94,14 @@ class Request:
         self.was_monitored = False  # already sent to MONITOR clients
         self.delivery: Delivery | None = None  # the element that a blocking pop received
 
+    def _find_tags(self, session: BatchSessionMode) -> Sequence[BatchTag | None]:
+        """Return a tag for each of ``argvs``. Raises ProtocolError rather than leave a write without."""
+        return session.tags_of(self.argvs, self.client.protocol)
+
     def enveloped_commands(self) -> list[Write]:
         """Return each command with its envelope, as the log and the script worker expect."""
-        return self.client.service.proposer.with_envelopes(self.argvs, self.database)
+        writes = self.client.service.proposer.with_envelopes(self.argvs, self.database)
+        return [*map(with_batch_tag, writes, self.tags)] if self.tags else writes
 
     @property
     def steps(self) -> Sequence[int]:
@@ -184,10 +194,11 @@ class MixedPipeline(Request):
 
     def log_commands(self) -> list[Write]:
         writes: list[Write] = []
+        rest = iter(super().enveloped_commands())
         for kind, group in self._groups:
+            parts = [*islice(rest, len(group))]
             if kind == "read" and self.client.language == "lines":
-                group = [*map(_rewrite_get_as_gets, group)]
-            parts = self.client.service.proposer.with_envelopes(group, self.database)
+                parts = [(envelope, _rewrite_get_as_gets(argv)) for envelope, argv in parts]
             if kind == "write":
                 writes += parts
             elif kind == "read":
@@ -211,8 +222,7 @@ class MixedPipeline(Request):
                 yield [NOT_DONE] * len(group)
 
     def enveloped_commands(self) -> list[Write]:
-        steps = compress(self.argvs, (kind != "call" for kind in self._kinds))
-        return self.client.service.proposer.with_envelopes(steps, self.database)
+        return [*compress(super().enveloped_commands(), (kind != "call" for kind in self._kinds))]
 
     @property
     def steps(self) -> Sequence[int]:
@@ -271,6 +281,9 @@ class TransactionPipeline(Request):
         super().__init__(client, argvs, kind)
         self.members = members
         self.size = sum(member.size for member in members)
+
+    def _find_tags(self, session: BatchSessionMode) -> Sequence[BatchTag | None]:
+        return ()  # the members have them
 
     def enveloped_commands(self) -> list[Write]:
         return [each for member in self.members for each in member.enveloped_commands()]
@@ -337,10 +350,15 @@ class Transaction(Request):
     A single write is already atomic, so it needs no EXEC wrapper in the log.
     """
 
-    __slots__ = ("_is_single", "queued", "watch_failed", "watched")
+    __slots__ = ("_exec_argv", "_is_single", "queued", "watch_failed", "watched")
 
-    def __init__(self, client: Client, queued: Sequence[QueuedCommand], watched: Watched) -> None:
-        kind: RequestKind = "read"
+    def __init__(
+        self, client: Client, queued: Sequence[QueuedCommand], watched: Watched, exec_argv: Argv
+    ) -> None:
+        """``exec_argv`` is the EXEC as the client sent it. In a batch session it has the tag."""
+        self._exec_argv = exec_argv
+        is_kept = client.session_mode is not None and client.session_mode.precedes_write(exec_argv)
+        kind: RequestKind = "write" if is_kept else "read"
         for each in queued:
             if "script" in each.command.flags:
                 kind = "script"
@@ -350,17 +368,25 @@ class Transaction(Request):
         super().__init__(client, [each.argv for each in queued], kind)
         self.queued = queued
         self.watched = watched
-        self._is_single = kind == "write" and len(queued) == 1 and not watched
+        self._is_single = kind == "write" and len(queued) == 1 and not (watched or self.tags)
         self.size = 1
         self.watch_failed = False  # a watched key changed, so nothing ran
 
+    def _find_tags(self, session: BatchSessionMode) -> Sequence[BatchTag | None]:
+        return session.tags_of([self._exec_argv], self.client.protocol)
+
     def enveloped_commands(self) -> list[Write]:
-        return [each.write for each in self.queued]
+        writes = [each.write for each in self.queued]
+        if self.tags and writes:  # in a script request, a step has the tag of its first command
+            writes[0] = with_batch_tag(writes[0], self.tags[0])
+        return writes
 
     def log_commands(self) -> list[Write]:
+        writes = [each.write for each in self.queued]
         if self._is_single:
-            return self.enveloped_commands()
-        return [(NO_ENVELOPE, encode_exec(self.enveloped_commands(), self.watched))]
+            return writes
+        write = NO_ENVELOPE, encode_exec(writes, self.watched)
+        return [with_batch_tag(write, self.tags[0]) if self.tags else write]
 
     def read_commands(self) -> Sequence[Argv]:
         return [argv for _, argv in self.log_commands()]
@@ -416,13 +442,13 @@ class PipelinedTransaction(Transaction):
     def __init__(
         self, client: Client, queued: Sequence[QueuedCommand], sent_argvs: Sequence[Argv]
     ) -> None:
-        """``sent_argvs`` are the queued commands as the client sent them."""
-        super().__init__(client, queued, {})
+        """``sent_argvs`` are the commands from MULTI to EXEC, as the client sent them."""
+        super().__init__(client, queued, {}, sent_argvs[-1])
         self._sent_argvs = sent_argvs
 
     def sent_commands(self) -> Sequence[Argv]:
         # Not ``argvs``, which lacks the SESSION wrappers that prevent duplicate execution.
-        return [_MULTI, *self._sent_argvs, _EXEC]
+        return self._sent_argvs
 
     def failed_commands(self) -> Sequence[Argv]:
         return [_EXEC]
@@ -447,14 +473,15 @@ class QueuedTransaction(Transaction):
         self,
         client: Client,
         queued: Sequence[QueuedCommand],
+        exec_argv: Argv,
         finish: Callable[[QueuedTransaction], Reply],
     ) -> None:
-        super().__init__(client, queued, client.watched.versions)
+        super().__init__(client, queued, client.watched.versions, exec_argv)
         self._finish = finish
         self.was_monitored = True  # ``finish`` sends the commands to MONITOR, in order
 
     def sent_commands(self) -> Sequence[Argv]:
-        return [_EXEC]
+        return [self._exec_argv]
 
     def failed_commands(self) -> Sequence[Argv]:
         return [_EXEC]
@@ -485,7 +512,10 @@ class Watch(Request):
             for key, version in zip(self.argvs[0][1:], versions, strict=True):
                 assert isinstance(version, int)
                 machine.watch_locked(watched, self.database, key, version)
-            self.results = [(OK, 0)]
+            reply = OK
+            if self.client.session_mode is not None:  # to compare after a move to another node
+                reply = SimpleString("OK " + ",".join(map(str, versions)))
+            self.results = [(reply, 0)]
 
     def key_accesses(self) -> Iterable[tuple[int, Sequence[Argv]]]:
         return ()

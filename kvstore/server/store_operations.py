@@ -24,7 +24,7 @@ from kvstore.scripts.script_request import OnDone, Outcome, ScriptRequest, StepF
 from kvstore.server.admission import admit
 from kvstore.server.request import Request, Watch
 from kvstore.service.service import Service
-from kvstore.state.entry_payload import Write
+from kvstore.state.entry_payload import BatchTag, Write
 from kvstore.state.state_machine import rejected_by_migration_pause, write_results
 from kvstore.state.store import KeyValueStore, Result
 from raft.core.errors import RaftError
@@ -51,15 +51,22 @@ def propose_writes(
     """Propose the requests together, sorting the list into log order. Raises like ``propose_later``."""
     writes: list[Write] = []
     sets: list[FastPathSets] = []
+    tagged_sets: list[tuple[BatchTag, FastPathSets]] = []
     for request in requests:
-        if type(request.argvs) is FastPathSets:
-            sets.append(request.argvs)
-        else:
+        if type(request.argvs) is not FastPathSets:
             writes += request.log_commands()
-    if sets and writes:
-        requests.sort(key=lambda request: type(request.argvs) is not FastPathSets)
+        elif request.tags and (tag := request.tags[0]):
+            tagged_sets.append((tag, request.argvs))
+        else:
+            sets.append(request.argvs)
+    if tagged_sets or (sets and writes):
+        requests.sort(key=lambda each: bool(each.tags) if type(each.argvs) is FastPathSets else 2)
     service.proposer.propose_later(
-        writes, on_done, sets=sets, ack_before_apply=ack_before_apply, acl_index=acl_index
+        *(writes, on_done),
+        sets=sets,
+        tagged_sets=tagged_sets,
+        ack_before_apply=ack_before_apply,
+        acl_index=acl_index,
     )
 
 
@@ -277,7 +284,7 @@ def start_blocking(
         return found if isinstance(found, KVError) and not is_free else None
 
     blocked = client.blocked = BlockedClient(
-        *(argv, request.database, refusal, on_read, on_done), client.cache
+        *(argv, request.database, refusal, on_read, on_done), client.cache, *request.tags
     )
     client.update_blocked_index()
     client.feed_monitors([argv])

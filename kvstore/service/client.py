@@ -20,6 +20,7 @@ from kvstore.feeds.tracking.tracking_table import ClientCache
 from kvstore.protocol.parser import Parser
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_request
+from kvstore.service.batch_session import BatchSessionMode
 from kvstore.service.client_socket import ClientSocket
 from kvstore.service.service import Service
 from kvstore.service.unacked_pops import UnackedPops
@@ -67,6 +68,7 @@ class Client:
         self.database = 0  # set by SELECT
         self.queue: CommandQueue | None = None  # the commands queued since MULTI
         self.watched = WatchedKeys()  # for its next EXEC
+        self.session_mode: BatchSessionMode | None = None  # set by ONCE HELLO
         self.close_after_reply = False  # as after QUIT: later commands are not answered
         self.is_draining = False  # the node has stopped reading, and answers what it has received
         # The event loop runs its current command, which raises WouldBlockError instead of waiting.
@@ -133,6 +135,11 @@ class Client:
         if self.watched.versions:
             self.service.machine.unwatch(self.watched)
             self.watched = WatchedKeys()
+
+    def fail_watch(self) -> None:
+        """Make the next EXEC fail as if a watched key had changed, if any key is watched."""
+        if self.watched.versions:
+            self.watched.is_touched = True
 
     def reset(self) -> None:
         """Reset the client's options and login, for RESET."""

@@ -18,8 +18,10 @@ from kvstore.service.memory_limit import MemoryLimit
 from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,
+    BatchTag,
     Write,
     batch_fast_path_sets,
+    batch_tagged_sets,
     encode_batches,
     encode_set_commands,
     split_envelope,
@@ -77,11 +79,12 @@ class Proposer:
         on_done: Callable[[PendingRequest], None],
         *,
         sets: Sequence[FastPathSets] = (),
+        tagged_sets: Sequence[tuple[BatchTag, FastPathSets]] = (),
         ack_before_apply: bool = False,
         acl_index: int | None = None,
         forward_to_leader: bool | None = None,
     ) -> None:
-        """Propose admitted writes, ``sets`` first. See ``RaftNode.propose_later``, also for errors.
+        """Propose ``sets``, ``tagged_sets`` and ``writes``. See ``RaftNode.propose_later``, also for errors.
 
         ``forward_to_leader`` defaults to whether secondaries serve clients. ``acl_index`` is the
         applied index at the time of the permission check, if there was one.
@@ -93,7 +96,7 @@ class Proposer:
         )
         now_ms = self._timestamp_ms(forward_to_leader)
         self._node.propose_later(
-            self._encode_payloads(now_ms, writes, sets),
+            self._encode_payloads(now_ms, writes, sets, tagged_sets),
             on_done,
             ack_before_apply=ack_before_apply,
             forward_to_leader=forward_to_leader,
@@ -130,7 +133,11 @@ class Proposer:
         return node.stamp_ms()
 
     def _encode_payloads(
-        self, now_ms: int, writes: Sequence[Write], sets: Sequence[FastPathSets] = ()
+        self,
+        now_ms: int,
+        writes: Sequence[Write],
+        sets: Sequence[FastPathSets] = (),
+        tagged_sets: Sequence[tuple[BatchTag, FastPathSets]] = (),
     ) -> list[bytes]:
         store = self._machine.store
         level = store.cluster_level.level
@@ -139,6 +146,10 @@ class Proposer:
         payloads, sets_bytes = [], 0
         for group in batch_fast_path_sets(sets):
             payloads.append(encode_set_commands(now_ms, group))
+            sets_bytes += len(group.data)
+            store.cache_decoded_sets(group)
+        for group, runs in batch_tagged_sets(tagged_sets) if tagged_sets else ():
+            payloads.append(encode_set_commands(now_ms, group, runs))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):

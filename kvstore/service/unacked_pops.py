@@ -13,6 +13,8 @@ class UnackedPops:
         self._socket = client_socket
         self._pop_acks = pop_acks
         self._unacked: list[Delivery] = []
+        # In a batch session: the latest pop, which the client may still acknowledge with ONCE ACK.
+        self._awaiting_ack: Delivery | None = None
 
     def __len__(self) -> int:
         return len(self._unacked)
@@ -26,8 +28,18 @@ class UnackedPops:
 
     def on_sent(self, delivery: Delivery) -> None:
         """Record that the element's reply was sent."""
+        if delivery.is_acked_by_client:
+            self._stop_awaiting_ack()
+            self._awaiting_ack = delivery
+            return
         self._unacked.append(delivery)
         self._pop_acks.on_sent(delivery, self._socket.is_output_tcp_acked)
+
+    def _stop_awaiting_ack(self) -> None:
+        """Let the element of the latest pop be requeued, unless the client has acknowledged it."""
+        if self._awaiting_ack is not None:
+            self._pop_acks.disown(self._awaiting_ack)
+            self._awaiting_ack = None
 
     def ack_all(self) -> None:
         """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""
@@ -38,6 +50,7 @@ class UnackedPops:
 
     def on_disconnect(self, *, was_reset: bool) -> None:
         """Acknowledge the pops that reached the client, and requeue the rest."""
+        self._stop_awaiting_ack()
         for delivery in self._unacked:
             if was_reset or not (delivery.is_settled or self._socket.is_output_tcp_acked()):
                 self._pop_acks.requeue(delivery)

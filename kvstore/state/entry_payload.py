@@ -1,15 +1,16 @@
 """Encodes write commands, with their envelopes, as the payload of log entries.
 
 An entry is stored and committed whole, but each of its commands succeeds or fails alone. Each has
-an *envelope*: its database, and its position in the client's session.
+an *envelope*: its database, and its position in the client's session or batch session.
 
     format 4    a header, a column for each field of the envelopes that any of them has, the args;
-                or the header, and fast-path SETs as their clients sent them
+                or the header, the tags of any batches, and fast-path SETs as they were sent
     format 3    the same without envelopes: before level 6 they are encoded as args
     format 1    one command, with its envelope as args: for the servers' internal entries
     format 2    one command of a client session, at level 1
 
     IN database                                       these args may precede a command,
+    TAG session batch attempt position flags          and these,
     SESSION DO session serial first-unanswered        and these
 
 All numbers are big-endian. Logs on disk hold these bytes, so a change needs a new format number. A
@@ -21,7 +22,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, chain, pairwise, repeat
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_path_sets
@@ -34,11 +35,33 @@ from kvstore.version import ENVELOPES_LEVEL
 SessionTag = tuple[int, int, int]
 
 
+class BatchTag(NamedTuple):
+    """A command's place in a batch session: see ``kvstore/state/batch_sessions.py``."""
+
+    session: int
+    batch: int
+    attempt: int
+    position: int
+    flags: int
+
+
+# The flags of a BatchTag. Its reply is kept in RESP3;
+IS_RESP3: Final = 1
+# a write follows it in its batch, so a script's reply is kept even if the script only reads;
+PRECEDES_WRITE: Final = 2
+# it is tried for a blocked client, and does not count as executed unless it gets an element.
+IS_BLOCKING: Final = 4
+
+# Batches of fast-path SETs: the tag of each batch's first SET, and the number of its SETs.
+TaggedRuns = Sequence[tuple[BatchTag, int]]
+
+
 class Envelope(NamedTuple):
-    """A logged command's database and session tag."""
+    """A logged command's database and tags."""
 
     database: int = 0
     session_tag: SessionTag | None = None  # None: it belongs to no session
+    batch_tag: BatchTag | None = None  # None: it belongs to no batch session
 
 
 Write = tuple[Envelope, Argv]
@@ -63,22 +86,34 @@ _FORMAT_ENVELOPES: Final = 4
 _BATCH_HEADER = struct.Struct(">BQII")
 # In format 4 a byte follows that says which columns are there, and then these.
 _DATABASES, _SESSIONS = 1, 2  # a byte for each command; a SessionTag for each, 0 0 0 for none
+_BATCH_TAGS: Final = 8  # from level 8 on: a BatchTag for each, all 0 for none
 # Instead of columns: all commands are SETs without an envelope, and the rest is RESP.
 _SETS: Final = b"\x04"
+# Likewise with tags: the number of TaggedRuns, and these, precede the RESP.
+_TAGGED_SETS: Final = b"\x0c"
 _ENVELOPES_BYTE: Final = bytes([_FORMAT_ENVELOPES])
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
+_BATCH_TAG = struct.Struct(">QQHHB")
+_NO_BATCH_TAG: Final = BatchTag(0, 0, 0, 0, 0)
+_TAG_PREFIX_ARGS: Final = 6
+_RUNS_COUNT = struct.Struct(">I")
+_RUN = struct.Struct(">QQHHBH")
 
 
 # ---- Envelopes as args --------------------------------------------------------------------------
 
 
 def split_envelope(argv: Argv, database: int = 0) -> Write:
-    """Split the IN and SESSION DO prefixes off a command, as its envelope. Raises ValueError."""
+    """Split the IN, TAG and SESSION DO prefixes off a command, as its envelope. Raises ValueError."""
     if argv[0] == b"IN":
         database, argv = int(argv[1]), argv[2:]
         if not 0 <= database < DATABASES_MAX:
             raise ValueError(f"there is no database {database}")
+    if argv[0] == b"TAG" and len(argv) > _TAG_PREFIX_ARGS:
+        batch_tag = BatchTag(*map(int, argv[1:_TAG_PREFIX_ARGS]))
+        (_, session_tag, _), argv = split_envelope(argv[_TAG_PREFIX_ARGS:])
+        return Envelope(database, session_tag, batch_tag), argv
     if len(argv) > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION":
         session_tag = int(argv[2]), int(argv[3]), int(argv[4])
         return Envelope(database, session_tag), argv[SESSION_PREFIX_ARGS:]
@@ -87,10 +122,18 @@ def split_envelope(argv: Argv, database: int = 0) -> Write:
 
 def inline_envelope(write: Write) -> Argv:
     """The command with its envelope as prefix args: the inverse of ``split_envelope``."""
-    (database, session_tag), argv = write
+    (database, session_tag, batch_tag), argv = write
     if session_tag is not None:
         argv = [b"SESSION", b"DO", *(b"%d" % number for number in session_tag), *argv]
+    if batch_tag is not None:
+        argv = [b"TAG", *(b"%d" % number for number in batch_tag), *argv]
     return [b"IN", b"%d" % database, *argv] if database else argv
+
+
+def with_batch_tag(write: Write, tag: BatchTag | None) -> Write:
+    """The command with this tag in its envelope."""
+    (database, session_tag, _), argv = write
+    return Envelope(database, session_tag, tag), argv
 
 
 # ---- Encoding ----------------------------------------------------------------------------------
@@ -100,7 +143,7 @@ def encode_payload(now_ms: int, argv: Argv) -> bytes:
     """Encode one validated command, envelope inline, and its timestamp as ``Entry.data``."""
     argc = len(argv)
     if argc > SESSION_PREFIX_ARGS and argv[0].upper() == b"SESSION" and argv[1].upper() == b"DO":
-        (_, session_tag), argv = split_envelope(argv)
+        (_, session_tag, _), argv = split_envelope(argv)
         assert session_tag is not None
         argc = len(argv)
         header = _SESSION_HEADER.pack(
@@ -135,14 +178,16 @@ def encode_batch(now_ms: int, writes: Sequence[Write], level: int) -> bytes:
 
 
 def _encode_columns(envelopes: Sequence[Envelope]) -> bytes:
-    databases, sessions = zip(*envelopes, strict=True)
-    which = _DATABASES * any(databases) | _SESSIONS * any(sessions)
+    databases, sessions, tags = zip(*envelopes, strict=True)
+    which = _DATABASES * any(databases) | _SESSIONS * any(sessions) | _BATCH_TAGS * any(tags)
     columns = [bytes((which,))]
     if which & _DATABASES:
         columns.append(bytes(databases))
     if which & _SESSIONS:
         numbers = chain.from_iterable(session_tag or _NO_SESSION_TAG for session_tag in sessions)
         columns.append(struct.pack(f">{3 * len(sessions)}Q", *numbers))
+    if which & _BATCH_TAGS:
+        columns += [_BATCH_TAG.pack(*(tag or _NO_BATCH_TAG)) for tag in tags]
     return b"".join(columns)
 
 
@@ -187,12 +232,28 @@ def batch_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSet
         yield FastPathSets.concat(groups[begin:])
 
 
-def encode_set_commands(now_ms: int, sets: FastPathSets) -> bytes:
-    """Encode a group of fast-path SETs as ``Entry.data``."""
+def batch_tagged_sets(
+    groups: Sequence[tuple[BatchTag, FastPathSets]],
+) -> Iterator[tuple[FastPathSets, TaggedRuns]]:
+    """Like ``batch_fast_path_sets``, for the batches of sessions, each with its first tag."""
+    rest = iter(groups)
+    for merged in batch_fast_path_sets([sets for _, sets in groups]):
+        runs, left_count = [], len(merged)
+        while left_count:
+            tag, sets = next(rest)
+            runs.append((tag, len(sets)))
+            left_count -= len(sets)
+        yield merged, runs
+
+
+def encode_set_commands(now_ms: int, sets: FastPathSets, runs: TaggedRuns = ()) -> bytes:
+    """Encode a group of fast-path SETs as ``Entry.data``. ``runs`` cover all of them, or none."""
     count = len(sets.keys)
-    return (
-        _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count) + _SETS + sets.data
-    )
+    header = _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
+    if not runs:
+        return header + _SETS + sets.data
+    packed = [_RUN.pack(*tag, run_count) for tag, run_count in runs]
+    return b"".join((header, _TAGGED_SETS, _RUNS_COUNT.pack(len(runs)), *packed, sets.data))
 
 
 def with_timestamp(data: bytes, now_ms: int) -> bytes:
@@ -214,23 +275,38 @@ def payload_timestamp(data: bytes) -> int:
 
 def decode_set_commands(
     data: bytes, known: dict[bytes, FastPathSets] | None = None
-) -> tuple[int, FastPathSets] | None:
+) -> tuple[int, FastPathSets, TaggedRuns] | None:
     """The inverse of ``encode_set_commands``; None for any other payload.
 
     ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from
     it.
     """
-    at = _BATCH_HEADER.size
-    if data[:1] != _ENVELOPES_BYTE or data[at : at + 1] != _SETS:
+    at = _BATCH_HEADER.size + 1
+    kind = data[at - 1 : at]
+    if data[:1] != _ENVELOPES_BYTE or (kind != _SETS and kind != _TAGGED_SETS):
         return None
     now_ms, count, args_count = _batch_header(data)
-    body = data[at + 1 :]
+    runs: TaggedRuns = ()
+    if kind == _TAGGED_SETS:
+        runs, at = _decode_runs(data, at)
+        if sum([run_count for _, run_count in runs]) != count:
+            return None
+    body = data[at:]
     sets = known.pop(body, None) if known else None
     if sets is None:
         sets = parse_fast_path_sets(body, body.split(CRLF))
     if sets is None or not 0 < len(sets.keys) == count or args_count != SET_ARGC * count:
         return None
-    return now_ms, sets
+    return now_ms, sets, runs
+
+
+def _decode_runs(data: bytes, at: int) -> tuple[TaggedRuns, int]:
+    """Decode the runs whose count is at ``at``, and return where they end. None if cut short."""
+    begin = at + _RUNS_COUNT.size
+    end = begin + _RUN.size * int.from_bytes(data[at:begin])
+    if end > len(data):
+        return (), at
+    return [(BatchTag(*row[:-1]), row[-1]) for row in _RUN.iter_unpack(data[begin:end])], end
 
 
 def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
@@ -238,8 +314,14 @@ def decode_payload(data: bytes) -> tuple[int, Sequence[Write]]:
 
     Raises ValueError for bytes that no function here makes.
     """
-    if sets := decode_set_commands(data):
-        return sets[0], [*zip(repeat(NO_ENVELOPE), sets[1])]
+    if found := decode_set_commands(data):
+        now_ms, sets, runs = found
+        tagged = [
+            Envelope(batch_tag=tag._replace(position=tag.position + offset))
+            for tag, count in runs
+            for offset in range(count)
+        ]
+        return now_ms, [*zip(tagged or repeat(NO_ENVELOPE), sets, strict=False)]
     if data[:1] == _ENVELOPES_BYTE:
         return _decode_envelopes(data)
     now_ms, commands = decode_argvs(data)
@@ -283,7 +365,7 @@ def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
     at += 1
     if not which:
         return now_ms, [*zip(repeat(NO_ENVELOPE), _decode_commands(data, at, count, args_count))]
-    if which & ~(_DATABASES | _SESSIONS):
+    if which & ~(_DATABASES | _SESSIONS | _BATCH_TAGS):
         raise ValueError(f"columns {which:#b} of a payload are unknown")
     if len(data) < count:
         raise ValueError("a payload's columns are cut short")
@@ -293,16 +375,30 @@ def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
         databases = data[at : at + count]
         at += count
     if which & _SESSIONS:
-        end = at + _SESSION_TAG.size * count
-        if len(data) < end:
-            raise ValueError("a payload's columns are cut short")
-        sessions = [*_SESSION_TAG.iter_unpack(data[at:end])]
-        at = end
+        sessions, at = _decode_column(data, at, count, _SESSION_TAG)
+    if not which & _BATCH_TAGS:
+        commands = _decode_commands(data, at, count, args_count)
+        return now_ms, [
+            (Envelope(database, session_tag) if session_tag[1] else IN_DATABASE[database], argv)
+            for database, session_tag, argv in zip(databases, sessions, commands, strict=True)
+        ]
+    tags, at = _decode_column(data, at, count, _BATCH_TAG)
     commands = _decode_commands(data, at, count, args_count)
     return now_ms, [
-        (Envelope(database, session_tag) if session_tag[1] else IN_DATABASE[database], argv)
-        for database, session_tag, argv in zip(databases, sessions, commands, strict=True)
+        (
+            Envelope(database, serial if serial[1] else None, BatchTag(*tag) if tag[0] else None),
+            argv,
+        )
+        for database, serial, tag, argv in zip(databases, sessions, tags, commands, strict=True)
     ]
+
+
+def _decode_column(data: bytes, at: int, count: int, field: struct.Struct) -> tuple[list[Any], int]:
+    """Decode ``count`` fields that begin at ``at``, and return where they end."""
+    end = at + field.size * count
+    if len(data) < end:
+        raise ValueError("a payload's columns are cut short")
+    return [*field.iter_unpack(data[at:end])], end
 
 
 def _decode_commands(data: bytes, at: int, count: int, args_count: int) -> list[list[bytes]]:

@@ -42,7 +42,7 @@ _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
 _SCHEDULED: Final = "kv-*.backup"
-_NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION"}
+_NON_CLIENT_COMMANDS: Final = {*INTERNAL, b"SESSION", b"ONCE"}
 
 
 class BaseBackup(NamedTuple):

@@ -46,6 +46,7 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.protocol.resp import ReplyParser, encode_reply
+from kvstore.state.batch_sessions import FLOOR_ROW, BatchSessions
 from kvstore.state.entry_payload import SessionTag
 
 # A session expires this long after its last new write. Its client then opens another one.
@@ -231,6 +232,8 @@ class ClientSessions:
         self.expires_ms = _NEVER_MS  # no session expires before this timestamp
         self.dirty: DirtyTracker[int] = DirtyTracker(Table.SESSION)
         self._sessions: OrderedDict[int, ClientSession] = OrderedDict()
+        # They have their own hash and limits, but their rows are saved with these.
+        self.batches = BatchSessions(self.dirty)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -344,6 +347,8 @@ class ClientSessions:
 
     def row(self, session_id: int) -> SessionRow | None:
         """The row of a session for the disk; None if there is no such session."""
+        if session_id >= FLOOR_ROW:
+            return self.batches.row(session_id)
         session = self._sessions.get(session_id)
         return None if session is None else (session_id, session.to_row())
 
@@ -356,7 +361,13 @@ class ClientSessions:
 
         Raises ValueError or struct.error for other bytes.
         """
-        found = [ClientSession.from_row(*row, keeps_digests=self.keep_digests) for row in rows]
+        rows = [*rows]
+        self.batches.load(row for row in rows if row[0] >= FLOOR_ROW)
+        found = [
+            ClientSession.from_row(*row, keeps_digests=self.keep_digests)
+            for row in rows
+            if row[0] < FLOOR_ROW
+        ]
         for session in sorted(found, key=attrgetter("last_used_position")):
             self._sessions[session.id] = session
             self.hash += session.hash + session.answers_hash

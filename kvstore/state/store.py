@@ -24,7 +24,13 @@ from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from kvstore.aliases import STORE_FIELDS, STORE_KEYWORDS, STORE_MEMBERS
-from kvstore.commands.dispatch import ENTRY_HANDLERS, find_handler, require_known_command, validate
+from kvstore.commands.dispatch import (
+    ENTRY_HANDLERS,
+    NESTED_HANDLERS,
+    find_handler,
+    require_known_command,
+    validate,
+)
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
@@ -36,15 +42,28 @@ from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, Keyspace, System
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.fast_path import FastPathSets
-from kvstore.protocol.replies import OK, REPLIES_BYTES_MAX, Argv, LazyReply, Reply, reply_size_bytes
+from kvstore.protocol.replies import (
+    NULL_ARRAY,
+    OK,
+    REPLIES_BYTES_MAX,
+    Argv,
+    LazyReply,
+    Reply,
+    reply_size_bytes,
+)
+from kvstore.protocol.resp import OK_LINE
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.slot_map import Shard
 from kvstore.state.apply_observers import ApplyObserver, notify_observers
+from kvstore.state.batch_sessions import encode_kept
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
+    IS_BLOCKING,
     NO_ENVELOPE,
+    BatchTag,
     Envelope,
     SessionTag,
+    TaggedRuns,
     Write,
     decode_payload,
     decode_set_commands,
@@ -60,7 +79,7 @@ from kvstore.state.replica_stream import (
 from kvstore.state.sessions import ClientSessions
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
-from kvstore.state.unacked_pops import decode_pop_undo_record, encode_pop_undo_record
+from kvstore.state.unacked_pops import batch_suffix, decode_pop_undo_record, encode_pop_undo_record
 from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_ORDER_LEVEL
 from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
@@ -259,7 +278,8 @@ class KeyValueStore:
     @property
     def memory_bytes(self) -> int:
         """An estimate of what keys and sessions take, for --max-memory."""
-        return sum(keys.memory_bytes for _, keys in self._tables) + self.sessions.memory_bytes
+        sessions_bytes = self.sessions.memory_bytes + self.sessions.batches.memory_bytes
+        return sum(keys.memory_bytes for _, keys in self._tables) + sessions_bytes
 
     @property
     def dirty_count(self) -> int:
@@ -292,9 +312,9 @@ class KeyValueStore:
         found = decode_set_commands(data, self._sets_cache)
         if found is None:
             return []
-        now_ms, sets = found
+        now_ms, sets, runs = found
         self.context.now_ms = self._advance_time(now_ms)
-        if self.migration is not None:
+        if self.migration is not None or (runs and not self._try_keep_sets(runs)):
             return []  # ``apply_steps`` refuses them one by one
         self.keys.put_all(sets.keys, sets.values)
         if self.observers:
@@ -302,6 +322,16 @@ class KeyValueStore:
             self._touched.clear()
         self.skip(index)
         return [(OK, self.revision)] * len(sets)
+
+    def _try_keep_sets(self, runs: TaggedRuns) -> bool:
+        """Record batches of SETs in their sessions. Does nothing if any of them may be refused."""
+        batches, now_ms = self.sessions.batches, self.context.now_ms
+        is_repeated = len(runs) > 1 and len({tag.session for tag, _ in runs}) < len(runs)
+        if is_repeated or any(batches.refusal(tag, now_ms) for tag, _ in runs):
+            return False
+        for tag, count in runs:
+            batches.keep(tag, (OK_LINE,), now_ms, count)
+        return True
 
     def apply_steps(self, index: int, data: bytes) -> Iterator[Result]:
         """``apply`` as a generator: executes one command for each result that is taken.
@@ -312,7 +342,10 @@ class KeyValueStore:
         try:
             expected = self._decode_cache.pop(data, None)
             now_ms, writes = expected or decode_payload(data)
-            functions = [find_handler(argv, ENTRY_HANDLERS) for _, argv in writes]
+            functions = [
+                find_handler(argv, NESTED_HANDLERS if envelope.batch_tag else ENTRY_HANDLERS)
+                for envelope, argv in writes
+            ]
         except (ValueError, BadRequestError) as error:
             raise NewerProgramNeededError(
                 f"version {PROGRAM.version} does not know what entry {index} of the log says "
@@ -379,6 +412,8 @@ class KeyValueStore:
         now_ms = self.last_stamp_ms = max(self.last_stamp_ms, timestamp_ms)
         if now_ms >= self.sessions.expires_ms:
             self.sessions.expire(now_ms)
+        if now_ms >= self.sessions.batches.expires_ms:
+            self.sessions.batches.expire(now_ms)
         if self.migration is not None and self.migration.is_pause_over(now_ms):
             self._set_system_keeping_revision(MIGRATION_KEY, b"")
             self.migration = None
@@ -392,7 +427,9 @@ class KeyValueStore:
         if function is None:
             function = partial(_STORE_COMMANDS[argv[0].upper()], self)
         if envelope.session_tag is not None:
-            return self._execute_in_session(keys, envelope.session_tag, argv, function)
+            function = partial(self._execute_in_session, envelope.session_tag, function)
+        if envelope.batch_tag is not None:
+            return self._execute_in_batch(envelope.batch_tag, function, keys, argv)
         return function(keys, argv)
 
     def _execute_transaction(self, keys: Keyspace, argv: Argv) -> Reply:
@@ -406,6 +443,8 @@ class KeyValueStore:
         answered = [argv[1] for _, argv in transaction.commands if argv[0] == b"ANSWER"]
         if answered and len(self.forwarded_scripts.keys() & answered) < len(answered):
             return None  # one was executed before: the scripts after it have seen its effects twice
+        if transaction.read_version and self._has_refused_tag(transaction.commands):
+            return None  # a script's client has resumed elsewhere: the others run again without it
         # Each transaction within another one is a write of its own.
         context.next_revision = context.revision + 1
         for number, key, version in transaction.watched:
@@ -432,7 +471,7 @@ class KeyValueStore:
         return replies
 
     def _execute_in_session(
-        self, keys: Keyspace, session_tag: SessionTag, argv: Argv, function: CommandFunction
+        self, session_tag: SessionTag, function: CommandFunction, keys: Keyspace, argv: Argv
     ) -> Reply:
         """Execute a session's write, or return its cached reply. Raises KVError if it must not run."""
         cached_answer = self.sessions.cached_reply(session_tag, argv)
@@ -452,6 +491,38 @@ class KeyValueStore:
             now_ms=context.now_ms,
         )
         return reply
+
+    def _execute_in_batch(
+        self, tag: BatchTag, function: CommandFunction, keys: Keyspace, argv: Argv
+    ) -> Reply:
+        """Execute a command of a batch session, and keep its reply. Raises KVError if it must not run."""
+        batches, now_ms = self.sessions.batches, self.context.now_ms
+        if refusal := batches.refusal(tag, now_ms):
+            raise refusal
+        reply: Reply
+        try:
+            reply = function(keys, argv)
+        except KVError as error:
+            require_known_command(argv, error)
+            reply = error
+        is_empty = reply is None or reply is NULL_ARRAY or isinstance(reply, KVError)
+        if not (tag.flags & IS_BLOCKING and is_empty):
+            batches.keep(tag, encode_kept(tag, argv, reply), now_ms)
+        return reply
+
+    def _has_refused_tag(self, writes: Iterable[Write]) -> bool:
+        batches, now_ms = self.sessions.batches, self.context.now_ms
+        tags = [envelope.batch_tag for envelope, _ in writes if envelope.batch_tag]
+        return any(batches.refusal(tag, now_ms) for tag in tags)
+
+    def _apply_fence(self, keys: Keyspace, argv: Argv) -> Reply:
+        session, batch, attempt = map(int, argv[1:])
+        self.sessions.batches.fence(session, batch, attempt, self.context.now_ms)
+        return OK
+
+    def _apply_keep(self, keys: Keyspace, argv: Argv) -> Reply:
+        """KEEP does nothing itself: its tag makes the session keep its arguments."""
+        return OK
 
     def _next_session_position(self) -> int:
         """A unique log position for this use of a session.
@@ -609,7 +680,8 @@ class KeyValueStore:
     def state_hash(self) -> int:
         """The weighted sum of the hashes of all tables, the sessions and the level, modulo 2^64."""
         parts = [keys.hash * weight for weight, keys in self._tables]
-        return (sum(parts) + self.sessions.hash + self._cluster_level_hash) & _HASH_MASK
+        sessions_hash = self.sessions.hash + self.sessions.batches.hash
+        return (sum(parts) + sessions_hash + self._cluster_level_hash) & _HASH_MASK
 
     def hash_at(self, index: int) -> int | None:
         """``state_hash`` after entry ``index``; None if not applied yet, or too long ago."""
@@ -620,7 +692,8 @@ class KeyValueStore:
 
     def recompute_state_hash(self) -> int:
         """Recompute ``state_hash`` to verify it; takes about a second per million keys."""
-        total = self.sessions.recompute_hash() + self.cluster_level.hash
+        total = self.sessions.recompute_hash() + self.sessions.batches.recompute_hash()
+        total += self.cluster_level.hash
         for weight, keys in self._tables:
             total += keys.recompute_hash() * weight
         return total & _HASH_MASK
@@ -846,6 +919,13 @@ class KeyValueStore:
                 self._set_system_keeping_revision(DELIVERY + name, b"")
         return OK
 
+    def _apply_client_ack(self, keys: Keyspace, argv: Argv) -> Reply:
+        """ONCE ACK: acknowledge the pop of a batch. Returns 0 if its element has been requeued."""
+        suffix = batch_suffix(int(argv[2]), int(argv[3]))
+        names = [name for name in self.deliveries if name.endswith(suffix)]
+        self._apply_pop_ack(keys, [b"DELIVERED", *names])
+        return len(names)
+
     def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
         text = self.system_value(DELIVERY + argv[1])
         if text is None:
@@ -920,6 +1000,7 @@ class KeyValueStore:
 
     def _close_sessions(self) -> None:
         self.sessions.close_all()
+        self.sessions.batches.drop_all()
         self.sessions.keep_digests = True
 
     def _apply_session(self, keys: Keyspace, argv: Argv) -> Reply:
@@ -969,6 +1050,9 @@ def _reply_during_migration(argv: Argv, migration: MigrationState) -> Reply:
 _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], Reply]]] = {
     b"EXEC": KeyValueStore._execute_transaction,
     b"SESSION": KeyValueStore._apply_session,
+    b"ONCE": KeyValueStore._apply_client_ack,
+    b"FENCE": KeyValueStore._apply_fence,
+    b"KEEP": KeyValueStore._apply_keep,
     b"SYSTEM": KeyValueStore._apply_system,
     b"JOB": KeyValueStore._apply_script_request,
     b"CALLED": KeyValueStore._apply_script_calls,

@@ -4,6 +4,7 @@
     DELIVERED name...            the clients have received it: drop the undo record
     UNREAD name undo...          a client did not read it after all: record it under a new name
     REQUEUE name                 undo the pop, unless it was already undone or acknowledged
+    ONCE ACK session batch       like DELIVERED, from the client of a batch session itself
 
 A name starts with the member and process to which the client is connected. If they are gone, the
 primary requeues their deliveries. ``kvstore/feeds/blocking/pop_acks.py`` proposes these commands.
@@ -26,6 +27,11 @@ class DeliveryOwner(NamedTuple):
 
 def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
     return b"%s %s %d" % (owner.member_id.encode(), owner.boot_id.encode(), number)
+
+
+def batch_suffix(session: int, batch: int) -> bytes:
+    """The end of a delivery's name if its pop belongs to this batch of a batch session."""
+    return b":%d:%d" % (session, batch)
 
 
 def delivery_owner(name: bytes) -> DeliveryOwner:

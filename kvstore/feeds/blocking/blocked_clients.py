@@ -51,7 +51,7 @@ from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, cli
 from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache
 from kvstore.protocol.replies import NULL_ARRAY, Argv
-from kvstore.state.entry_payload import IN_DATABASE, Write
+from kvstore.state.entry_payload import IN_DATABASE, IS_BLOCKING, BatchTag, Write, with_batch_tag
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.state.store import Result
@@ -96,6 +96,7 @@ class BlockedClient:
         on_read: Callable[[], None],
         on_done: Callable[[Result | None, int], None],
         cache: ClientCache | None,
+        batch_tag: BatchTag | None = None,
     ) -> None:
         """``check`` returns an error if the client may no longer run the command.
 
@@ -105,6 +106,7 @@ class BlockedClient:
         """
         self.argv = argv
         self.database = database
+        self.batch_tag = batch_tag and batch_tag._replace(flags=batch_tag.flags | IS_BLOCKING)
         self.check = check
         self.on_read = on_read
         self.on_done = on_done
@@ -547,8 +549,11 @@ class BlockedClients:
         if client.cache is not None:  # hold invalidations until its own changes are known
             self._tracking.begin_reply(client.cache)
         if lookup(request).group != "stream":  # a consumer group tracks its own pending entries
-            client.delivery, request = self._pop_acks.new_delivery(client.database, request)
-        return IN_DATABASE[client.database], request
+            client.delivery, request = self._pop_acks.new_delivery(
+                client.database, request, client.batch_tag
+            )
+        write = IN_DATABASE[client.database], request
+        return with_batch_tag(write, client.batch_tag) if client.batch_tag else write
 
     def _propose_pops(
         self,

@@ -15,6 +15,9 @@ element.
 So an element may be delivered twice, if a node is killed between the reply and ``DELIVERED``. It is
 lost if a client leaves the reply unread beyond ``ASSUME_READ_S`` and its node dies with it, or if
 the client's machine loses power, which sends no reset.
+
+Neither happens in a batch session, where nothing is assumed. Its client commits ``ONCE ACK`` through
+any node before it uses the element, and the log decides between that and a requeue.
 """
 
 from __future__ import annotations
@@ -30,9 +33,9 @@ from typing import Final, TypeVar
 
 from kvstore.commands.undo_blocking_pop import undo_pop_command
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Write
 from kvstore.state.state_machine import StoreMachine
-from kvstore.state.unacked_pops import DeliveryOwner, delivery_name, delivery_owner
+from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name, delivery_owner
 from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
@@ -51,8 +54,11 @@ DRAIN_S: Final = 2.0  # how long a stopping node waits for the log, which may ha
 class Delivery:
     """A popped element on its way to a client."""
 
-    def __init__(self, name: bytes, database: int, request: Argv) -> None:
+    def __init__(
+        self, name: bytes, database: int, request: Argv, *, is_acked_by_client: bool = False
+    ) -> None:
         self.name = name
+        self.is_acked_by_client = is_acked_by_client  # with ONCE ACK
         self.database = database
         self.request = request  # the pop command
         self.reply: Reply = None
@@ -94,13 +100,16 @@ class PopAcks:
 
     # ---- Any thread ----
 
-    def new_delivery(self, database: int, request: Argv) -> tuple[Delivery, Argv]:
+    def new_delivery(
+        self, database: int, request: Argv, tag: BatchTag | None = None
+    ) -> tuple[Delivery, Argv]:
         """Return a new delivery, and the DELIVER command that wraps the pop."""
-        name = self._new_delivery_name()
-        return Delivery(name, database, request), [b"DELIVER", name, *request]
+        name = self._new_delivery_name(batch_suffix(tag.session, tag.batch) if tag else b"")
+        delivery = Delivery(name, database, request, is_acked_by_client=tag is not None)
+        return delivery, [b"DELIVER", name, *request]
 
-    def _new_delivery_name(self) -> bytes:
-        name = delivery_name(self._owner, next(self._numbers))
+    def _new_delivery_name(self, suffix: bytes = b"") -> bytes:
+        name = delivery_name(self._owner, next(self._numbers)) + suffix
         self._known.add(name)
         return name
 

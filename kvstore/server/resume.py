@@ -1,0 +1,113 @@
+"""ONCE RESUME: continues a batch that its client began on another connection.
+
+The node commits a fence, after which no earlier attempt can execute anything more. The session then
+says how far they got. Up to there the kept replies are replayed, and the rest executes as usual.
+
+Rule 1: no store command executes at a position that an earlier attempt has passed. Without a kept
+reply it had been refused, or had timed out. To execute it now would reorder the batch.
+Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
+
+Runs on the client's thread. ``kvstore/service/batch_session.py`` has the wire protocol.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Final
+
+from kvstore.errors import BadRequestError, KVError
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import NULL_ARRAY, Encoded, EncodedReply, Reply
+from kvstore.server import admission
+from kvstore.server.multi import TransactionExecutor, TransactionHandler
+from kvstore.server.pipeline import may_block
+from kvstore.server.reply_encoding import encode
+from kvstore.service.batch_session import BatchHeader
+from kvstore.service.client import Client
+from kvstore.state.batch_sessions import KeptReply, ResumeError
+from kvstore.state.entry_payload import NO_ENVELOPE
+from kvstore.state.state_machine import write_results
+
+
+class ReplyLostError(KVError):
+    """An earlier attempt has processed the request, but its reply was not kept."""
+
+    resp_code = "REPLYLOST"
+
+    def __init__(self) -> None:
+        super().__init__("the request was processed once, but its reply was not kept")
+
+
+_NOT_EXECUTED: Final = "not executed: it had failed before the connection was lost; send it again"
+
+
+class Replay:
+    """What the earlier attempts at a batch have done."""
+
+    def __init__(self, done_count: int, replies: Mapping[int, KeptReply] | None) -> None:
+        self.done_count = done_count
+        self._replies = replies  # see ``BatchSession.replies``
+
+    @classmethod
+    def after_fence(cls, client: Client, header: BatchHeader) -> Replay:
+        """Commit the fence, and read the session. Raises KVError or RaftError."""
+        service = client.service
+        numbers = (b"%d" % number for number in (header.session, header.batch, header.attempt))
+        pending = service.proposer.propose([(NO_ENVELOPE, [b"FENCE", *numbers])])
+        ((reply, _),) = write_results(pending, 1)
+        if isinstance(reply, KVError):
+            raise reply
+        client.record_write(pending.last_index)  # WAIT must cover the replayed writes
+        with service.machine.lock:
+            session = service.store.sessions.batches.get(header.session)
+            if session is None or (session.batch, session.attempt) != header[1:3]:
+                raise ResumeError("the session has changed since the fence")
+            return cls(session.done_count, None if session.replies is None else {**session.replies})
+
+    def replies(
+        self,
+        client: Client,
+        items: Sequence[tuple[int, ParsedRequest]],
+        execute: Callable[[Sequence[ParsedRequest]], Iterator[Encoded]],
+        transactions: TransactionHandler,
+        executor: TransactionExecutor,
+    ) -> Iterator[Encoded]:
+        """Yield the reply to each (position, item) before ``done_count``."""
+        for position, item in items:
+            if client.close_after_reply:
+                return
+            name = b"" if isinstance(item, KVError) else item[0].upper()
+            if name == b"EXEC" and client.queue is not None:
+                yield encode(client, [], self._exec_reply(position, transactions, executor))
+            elif client.queue is None and (reply := self._store_reply(client, position, item)):
+                yield encode(client, [], reply)
+            else:
+                yield from execute([item])
+                if name == b"WATCH":  # it has missed whatever changed since the first attempt
+                    client.fail_watch()
+
+    def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
+        """The reply to a command outside MULTI; None if it is to execute, or be refused, as usual."""
+        if self._replies is not None and position in self._replies:
+            kept = self._replies[position]
+            return EncodedReply(kept[0]) if kept else ReplyLostError()
+        if isinstance(item, KVError):
+            return None
+        spec = admission.check_request(client, item)
+        if not (isinstance(spec, KVError) or spec.is_for_store):
+            return None
+        if self._replies is None:
+            return ReplyLostError()
+        if isinstance(spec, KVError):
+            return spec
+        if may_block(spec, item):
+            return NULL_ARRAY  # it had timed out
+        return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
+
+    def _exec_reply(
+        self, position: int, transactions: TransactionHandler, executor: TransactionExecutor
+    ) -> Reply:
+        if self._replies is not None and position not in self._replies:
+            return transactions.replay_unexecuted(executor)
+        kept = self._replies[position] if self._replies else None
+        return transactions.replay(kept, executor, if_lost=ReplyLostError())

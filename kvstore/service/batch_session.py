@@ -1,0 +1,280 @@
+"""The wire protocol of batch sessions: tags the requests of one connection. See docs/adr/0038.
+
+    ONCE HELLO                                  begins session mode; returns the lowest batch number
+    ONCE BATCH session batch count              has no reply; ``count`` ordinary requests follow
+    ONCE RESUME session batch attempt position count
+                                                a later attempt: the unanswered requests follow
+    ONCE FAILWATCH                              makes the next EXEC fail, like a changed key
+    ONCE ACK session batch                      acknowledges the element of a blocking pop
+
+Rule 1: one batch is in flight at a time, and it is held until all of it has arrived. Only then is
+it known which reads precede a write. Those go through the log, and their replies are kept: run
+again after a failover, they would see the write.
+Rule 2: in session mode no write executes without a tag. One outside a batch is refused, and one
+that has lost its tag on the way ends the connection.
+
+``kvstore/state/batch_sessions.py`` has the replicated side, and ``kvstore/server/resume.py``
+continues a batch. Used by whichever thread owns the connection's requests.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Final, NamedTuple, Protocol
+
+from kvstore.commands import registry
+from kvstore.errors import BadRequestError, KVError, ProtocolError
+from kvstore.protocol.command_spec import CommandSpec
+from kvstore.protocol.fast_path import FastPathGets, FastPathSets
+from kvstore.protocol.parser import ParsedRequest
+from kvstore.protocol.replies import Argv
+from kvstore.state.batch_sessions import SESSION_ID_MAX
+from kvstore.state.entry_payload import IS_RESP3, PRECEDES_WRITE, BatchTag
+from kvstore.state.transactions import CommandQueue
+
+REQUESTS_MAX: Final = 1000  # in a batch
+BATCH_BYTES_MAX: Final = 2 * 1024 * 1024  # of its arguments, without those of the last request
+ATTEMPTS_MAX: Final = 999
+BATCH_NUMBER_MAX: Final = 2**63 - 1
+
+_NUMBER: Final = rb"\$\d\d?\r\n(\d{1,19})\r\n"
+_FIRST_HEADER: Final = re.compile(rb"\*5\r\n\$4\r\nONCE\r\n\$5\r\nBATCH\r\n" + 3 * _NUMBER)
+_HEADERS: Final = ([b"ONCE", b"BATCH"], [b"ONCE", b"RESUME"])
+
+
+class _Role(Enum):
+    """What a command means for the tags of its batch."""
+
+    WRITE = auto()  # or a script that may write
+    READ = auto()
+    MULTI = auto()
+    EXEC = auto()
+    DISCARD = auto()
+    OTHER = auto()
+
+
+_WRITE, _READ = _Role.WRITE, _Role.READ  # enum attribute access is slow in Python 3.11
+
+
+def _role_of_spec(spec: CommandSpec) -> _Role:
+    if "read" in spec.flags or ("script" in spec.flags and spec.name.endswith("_RO")):
+        return _READ
+    if spec.is_for_store:
+        return _WRITE
+    return _Role.__members__.get("DISCARD" if spec.name == "RESET" else spec.name, _Role.OTHER)
+
+
+_ROLES: Final = {
+    name: _role_of_spec(spec)
+    for name, spec in registry.SPECS_BY_NAME.items()
+    if spec.name != "ONCE"
+}
+
+
+def _role_of(item: ParsedRequest | Argv) -> _Role:
+    if isinstance(item, KVError):
+        return _Role.OTHER
+    if role := _ROLES.get(item[0]) or _ROLES.get(item[0].upper()):
+        return role
+    return _WRITE if [arg.upper() for arg in item[:2]] == [b"ONCE", b"ACK"] else _Role.OTHER
+
+
+class BatchHeader(NamedTuple):
+    """The arguments of ONCE BATCH or ONCE RESUME."""
+
+    session: int
+    batch: int
+    attempt: int  # 0 for ONCE BATCH
+    position: int  # of the first request that follows
+    requests_count: int
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether all numbers are in range."""
+        session, batch, attempt, position, count = self
+        return (
+            0 < session <= SESSION_ID_MAX
+            and 0 < batch <= BATCH_NUMBER_MAX
+            and attempt <= ATTEMPTS_MAX
+            and 0 < count <= REQUESTS_MAX - position
+        )
+
+
+def _parse_header(argv: Argv) -> BatchHeader | None:
+    """Parse ONCE BATCH or ONCE RESUME; None if it is malformed."""
+    if not all(arg.isdigit() and len(arg) < 20 for arg in argv[2:]):
+        return None
+    numbers = [*map(int, argv[2:])]
+    if argv[1] == b"BATCH" and len(numbers) == 3:
+        numbers[2:2] = 0, 0
+    elif argv[1] == b"BATCH" or len(numbers) != 5 or not numbers[2]:
+        return None
+    header = BatchHeader(*numbers)
+    return header if header.is_valid else None
+
+
+class ConnectionState(Protocol):
+    """The part of ``Client`` that this module needs."""
+
+    protocol: int
+    database: int
+    queue: CommandQueue | None
+
+
+class BatchSessionMode:
+    """The batches of a connection that has sent ONCE HELLO."""
+
+    def __init__(self) -> None:
+        self.is_broken = False  # by an invalid batch: the connection closes after its error
+        # The batch that is arriving.
+        self._next_header: BatchHeader | None = None
+        self._held: list[ParsedRequest] = []
+        self._held_bytes = 0
+        # The batch in flight.
+        self.header = BatchHeader(0, 0, 0, 0, 0)
+        self.resume_request: Argv | None = None  # its ONCE RESUME, which is a request too
+        self._requests: Sequence[ParsedRequest] = ()  # keeps the ids in ``_positions`` unique
+        self._positions: dict[int, int] = {}  # of the requests that get a tag, by their ``id``
+        self._last_write = -1  # its position
+
+    @property
+    def has_writes(self) -> bool:
+        """Whether the batch in flight may change anything."""
+        return self._last_write >= 0
+
+    # ---- Receiving ----
+
+    def parse_fast_path(
+        self, client: ConnectionState, data: bytes, parse: Callable[[bytes], Sequence[list[bytes]]]
+    ) -> Sequence[list[bytes]]:
+        """The requests in ``data`` if it is one whole first attempt, or only GETs. Otherwise none.
+
+        ``parse`` is ``RequestParser.parse_resp_fast_path``.
+        """
+        if self._next_header is not None or self.is_broken:
+            return []
+        found = _FIRST_HEADER.match(data)
+        if found is None:
+            requests = parse(data)
+            return requests if type(requests) is FastPathGets else []
+        requests = parse(data[found.end() :])
+        header = BatchHeader(int(found[1]), int(found[2]), 0, 0, int(found[3]))
+        if len(requests) != header.requests_count or not header.is_valid:
+            return []
+        if type(requests) is FastPathGets:
+            return requests
+        if type(requests) is FastPathSets and not client.database:
+            self.header, self._requests, self._positions = header, requests, {}
+            self._last_write = len(requests) - 1
+            return requests
+        self._begin(client, header, requests := [*requests])
+        return requests
+
+    def take(self, client: ConnectionState, items: Sequence[ParsedRequest]) -> list[ParsedRequest]:
+        """Hold the items of an incomplete batch, and return those that can execute now."""
+        ready: list[ParsedRequest] = []
+        for item in items:
+            if self.is_broken:
+                break
+            if self._next_header is not None:
+                ready += self._hold(client, self._next_header, item)
+            elif isinstance(item, KVError):
+                ready.append(item)
+            elif item[:2] in _HEADERS:
+                self._next_header = _parse_header(item)
+                if self._next_header is None:
+                    ready.append(self._break(f"invalid ONCE {item[1].decode()}: see HELP ONCE"))
+            elif _role_of(item) in (_WRITE, _Role.EXEC):
+                ready.append(BadRequestError("after ONCE HELLO, a write must follow ONCE BATCH"))
+            else:
+                ready.append(item)
+        return ready
+
+    def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
+        """Begin the batch with the items that have arrived, and return what is to execute."""
+        header, items = self._next_header, self._held
+        self._next_header, self._held, self._held_bytes = None, [], 0
+        if header is None:
+            return []
+        self._begin(client, header, items)
+        if not header.attempt:
+            return items
+        resume = self.resume_request = [b"ONCE", b"RESUME"]
+        return [resume, *items]
+
+    def _hold(
+        self, client: ConnectionState, header: BatchHeader, item: ParsedRequest
+    ) -> list[ParsedRequest]:
+        self._held.append(item)
+        if len(self._held) == header.requests_count:
+            return self.release_held(client)
+        self._held_bytes += 0 if isinstance(item, KVError) else sum(map(len, item))
+        if self._held_bytes <= BATCH_BYTES_MAX:
+            return []
+        return [self._break(f"a batch may have {BATCH_BYTES_MAX} bytes before its last request")]
+
+    def _break(self, reason: str) -> KVError:
+        self.is_broken = True
+        self._next_header, self._held = None, []
+        return ProtocolError(f"Protocol error: {reason}")
+
+    def _begin(
+        self, client: ConnectionState, header: BatchHeader, items: Sequence[ParsedRequest]
+    ) -> None:
+        """Make these the batch in flight, and find the requests that get a tag."""
+        positions: dict[int, int] = {}
+        last_write = -1
+        is_queued, exec_writes = client.queue is not None, True
+        for position, item in enumerate(items, header.position):
+            role = _role_of(item)
+            if role is _WRITE:
+                positions[id(item)], last_write, exec_writes = position, position, True
+            elif role is _READ:
+                if not is_queued:  # a transaction has one tag, that of its EXEC
+                    positions[id(item)] = position
+            elif role is _Role.MULTI and not is_queued:
+                is_queued, exec_writes = True, False
+            elif role is _Role.EXEC:
+                positions[id(item)] = position
+                last_write = position if exec_writes else last_write
+                is_queued, exec_writes = False, True
+            elif role is _Role.DISCARD:
+                is_queued, exec_writes = False, True
+        self.header, self._requests = header, items
+        self._positions, self._last_write = positions, last_write
+
+    def unpack_columns(
+        self, client: ConnectionState, commands: Sequence[Argv], items: Sequence[ParsedRequest]
+    ) -> None:
+        """Let ``items`` stand for ``commands``, if those are the batch in flight in columnar form."""
+        if commands is self._requests:
+            self._begin(client, self.header, items)
+
+    # ---- Tags ----
+
+    def precedes_write(self, item: Argv) -> bool:
+        """Whether a write follows this store request in its batch, so that its reply must be kept."""
+        return self._positions.get(id(item), REQUESTS_MAX) < self._last_write
+
+    def tags_of(self, requests: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
+        """The tag of each request, or None if it needs none. Fast-path SETs have one for all.
+
+        Raises ProtocolError for a write that is not one of the batch's own argument lists.
+        """
+        session, batch, attempt, _, _ = self.header
+        flags = IS_RESP3 if protocol == 3 else 0
+        if type(requests) is FastPathSets and requests is self._requests:
+            return [BatchTag(session, batch, attempt, 0, flags)]
+        tags: list[BatchTag | None] = []
+        for argv in requests:
+            position = self._positions.get(id(argv))
+            if position is None and _role_of(argv) in (_WRITE, _Role.EXEC):
+                raise ProtocolError("a write is not part of the batch in flight")
+            if position is None or position > self._last_write:
+                tags.append(None)
+            else:
+                precedes = PRECEDES_WRITE if position < self._last_write else 0
+                tags.append(BatchTag(session, batch, attempt, position, flags | precedes))
+        return tags

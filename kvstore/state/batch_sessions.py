@@ -1,0 +1,304 @@
+"""Batch sessions: the replicated state that makes a connection's requests execute exactly once.
+
+A client sends its requests in numbered *batches*, one at a time (``kvstore/service/batch_session.py``
+has the wire protocol). Each logged command carries a ``BatchTag``: the session, the batch number,
+the attempt, and the command's position in the batch. After a lost connection the client makes
+another attempt at any node, which first commits a *fence*:
+
+    FENCE session batch attempt     end all earlier attempts at this batch
+    KEEP reply...                   tagged: keep the replies of a step that the script worker has
+                                    run; there are none if they were too large
+
+Rule 1: tags only grow. A command below the session's (batch, attempt, position) does nothing. So a
+frozen node that wakes up can't execute an attempt that was fenced.
+Rule 2: the first command opens the session, if its batch is above the *floor*: the highest batch
+of any dropped session. So a missing session has certainly executed nothing of such a batch.
+Rule 3: batch numbers follow cluster time, so that new batches are above the floor. A wrong clock
+can cause an ``EXPIRED`` error, but no duplicate.
+Rule 4: kept replies are *not* part of the replicated state, because that of a read such as
+RANDOMKEY differs between nodes. They are saved with their session, but left out of the hash and out
+of the decision which session is dropped. Each node discards them by its own budget.
+
+``kvstore/state/store.py`` calls this while it applies an entry, under the store lock.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import OrderedDict
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
+from typing import Final
+from zlib import crc32
+
+from kvstore.data.engine.dirty_rows import DirtyTracker, SessionRow
+from kvstore.errors import KVError, OutcomeUnknownError
+from kvstore.protocol.replies import Argv, Reply, reply_size_bytes
+from kvstore.protocol.resp import encode_reply
+from kvstore.state.entry_payload import IS_RESP3, BatchTag, decode_argvs, encode_argvs
+
+# A session is dropped this long after its last command: far longer than a client tries to resume.
+BATCH_SESSION_TTL_MS: Final = 600_000
+BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one is dropped
+# The kept replies of one batch, and those of all sessions on one node.
+BATCH_REPLIES_BYTES_MAX: Final = 1024 * 1024
+ALL_REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024
+SHORT_REPLY_BYTES: Final = 64  # a reply up to this size is kept even if its batch is over the limit
+# The memory that they take beside the bytes of replies.
+SESSION_OVERHEAD_BYTES: Final = 500
+REPLY_OVERHEAD_BYTES: Final = 120
+
+# The rows share a table with ``kvstore/state/sessions.py``, whose ids are lower. The floor has this
+# row id, and a session has this plus its id.
+FLOOR_ROW: Final = 1 << 62
+SESSION_ID_MAX: Final = FLOOR_ROW - 1
+
+# One encoded reply; or one for each store command of a transaction, and none if a watched key had
+# changed. None: they were too large to keep.
+KeptReply = Sequence[bytes] | None
+
+_NEVER_MS: Final = 2**63
+_NS_PER_MS: Final = 10**6
+_FLOOR: Final = struct.Struct(">Q")
+_pack_for_hash = struct.Struct(">QQHH").pack
+# Batch, attempt, done_count, used_ms, used_order, whether replies are kept. Then each reply as an
+# argument list: its position, "+" (or "-" if it was too large), and its parts.
+_ROW: Final = struct.Struct(">QHHQQ?")
+
+
+class BatchExpiredError(KVError):
+    """The batch is too old to open a session. Neither this command nor the rest will execute."""
+
+    resp_code = "EXPIRED"
+
+
+class ResumeError(OutcomeUnknownError):
+    """This attempt at a batch can't go on. The client resumes the batch, preferably elsewhere."""
+
+    resp_code = "RESUME"
+
+
+class BatchSession:
+    """The progress of one client's latest batch, and the replies that this node keeps for it."""
+
+    __slots__ = (
+        *("attempt", "batch", "done_count", "hash", "id"),
+        *("replies", "replies_bytes", "used_ms", "used_order"),
+    )
+
+    def __init__(self, session_id: int) -> None:
+        self.id = session_id
+        self.batch = self.attempt = 0
+        self.done_count = 0  # the commands before this position are executed, or never will be
+        self.used_ms = 0
+        self.used_order = 0  # restores the order of last use after a restart
+        self.hash = 0
+        # By position. A missing one was not executed. None: this node has discarded them all.
+        self.replies: dict[int, KeptReply] | None = {}
+        self.replies_bytes = 0
+
+    def compute_hash(self) -> int:
+        """Its share of the state hash, which leaves out the replies."""
+        return crc32(_pack_for_hash(self.id, self.batch, self.attempt, self.done_count))
+
+    def to_row(self) -> bytes:
+        """Serialize everything but the id."""
+        progress = self.batch, self.attempt, self.done_count, self.used_ms, self.used_order
+        head = _ROW.pack(*progress, self.replies is not None)
+        if not self.replies:
+            return head
+        replies = [
+            [b"%d" % position, b"-" if reply is None else b"+", *(reply or ())]
+            for position, reply in self.replies.items()
+        ]
+        return head + encode_argvs(0, replies)
+
+    @classmethod
+    def from_row(cls, session_id: int, data: bytes) -> BatchSession:
+        """The session that ``to_row`` turned into ``data``. Raises ValueError or struct.error."""
+        session = cls(session_id)
+        *progress, has_replies = _ROW.unpack_from(data)
+        session.batch, session.attempt, session.done_count, session.used_ms, session.used_order = (
+            progress
+        )
+        session.hash = session.compute_hash()
+        rows = decode_argvs(data[_ROW.size :])[1] if len(data) > _ROW.size else ()
+        replies = {
+            int(position): parts if sign == b"+" else None for position, sign, *parts in rows
+        }
+        session.replies = {**replies} if has_replies else None
+        session.replies_bytes = sum(map(_size_bytes, replies.values()))
+        return session
+
+
+def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
+    """Encode what a session keeps of a command that had this reply."""
+    if argv[0] == b"KEEP":
+        return argv[1:] or None
+    if reply_size_bytes(reply) > BATCH_REPLIES_BYTES_MAX:
+        return None
+    protocol = 3 if tag.flags & IS_RESP3 else 2
+    if argv[0] != b"EXEC":
+        return (encode_reply(reply, protocol),)
+    return [encode_reply(each, protocol) for each in reply] if isinstance(reply, list) else ()
+
+
+def _size_bytes(reply: KeptReply) -> int:
+    return REPLY_OVERHEAD_BYTES + sum(map(len, reply or ()))
+
+
+class BatchSessions:
+    """The table of batch sessions, in order of last use."""
+
+    def __init__(self, dirty: DirtyTracker[int]) -> None:
+        self.floor = 0
+        self.hash = 0  # the floor plus the hashes of all sessions: part of the state hash
+        self.expires_ms = _NEVER_MS  # no session expires before this timestamp
+        self._dirty = dirty
+        self._sessions: OrderedDict[int, BatchSession] = OrderedDict()
+        self._used_order = 0
+        # Local to this node: the sessions that have kept replies, the oldest batch first.
+        self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
+        self._replies_bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._sessions)
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of what the sessions and their replies take on this node."""
+        return SESSION_OVERHEAD_BYTES * len(self._sessions) + self._replies_bytes
+
+    def get(self, session_id: int) -> BatchSession | None:
+        return self._sessions.get(session_id)
+
+    def refusal(self, tag: BatchTag, now_ms: int) -> BatchExpiredError | ResumeError | None:
+        """The error if the command with this tag must not execute; else None."""
+        session_id, batch, attempt, position, _ = tag
+        if batch > max(self.floor, now_ms * _NS_PER_MS) + BATCH_SESSION_TTL_MS * _NS_PER_MS:
+            # As the floor, this number would expire the batches of all other clients.
+            return ResumeError("the batch number is far ahead of cluster time: see ONCE HELLO")
+        session = self._sessions.get(session_id)
+        if session is None:
+            if batch > self.floor:
+                return None
+            return BatchExpiredError("the batch is older than a session that has been dropped")
+        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):
+            return ResumeError("this attempt at the batch has been superseded")
+        return None
+
+    def fence(self, session_id: int, batch: int, attempt: int, now_ms: int) -> None:
+        """End all earlier attempts at a batch. Raises the error of ``refusal``."""
+        if refusal := self.refusal(BatchTag(session_id, batch, attempt, 2**16, 0), now_ms):
+            raise refusal
+        self._advance(session_id, batch, attempt, 0, now_ms)
+
+    def keep(self, tag: BatchTag, reply: KeptReply, now_ms: int, count: int = 1) -> None:
+        """Record ``count`` executed commands, from ``tag`` on, that all had this reply."""
+        session_id, batch, attempt, position, _ = tag
+        session = self._advance(session_id, batch, attempt, position + count, now_ms)
+        if session.replies is None:
+            return
+        size_bytes = _size_bytes(reply)
+        is_short = size_bytes <= REPLY_OVERHEAD_BYTES + SHORT_REPLY_BYTES
+        if not is_short and session.replies_bytes + size_bytes > BATCH_REPLIES_BYTES_MAX:
+            reply, size_bytes = None, REPLY_OVERHEAD_BYTES
+        if count == 1:
+            session.replies[position] = reply
+        else:
+            session.replies.update(dict.fromkeys(range(position, position + count), reply))
+        session.replies_bytes += size_bytes * count
+        self._replies_bytes += size_bytes * count
+        self._with_replies[session_id] = session
+        while self._replies_bytes > ALL_REPLIES_BYTES_MAX:
+            oldest = next(iter(self._with_replies.values()))
+            self._dirty.touch(FLOOR_ROW + oldest.id)
+            self._discard_replies(oldest)
+
+    def _advance(
+        self, session_id: int, batch: int, attempt: int, done_count: int, now_ms: int
+    ) -> BatchSession:
+        """Move a session forward, or open it."""
+        self._dirty.touch(FLOOR_ROW + session_id)
+        session = self._sessions.get(session_id)
+        if session is None:
+            if len(self._sessions) >= BATCH_SESSIONS_MAX:
+                self._drop(self._oldest())
+            self.expires_ms = min(self.expires_ms, now_ms + BATCH_SESSION_TTL_MS)
+            session = self._sessions[session_id] = BatchSession(session_id)
+        else:
+            self._sessions.move_to_end(session_id)
+        if batch != session.batch:  # the client has all replies to the previous one
+            self._discard_replies(session)
+            session.batch, session.done_count, session.replies = batch, 0, {}
+        session.attempt = attempt
+        if done_count > session.done_count:
+            session.done_count = done_count
+        session.used_ms = now_ms
+        session.used_order = self._used_order = self._used_order + 1
+        new_hash = session.compute_hash()
+        self.hash += new_hash - session.hash
+        session.hash = new_hash
+        return session
+
+    def _discard_replies(self, session: BatchSession) -> None:
+        self._with_replies.pop(session.id, None)
+        self._replies_bytes -= session.replies_bytes
+        session.replies, session.replies_bytes = None, 0
+
+    def _oldest(self) -> BatchSession:
+        return next(iter(self._sessions.values()))
+
+    def _drop(self, session: BatchSession) -> None:
+        self._dirty.touch(FLOOR_ROW + session.id)
+        self._discard_replies(session)
+        del self._sessions[session.id]
+        self.hash -= session.hash
+        if session.batch > self.floor:
+            self._dirty.touch(FLOOR_ROW)
+            self.hash += session.batch - self.floor
+            self.floor = session.batch
+
+    def expire(self, now_ms: int) -> None:
+        """Drop the sessions that were not used for BATCH_SESSION_TTL_MS."""
+        while self._sessions:
+            oldest = self._oldest()
+            self.expires_ms = oldest.used_ms + BATCH_SESSION_TTL_MS
+            if self.expires_ms > now_ms:
+                return
+            self._drop(oldest)
+        self.expires_ms = _NEVER_MS
+
+    def drop_all(self) -> None:
+        """Drop all sessions, as after a restore: their clients may have gone on since the backup."""
+        self.expire(_NEVER_MS)
+
+    # ---- To the disk and back ----
+
+    def row(self, row_id: int) -> SessionRow | None:
+        """The row with this id for the disk; None if there is none."""
+        if row_id == FLOOR_ROW:
+            return (row_id, _FLOOR.pack(self.floor)) if self.floor else None
+        session = self._sessions.get(row_id - FLOOR_ROW)
+        return None if session is None else (row_id, session.to_row())
+
+    def load(self, rows: Iterable[SessionRow]) -> None:
+        """Fill an empty table with the rows that ``row`` returned. Raises ValueError or struct.error."""
+        found = []
+        for row_id, data in rows:
+            if row_id == FLOOR_ROW:
+                (self.floor,) = _FLOOR.unpack(data)
+            else:
+                found.append(BatchSession.from_row(row_id - FLOOR_ROW, data))
+        for session in sorted(found, key=attrgetter("used_order")):
+            self._sessions[session.id] = session
+            self._used_order = session.used_order
+            self.expires_ms = min(self.expires_ms, session.used_ms + BATCH_SESSION_TTL_MS)
+            if session.replies:
+                self._with_replies[session.id] = session
+                self._replies_bytes += session.replies_bytes
+        self.hash = self.recompute_hash()
+
+    def recompute_hash(self) -> int:
+        """Recompute ``hash`` from the sessions themselves, to verify it."""
+        return self.floor + sum(session.compute_hash() for session in self._sessions.values())

@@ -1,0 +1,331 @@
+"""ONCE on the wire: a batch takes effect once, whichever nodes its attempts reach, in any order."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+
+from kvstore.errors import KVError
+from kvstore.protocol.resp import ReplyParser, encode_request
+from kvstore.testing import Cluster
+from tests.raft.support.waiting import wait_until
+
+pytestmark = pytest.mark.cluster
+
+INCR_SCRIPT = ["EVAL", "return redis.call('INCR', KEYS[1])", "1", "n"]
+GET_SCRIPT = ["EVAL", "return redis.call('GET', KEYS[1])", "1", "n"]
+_session_ids = itertools.count(1)
+
+Line = str | list[str]
+
+
+class Wire:
+    """A raw connection in session mode. An error reply becomes its code, such as ``-RESUME``."""
+
+    def __init__(self, port: int, *first: Line) -> None:
+        self.sock = socket.create_connection(("127.0.0.1", port), timeout=30)
+        self._parser, self._replies = ReplyParser(), []
+        self.ask(*first)
+        (self.lowest_batch,) = self.ask("ONCE HELLO")
+
+    def send(self, *lines: Line) -> None:
+        argvs = [line.split() if isinstance(line, str) else line for line in lines]
+        self.sock.sendall(b"".join(encode_request([a.encode() for a in argv]) for argv in argvs))
+
+    def read(self, count: int) -> list[Any]:
+        """The next replies; fewer if the connection ends."""
+        while len(self._replies) < count and (data := self.sock.recv(1 << 20)):
+            self._parser.feed(data)
+            self._replies += self._parser.take()
+        found, self._replies = self._replies[:count], self._replies[count:]
+        return [*map(simplified, found)]
+
+    def ask(self, *lines: Line) -> list[Any]:
+        self.send(*lines)
+        return self.read(len(lines))
+
+
+def simplified(reply: Any) -> Any:
+    if isinstance(reply, KVError):
+        return "-" + reply.resp_code
+    if isinstance(reply, list):
+        return [*map(simplified, reply)]
+    if isinstance(reply, bytes):
+        return reply.decode()
+    return None if type(reply).__name__ == "NullArray" else reply
+
+
+class Batch:
+    """The requests of one batch of a new session."""
+
+    def __init__(self, wire: Wire, *lines: Line, after: Batch | None = None) -> None:
+        self.session = after.session if after else next(_session_ids)
+        self.number = after.number + 1 if after else wire.lowest_batch
+        self.lines, self._attempts = lines, itertools.count(1)
+
+    def send(self, wire: Wire) -> None:
+        wire.send(f"ONCE BATCH {self.session} {self.number} {len(self.lines)}", *self.lines)
+
+    def run(self, wire: Wire) -> list[Any]:
+        self.send(wire)
+        return wire.read(len(self.lines))
+
+    def resume(self, wire: Wire, position: int = 0) -> list[Any]:
+        rest = self.lines[position:]
+        numbers = f"{self.session} {self.number} {next(self._attempts)} {position} {len(rest)}"
+        accepted, *replies = wire.ask(f"ONCE RESUME {numbers}", *rest)
+        assert accepted == "OK"
+        return replies
+
+    def ack(self, wire: Wire) -> int:
+        return Batch(wire, f"ONCE ACK {self.session} {self.number}", after=self).run(wire)[0]
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    with Cluster(3) as running:
+        yield running
+
+
+@pytest.fixture(params=["primary first", "secondary first"])
+def connect(cluster: Cluster, request: pytest.FixtureRequest) -> Iterator[Callable[..., Wire]]:
+    """Connects to one node after the other."""
+    cluster.reset()
+    primary = cluster.primary()
+    is_reversed = request.param == "primary first"
+    ports = itertools.cycle(
+        [n.port for n in sorted(cluster.nodes, key=lambda n: n is primary, reverse=is_reversed)]
+    )
+    wires: list[Wire] = []
+
+    def connect(*first: Line) -> Wire:
+        wires.append(Wire(next(ports), *first))
+        return wires[-1]
+
+    yield connect
+    for wire in wires:
+        wire.sock.close()
+
+
+BATCHES = {
+    "write": (["INCR n"], [1]),
+    "fast-path SETs": (["SET a 1", "SET n 1"], ["OK", "OK"]),
+    "error": (["INCR n", "LPUSH n x", "GET n"], [1, "-WRONGTYPE", "1"]),
+    "reads before writes": (
+        ["GET n", "PING", "DBSIZE", "INCR n", "EXISTS n"],
+        [None, "PONG", 0, 1, 1],
+    ),
+    "many reads before a write": (["GET n"] * 50 + ["INCR n"], [None] * 50 + [1]),
+    "databases": (["SELECT 3", "INCR n", "SELECT 0", "INCR n"], ["OK", 1, "OK", 1]),
+    "transaction": (["MULTI", "INCR n", "EXEC"], ["OK", "QUEUED", [1]]),
+    "transaction with local commands": (
+        ["MULTI", "GET n", "ECHO x", "INCR n", "EXEC"],
+        ["OK", "QUEUED", "QUEUED", "QUEUED", [None, "x", 1]],
+    ),
+    "reading transaction before a write": (
+        ["MULTI", "GET n", "EXEC", "INCR n"],
+        ["OK", "QUEUED", [None], 1],
+    ),
+    "aborted transaction before a write": (
+        ["MULTI", "INCR n", "NONSENSE", "EXEC", "INCR n"],
+        ["OK", "QUEUED", "-ERR", "-EXECABORT", 1],
+    ),
+    "script": ([INCR_SCRIPT], [1]),
+    "reading script before a write": ([GET_SCRIPT, "SET x 1 KEEPTTL", "INCR n"], [None, "OK", 1]),
+    "reading script apart from the write": (
+        [GET_SCRIPT, "BLPOP none 0.01", "INCR n"],
+        [None, None, 1],
+    ),
+    "script in a transaction": (
+        ["MULTI", "GET n", INCR_SCRIPT, "EXEC"],
+        ["OK", "QUEUED", "QUEUED", [None, 1]],
+    ),
+    "timed-out pop before a push": (["BLPOP q 0.01", "RPUSH q x", "INCR n"], [None, 1, 1]),
+    "consumer group": (
+        [
+            "XGROUP CREATE s g 0 MKSTREAM",
+            "XADD s 1-1 f v",
+            "INCR n",
+            "XREADGROUP GROUP g c BLOCK 0 STREAMS s >",
+        ],
+        ["OK", "1-1", 1, [["s", [["1-1", ["f", "v"]]]]]],
+    ),
+}
+
+
+@pytest.mark.parametrize("name", BATCHES)
+def test_executed_batch_is_replayed_with_its_original_replies(connect, name):
+    lines, replies = BATCHES[name]
+    first = connect()
+    batch = Batch(first, *lines)
+
+    assert batch.run(first) == replies
+    assert batch.resume(connect()) == replies
+    assert batch.resume(connect()) == replies
+    assert first.ask("GET n") == ["1"]
+
+
+@pytest.mark.parametrize("name", BATCHES)
+def test_first_attempt_that_arrives_late_does_nothing(connect, name):
+    lines, replies = BATCHES[name]
+    late, other = connect(), connect()
+    batch = Batch(late, *lines)
+    assert batch.resume(other) == replies
+    Batch(other, "SET n 7 KEEPTTL").run(other)
+
+    assert "-RESUME" in batch.run(late)
+    assert other.ask("GET n") == ["7"]
+
+
+def test_late_attempt_does_nothing_after_a_resume_that_wrote_nothing(connect):
+    late, other = connect(), connect()
+    batch = Batch(late, ["EVAL", "return redis.call('GET','go') and redis.call('INCR','n')", "0"])
+    assert batch.resume(other) == [None]
+    Batch(other, "SET go 1").run(other)
+
+    assert batch.run(late) == ["-RESUME"]
+    assert other.ask("GET n") == [None]
+
+
+def test_resume_replays_from_the_first_unanswered_request(connect):
+    wire = connect()
+    batch = Batch(wire, "INCR n", "INCR n", "INCR n")
+    batch.run(wire)
+
+    assert batch.resume(connect(), position=1) == [2, 3]
+
+
+def test_replies_are_kept_in_resp3(connect):
+    wire = connect("HELLO 3")
+    Batch(wire, "HSET h f v").run(wire)
+    batch = Batch(wire, "HGETALL h", "DEL h")
+
+    assert batch.run(wire) == batch.resume(connect("HELLO 3")) == [{b"f": b"v"}, 1]
+
+
+def test_reply_that_is_too_large_to_keep_is_reported_as_lost(connect):
+    wire = connect()
+    Batch(wire, "SETRANGE big 1100000 x").run(wire)
+    batch = Batch(wire, "GETDEL big", "INCR n")
+    assert len(batch.run(wire)[0]) == 1100001
+
+    assert batch.resume(connect()) == ["-REPLYLOST", 1]
+
+
+def test_refused_write_is_not_executed_after_the_writes_that_followed_it(connect):
+    admin = connect("ACL SETUSER writer reset on nopass ~n +@write +get")
+    wire = connect("AUTH writer x")
+    batch = Batch(wire, "SET other 1", "INCR n")
+    assert batch.run(wire) == ["-NOPERM", 1]
+
+    assert batch.resume(connect()) == ["-ERR", 1]
+    assert admin.ask("GET other") == [None]
+
+
+def test_batch_without_writes_commits_nothing(connect, cluster):
+    wire = connect()
+    batch = Batch(wire, "GET n", "MULTI", "GET n", "EXEC", ["EVAL_RO", "return 1", "0"])
+    before = sessions_count(cluster)
+
+    assert batch.run(wire) == batch.resume(connect()) == [None, "OK", "QUEUED", [None], 1]
+    assert sessions_count(cluster) == before
+
+
+def sessions_count(cluster: Cluster) -> int:
+    with socket.create_connection(("127.0.0.1", cluster.primary().port), timeout=30) as sock:
+        sock.sendall(b"STATUS\n")
+        return int(sock.makefile().readline().partition('"sessions":')[2].split(",")[0])
+
+
+def test_watch_token_tells_another_node_whether_the_key_has_changed(connect):
+    wire = connect()
+    before = wire.ask("WATCH n")
+    assert connect().ask("WATCH n") == before
+
+    Batch(wire, "INCR n").run(wire)
+    assert connect().ask("WATCH n") != before
+
+
+def test_failwatch_fails_an_exec_that_was_not_executed_but_not_one_that_was(connect):
+    wire = connect("WATCH n")
+    done, never_sent = (Batch(wire, "MULTI", "INCR n", "EXEC") for _ in range(2))
+    assert done.run(wire)[-1] == [1]
+
+    assert done.resume(connect("WATCH n", "ONCE FAILWATCH"))[-1] == [1]
+    assert never_sent.resume(connect("WATCH n", "ONCE FAILWATCH"))[-1] is None
+
+
+def test_watch_before_a_replayed_write_fails_the_next_exec(connect):
+    wire, other = connect(), connect()
+    batch = Batch(wire, "WATCH n", "GET n", "SET x 1")
+    batch.run(wire)
+    Batch(wire, "INCR n").run(wire)
+
+    assert batch.resume(other)[1] is None
+    assert Batch(other, "MULTI", "SET n 1", "EXEC", after=batch).run(other)[-1] is None
+
+
+def test_acknowledged_pop_is_not_requeued(connect):
+    wire, other = connect(), connect()
+    Batch(wire, "RPUSH q a").run(wire)
+    pop = Batch(wire, "BLPOP q 0")
+    assert pop.run(wire) == pop.resume(other) == [["q", "a"]]
+
+    assert pop.ack(other) == 1
+    # The requeue of this second element shows that the node has seen the connection end.
+    Batch(wire, "RPUSH q b").run(wire)
+    Batch(wire, "BLPOP q 0").run(wire)
+    wire.sock.close()
+    wait_until(lambda: other.ask("LRANGE q 0 -1") == [["b"]])
+
+
+def test_pop_without_ack_is_requeued_and_a_late_ack_says_so(connect):
+    wire, other = connect(), connect()
+    Batch(wire, "RPUSH q a b").run(wire)
+    pop = Batch(wire, "BLPOP q 0")
+    assert pop.run(wire) == [["q", "a"]]
+
+    wire.sock.close()
+    wait_until(lambda: other.ask("LRANGE q 0 -1") == [["a", "b"]])
+    assert pop.resume(other) == [["q", "a"]]
+    assert pop.ack(other) == 0
+
+
+def test_fenced_blocked_client_gets_no_element(connect):
+    blocked, other, pusher = connect(), connect(), connect()
+    pop = Batch(blocked, "BLPOP q 0")
+    pop.send(blocked)
+    other.send(f"ONCE RESUME {pop.session} {pop.number} 1 0 1", "BLPOP q 0")
+    assert other.read(1) == ["OK"]
+
+    Batch(pusher, "RPUSH q a b").run(pusher)
+    assert other.read(1) == [["q", "a"]]
+    assert blocked.read(2) == ["-RESUME"]
+    assert pusher.ask("LRANGE q 0 -1") == [["b"]]
+
+
+def test_write_outside_a_batch_is_refused(connect):
+    assert connect().ask("INCR n", "SET n 1", "GET n") == ["-ERR", "-ERR", None]
+
+
+@pytest.mark.parametrize(
+    "header",
+    ["BATCH 0 1 1", "BATCH 1 1 1001", "BATCH 1 x 1", "RESUME 1 1 0 0 1", "RESUME 1 1 1 1000 1"],
+)
+def test_invalid_header_ends_the_connection_before_its_requests(connect, header):
+    wire = connect()
+
+    assert wire.ask(f"ONCE {header}", "GET n") == ["-ERR"]
+
+
+def test_batch_that_arrives_in_pieces_is_held_until_it_is_complete(connect):
+    wire, other = connect(), connect()
+    wire.send(f"ONCE BATCH {next(_session_ids)} {wire.lowest_batch} 2", "INCR n")
+    assert other.ask("GET n") == [None]
+
+    wire.send("INCR n")
+    assert wire.read(2) == [1, 2]

@@ -1,0 +1,179 @@
+"""Batch sessions in the state: the floor, the limits, and that kept replies decide nothing."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.blocks import new_store
+from kvstore.errors import KVError
+from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
+from kvstore.protocol.resp import encode_request
+from kvstore.state import batch_sessions
+from kvstore.state.batch_sessions import BATCH_SESSION_TTL_MS
+from kvstore.state.entry_payload import (
+    NO_ENVELOPE,
+    BatchTag,
+    Envelope,
+    decode_payload,
+    encode_batch,
+    encode_set_commands,
+    inline_envelope,
+    split_envelope,
+)
+from kvstore.state.transactions import ReadVersion, encode_exec
+from kvstore.version import PROGRAM
+from tests.support.states import flush, load, open_db, read_one
+
+NOW = 1_700_000_000_000
+FIRST = NOW * 10**6
+
+
+class Node:
+    def __init__(self) -> None:
+        self.store, self.now_ms = new_store(), NOW
+
+    def apply(self, payload: bytes) -> list:
+        results = self.store.apply(self.store.applied_index + 1, payload)
+        assert self.store.state_hash == self.store.recompute_state_hash()
+        return [r.resp_code if isinstance(r, KVError) else r for r, _ in results]
+
+    def write(self, argv, envelope=NO_ENVELOPE):
+        return self.apply(encode_batch(self.now_ms, [(envelope, argv)], PROGRAM.level))[0]
+
+    def do(self, line: str, session=1, batch=0, attempt=0, position=0):
+        tag = BatchTag(session, FIRST + batch, attempt, position, 0)
+        return self.write(line.encode().split(), Envelope(batch_tag=tag))
+
+    def fence(self, session=1, batch=0, attempt=1):
+        return self.write([b"FENCE", *numbers(session, FIRST + batch, attempt)])
+
+    def get(self, key: bytes):
+        return read_one(self.store, [b"GET", key], self.now_ms)
+
+    def replies(self, session=1):
+        return self.store.sessions.batches.get(session).replies
+
+
+def numbers(*values: int) -> list[bytes]:
+    return [b"%d" % value for value in values]
+
+
+def test_command_at_or_below_the_sessions_position_does_nothing():
+    node = Node()
+    assert node.do("INCR n", batch=1, position=3) == 1
+
+    assert node.do("INCR n", batch=1, position=3) == "RESUME"
+    assert node.do("INCR n", batch=1, position=2) == "RESUME"
+    assert node.do("INCR n", batch=0, position=9) == "RESUME"
+    assert node.do("INCR n", batch=1, position=4) == 2
+
+
+def test_fence_ends_earlier_attempts_and_keeps_their_replies():
+    node = Node()
+    node.do("INCR n")
+    assert node.fence(attempt=2) == "OK"
+
+    assert node.do("INCR n", position=1) == "RESUME"
+    assert node.fence(attempt=1) == "RESUME"
+    assert node.do("INCR n", attempt=2, position=0) == "RESUME"
+    assert node.replies() == {0: (b":1\r\n",)}
+
+
+def test_batch_of_an_expired_session_is_refused_but_a_later_one_opens_it_again():
+    node = Node()
+    node.do("INCR n")
+    node.now_ms += BATCH_SESSION_TTL_MS
+
+    assert node.do("INCR n") == node.fence() == "EXPIRED"
+    assert node.do("INCR n", batch=1) == 2
+
+
+def test_least_recently_used_session_is_dropped_at_the_limit(monkeypatch):
+    monkeypatch.setattr(batch_sessions, "BATCH_SESSIONS_MAX", 2)
+    node = Node()
+    for session, batch in ((1, 1), (2, 2), (1, 3), (3, 4)):
+        node.do("INCR n", session, batch)
+
+    assert (node.fence(2, 2), node.fence(1, 3), node.fence(3, 4)) == ("EXPIRED", "OK", "OK")
+
+
+def test_batch_far_ahead_of_cluster_time_can_not_raise_the_floor():
+    node = Node()
+
+    assert node.do("INCR n", batch=2 * BATCH_SESSION_TTL_MS * 10**6) == "RESUME"
+    assert len(node.store.sessions.batches) == 0
+
+
+def test_nodes_that_keep_different_replies_have_one_state(monkeypatch):
+    """As after RANDOMKEY or OBJECT IDLETIME, whose replies differ from node to node."""
+    monkeypatch.setattr(batch_sessions, "ALL_REPLIES_BYTES_MAX", 5000)
+    small, large = Node(), Node()
+    for session in range(1, 6):
+        small.do("KEEP x", session)
+        large.do("KEEP " + "x" * 2000, session)
+
+    assert small.replies(1) and large.replies(1) is None
+    assert small.store.state_hash == large.store.state_hash
+    assert large.do("INCR n") == small.do("INCR n") == "RESUME"
+    assert large.store.sessions.batches.memory_bytes < 10_000
+
+
+def test_sessions_and_floor_survive_a_restart(tmp_path: Path, monkeypatch):
+    monkeypatch.setattr(batch_sessions, "BATCH_SESSIONS_MAX", 2)
+    node = Node()
+    for session, batch in ((1, 1), (2, 2), (3, 3), (2, 4)):
+        node.do("INCR n", session, batch)
+    with open_db(tmp_path) as db:
+        flush(node.store, db)
+    again = Node()
+    again.store = load(tmp_path)
+
+    assert again.replies(2) == {0: [b":4\r\n"]}
+    assert again.fence(1, 1) == node.fence(1, 1) == "EXPIRED"
+    assert again.do("INCR n", 4, 5) == node.do("INCR n", 4, 5) == 5  # both drop session 3
+    assert again.store.state_hash == node.store.state_hash
+
+
+def test_restore_drops_the_sessions():
+    node = Node()
+    node.do("INCR n")
+    node.write([b"RENEW", b"1000"])
+
+    assert node.fence() == "EXPIRED"
+
+
+def test_entry_of_scripts_is_void_if_one_of_them_was_fenced():
+    node = Node()
+    node.fence()
+    keep = Envelope(batch_tag=BatchTag(1, FIRST, 0, 0, 0)), [b"KEEP", b":1\r\n"]
+    version = ReadVersion(node.store.revision, NOW)
+
+    assert node.write(encode_exec([keep, (NO_ENVELOPE, [b"INCR", b"n"])], None, version)) is None
+    assert node.get(b"n") is None
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+def test_tagged_fast_path_sets_are_refused_batch_by_batch(is_fenced):
+    node = Node()
+    if is_fenced:
+        node.fence()
+    data = b"".join(encode_request([b"SET", key, b"1"]) for key in (b"a", b"b", b"c"))
+    runs = [(BatchTag(1, FIRST, 0, 0, 0), 1), (BatchTag(2, FIRST, 0, 0, 0), 2)]
+    replies = node.apply(
+        encode_set_commands(NOW, parse_fast_path_sets(data, data.split(CRLF)), runs)
+    )
+
+    assert replies == ["RESUME" if is_fenced else "OK", "OK", "OK"]
+    assert node.get(b"a") == (None if is_fenced else b"1")
+    assert node.replies(2) == dict.fromkeys((0, 1), (b"+OK\r\n",))
+
+
+def test_envelopes_survive_both_encodings():
+    tag = BatchTag(2**62 - 1, 2**63 - 1, 999, 999, 7)
+    envelopes = [Envelope(3, (1, 2, 1), tag), NO_ENVELOPE, Envelope(batch_tag=tag)]
+    writes = [(envelope, [b"INCR", b"n"]) for envelope in envelopes]
+
+    assert decode_payload(encode_batch(NOW, writes, PROGRAM.level)) == (NOW, writes)
+    assert [split_envelope(inline_envelope(write)) for write in writes] == writes
