@@ -1,0 +1,27 @@
+"""Real nodes for the tests of an application: ``Cluster``, and a pytest plugin with fixtures.
+
+    from kvstore.testing import Cluster
+
+    with Cluster(3) as cluster:
+        r = kvstore.redis.Redis.from_url(cluster.url)
+        cluster.kill_primary()
+
+pytest imports this package in every run, so it imports nothing until a name is used.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from kvstore.testing.cluster import Cluster, ClusterError, Node
+
+__all__ = ["Cluster", "ClusterError", "Node"]
+
+
+def __getattr__(name: str) -> object:
+    if name not in __all__:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    from kvstore.testing import cluster
+
+    return getattr(cluster, name)

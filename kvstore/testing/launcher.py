@@ -1,0 +1,34 @@
+"""Runs the server so that it says its name on each connection to a relay.
+
+    python -P launcher.py NAME RELAY_PORT,... SERVER_SCRIPT FLAG...
+
+A partition has to stop what a node sends, too. But all nodes call from the same address, and TLS
+hides the name in their handshake. The server itself is unchanged.
+"""
+
+from __future__ import annotations
+
+import os
+import runpy
+import socket
+import sys
+from typing import Any
+
+
+def main() -> None:
+    _, name, ports, *sys.argv = sys.argv
+    relays = {("127.0.0.1", int(port)) for port in ports.split(",")}
+    connect = socket.socket.connect
+
+    def connect_and_say_name(sock: socket.socket, address: Any) -> None:
+        connect(sock, address)
+        if address in relays:
+            sock.sendall(f"{name}\n".encode())
+
+    socket.socket.connect = connect_and_say_name  # type: ignore[assignment, method-assign]
+    sys.path.insert(0, os.path.dirname(sys.argv[0]))  # as for any script
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+if __name__ == "__main__":
+    main()
