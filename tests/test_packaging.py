@@ -121,6 +121,21 @@ def test_client_library_alone_needs_the_standard_library_only(installed: Install
         installed.run(sys.executable, "-S", installed.program("kv-cluster"), "--action=status")
 
 
+@pytest.mark.parametrize(
+    "flags", [(), ("-p", "kvstore.testing", "-n", "2")], ids=["alone", "xdist"]
+)
+def test_pytest_finds_the_plugin_and_runs_the_example_of_the_guide(
+    installed: Installation, tmp_path: Path, flags: tuple[str, ...]
+) -> None:
+    guide = (ROOT / "docs/TESTING_GUIDE.md").read_text(encoding="utf-8")
+    example = guide.partition("## Test your application")[2].split("```")[1].removeprefix("python")
+    (tmp_path / "test_application.py").write_text(example)
+
+    command = (sys.executable, "-m", "pytest", "-Werror::pytest.PytestWarning", *flags)
+
+    assert "2 passed" in run_program(command, tmp_path, installed.environ)
+
+
 def test_library_is_a_distribution_of_its_own(tmp_path: Path) -> None:
     """With its licence and its README, and without the store or any other package."""
     source, site = shutil.copytree(ROOT / "raft", tmp_path / "source"), tmp_path / "site"

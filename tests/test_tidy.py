@@ -25,6 +25,7 @@ from tests.support.program import ROOT, sources
 # ``raft``.
 LAYERS: Final = (
     "programs",
+    "kvstore.testing",
     *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.handlers", "kvstore.service"),
     *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
     "kvstore.client",
@@ -41,7 +42,10 @@ LAYERS: Final = (
 FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 
 # Tools reach nodes only by sockets and signals, as users do. These packages and modules run in both.
-TOOLS: Final = ("kvstore.manager", "kvstore.django", "cluster_manager", "example_client")
+TOOLS: Final = (
+    *("kvstore.manager", "kvstore.django", "kvstore.testing"),
+    *("cluster_manager", "example_client"),
+)
 SHARED: Final = (
     *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
     *(

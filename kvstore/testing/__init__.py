@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 
 __all__ = ["Cluster", "ClusterError", "Node"]
 
+pytest_plugins = ["kvstore.testing.fixtures"]
+
 
 def __getattr__(name: str) -> object:
     if name not in __all__:

@@ -7,29 +7,29 @@ Rule 3: every wait has a deadline, and its error shows the nodes' logs.
 
 from __future__ import annotations
 
-import json
-import os
 import secrets
-import shutil
-import signal
 import socket
-import subprocess
 import sys
-import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 from urllib.parse import quote, urlencode
 
 from kvstore.client.login import Login
+from kvstore.errors import AccessError
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError, Settings
-from kvstore.settings.parsing import parse_settings
+from kvstore.settings.parsing import merged_flags, parse_settings
+from kvstore.settings.passwords import PasswordFileError
 from kvstore.testing.relay import HOST
+from kvstore.testing.supervisor import ROOT, ClusterError, SupervisorProcess
+from raft.util.json_input import parse_json
+
+__all__ = ["Cluster", "ClusterError", "Node"]
 
 T = TypeVar("T")
 
@@ -38,18 +38,19 @@ PORTS: Final = range(10_000, 32_768)
 # A busy machine may miss four heartbeats without an election. A killed node loses nothing without
 # fsync: only a power failure would.
 DEFAULT_ARGS: Final = ("--heartbeat-interval=0.2", "--election-timeout=1.0-1.6", "--fsync=no")
+# The cluster chooses names, addresses and directories.
+RESERVED_FLAGS: Final = (
+    *("--node-id", "--data-dir", "--join", "--primary", "--bootstrap-expect", "--host", "--port"),
+    *("--peer-port", "--advertise-host", "--advertise-port", "--advertise-peer-port"),
+    "--in-memory",
+)
 WAIT_S: Final = 60.0
 REPLY_S: Final = 2.0
 POLL_S: Final = 0.02
 START_ATTEMPTS: Final = 5
 LOG_LINES: Final = 30
 _HAS_PRIMARY: Final = "a node is the primary, which needs a majority of the nodes"
-_ROOT: Final = Path(__file__).resolve().parents[2]
 _LAUNCHER: Final = Path(__file__).with_name("launcher.py")
-
-
-class ClusterError(RuntimeError):
-    """A test cluster did not start or recover."""
 
 
 class _PortTakenError(ClusterError):
@@ -70,10 +71,7 @@ class Node:
             *(f"--peer-port={self._peer_port}", f"--advertise-peer-port={self._relay_port}"),
             *(f"--cluster-secret-file={directory / 'secret'}", *DEFAULT_ARGS, *args),
         ]
-        try:
-            self._settings = parse_settings(self._args, {})
-        except ConfigError as error:
-            raise ClusterError(f"{name} can't start with these args: {error}") from None
+        self._settings = parse_settings(self._args, {})
 
     def __repr__(self) -> str:
         return f"<Node {self.name} at {self.host}:{self.port}>"
@@ -88,20 +86,25 @@ class Node:
         """All that the node has logged, also before restarts."""
         return self._log_file.read_text(errors="replace") if self._log_file.exists() else ""
 
+    def _status(self) -> dict[str, Any]:
+        """The node's STATUS; empty if it does not answer, or another server has taken its port."""
+        status = self._ask("STATUS")
+        return status if status.get("peer_port") == self._relay_port else {}
+
     def _ask(self, command: str) -> dict[str, Any]:
         """The reply to a command in the plain-text protocol; empty if none comes."""
         login = _login(self._settings)
-        lines = [*filter(None, [b" ".join(map(quoted, login.words))]), command.encode()]
-        with (
-            suppress(OSError, ValueError),
-            login.connect(Address(HOST, self.port), REPLY_S) as sock,
-        ):
-            sock.settimeout(REPLY_S)
-            sock.sendall(b"".join(line + b"\n" for line in lines))
-            received = b""
-            while received.count(b"\n") < len(lines) and (data := sock.recv(65536)):
-                received += data
-            return dict(json.loads(received.rstrip().rpartition(b"\n")[2]))
+        # If a file is missing, the node exits, and its log says why.
+        with suppress(OSError, ValueError, AccessError, PasswordFileError):
+            lines = [*filter(None, [b" ".join(map(quoted, login.words))]), command.encode()]
+            with login.connect(Address(HOST, self.port), REPLY_S) as sock:
+                sock.settimeout(REPLY_S)
+                sock.sendall(b"".join(line + b"\n" for line in lines))
+                received = b""
+                while received.count(b"\n") < len(lines) and (data := sock.recv(65536)):
+                    received += data
+            if isinstance(reply := parse_json(received.rstrip().rpartition(b"\n")[2]), dict):
+                return reply
         return {}
 
 
@@ -110,7 +113,7 @@ class Cluster:
 
     ``args`` are server flags for all nodes, and ``node_args`` further ones by name, such as
     ``{"node3": ["--witness"]}``. Each node takes three free ports out of ``ports``. At first node1
-    is the primary. Raises ClusterError if the nodes do not start.
+    is the primary. Raises ConfigError for a wrong flag, and ClusterError if a node does not start.
     """
 
     def __init__(
@@ -129,15 +132,18 @@ class Cluster:
             raise ValueError(f"node_args names {unknown}, but the nodes are {names}")
         if any(isinstance(each, str) for each in (args, *node_args.values())):
             raise TypeError('give server flags as a list, such as ["--max-memory", "64mb"]')
-        self._args = {name: [*args, *node_args.get(name, ())] for name in names}
+        self._args = {name: merged_flags(args, node_args.get(name, ())) for name in names}
+        for flag in (arg.partition("=")[0] for each in self._args.values() for arg in each):
+            if flag in RESERVED_FLAGS:
+                raise ConfigError(
+                    f"leave out {flag}: the cluster chooses names, addresses and directories"
+                )
         self._ports = PORTS if ports is None else ports
-        self._cwd = os.getcwd()  # for relative paths in the flags
         self.nodes: list[Node] = []
         self._frozen: set[Node] = set()
         self._isolated: set[Node] = set()
         self._resources = ExitStack()
-        self._supervisor: subprocess.Popen[bytes] | None = None
-        self._call_lock = threading.Lock()  # one call to the supervisor at a time
+        self._supervisor: SupervisorProcess | None = None  # None outside of the ``with`` block
 
     def __enter__(self) -> Self:
         attempts_left = START_ATTEMPTS
@@ -152,12 +158,14 @@ class Cluster:
                     raise
 
     def __exit__(self, *error: object) -> None:
+        self._supervisor = None
+        self._frozen, self._isolated = set(), set()
         self._resources.close()
 
     @property
     def url(self) -> str:
         """The URL with all nodes, for ``kvstore.redis``. It has the password and the TLS files."""
-        self._check_running()
+        self._running_supervisor()
         return _url(self.nodes, self.nodes[0]._settings)
 
     def primary(self) -> Node:
@@ -210,7 +218,7 @@ class Cluster:
         if 2 * sum(map(self._is_up, voters)) > len(voters):
             self._await_caught_up([node])
         else:
-            self._await(lambda: node._ask("STATUS"), f"{node.name} answers")
+            self._await(node._status, f"{node.name} answers")
 
     def heal(self) -> None:
         """Undo all faults, and wait until all nodes have caught up."""
@@ -223,11 +231,18 @@ class Cluster:
                 self._start(node)
         self._await_caught_up(self.nodes)
 
+    def reset(self) -> None:
+        """Undo all faults, and delete all keys, scripts and functions. Users and settings stay."""
+        self.heal()
+        for command in ("FLUSHALL", "SCRIPT FLUSH", "FUNCTION FLUSH"):
+            self._await(partial(self._run_on_primary, command), f"{command} succeeds")
+
     # ---- Starting and waiting ----
 
     def _create(self) -> None:
         ports = _reserve_ports(self._ports, 3 * len(self._args), self._resources)
-        self.directory = self._start_supervisor()
+        self._supervisor = self._resources.enter_context(closing(SupervisorProcess()))
+        self.directory = self._supervisor.directory
         secret = self.directory / "secret"
         secret.touch(0o600)
         secret.write_text(secrets.token_hex(32))
@@ -253,13 +268,10 @@ class Cluster:
         relay_ports = ",".join(str(each._relay_port) for each in self.nodes)
         argv = [
             *(sys.executable, "-P", str(_LAUNCHER), node.name, relay_ports),
-            *(str(_ROOT / "kv_store_server.py"), f"--join={join}", *node._args),
+            *(str(ROOT / "kv_store_server.py"), f"--join={join}", *node._args),
             *(["--primary"] if bootstraps else []),
         ]
-        data_dir = str(node._settings.data_dir)
-        node.pid = self._call(
-            "start", node.name, argv, self._cwd, data_dir, node._relay_port, node._peer_port
-        )
+        node.pid = self._call("start", node.name, argv, node._relay_port, node._peer_port)
         if node.pid is None:
             raise _PortTakenError(f"{node.name} can't start: port {node._relay_port} is in use")
 
@@ -271,7 +283,7 @@ class Cluster:
         committed = self._await(self._primary_status, _HAS_PRIMARY)["commit_index"]
 
         def has_caught_up(node: Node) -> bool:
-            status, primary = node._ask("STATUS"), self._primary_status()
+            status, primary = node._status(), self._primary_status()
             if not (status.get("serving") and primary):
                 return False
             # A deposed primary believes that it serves, until it hears of the new term.
@@ -283,11 +295,14 @@ class Cluster:
     def _primary_status(self) -> dict[str, Any] | None:
         """The STATUS of the primary among the nodes without a fault, if a majority confirms it."""
         for node in filter(self._is_up, self.nodes):
-            status = node._ask("STATUS")
+            status = node._status()
             # A read makes it ask the others, so a deposed primary fails it.
             if status.get("role") == "PRIMARY" and node._ask("DBSIZE").get("status") == "OK":
                 return status
         return None
+
+    def _run_on_primary(self, command: str) -> bool:
+        return self.primary()._ask(command).get("status") == "OK"
 
     def _is_up(self, node: Node) -> bool:
         return node.pid is not None and node not in self._frozen | self._isolated
@@ -307,50 +322,13 @@ class Cluster:
             time.sleep(POLL_S)
         return result
 
-    # ---- The supervisor ----
+    def _call(self, method: str, *args: object) -> Any:
+        return self._running_supervisor().call(method, *args)
 
-    def _start_supervisor(self) -> Path:
-        """Start the supervisor; returns its directory."""
-        # KV_ variables are meant for the application's real cluster, and would be settings here.
-        env = {name: text for name, text in os.environ.items() if not name.startswith("KV_")}
-        self._supervisor = subprocess.Popen(
-            [sys.executable, "-m", "kvstore.testing.supervisor", str(os.getpid())],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            cwd=_ROOT,
-            env=env | {"PYTHONSAFEPATH": ""},  # or Python would not search the working directory
-            start_new_session=True,
-        )
-        self._resources.callback(self._stop_supervisor, self._supervisor, os.getpid())
-        return Path(self._call())
-
-    def _stop_supervisor(self, supervisor: subprocess.Popen[bytes], owner_pid: int) -> None:
-        self._supervisor = None
-        self._frozen, self._isolated = set(), set()
-        if os.getpid() != owner_pid:
-            return  # a fork leaves the ``with`` block
-        supervisor.communicate(b"\n")
-        if supervisor.returncode < 0:  # it was killed, and has left its nodes behind
-            with suppress(ProcessLookupError, PermissionError):
-                os.killpg(supervisor.pid, signal.SIGKILL)
-            shutil.rmtree(self.directory, ignore_errors=True)
-
-    def _check_running(self) -> subprocess.Popen[bytes]:
+    def _running_supervisor(self) -> SupervisorProcess:
         if self._supervisor is None:
             raise ClusterError("the cluster is not running: use it in `with Cluster() as cluster:`")
         return self._supervisor
-
-    def _call(self, *call: object) -> Any:
-        """Call a method of ``Supervisor``. Without a ``call``, only read its next line."""
-        supervisor = self._check_running()
-        assert supervisor.stdin and supervisor.stdout
-        with self._call_lock, suppress(BrokenPipeError):
-            if call:
-                supervisor.stdin.write(f"{json.dumps(call)}\n".encode())
-                supervisor.stdin.flush()
-            if line := supervisor.stdout.readline():
-                return json.loads(line)
-        raise ClusterError("the cluster's supervisor process has died: see its output on stderr")
 
 
 def _reserve_ports(candidates: Sequence[int], count: int, resources: ExitStack) -> list[int]:

@@ -6,13 +6,14 @@ to the tests' process group ends it first.
 Rule 2: the nodes' traffic never passes through the test process, whose GIL, debugger or patched
 sockets would cause elections.
 
-It prints its directory. Then each line of stdin is a call of a ``Supervisor`` method, as a JSON
-list, and each line of stdout the result. ``cluster.py`` is the caller.
+The test process uses ``SupervisorProcess``. It sends each call of a ``Supervisor`` method as a line
+of JSON, ``[number, method, argument...]``, and reads ``[number, result]``.
 """
 
 from __future__ import annotations
 
 import fcntl
+import io
 import json
 import os
 import selectors
@@ -21,42 +22,92 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from kvstore.testing.relay import Relays
+from raft.util.json_input import parse_json
 
+ROOT: Final = Path(__file__).resolve().parents[2]
 POLL_S: Final = 0.05  # how soon it notices that a node or the test process has died
 WORKER_EXIT_S: Final = 10.0
+
+
+class ClusterError(RuntimeError):
+    """A test cluster did not start or recover."""
+
+
+class SupervisorProcess:
+    """The test process's handle to a supervisor. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._owner_pid = os.getpid()
+        # KV_ variables are meant for the application's real cluster, and would be settings here.
+        env = {name: text for name, text in os.environ.items() if not name.startswith("KV_")}
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "kvstore.testing.supervisor", str(self._owner_pid)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            cwd=ROOT,
+            env=env | {"PYTHONSAFEPATH": ""},  # or Python would not search the working directory
+            start_new_session=True,
+        )
+        self._lock = threading.Lock()  # guards the pipes and _calls
+        self._calls = 0
+        self.directory = Path(self.call("directory"))
+
+    def call(self, method: str, *args: object) -> Any:
+        """The result of a method of ``Supervisor``."""
+        assert self._process.stdin and self._process.stdout
+        with self._lock, suppress(BrokenPipeError):
+            self._calls += 1
+            self._process.stdin.write(_encode(self._calls, method, *args))
+            self._process.stdin.flush()
+            # A call that a test's timeout has interrupted leaves its reply in the pipe.
+            for number, result in map(_decode, self._process.stdout):
+                if number == self._calls:
+                    return result
+        raise ClusterError("the cluster's supervisor process has died: see stderr for the reason")
+
+    def close(self) -> None:
+        """Return when all processes and files are gone."""
+        if os.getpid() != self._owner_pid:
+            return  # a fork of the test process leaves the ``with`` block
+        self._process.communicate(b"\n")
+        if self._process.returncode < 0:  # it was killed, and has left its nodes behind
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            _await_nodes_and_workers(self.directory)
+            shutil.rmtree(self.directory, ignore_errors=True)
 
 
 class Supervisor:
     """Starts and signals the nodes. Only the main thread uses it."""
 
     def __init__(self) -> None:
-        self.directory = Path(tempfile.mkdtemp(prefix="kv-testing-"))
-        self._data_dirs: set[str] = set()  # with --in-memory they are outside of the directory
+        self._directory = Path(tempfile.mkdtemp(prefix="kv-testing-"))
         self._processes: dict[str, subprocess.Popen[bytes]] = {}  # by name: the latest one
         self._relays = Relays()
 
     # ---- Calls from the test process ----
 
-    def start(
-        self, name: str, argv: list[str], cwd: str, data_dir: str, relay_port: int, peer_port: int
-    ) -> int | None:
+    def directory(self) -> str:
+        return str(self._directory)
+
+    def start(self, name: str, argv: list[str], relay_port: int, peer_port: int) -> int | None:
         """Start a node; returns its pid, or None if the port of its relay is in use."""
         try:
             self._relays.open(name, relay_port, peer_port)
         except OSError:
             return None
-        self._data_dirs.add(data_dir)
-        with (self.directory / f"{name}.log").open("ab") as log:
-            # The node's children inherit stderr, and with it this lock: see ``_await_workers``.
+        with (self._directory / f"{name}.log").open("ab") as log:
+            # The node's children inherit stderr, and with it this lock.
             fcntl.flock(log, fcntl.LOCK_SH)
             self._processes[name] = subprocess.Popen(
-                argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=cwd
+                argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self._directory
             )
         return self._processes[name].pid
 
@@ -93,44 +144,50 @@ class Supervisor:
 
     def serve(self, parent_pid: int) -> None:
         """Answer calls and accept connections until the test process is done or dead."""
-        _reply(str(self.directory))
+        # Without a buffer, which would hide a call from the selector.
+        stdin = io.FileIO(0, closefd=False)
         # The end of stdin is not enough: a fork of the test process may keep the pipe open.
         while os.getppid() == parent_pid:
             self.exit_statuses()
             with selectors.PollSelector() as selector:
-                for source in (sys.stdin, *self._relays.listeners):
-                    selector.register(source, selectors.EVENT_READ)
+                selector.register(stdin, selectors.EVENT_READ)
+                for listener in self._relays.listeners:
+                    selector.register(listener, selectors.EVENT_READ)
                 ready = [key.fileobj for key, _ in selector.select(POLL_S)]
             for listener in self._relays.listeners:
                 if listener in ready:
                     self._relays.accept(listener)
-            if sys.stdin in ready:
-                if not (line := sys.stdin.readline().strip()):
+            if stdin in ready:
+                if not (line := stdin.readline().strip()):
                     return
-                method, *args = json.loads(line)
-                _reply(getattr(self, method)(*args))
+                number, method, *args = _decode(line)
+                os.write(sys.stdout.fileno(), _encode(number, getattr(self, method)(*args)))
 
     def clean_up(self) -> None:
         for name in self._processes:
             self.kill(name)
-        self._await_workers()
-        for directory in (*self._data_dirs, str(self.directory)):
-            shutil.rmtree(directory, ignore_errors=True)
-
-    def _await_workers(self) -> None:
-        """Wait for the nodes' children, which have their own sessions and exit with their node."""
-        until_s = time.monotonic() + WORKER_EXIT_S
-        for path in self.directory.glob("*.log"):
-            with path.open("rb") as log:
-                while time.monotonic() < until_s:
-                    with suppress(BlockingIOError):
-                        fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                        break
-                    time.sleep(0.005)
+        _await_nodes_and_workers(self._directory)
+        shutil.rmtree(self._directory, ignore_errors=True)
 
 
-def _reply(result: object) -> None:
-    os.write(sys.stdout.fileno(), f"{json.dumps(result)}\n".encode())
+def _await_nodes_and_workers(directory: Path) -> None:
+    """Wait until no process has a log open. A worker has its own session, and exits with its node."""
+    until_s = time.monotonic() + WORKER_EXIT_S
+    for path in directory.glob("*.log"):
+        with path.open("rb") as log:
+            while time.monotonic() < until_s:
+                with suppress(BlockingIOError):
+                    fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(0.005)
+
+
+def _encode(*items: object) -> bytes:
+    return f"{json.dumps(items)}\n".encode()
+
+
+def _decode(line: bytes) -> Any:
+    return parse_json(line)
 
 
 def main() -> None:

@@ -1,0 +1,272 @@
+"""``kvstore.testing.Cluster``: its faults are real, it starts or says why not, and leaves nothing."""
+
+from __future__ import annotations
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import psutil
+import pytest
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from kvstore.manager.certificates import write_certificates
+from kvstore.progress_reports import silent
+from kvstore.settings.config import ConfigError
+from kvstore.testing import Cluster, ClusterError, Node
+from kvstore.testing import cluster as cluster_module
+from kvstore.testing.supervisor import SupervisorProcess
+from tests.support.cluster import ENDLESS_TIMERS, WAIT_TIMEOUT_S, ask, eventually
+from tests.support.program import ROOT
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+
+def run(node: Node, *command: object) -> Any:
+    with redis.Redis.from_url(node.url, retry=Retry(NoBackoff(), 0)) as client:
+        return client.execute_command(*command)
+
+
+def status(node: Node) -> dict[str, Any]:
+    return ask((node.host, node.port), "STATUS")
+
+
+def running(processes: Sequence[psutil.Process]) -> list[psutil.Process]:
+    found = []
+    for process in processes:
+        with suppress(psutil.NoSuchProcess):
+            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+                found.append(process)
+    return found
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[Cluster]:
+    with Cluster(3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared: Cluster) -> Cluster:
+    shared.reset()
+    return shared
+
+
+# ---- Faults ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
+def test_primary_when_it_has_a_fault_then_is_replaced_and_catches_up_after_heal(
+    cluster: Cluster, fault: str
+) -> None:
+    old = cluster.primary()
+    run(old, "SET", "n", 1)
+
+    getattr(cluster, fault)(old)
+    new = cluster.primary()
+    assert new is not old
+    assert run(new, "INCR", "n") == 2
+    committed = status(new)["commit_index"]
+    cluster.heal()
+
+    assert status(old)["applied_index"] >= committed
+
+
+def test_partitioned_node_answers_clients_but_gets_no_entries(cluster: Cluster) -> None:
+    node = next(node for node in cluster.nodes if node is not cluster.primary())
+
+    cluster.partition(node)
+    run(cluster.primary(), "SET", "k", 1)
+    eventually(lambda: status(node)["primary"] is None, "it misses the primary")
+
+    assert status(node)["keys"] == 0
+
+
+def test_nodes_when_all_were_killed_then_restart_one_by_one_with_their_data(
+    cluster: Cluster,
+) -> None:
+    run(cluster.primary(), "SET", "k", 1)
+    for node in cluster.nodes:
+        cluster.kill(node)
+
+    for node in cluster.nodes[:2]:
+        cluster.restart(node)
+
+    assert run(cluster.primary(), "GET", "k") == b"1"
+
+
+def test_killed_node_refuses_its_peers_so_that_they_need_no_election_timeout() -> None:
+    with Cluster(3, args=[*ENDLESS_TIMERS, "--early-failover=no"]) as cluster:
+        assert cluster.kill_primary() is cluster.nodes[0]
+        assert cluster.primary() in cluster.nodes[1:]
+
+
+def test_cluster_with_tls_a_password_and_a_witness_has_urls_that_work_and_can_be_partitioned(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_certificates(tmp_path, [], silent)
+    (tmp_path / "password").write_text("p@ss/word with spaces\n")
+    monkeypatch.chdir(tmp_path)
+    args = ["--tls-cert=localhost/node.pem", "--tls-key=localhost/node-key.pem", "--tls-ca=ca.pem"]
+    args += ["--tls-auth-clients=yes", "--password-file", "password"]
+
+    with Cluster(3, args=args, node_args={"node3": ["--witness"]}) as cluster:
+        first, second, witness = cluster.nodes
+        cluster.partition(cluster.primary())
+
+        assert run(cluster.primary(), "INCR", "n") == 1
+        assert witness._status()["role"] == "WITNESS"
+        addresses = ",".join(f"127.0.0.1:{node.port}" for node in (first, second, witness))
+        assert cluster.url == first.url.replace(f"127.0.0.1:{first.port}", addresses)
+
+
+# ---- Starting ----------------------------------------------------------------------------------
+
+
+def test_cluster_starts_on_a_mac_and_ignores_the_settings_in_the_environment(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests/support/mac"))
+    monkeypatch.setenv("KV_PASSWORD_FILE", "of-the-real-cluster")
+
+    with Cluster(3, args=["--fsync=always"]) as cluster:
+        cluster.partition(cluster.primary())
+
+        assert run(cluster.primary(), "INCR", "n") == 1
+        assert "synced by F_FULLFSYNC" in cluster.nodes[0].log
+
+
+@pytest.mark.parametrize("taken", [0, 2], ids=["client port", "relay port"])
+def test_port_when_another_server_takes_it_meanwhile_then_the_cluster_starts_on_others(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, taken: int
+) -> None:
+    """The other server answers as a primary, and must not be mistaken for the new node."""
+    reserve, other = cluster_module._reserve_ports, cluster.primary()
+
+    def reserve_too_late(*args: Any) -> list[int]:
+        monkeypatch.undo()
+        ports = reserve(*args)
+        ports[taken] = other.port
+        return ports
+
+    monkeypatch.setattr(cluster_module, "_reserve_ports", reserve_too_late)
+
+    with Cluster(1) as new:
+        assert new.primary().port != other.port
+
+
+def test_ports_of_a_killed_node_are_not_given_to_another_cluster(cluster: Cluster) -> None:
+    node = cluster.nodes[2]
+    cluster.kill(node)
+    ports = [node.port, node._peer_port, node._relay_port]
+
+    with pytest.raises(ClusterError, match="needs 3 free ports, and `ports` has only 0"):
+        Cluster(1, ports=ports).__enter__()
+
+
+def test_port_that_is_in_use_is_not_reserved() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, pytest.raises(ClusterError):
+        cluster_module._reserve_ports([server.getsockname()[1]], 1, ExitStack())
+
+
+def test_node_when_it_cannot_start_then_the_error_shows_its_log(tmp_path: Path) -> None:
+    cluster = Cluster(1, args=[f"--password-file={tmp_path / 'missing'}"])
+
+    with pytest.raises(ClusterError, match=r"(?s)node1 exited with status 2.*ERROR.*missing"):
+        cluster.__enter__()
+
+    assert not cluster.directory.exists()
+
+
+@pytest.mark.parametrize(
+    ("options", "error", "text"),
+    [
+        ({"nodes": 0}, ValueError, "at least one node"),
+        ({"node_args": {"node4": []}}, ValueError, "node4"),
+        ({"args": "--witness"}, TypeError, "as a list"),
+        ({"args": ["--no-such-flag"]}, ConfigError, "--no-such-flag"),
+        ({"args": ["--data-dir", "mine"]}, ConfigError, "leave out --data-dir"),
+    ],
+)
+def test_wrong_argument_is_refused_before_anything_starts(
+    options: dict[str, Any], error: type[Exception], text: str
+) -> None:
+    with pytest.raises(error, match=text):
+        Cluster(**options)
+
+
+def test_cluster_outside_of_a_with_block_says_so() -> None:
+    with pytest.raises(ClusterError, match="not running"):
+        Cluster().primary()
+
+
+# ---- Nothing is left ---------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kills_supervisor", [False, True])
+def test_with_block_leaves_no_node_worker_or_directory(kills_supervisor: bool) -> None:
+    pytest.importorskip("lupa")
+    with Cluster(1) as cluster:
+        (node,) = cluster.nodes
+        run(node, "EVAL", "return 1", 0)
+        supervisor = psutil.Process(node.pid).parent()
+        processes = [supervisor, *supervisor.children(recursive=True)]
+        cluster.freeze(node)
+        assert psutil.Process(node.pid).status() == psutil.STATUS_STOPPED
+        if kills_supervisor:
+            supervisor.kill()
+
+    assert len(processes) == 3
+    # A process closes its files a moment before it ends.
+    eventually(lambda: not running(processes), "all have ended")
+    assert not cluster.directory.exists()
+
+
+KILLED_TEST = """
+import os, sys, redis
+from kvstore.testing import Cluster
+
+with Cluster(1) as cluster:
+    redis.Redis.from_url(cluster.url).eval("return 1", 0)
+    cluster.freeze(cluster.nodes[0])
+    if os.fork() == 0:  # it keeps the pipe to the supervisor open
+        os.setsid()
+        print(cluster.directory, cluster.nodes[0].pid, flush=True)
+    sys.stdin.read()
+"""
+
+
+def test_test_process_when_its_group_is_killed_then_no_node_worker_or_directory_is_left() -> None:
+    pytest.importorskip("lupa")
+    pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(
+        [sys.executable, "-c", KILLED_TEST], cwd=ROOT, process_group=0, **pipes
+    ) as test:
+        directory, pid = test.stdout.readline().rsplit(maxsplit=1)
+        supervisor = psutil.Process(int(pid)).parent()
+        processes = [supervisor, *supervisor.children(recursive=True)]
+
+        os.killpg(test.pid, signal.SIGKILL)
+        test.wait(WAIT_TIMEOUT_S)
+
+        assert len(processes) == 3
+        eventually(lambda: not running(processes), "all have ended")
+        assert not Path(directory).exists()
+
+
+def test_call_when_the_one_before_was_interrupted_then_gets_its_own_result() -> None:
+    supervisor = SupervisorProcess()
+    try:
+        supervisor._process.stdin.write(b'[0, "directory"]\n')
+
+        assert supervisor.call("exit_statuses") == {}
+    finally:
+        supervisor.close()
