@@ -120,7 +120,8 @@ def test_cluster_with_tls_a_password_and_a_witness_has_urls_that_work_and_can_be
 
     with Cluster(3, args=args, node_args={"node3": ["--witness"]}) as cluster:
         first, second, witness = cluster.nodes
-        cluster.partition(cluster.primary())
+        cluster.partition(first)
+        first._ask("SET n 100")  # what it sends must not get through either
 
         assert run(cluster.primary(), "INCR", "n") == 1
         assert witness._status()["role"] == "WITNESS"
@@ -146,21 +147,22 @@ def test_cluster_starts_on_a_mac_and_ignores_the_settings_in_the_environment(
 
 @pytest.mark.parametrize("taken", [0, 2], ids=["client port", "relay port"])
 def test_port_when_another_server_takes_it_meanwhile_then_the_cluster_starts_on_others(
-    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, taken: int
+    monkeypatch: pytest.MonkeyPatch, taken: int
 ) -> None:
     """The other server answers as a primary, and must not be mistaken for the new node."""
-    reserve, other = cluster_module._reserve_ports, cluster.primary()
+    reserve = cluster_module._reserve_ports
 
     def reserve_too_late(*args: Any) -> list[int]:
         monkeypatch.undo()
         ports = reserve(*args)
-        ports[taken] = other.port
+        ports[taken] = other.nodes[0].port
         return ports
 
-    monkeypatch.setattr(cluster_module, "_reserve_ports", reserve_too_late)
+    with Cluster(1) as other:
+        monkeypatch.setattr(cluster_module, "_reserve_ports", reserve_too_late)
 
-    with Cluster(1) as new:
-        assert new.primary().port != other.port
+        with Cluster(1) as new:
+            assert new.url != other.url
 
 
 def test_ports_of_a_killed_node_are_not_given_to_another_cluster(cluster: Cluster) -> None:
