@@ -1,0 +1,205 @@
+"""The supervisor: a process that owns a test cluster's nodes, relays and directory.
+
+Rule 1: when the test process closes the cluster or dies, the supervisor kills the nodes, waits for
+their Lua workers, and deletes their files. It has its own session, so neither Ctrl-C nor a signal
+to the tests' process group ends it first.
+Rule 2: the nodes' traffic never passes through the test process, whose GIL, debugger or patched
+sockets would cause elections.
+
+The test process uses ``SupervisorProcess``. It sends each call of a ``Supervisor`` method as a line
+of JSON, ``[number, method, argument...]``, and reads ``[number, result]``.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import json
+import os
+import selectors
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from kvstore.testing.relay import Relays
+from raft.util.json_input import parse_json
+
+ROOT: Final = Path(__file__).resolve().parents[2]
+POLL_S: Final = 0.05  # how soon it notices that a node or the test process has died
+WORKER_EXIT_S: Final = 10.0
+
+
+class ClusterError(RuntimeError):
+    """A test cluster did not start or recover."""
+
+
+class SupervisorProcess:
+    """The test process's handle to a supervisor. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._owner_pid = os.getpid()
+        # KV_ variables are meant for the application's real cluster, and would be settings here.
+        env = {name: text for name, text in os.environ.items() if not name.startswith("KV_")}
+        self._process = subprocess.Popen(
+            [sys.executable, "-m", "kvstore.testing.supervisor", str(self._owner_pid)],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            cwd=ROOT,
+            env=env | {"PYTHONSAFEPATH": ""},  # or Python would not search the working directory
+            start_new_session=True,
+        )
+        self._lock = threading.Lock()  # guards the pipes and _calls
+        self._calls = 0
+        self.directory = Path(self.call("directory"))
+
+    def call(self, method: str, *args: object) -> Any:
+        """The result of a method of ``Supervisor``."""
+        assert self._process.stdin and self._process.stdout
+        with self._lock, suppress(BrokenPipeError):
+            self._calls += 1
+            self._process.stdin.write(_encode(self._calls, method, *args))
+            self._process.stdin.flush()
+            # A call that a test's timeout has interrupted leaves its reply in the pipe.
+            for number, result in map(_decode, self._process.stdout):
+                if number == self._calls:
+                    return result
+        raise ClusterError("the cluster's supervisor process has died: see stderr for the reason")
+
+    def close(self) -> None:
+        """Return when all processes and files are gone."""
+        if os.getpid() != self._owner_pid:
+            return  # a fork of the test process leaves the ``with`` block
+        self._process.communicate(b"\n")
+        if self._process.returncode < 0:  # it was killed, and has left its nodes behind
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(self._process.pid, signal.SIGKILL)
+            _await_nodes_and_workers(self.directory)
+            shutil.rmtree(self.directory, ignore_errors=True)
+
+
+class Supervisor:
+    """Starts and signals the nodes. Only the main thread uses it."""
+
+    def __init__(self) -> None:
+        self._directory = Path(tempfile.mkdtemp(prefix="kv-testing-"))
+        self._processes: dict[str, subprocess.Popen[bytes]] = {}  # by name: the latest one
+        self._relays = Relays()
+
+    # ---- Calls from the test process ----
+
+    def directory(self) -> str:
+        return str(self._directory)
+
+    def start(self, name: str, argv: list[str], relay_port: int, peer_port: int) -> int | None:
+        """Start a node; returns its pid, or None if the port of its relay is in use."""
+        try:
+            self._relays.open(name, relay_port, peer_port)
+        except OSError:
+            return None
+        with (self._directory / f"{name}.log").open("ab") as log:
+            # The node's children inherit stderr, and with it this lock.
+            fcntl.flock(log, fcntl.LOCK_SH)
+            self._processes[name] = subprocess.Popen(
+                argv, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self._directory
+            )
+        return self._processes[name].pid
+
+    def kill(self, name: str) -> None:
+        self._relays.close(name)  # first: a peer dials again as soon as its connection breaks
+        self._processes[name].kill()
+        self._processes[name].wait()
+
+    def freeze(self, name: str) -> None:
+        """Stop a node, and return when all of its threads stand still."""
+        process = self._processes[name]
+        process.send_signal(signal.SIGSTOP)
+        with suppress(ChildProcessError):  # it has exited
+            os.waitpid(process.pid, os.WUNTRACED)
+
+    def resume(self, name: str) -> None:
+        self._processes[name].send_signal(signal.SIGCONT)
+
+    def isolate(self, names: list[str]) -> None:
+        self._relays.isolate(names)
+
+    def exit_statuses(self) -> dict[str, int]:
+        """The exit status of each node that has ended, by name. Closes their relays."""
+        statuses = {
+            name: status
+            for name, process in self._processes.items()
+            if (status := process.poll()) is not None
+        }
+        for name in statuses:
+            self._relays.close(name)
+        return statuses
+
+    # ---- Life cycle ----
+
+    def serve(self, parent_pid: int) -> None:
+        """Answer calls and accept connections until the test process is done or dead."""
+        # Without a buffer, which would hide a call from the selector.
+        stdin = io.FileIO(0, closefd=False)
+        # The end of stdin is not enough: a fork of the test process may keep the pipe open.
+        while os.getppid() == parent_pid:
+            self.exit_statuses()
+            with selectors.PollSelector() as selector:
+                selector.register(stdin, selectors.EVENT_READ)
+                for listener in self._relays.listeners:
+                    selector.register(listener, selectors.EVENT_READ)
+                ready = [key.fileobj for key, _ in selector.select(POLL_S)]
+            for listener in self._relays.listeners:
+                if listener in ready:
+                    self._relays.accept(listener)
+            if stdin in ready:
+                if not (line := stdin.readline().strip()):
+                    return
+                number, method, *args = _decode(line)
+                os.write(sys.stdout.fileno(), _encode(number, getattr(self, method)(*args)))
+
+    def clean_up(self) -> None:
+        for name in self._processes:
+            self.kill(name)
+        _await_nodes_and_workers(self._directory)
+        shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def _await_nodes_and_workers(directory: Path) -> None:
+    """Wait until no process has a log open. A worker has its own session, and exits with its node."""
+    until_s = time.monotonic() + WORKER_EXIT_S
+    for path in directory.glob("*.log"):
+        with path.open("rb") as log:
+            while time.monotonic() < until_s:
+                with suppress(BlockingIOError):
+                    fcntl.flock(log, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(0.005)
+
+
+def _encode(*items: object) -> bytes:
+    return f"{json.dumps(items)}\n".encode()
+
+
+def _decode(line: bytes) -> Any:
+    return parse_json(line)
+
+
+def main() -> None:
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit())
+    supervisor = Supervisor()
+    try:
+        with suppress(BrokenPipeError):
+            supervisor.serve(int(sys.argv[1]))
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        supervisor.clean_up()
+
+
+if __name__ == "__main__":
+    main()
