@@ -12,7 +12,7 @@ import pytest
 from kvstore.errors import KVError
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.testing import Cluster
-from tests.raft.support.waiting import wait_until
+from tests.raft.support.waits import eventually
 
 pytestmark = pytest.mark.cluster
 
@@ -51,7 +51,7 @@ class Wire:
 
 def simplified(reply: Any) -> Any:
     if isinstance(reply, KVError):
-        return "-" + reply.resp_code
+        return "-" + (reply.resp_code or str(reply).split()[0])
     if isinstance(reply, list):
         return [*map(simplified, reply)]
     if isinstance(reply, bytes):
@@ -280,7 +280,7 @@ def test_acknowledged_pop_is_not_requeued(connect):
     Batch(wire, "RPUSH q b").run(wire)
     Batch(wire, "BLPOP q 0").run(wire)
     wire.sock.close()
-    wait_until(lambda: other.ask("LRANGE q 0 -1") == [["b"]])
+    eventually(lambda: other.ask("LRANGE q 0 -1") == [["b"]] or None, "the requeue")
 
 
 def test_pop_without_ack_is_requeued_and_a_late_ack_says_so(connect):
@@ -290,7 +290,7 @@ def test_pop_without_ack_is_requeued_and_a_late_ack_says_so(connect):
     assert pop.run(wire) == [["q", "a"]]
 
     wire.sock.close()
-    wait_until(lambda: other.ask("LRANGE q 0 -1") == [["a", "b"]])
+    eventually(lambda: other.ask("LRANGE q 0 -1") == [["a", "b"]] or None, "the requeue")
     assert pop.resume(other) == [["q", "a"]]
     assert pop.ack(other) == 0
 
