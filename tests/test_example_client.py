@@ -412,7 +412,7 @@ def test_load_when_names_have_control_characters_then_shows_them_escaped(
 
 
 # The client library refuses these, because they concern one connection, and it has many.
-NO_USE = {"HELLO", "CLIENT", "READONLY", "READWRITE", "RESET", "BACKUP"}
+NO_USE = {"HELLO", "CLIENT", "READONLY", "READWRITE", "RESET", "BACKUP", "ONCE"}
 NO_USE |= {name for name, row in COMMANDS.items() if "subscribes" in row.flags}
 NO_USE |= {"MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"}
 USEFUL = COMMANDS.keys() - NO_USE

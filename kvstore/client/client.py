@@ -108,6 +108,7 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     b"SELECT": "in_database() gives a client for another database",
     b"FOLLOW": "watch() gives the changes one by one",
     b"BACKUP": "its answer is a stream; use cluster_manager.py --action backup",
+    b"ONCE": _CONNECTION_SCOPED_REASON,
 }
 
 

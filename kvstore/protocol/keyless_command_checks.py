@@ -91,6 +91,8 @@ def _check_session_do(argv: Argv) -> None:
         raise BadRequestError("serials begin with 1, and the first unanswered is not after its own")
     if argv[SESSION_PREFIX_ARGS].upper() == b"SESSION":
         raise BadRequestError("SESSION DO cannot run another SESSION")
+    if argv[SESSION_PREFIX_ARGS].upper() == b"ONCE":
+        raise BadRequestError("SESSION DO cannot run ONCE")
 
 
 def check_once(argv: Argv) -> None:

@@ -921,6 +921,9 @@ class KeyValueStore:
 
     def _apply_client_ack(self, keys: Keyspace, argv: Argv) -> Reply:
         """ONCE ACK: acknowledge the pop of a batch. Returns 0 if its element has been requeued."""
+        validate(argv)
+        if argv[1].upper() != b"ACK":
+            raise BadRequestError("only ONCE ACK is a write")
         suffix = batch_suffix(int(argv[2]), int(argv[3]))
         names = [name for name in self.deliveries if name.endswith(suffix)]
         self._apply_pop_ack(keys, [b"DELIVERED", *names])

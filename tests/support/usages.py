@@ -71,6 +71,7 @@ _SUBCOMMANDS: Final = {
     "XGROUP": ("XGROUP CREATE k group 0",),
     "XINFO": ("XINFO STREAM k",),
     "SESSION": ("SESSION OPEN", "SESSION CLOSE 1"),
+    "ONCE": ("ONCE ACK 1 1",),
 }
 
 _OPENING: Final = re.compile(r"[\[<]")

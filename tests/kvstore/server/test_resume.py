@@ -312,6 +312,13 @@ def test_write_outside_a_batch_is_refused(connect):
     assert connect().ask("INCR n", "SET n 1", "GET n") == ["-ERR", "-ERR", None]
 
 
+def test_subcommands_for_the_connection_never_reach_the_log(connect):
+    wire = connect()
+    lines = ["SESSION DO 1 1 1 ONCE HELLO", "MULTI", "ONCE FAILWATCH", "INCR n", "EXEC"]
+
+    assert Batch(wire, *lines).run(wire) == ["-ERR", "OK", "OK", "QUEUED", [1]]
+
+
 @pytest.mark.parametrize(
     "header",
     ["BATCH 0 1 1", "BATCH 1 1 1001", "BATCH 1 x 1", "RESUME 1 1 0 0 1", "RESUME 1 1 1 1000 1"],
