@@ -305,6 +305,7 @@ def test_fenced_blocked_client_gets_no_element(connect):
     Batch(pusher, "RPUSH q a b").run(pusher)
     assert other.read(1) == [["q", "a"]]
     assert blocked.read(2) == ["-RESUME"]
+    assert pop.ack(other) == 1
     assert pusher.ask("LRANGE q 0 -1") == [["b"]]
 
 

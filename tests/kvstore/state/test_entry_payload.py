@@ -28,7 +28,7 @@ NOW_MS = 1_800_000_000_000
 TIMESTAMPS = st.integers(0, 2**64 - 1)
 SERIALS = st.integers(1, INT64_MAX)
 ENVELOPES = st.sampled_from(IN_DATABASE) | st.builds(
-    Envelope, st.integers(0, 15), st.tuples(SERIALS, SERIALS, SERIALS)
+    Envelope, st.integers(0, 15), st.tuples(SERIALS, SERIALS, SERIALS), st.none()
 )
 # The first argument is the command's name, which distinguishes it from an envelope in argv form.
 ARGVS = st.lists(st.binary(max_size=40), max_size=11).map(lambda rest: [b"SET", *rest])
