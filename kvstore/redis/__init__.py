@@ -1,0 +1,51 @@
+"""redis-py with failover and exactly-once writes. ``kvstore.redis.asyncio`` is its asyncio twin.
+
+    from kvstore.redis import Redis
+    r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
+
+In reading order: ``session.py`` cuts requests into batches, ``connection_state.py`` records what to
+restore, and ``nodes.py`` chooses a node, all without I/O. ``failover.py`` drives them, through the
+sockets of ``client.py`` or the streams of ``asyncio.py``.
+"""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+
+if find_spec("redis") is None:
+    raise ModuleNotFoundError(
+        "kvstore.redis needs redis-py: pip install 'kv-store-server[redis]'", name="redis"
+    )
+
+from kvstore.redis.client import (
+    BlockingConnectionPool,
+    Connection,
+    ConnectionPool,
+    Redis,
+    SSLConnection,
+)
+from kvstore.redis.errors import (
+    NoNodeError,
+    NotExactlyOnceWarning,
+    OutcomeUnknownError,
+    ReplyLostError,
+    ReplyTimeoutError,
+    UnreachableError,
+)
+
+__all__ = [
+    "BlockingConnectionPool",
+    "Connection",
+    "ConnectionPool",
+    "NoNodeError",
+    "NotExactlyOnceWarning",
+    "OutcomeUnknownError",
+    "Redis",
+    "ReplyLostError",
+    "ReplyTimeoutError",
+    "SSLConnection",
+    "UnreachableError",
+    "from_url",
+]
+
+from_url = Redis.from_url

@@ -1,0 +1,249 @@
+"""The blocking client: ``failover.py`` on redis-py's sockets, and the pools and client around it."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from typing import Any, ClassVar, Final, Self, TypeVar
+
+import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
+
+from kvstore.redis.commands import Request, command_name, split_requests
+from kvstore.redis.failover import FailoverConnection
+from kvstore.redis.failures import Deadline, forbids_retry
+from kvstore.redis.options import ConnectionClasses, with_hostname_check
+from kvstore.redis.session import PENDING, Session
+
+T = TypeVar("T")
+
+_TIMEOUT_MIN_S: Final = 0.001  # 0 would make the socket non-blocking
+
+
+def _complete(coroutine: Coroutine[Any, Any, T]) -> T:
+    """The result of a coroutine that never suspends."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        return end.value  # type: ignore[no-any-return]
+    raise AssertionError("a coroutine of the blocking client has suspended")
+
+
+class Connection(FailoverConnection, redis.Connection):
+    """A ``redis.Connection`` with failover and exactly-once writes."""
+
+    _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
+    _probe_class: ClassVar[Any] = redis.Connection
+    _sock: Any
+
+    def connect(self) -> None:
+        if self._is_ready or self._is_plain:
+            return
+        if self._is_connector():
+            super().connect()
+        elif self._cluster.has_sessions is False:
+            self.retry.call_with_retry(lambda: _complete(self._open()), lambda error: None)
+        else:
+            _complete(self._open())
+
+    def disconnect(self, *args: Any, **options: Any) -> None:
+        self._on_disconnect()
+        probe, self._probe = self._probe, None
+        if probe is not None:
+            probe.disconnect()
+        super().disconnect(*args, **options)
+
+    def send_command(self, *args: Any, **options: Any) -> None:
+        request = command_name(args[0]), b"".join(self.pack_command(*args))
+        self._send_requests([request], options.get("check_health", True))
+
+    def send_packed_command(self, command: Any, check_health: bool = True) -> None:
+        if self._is_direct():
+            super().send_packed_command(command, check_health)
+        else:
+            self._send_requests(split_requests(command), check_health)
+
+    def _send_requests(self, requests: list[Request], check_health: bool) -> None:
+        if not self._is_ready:
+            if not (self.awaits_reply or self._is_direct()):
+                self.connect()
+            if self._is_direct():
+                super().send_packed_command([b"".join(data for _, data in requests)], check_health)
+                return
+        if self.health_check_interval and check_health and not self.awaits_reply:
+            self.check_health()
+        try:
+            is_sent = self._send_now(requests)
+        except redis.DataError:
+            raise
+        except BaseException:  # an interrupt: half a request may be on the wire
+            self.disconnect()
+            raise
+        if not is_sent:
+            _complete(self._send_rest())
+
+    def read_response(self, disable_decoding: bool = False, **options: Any) -> Any:
+        session = self._session
+        if options or not (self._is_ready and session.in_flight) or self._unsent:
+            return self._read_with_options(disable_decoding, options)
+        started_s, failure = time.monotonic(), None
+        try:
+            reply = session.on_reply(super().read_response(disable_decoding, disconnect_on_error=False))
+            if reply is not PENDING and (session.in_flight or not session.queued):
+                return reply
+        except BaseException as error:  # noqa: BLE001 - ``_read`` handles or raises it
+            reply, failure = PENDING, error
+        read = partial(self._io_read, disable_decoding=disable_decoding)
+        deadline = Deadline.after(self._options.reply_timeout_s, started_s=started_s)
+        try:
+            return _complete(self._read(read, deadline, failure=failure, reply=reply))
+        finally:
+            del failure  # its traceback refers to this frame
+
+    def _read_with_options(self, disable_decoding: bool, options: dict[str, Any]) -> Any:
+        if self._is_direct():
+            return super().read_response(disable_decoding, **options)
+        closes = options.pop("disconnect_on_error", True)
+        timeout_s = options.pop("timeout", PENDING)
+        if not isinstance(timeout_s, int | float | None):  # absent, or redis-py's sentinel
+            timeout_s = self._options.reply_timeout_s
+        read = partial(self._io_read, disable_decoding=disable_decoding, **options)
+        deadline = Deadline.after(timeout_s, is_poll=not closes)
+        if (reply := _complete(self._read(read, deadline, closes=closes))) is PENDING:
+            raise self._timeout_error()
+        return reply
+
+    def can_read(self, timeout: float | None = 0) -> bool:
+        if not (self.awaits_reply or self._session.is_streaming) or self._is_direct():
+            return bool(super().can_read(timeout))  # type: ignore[arg-type]
+        deadline = Deadline.after(timeout, is_poll=True)
+        wait = partial(self._receive, self._await_data, deadline)
+        return _complete(self._run(wait, deadline)) is not PENDING
+
+    async def _await_data(self, timeout_s: float) -> None:
+        if not self._parser.can_read(timeout_s):
+            raise TimeoutError
+
+    # ---- I/O for ``FailoverConnection`` ----
+
+    def _io_caller(self) -> object:
+        return threading.get_ident()  # with gevent, that of the greenlet
+
+    @staticmethod
+    def _io_guard_retry(retry: Any, session: Session) -> Callable[..., Any]:
+        def call_with_retry(do: Any, fail: Any, *args: Any, **options: Any) -> Any:
+            batch_count = session.batch_count
+
+            def on_failure(error: Exception, *details: Any) -> None:
+                if batch_count == session.batch_count and not forbids_retry(error):
+                    fail(error, *details)
+                    return
+                # It cleans up, but its WatchError would claim that nothing was written.
+                with suppress(redis.RedisError):
+                    fail(error, *details)
+                raise error
+
+            return type(retry).call_with_retry(retry, do, on_failure, *args, **options)
+
+        return call_with_retry
+
+    def _io_set_timeout(self, timeout_s: float | None) -> None:
+        self.socket_timeout = timeout_s
+        self._sock.settimeout(timeout_s)
+        self._parser.on_connect(self)  # it keeps a copy of the timeout
+
+    def _io_write(self, data: bytes | memoryview) -> int:
+        return self._open_socket().send(data)
+
+    async def _io_read(self, timeout_s: float, **options: Any) -> Any:
+        sock = self._open_socket()
+        sock.settimeout(max(timeout_s, _TIMEOUT_MIN_S))
+        try:
+            return super().read_response(disconnect_on_error=False, **options)
+        finally:
+            with suppress(OSError):  # another thread may have closed it
+                sock.settimeout(self.socket_timeout)
+
+    def _open_socket(self) -> socket.socket:
+        sock: socket.socket | None = self._sock
+        if sock is None:
+            raise ConnectionError("another thread has closed the connection")
+        return sock
+
+    async def _io_connect(self) -> None:
+        super().connect()
+
+    async def _io_disconnect(self) -> None:
+        self.disconnect()
+
+    async def _io_probe(self, timeout_s: float) -> None:
+        probe = self._probe or self._probe_class(host=self.host, port=self.port, **self._probe_options)
+        self._probe = probe
+        probe.socket_timeout = probe.socket_connect_timeout = max(timeout_s, _TIMEOUT_MIN_S)
+        probe.connect()
+        probe._sock.settimeout(probe.socket_timeout)
+        probe.send_command("ONCE", "HELLO")
+        probe.read_response()
+
+    async def _io_sleep(self, duration_s: float) -> None:
+        time.sleep(duration_s)
+
+
+class SSLConnection(Connection, redis.SSLConnection):
+    """A ``Connection`` with TLS. Each node's certificate must have that node's host name."""
+
+    _probe_class: ClassVar[Any] = redis.SSLConnection
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**with_hostname_check(options))
+
+
+_CLASSES: Final = ConnectionClasses(redis, Connection, SSLConnection)
+
+
+class ConnectionPool(redis.ConnectionPool):
+    """A pool of protected connections. Its URL may name several nodes."""
+
+    def __init__(
+        self, connection_class: type = Connection, max_connections: int | None = None, **options: Any
+    ) -> None:
+        options = _CLASSES.pool_options({**options, "connection_class": connection_class})
+        super().__init__(max_connections=max_connections, **options)
+
+    @classmethod
+    def from_url(cls, url: str, **options: Any) -> Self:
+        return cls(**_CLASSES.url_options(url, options))
+
+
+class BlockingConnectionPool(redis.BlockingConnectionPool):
+    """A pool of protected connections that waits for a free one. Its URL may name several nodes."""
+
+    def __init__(self, max_connections: int = 50, timeout: float | None = 20, **options: Any) -> None:
+        super().__init__(max_connections, timeout, **_CLASSES.pool_options(options))
+
+    @classmethod
+    def from_url(cls, url: str, **options: Any) -> Self:
+        return cls(**_CLASSES.url_options(url, options))
+
+
+class Redis(redis.Redis):
+    """A ``redis.Redis`` whose connections are protected, whichever constructor made it."""
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        arguments = _CLASSES.client_options(args, dict(options))
+        super().__init__(**arguments)
+        given = (*args, options.get("connection_pool"))
+        self.auto_close_connection_pool = not any(each is self.connection_pool for each in given)
+
+    @classmethod
+    def from_url(cls, url: str, **options: Any) -> Self:
+        is_single = options.pop("single_connection_client", False)
+        pool = ConnectionPool.from_url(url, **options)
+        client = cls(connection_pool=pool, single_connection_client=is_single)
+        client.auto_close_connection_pool = True
+        return client

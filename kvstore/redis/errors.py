@@ -1,0 +1,33 @@
+"""The errors and the warning that ``kvstore.redis`` adds to those of redis-py."""
+
+from __future__ import annotations
+
+from redis import exceptions
+
+
+class OutcomeUnknownError(exceptions.RedisError):
+    """A write took effect once or not at all. Sending it again may apply it twice."""
+
+
+class UnreachableError(OutcomeUnknownError, exceptions.ConnectionError):
+    """A write was in flight, and no node could tell its outcome within ``failover_timeout``."""
+
+
+class ReplyTimeoutError(OutcomeUnknownError, exceptions.TimeoutError):
+    """A write was in flight when the caller's timeout ran out."""
+
+
+class ReplyLostError(exceptions.ResponseError):
+    """The request was executed once. Its reply was too large to keep, and was lost in a failover."""
+
+
+class NoNodeError(exceptions.ConnectionError):
+    """No node served the request in time. Nothing was written, so it is safe to send again."""
+
+
+class NoNodeTimeoutError(NoNodeError, exceptions.TimeoutError):
+    """The caller's timeout ran out. Nothing was written, so the request is safe to send again."""
+
+
+class NotExactlyOnceWarning(RuntimeWarning):
+    """The server is plain Redis or an older cluster, so the client behaves like redis-py."""

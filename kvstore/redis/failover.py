@@ -1,0 +1,567 @@
+"""A connection that finds a node, notices when it fails, and resumes its requests on another.
+
+The logic is written once, as coroutines over a few ``_io_`` methods. ``asyncio.py`` awaits them.
+``client.py`` gives them blocking I/O, so they never suspend and need no event loop. A request that
+meets no trouble uses none of them: see ``_send_now`` and each subclass's ``read_response``.
+
+Rule 1: only this class sends a write again. redis-py's ``retry`` would make it a new request.
+Rule 2: an error closes the connection, and says whether a write may have taken effect.
+Rule 3: redis-py's own methods run unchanged during its handshake, and with a plain server.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import time
+import warnings
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any, ClassVar, Final
+
+from redis import exceptions
+
+from kvstore.redis.commands import PackedRequests, Request, command_name, pack
+from kvstore.redis.errors import (
+    NoNodeError,
+    NoNodeTimeoutError,
+    NotExactlyOnceWarning,
+    ReplyLostError,
+    ReplyTimeoutError,
+    UnreachableError,
+)
+from kvstore.redis.failures import (
+    CONNECTION_ERRORS,
+    TIMEOUTS,
+    Deadline,
+    DeadlineError,
+    NodeUnavailableError,
+    Outage,
+    has_code,
+    is_refusal,
+    is_unavailable,
+    is_witness,
+)
+from kvstore.redis.nodes import DEFAULT_PORT, shared_cluster
+from kvstore.redis.options import OWN_OPTIONS, FailoverOptions, probe_options
+from kvstore.redis.session import FAILWATCH, HELLO, PENDING, Session
+
+# Waits for the given seconds at most, or raises one of TIMEOUTS.
+Reader = Callable[[float], Awaitable[Any]]
+
+_CONNECT_POLL_S: Final = 0.01
+# redis-py raises any of these if another thread closes the connection during a read.
+_ERRORS_OF_CLOSED_SOCKET: Final = (*CONNECTION_ERRORS, AttributeError)
+_READ: Final = pack(b"EXISTS", b"")
+
+
+class FailoverConnection:
+    """A mixin that stands before one of redis-py's connection classes."""
+
+    # If False, a subscriber gets a ConnectionError, and so knows that it may have missed messages.
+    resubscribes: ClassVar[bool] = True
+    _no_retry: ClassVar[Any]
+
+    # From redis-py's class.
+    host: Any
+    port: Any
+    db: Any
+    socket_timeout: Any
+    socket_connect_timeout: Any
+    pack_command: Callable[..., Any]
+    _connect_callbacks: Any
+
+    def __init__(self, host: str = "localhost", port: int = DEFAULT_PORT, **options: Any) -> None:
+        self._options = FailoverOptions.parse(options)
+        self._cluster = shared_cluster(host, port, options.get("nodes", ()))
+        self._session = Session(self._cluster, int(options.get("db") or 0))
+        self._node = self._cluster.best_node()
+        self._epoch: object = None  # the node's epoch when this connected
+        self._is_ready = False  # connected, in session mode, and with its state restored
+        self._is_plain = False  # connected to a server without sessions
+        self._connector: object = None  # the thread or task that is connecting
+        self._closes = 0  # by the caller, who may be another thread
+        self._closed_in_write = False  # the last time
+        self._unsent: bytes | memoryview = b""
+        self._heard_s = 0.0  # when the node's silence began
+        self._outage: Outage | None = None
+        self._probe: Any = None  # a second connection to the node, opened when it is silent
+        options = {name: value for name, value in options.items() if name not in OWN_OPTIONS}
+        self._probe_options = probe_options(options)
+        super().__init__(host=host, port=port, **options)  # type: ignore[call-arg]
+        self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
+        self._first_wait_s = Deadline.after(self._options.reply_timeout_s).limit(self._options.silence_s)
+
+    @property
+    def awaits_reply(self) -> bool:
+        """Whether a request was sent whose reply has not been read. False with a plain server."""
+        return bool(self._session.in_flight or self._session.queued)
+
+    @property
+    def retry(self) -> Any:
+        """The caller's retry policy. It repeats reads, but no call that has sent a write."""
+        return self._retry if self._connector is None else self._no_retry
+
+    @retry.setter
+    def retry(self, retry: Any) -> None:
+        self._retry = copy.copy(retry)
+        self._retry.call_with_retry = self._io_guard_retry(retry, self._session)
+
+    def pack_commands(self, commands: Iterable[Any]) -> Any:
+        if self._is_plain:
+            return super().pack_commands(commands)  # type: ignore[misc]
+        packed, pack_command = PackedRequests(), self.pack_command
+        packed.names = []
+        for arguments in commands:
+            packed.append(b"".join(pack_command(*arguments)))
+            packed.names.append(command_name(arguments[0]))
+        return packed
+
+    def _is_direct(self) -> bool:
+        """Whether a call goes straight to redis-py (rule 3)."""
+        return self._is_plain or self._is_connector()
+
+    def _is_connector(self) -> bool:
+        return self._connector is not None and self._connector == self._io_caller()
+
+    def _is_in_write(self) -> bool:
+        """Whether an error now would leave the outcome of a write unknown."""
+        return self._session.may_have_written and self.awaits_reply
+
+    def _on_disconnect(self) -> None:
+        self._is_ready = self._is_plain = False
+        self._unsent = b""
+        if not self._is_connector():
+            self._closes += 1
+            self._closed_in_write = self._is_in_write()
+            self._outage = None
+            self._session.close()
+
+    # ---- Sending ----
+
+    def _send_now(self, requests: list[Request]) -> bool:
+        """Take the requests, and send them if that needs no waiting. Else ``_send_rest`` is due."""
+        session = self._session
+        session.submit(requests)
+        if self._unsent or not self._is_ready or self._epoch is not self._node.epoch:
+            return False
+        if not (session.in_flight or session.is_streaming):
+            self._outage = None
+        self._unsent = session.next_batch()
+        self._heard_s = time.monotonic()
+        return self._write()
+
+    def _write(self) -> bool:
+        """Write as much as the socket takes. Returns whether that was all."""
+        data = self._unsent
+        try:
+            count = self._io_write(data)
+        except TimeoutError:
+            count = 0
+        except OSError:
+            count = len(data)  # the next read fails too, and begins the failover
+        self._unsent = b"" if count == len(data) else memoryview(data)[count:]
+        return not self._unsent
+
+    async def _send_rest(self) -> None:
+        # A subscriber is moved by its reader, which may be another thread.
+        is_outdated = self._epoch is not self._node.epoch and not self._session.is_streaming
+        if is_outdated and not (self._session.in_flight or self._session.state.is_tracking):
+            self._is_ready = False
+        await self._run(None, Deadline.after(self._options.reply_timeout_s))
+
+    async def _flush(self, deadline: Deadline) -> None:
+        while self._unsent:
+            size_bytes = len(self._unsent)
+            if not self._write() and len(self._unsent) == size_bytes:
+                await self._on_silence(deadline)
+            else:
+                self._heard_s = time.monotonic()
+
+    # ---- Reading ----
+
+    async def _read(
+        self,
+        read: Reader,
+        deadline: Deadline,
+        *,
+        closes: bool = True,
+        failure: BaseException | None = None,
+        reply: Any = PENDING,
+    ) -> Any:
+        """The caller's next reply, or PENDING at the end of a poll.
+
+        The subclass may have tried already, and got a ``failure``, or a ``reply`` that ends a batch.
+        """
+
+        async def read_reply() -> Any:
+            nonlocal failure
+            first, failure = failure, None
+            try:
+                received = await self._receive(read, deadline, first)
+            except exceptions.ResponseError as error:
+                received = self._error_reply(error)
+            self._outage = None
+            return self._session.on_reply(received)
+
+        if reply is PENDING:
+            if not (self._is_ready or self.awaits_reply or self._session.is_streaming):
+                if failure is not None and not isinstance(failure, _ERRORS_OF_CLOSED_SOCKET):
+                    raise failure
+                raise self._closed_error() from failure
+            reply = await self._run(read_reply, deadline, closes=closes)
+        if self._session.queued and not self._session.in_flight and reply is not PENDING:
+            await self._send_rest()
+        if isinstance(reply, exceptions.ResponseError):
+            try:
+                raise reply
+            finally:
+                del reply  # the traceback refers to this frame
+        return reply
+
+    def _error_reply(self, error: exceptions.ResponseError) -> exceptions.ResponseError:
+        """The error for the caller. Raises a connection error for those that end the batch."""
+        if has_code(error, "RESUME"):
+            raise NodeUnavailableError(str(error))
+        if has_code(error, "EXPIRED") and self._session.in_flight:
+            self._session.requeue()
+            raise exceptions.ConnectionError(str(error))
+        return ReplyLostError(str(error)) if has_code(error, "REPLYLOST") else error
+
+    async def _receive(
+        self, read: Reader, deadline: Deadline, failure: BaseException | None = None
+    ) -> Any:
+        """Call ``read`` until it succeeds, for as long as the node answers probes."""
+        wait_s = self._options.silence_s
+        while True:
+            try:
+                if failure is not None:
+                    raise failure
+                result = await read(deadline.limit(wait_s))
+            except TIMEOUTS:
+                failure = None
+            else:
+                self._heard_s = time.monotonic()
+                return result
+            await self._on_silence(deadline)
+            if not self._session.is_blocked:
+                wait_s *= 2  # redis-py parses a long reply from its start after each timeout
+
+    async def _on_silence(self, deadline: Deadline) -> None:
+        """Return if it is worth waiting on. Raises if the node has failed or the time is up."""
+        step = deadline.for_step()
+        step.check()
+        if time.monotonic() - self._heard_s >= self._options.silence_s:
+            await self._probe_node(step)
+            self._heard_s = time.monotonic()
+            if self._is_ready and self._session.is_blocked:
+                self._outage = None
+        deadline.check()
+
+    async def _probe_node(self, deadline: Deadline) -> None:
+        """Raise unless the node says, on a second connection, that it can serve."""
+        node = self._node
+        if self._epoch is not node.epoch and not self._session.is_streaming:
+            raise exceptions.ConnectionError("another connection has found the node unavailable")
+        if time.monotonic() - node.probed_s < self._options.silence_s / 2:
+            return
+        try:
+            try:
+                await self._io_probe(self._step_timeout_s(deadline))
+            except exceptions.ConnectionError:  # the node may have closed an idle probe connection
+                await self._io_probe(self._step_timeout_s(deadline))
+        except TIMEOUTS:
+            deadline.check()
+            raise exceptions.TimeoutError("the node is silent") from None
+        except exceptions.RedisError as error:
+            if not (is_refusal(error) or "max number of clients" in str(error)):
+                raise NodeUnavailableError(str(error)) from None
+        node.probed_s = time.monotonic()
+
+    def _step_timeout_s(self, deadline: Deadline) -> float:
+        factor = self._outage.timeout_factor if self._outage else 1
+        return deadline.limit(self._options.silence_s * factor)
+
+    # ---- Failing over ----
+
+    async def _open(self) -> None:
+        await self._run(None, Deadline.after(self._options.reply_timeout_s))
+
+    async def _run(
+        self, read: Callable[[], Awaitable[Any]] | None, deadline: Deadline, *, closes: bool = True
+    ) -> Any:
+        """Connect, send what is due, and ``read`` until it has a result, on any number of nodes."""
+        try:
+            return await self._run_with_failover(read, deadline)
+        except DeadlineError:
+            if deadline.is_poll:
+                return PENDING
+            error: BaseException = self._timeout_error()
+            if self._is_ready and not self._session.is_blocked:
+                self._mark_failed(error)  # with a short timeout, no probe would ever find it
+        except BaseException as other:
+            if not (closes or isinstance(other, exceptions.RedisError)):
+                raise  # cancelled, and the caller wants to read on later
+            error = other
+        await self._io_disconnect()
+        try:
+            raise error
+        finally:
+            del error  # the traceback refers to this frame
+
+    async def _run_with_failover(
+        self, read: Callable[[], Awaitable[Any]] | None, deadline: Deadline
+    ) -> Any:
+        closes = self._closes
+        while True:
+            if not (self._is_ready or self._is_plain):
+                await self._reconnect(deadline, closes)
+            try:
+                self._unsent = self._unsent or self._session.next_batch()
+                await self._flush(deadline)
+                if read is None:
+                    return None
+                if (result := await read()) is not PENDING:
+                    return result
+            except exceptions.AuthenticationError:
+                raise  # the reply to a request
+            except CONNECTION_ERRORS as error:
+                self._check_not_closed(closes)
+                self._is_ready = False
+                self._add_failure(error)
+                if not self._can_move():
+                    raise self._lost_error(error) from error
+
+    def _can_move(self) -> bool:
+        """Whether a failover would leave the caller with nothing missed that it must know of."""
+        session = self._session
+        if session.is_streaming:  # redis-py's PubSub subscribes again in a connect callback
+            return self.resubscribes and any(each() for each in self._connect_callbacks)
+        return self.awaits_reply and not session.state.is_tracking
+
+    def _check_not_closed(self, closes: int) -> None:
+        if closes != self._closes:
+            raise self._closed_error()
+
+    def _mark_failed(self, error: BaseException) -> None:
+        self._node.failed_s = time.monotonic()
+        # A connection that was merely closed says nothing about the node's other connections.
+        if isinstance(error, (NodeUnavailableError, *TIMEOUTS)):
+            self._node.drop_connections()
+
+    def _add_failure(self, error: BaseException) -> None:
+        self._mark_failed(error)
+        self._outage = self._outage or Outage(len(self._cluster.nodes))
+        self._outage.add(error)
+
+    async def _reconnect(self, deadline: Deadline, closes: int) -> None:
+        """Try the nodes in turn until one takes over."""
+        while self._connector is not None:  # a subscriber may have a reader and a writer
+            await self._io_sleep(_CONNECT_POLL_S)
+            deadline.check()
+        if self._is_ready or self._is_plain:
+            return
+        outage = self._outage = self._outage or Outage(len(self._cluster.nodes))
+        self._connector = self._io_caller()
+        try:
+            while not await self._try_node(outage, deadline.for_step()):
+                self._check_not_closed(closes)
+                self._check_gives_up(outage)
+                deadline.check()
+            self._check_not_closed(closes)
+        except BaseException:
+            await self._io_disconnect()
+            raise
+        finally:
+            self._connector = None
+        if not (self._session.in_flight or self._session.queued):
+            self._outage = None
+        for reference in list(self._connect_callbacks):
+            if (callback := reference()) and inspect.isawaitable(result := callback(self)):
+                await result
+
+    async def _try_node(self, outage: Outage, deadline: Deadline) -> bool:
+        await self._io_disconnect()
+        if outage.pause_s:
+            if self._cluster.has_sessions:  # a node may accept connections and fail each request
+                self._check_gives_up(outage)
+            await self._io_sleep(deadline.limit(outage.pause_s))
+        deadline.check()
+        node = self._node = self._cluster.best_node()
+        self.host, self.port, self._epoch = node.host, node.port, node.epoch
+        try:
+            await self._handshake(deadline)
+            await self._restore(outage, deadline)
+        except (*CONNECTION_ERRORS, exceptions.ResponseError) as error:
+            if is_refusal(error):
+                outage.refusal = error
+            self._add_failure(error)
+            return False
+        return True
+
+    async def _handshake(self, deadline: Deadline) -> None:
+        """Let redis-py connect and log in. Its connect callbacks wait until the node is chosen."""
+        if self._cluster.has_sessions is False:
+            self.socket_timeout, self.socket_connect_timeout = self._plain_timeouts_s
+        else:
+            timeout_s = self.socket_timeout = max(self._step_timeout_s(deadline), 0.001)
+            self.socket_connect_timeout = min(timeout_s, self._options.connect_timeout_s or timeout_s)
+        callbacks, self._connect_callbacks = self._connect_callbacks, []
+        try:
+            await self._io_connect()
+        finally:
+            self._connect_callbacks = callbacks
+        self._io_set_timeout(self._first_wait_s)
+
+    def _check_gives_up(self, outage: Outage) -> None:
+        session, options, error = self._session, self._options, outage.last_error
+        elapsed_s = time.monotonic() - outage.started_s
+        if elapsed_s >= options.failover_s or not session.can_resume:
+            raise self._lost_error(f"no node has served for {elapsed_s:.1f} s: {error}") from error
+        if not outage.has_tried_all:
+            return
+        # One refusal is not enough: a witness knows no users.
+        if outage.refusal and not outage.has_logged_in:
+            if self._is_in_write():
+                raise self._lost_error(outage.refusal) from outage.refusal
+            raise outage.refusal
+        if not session.in_flight and error and self._cluster.has_sessions is False:
+            raise error
+        if not self.awaits_reply and elapsed_s >= (options.connect_timeout_s or options.failover_s):
+            raise self._timeout_error()
+
+    def _lost_error(self, reason: object) -> Exception:
+        if self._is_in_write():
+            return UnreachableError(f"the request took effect once or not at all: {reason}")
+        return NoNodeError(f"connection to {self._node} failed, nothing was written: {reason}")
+
+    def _closed_error(self) -> Exception:
+        if self._closed_in_write:
+            return UnreachableError("Connection closed: the request took effect once or not at all")
+        return exceptions.ConnectionError("Connection closed")
+
+    def _timeout_error(self) -> Exception:
+        cause = self._outage and self._outage.last_error
+        text = f"Timeout waiting for {self._node}" + (f" (last error: {cause})" if cause else "")
+        if self._is_in_write():
+            return ReplyTimeoutError(f"{text}: the request takes effect once or not at all")
+        return NoNodeTimeoutError(f"{text}: nothing was written")
+
+    # ---- Restoring the connection's state on a new node ----
+
+    async def _restore(self, outage: Outage, deadline: Deadline) -> None:
+        session = self._session
+        for request in session.state.settings.values():
+            await self._ask(request, deadline)
+        try:
+            session.on_hello(int(await self._ask(HELLO, deadline)))
+        except exceptions.ResponseError as error:
+            if is_unavailable(error):
+                outage.has_logged_in |= not is_witness(error)
+                raise
+            await self._become_plain(error, outage, deadline)
+            return
+        outage.has_logged_in = self._cluster.has_sessions = True
+        await self._restore_watches(deadline)
+        for batch, count in session.transaction_batches():
+            await self._send(batch, deadline)
+            for _ in range(count):
+                try:
+                    await self._receive(self._io_read, deadline)
+                except exceptions.ResponseError as error:  # EXEC will report it
+                    if is_unavailable(error):
+                        raise
+        if resume := session.resume():
+            await self._resume(resume, deadline)
+        self._is_ready = True
+
+    async def _restore_watches(self, deadline: Deadline) -> None:
+        """Watch the keys again, and end in the connection's database."""
+        state = self._session.state
+        database = 0 if state.was_reset else int(self.db or 0)
+        for watch in state.watches:
+            if watch.database != database:
+                database = watch.database
+                await self._ask(pack(b"SELECT", b"%d" % database), deadline)
+            is_unchanged = await self._ask(watch.request, deadline) == watch.reply
+            state.watch_failed |= not (is_unchanged and self._options.keeps_watches)
+        if state.watch_failed:
+            await self._ask(FAILWATCH, deadline)
+        if state.database != database:
+            await self._ask(pack(b"SELECT", b"%d" % state.database), deadline)
+
+    async def _resume(self, resume: bytes, deadline: Deadline) -> None:
+        try:
+            await self._ask(resume, deadline)
+        except exceptions.ResponseError as error:
+            if has_code(error, "EXPIRED"):
+                self._session.on_resume_expired()
+            raise exceptions.ConnectionError(str(error)) from None  # the node closes
+
+    async def _become_plain(self, reason: Exception, outage: Outage, deadline: Deadline) -> None:
+        """Go on like redis-py, unless that would take a guarantee from a request."""
+        try:
+            await self._ask(_READ, deadline)
+        except exceptions.ResponseError as error:
+            if is_witness(error):  # an older one, which knows no ONCE either
+                raise
+        session, cluster = self._session, self._cluster
+        outage.has_logged_in = True
+        has_state = session.state.watches or session.state.transaction
+        has_begun = session.in_flight or (session.queued and session.may_have_written)
+        if has_state or has_begun or (cluster.has_sessions and not outage.has_tried_all):
+            raise exceptions.ConnectionError(f"{self._node} has no sessions: {reason}")
+        if not cluster.has_warned:
+            text = (
+                f"{self._node} is plain Redis or a cluster that is not fully upgraded, so writes"
+                f" are not exactly once, and the client behaves like redis-py ({reason})"
+            )
+            warnings.warn(text, NotExactlyOnceWarning, stacklevel=1)
+            cluster.has_warned = True
+        await self._restore_watches(deadline)
+        self.socket_connect_timeout = self._plain_timeouts_s[1]
+        cluster.has_sessions, self._is_plain = False, True
+        self._io_set_timeout(self._plain_timeouts_s[0])
+
+    async def _ask(self, request: bytes, deadline: Deadline) -> Any:
+        await self._send(request, deadline)
+        return await self._receive(self._io_read, deadline)
+
+    async def _send(self, data: bytes, deadline: Deadline) -> None:
+        self._unsent, self._heard_s = data, time.monotonic()
+        await self._flush(deadline)
+
+    # ---- I/O, from the subclass ----
+
+    def _io_caller(self) -> object:
+        """The identity of the current thread or task."""
+        raise NotImplementedError
+
+    @staticmethod
+    def _io_guard_retry(retry: Any, session: Session) -> Callable[..., Any]:
+        """``retry.call_with_retry``, but without retries once a batch was sent (rule 1)."""
+        raise NotImplementedError
+
+    def _io_set_timeout(self, timeout_s: float | None) -> None:
+        """Set redis-py's timeout for the open socket."""
+        raise NotImplementedError
+
+    def _io_write(self, data: bytes | memoryview) -> int:
+        """Write the start of ``data``, and return its length."""
+        raise NotImplementedError
+
+    async def _io_read(self, timeout_s: float) -> Any:
+        """Read a reply. An error leaves the connection open."""
+        raise NotImplementedError
+
+    async def _io_connect(self) -> None:
+        raise NotImplementedError
+
+    async def _io_disconnect(self) -> None:
+        raise NotImplementedError
+
+    async def _io_probe(self, timeout_s: float) -> None:
+        """Send ONCE HELLO on the probe connection, and read the reply."""
+        raise NotImplementedError
+
+    async def _io_sleep(self, duration_s: float) -> None:
+        raise NotImplementedError

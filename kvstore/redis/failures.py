@@ -1,0 +1,123 @@
+"""What a failure means, and when a failover gives up. No I/O."""
+
+from __future__ import annotations
+
+import math
+import ssl
+import time
+from dataclasses import dataclass
+from typing import Final
+
+from redis import exceptions
+
+from kvstore.redis.errors import NoNodeError, OutcomeUnknownError
+
+TIMEOUTS: Final = (exceptions.TimeoutError, TimeoutError)
+CONNECTION_ERRORS: Final = (exceptions.ConnectionError, exceptions.TimeoutError, OSError)
+PAUSE_S: Final = 0.05  # after each round through all nodes
+PAUSE_MAX_S: Final = 0.2
+_TLS_CLOSED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
+
+
+class NodeUnavailableError(exceptions.ConnectionError):
+    """The node is silent, or says that it can't serve now. It never reaches the caller."""
+
+
+class DeadlineError(Exception):
+    """The caller's timeout has run out. It never reaches the caller."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deadline:
+    """The end of a caller's timeout, on the clock of ``time.monotonic``."""
+
+    at_s: float
+    # A poll leaves the connection open when its time is up. It lets a probe or a connection attempt
+    # finish, or short polls would never get through a failover.
+    is_poll: bool = False
+
+    @classmethod
+    def after(
+        cls, timeout_s: float | None, *, is_poll: bool = False, started_s: float | None = None
+    ) -> Deadline:
+        if timeout_s is None:
+            return cls(math.inf, is_poll)
+        return cls((started_s or time.monotonic()) + timeout_s, is_poll)
+
+    def limit(self, duration_s: float) -> float:
+        """``duration_s``, or the time left if that is less."""
+        return max(0.0, min(duration_s, self.at_s - time.monotonic()))
+
+    def for_step(self) -> Deadline:
+        """The deadline of a probe or a connection attempt."""
+        return Deadline(math.inf) if self.is_poll else self
+
+    def check(self) -> None:
+        if time.monotonic() >= self.at_s:
+            raise DeadlineError
+
+
+class Outage:
+    """The failures of one connection since it last worked."""
+
+    def __init__(self, node_count: int) -> None:
+        self.started_s = time.monotonic()
+        self.last_error: BaseException | None = None
+        self.refusal: BaseException | None = None  # the last one: see ``is_refusal``
+        self.has_logged_in = False  # at some node with data
+        self._node_count = node_count
+        self._failures = self._timeouts = 0
+
+    def add(self, error: BaseException) -> None:
+        self.last_error = error
+        self._failures += 1
+        self._timeouts += isinstance(error, TIMEOUTS)
+
+    @property
+    def has_tried_all(self) -> bool:
+        return self._failures >= self._node_count
+
+    @property
+    def pause_s(self) -> float:
+        """How long to wait before the next attempt."""
+        rounds, rest = divmod(self._failures, self._node_count)
+        return 0.0 if rest else min(rounds * PAUSE_S, PAUSE_MAX_S)
+
+    @property
+    def timeout_factor(self) -> int:
+        """Grows while all nodes time out: they may be slow or far away rather than down."""
+        return 1 + self._timeouts // self._node_count
+
+
+def has_code(error: BaseException, code: str) -> bool:
+    """Whether an error reply has this code. redis-py leaves codes it doesn't know in the text."""
+    return type(error) is exceptions.ResponseError and str(error).startswith(code + " ")
+
+
+def is_witness(error: BaseException) -> bool:
+    return isinstance(error, exceptions.ResponseError) and "witness" in str(error)
+
+
+def is_unavailable(error: BaseException) -> bool:
+    """Whether an error reply says that another node may serve the request."""
+    return (
+        isinstance(
+            error, exceptions.BusyLoadingError | exceptions.ClusterDownError | exceptions.MovedError
+        )
+        or any(has_code(error, code) for code in ("RESUME", "CLUSTERDOWN", "MOVED", "BUSY"))
+        or is_witness(error)
+    )
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Whether connecting failed for a reason that waiting won't cure: login, TLS or options."""
+    if isinstance(error, exceptions.AuthenticationError | exceptions.ResponseError):
+        return not is_unavailable(error)
+    cause = error.__cause__ or error.__context__  # redis-py wraps the errors of the socket
+    return isinstance(cause, ssl.SSLError | FileNotFoundError) and not isinstance(cause, _TLS_CLOSED)
+
+
+def forbids_retry(error: BaseException) -> bool:
+    """Whether redis-py's ``retry`` must not follow this error, even of a read."""
+    has_used_failover_timeout = type(error) is NoNodeError
+    return has_used_failover_timeout or isinstance(error, OutcomeUnknownError)

@@ -1,0 +1,104 @@
+"""Node addresses, the choice of a node, and what a process knows about each node.
+
+All connections of a process share one ``Node`` for each address, so one of them finds an outage for
+all. Each update is a single assignment: there is no lock that a fork could leave held.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+from urllib.parse import unquote, urlsplit
+
+DEFAULT_PORT: Final = 6379
+IDLE_SESSIONS_MAX: Final = 1000
+# The login ends at the last "@", so a password may contain commas.
+_URL: Final = re.compile(r"([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", re.DOTALL)
+
+Address = tuple[str, int]
+
+
+@dataclass(eq=False, slots=True)
+class Node:
+    """One address. Times are those of ``time.monotonic``."""
+
+    host: str
+    port: int
+    failed_s: float = float("-inf")  # when a connection to it last failed
+    probed_s: float = float("-inf")  # when it last answered a probe
+    # Replaced at each outage. A connection from an earlier epoch reconnects before it sends.
+    epoch: object = field(default_factory=object)
+
+    def __str__(self) -> str:
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+    def drop_connections(self) -> None:
+        self.epoch = object()
+
+
+class Cluster:
+    """The nodes that one URL names."""
+
+    def __init__(self, nodes: list[Node]) -> None:
+        self.nodes = nodes
+        self.has_sessions: bool | None = None  # as of the last connection; None before the first
+        self.has_warned = False
+        # The id and last batch number of sessions whose connections were closed with all replies
+        # read. Reusing them keeps short connections from filling the cluster's session table.
+        self.idle_sessions: deque[tuple[int, int]] = deque(maxlen=IDLE_SESSIONS_MAX)
+
+    def best_node(self) -> Node:
+        """The first node that has never failed, or else the one whose last failure is oldest."""
+        return min(self.nodes, key=lambda node: node.failed_s)
+
+
+_nodes: Final[dict[Address, Node]] = {}
+_clusters: Final[dict[tuple[Address, ...], Cluster]] = {}
+
+
+def shared_cluster(host: str, port: int | str, others: str | Iterable[str]) -> Cluster:
+    """This process' ``Cluster`` for a first node and the option ``nodes``."""
+    addresses = tuple(dict.fromkeys([(host, int(port)), *parse_nodes(others)]))
+    nodes = [_nodes.setdefault(address, Node(*address)) for address in addresses]
+    return _clusters.setdefault(addresses, Cluster(nodes))
+
+
+def _after_fork() -> None:
+    """Leave the parent's sockets and sessions to the parent."""
+    for node in _nodes.values():
+        node.drop_connections()
+    for cluster in _clusters.values():
+        cluster.idle_sessions.clear()
+
+
+if hasattr(os, "register_at_fork"):  # Windows has no fork
+    os.register_at_fork(after_in_child=_after_fork)
+
+
+def parse_nodes(nodes: str | Iterable[str]) -> list[Address]:
+    """The addresses in ``"a:6379,[::1]:6380"``, or in a list of such strings."""
+    texts = [nodes] if isinstance(nodes, str) else nodes
+    return [_parse_address(each.strip()) for text in texts if text for each in text.split(",")]
+
+
+def _parse_address(text: str) -> Address:
+    try:
+        parts = urlsplit("//" + text)
+        if parts.hostname and parts.netloc == text and "@" not in text:
+            return unquote(parts.hostname), parts.port or DEFAULT_PORT
+    except ValueError:
+        pass
+    # Not quoted: after a mistake in a URL, the text may be part of a password.
+    raise ValueError("give each node as host, host:port or [IPv6 address]:port")
+
+
+def split_url(url: str) -> tuple[str, list[str]]:
+    """Split ``redis://a,b,c/0`` into ``redis://a/0``, which redis-py can parse, and ``[b, c]``."""
+    if (match := _URL.fullmatch(url)) is None:
+        return url, []  # redis-py says what is wrong with it
+    first, *others = match[2].split(",")
+    return match[1] + first + match[3], others

@@ -1,0 +1,146 @@
+"""The options of ``kvstore.redis``, and the checks that keep every constructor protected."""
+
+from __future__ import annotations
+
+import inspect
+import math
+import ssl
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvstore.redis.nodes import parse_nodes, split_url
+
+OWN_OPTIONS: Final = ("nodes", "silence_timeout", "failover_timeout", "keep_watches")
+SILENCE_TIMEOUT_S: Final = 1.0
+FAILOVER_TIMEOUT_S: Final = 30.0
+# ``redis.Redis`` passes its defaults for these on as if the caller had chosen them.
+_ONLY_IF_GIVEN: Final = ("socket_timeout", "socket_connect_timeout", "ssl_check_hostname")
+_BOOLEANS: Final = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+
+
+@dataclass(frozen=True, slots=True)
+class FailoverOptions:
+    """A connection's options. The caller's timeouts are None unless the caller gave them."""
+
+    silence_s: float
+    failover_s: float
+    keeps_watches: bool
+    reply_timeout_s: float | None
+    connect_timeout_s: float | None
+
+    @classmethod
+    def parse(cls, options: dict[str, Any]) -> FailoverOptions:
+        """Values from a URL's query are strings."""
+        keeps_watches = _BOOLEANS.get(str(options.get("keep_watches", True)).lower())
+        if keeps_watches is None:
+            raise ValueError(f"keep_watches must be true or false, not {options['keep_watches']!r}")
+        return cls(
+            _seconds(options, "silence_timeout", SILENCE_TIMEOUT_S),
+            _seconds(options, "failover_timeout", FAILOVER_TIMEOUT_S),
+            keeps_watches,
+            options.get("socket_timeout"),
+            options.get("socket_connect_timeout"),
+        )
+
+
+def _seconds(options: dict[str, Any], name: str, default_s: float) -> float:
+    value = options.get(name, default_s)
+    try:
+        if 0 < float(value) < math.inf:
+            return float(value)
+    except (TypeError, ValueError):
+        pass
+    raise ValueError(f"{name} must be a positive number of seconds, not {value!r}")
+
+
+def with_hostname_check(options: dict[str, Any]) -> dict[str, Any]:
+    """TLS options that check each node's host name by default, which redis-py 5 does not."""
+    verifies = options.get("ssl_cert_reqs", "required") not in (None, "none", ssl.CERT_NONE)
+    return {"ssl_check_hostname": verifies, **options}
+
+
+def probe_options(options: dict[str, Any]) -> dict[str, Any]:
+    """The options for a connection that logs in, and does nothing else by itself."""
+    dropped = ("retry", "health_check", "client_name", "db", "maint", "orig_", "oss_")
+    return {name: value for name, value in options.items() if not name.startswith(dropped)}
+
+
+class ConnectionClasses:
+    """Replaces redis-py's connection classes, sync or asyncio, by the protected ones."""
+
+    def __init__(self, library: Any, tcp: type, tls: type) -> None:
+        self._library = library  # ``redis`` or ``redis.asyncio``
+        self._tcp, self._tls = tcp, tls
+
+    def pool_options(self, options: dict[str, Any]) -> dict[str, Any]:
+        """The arguments for a pool of protected connections. Raises if there can't be one."""
+        if "path" in options:
+            raise ValueError("a Unix socket reaches one node only: give the nodes' TCP addresses")
+        _refuse_cache(options.get("cache") or options.get("cache_config") or options.get("cache_factory"))
+        FailoverOptions.parse(options)
+        parse_nodes(options.get("nodes", ()))
+        given = options.get("connection_class", self._tcp)
+        replacements = {self._library.Connection: self._tcp, self._library.SSLConnection: self._tls}
+        return {**options, "connection_class": self._checked(replacements.get(given, given))}
+
+    def url_options(self, url: str, options: dict[str, Any]) -> dict[str, Any]:
+        """The arguments for a pool, from a URL that may name several nodes."""
+        first, others = split_url(url)
+        parsed = self._library.connection.parse_url(first)
+        merged = {**options, **parsed}  # the URL wins, as in redis-py
+        if "connection_class" in options:
+            merged["connection_class"] = given = options["connection_class"]
+            if first.lower().startswith("rediss:") and not issubclass(given, self._library.SSLConnection):
+                raise ValueError(f"rediss:// needs a connection class with TLS, not {given.__name__}")
+        for nodes in (parsed.get("nodes", ()), options.get("nodes", ())):
+            others += [nodes] if isinstance(nodes, str) else nodes
+        return {**merged, "nodes": ",".join(others)} if others else merged
+
+    def client_options(self, args: tuple[Any, ...], options: dict[str, Any]) -> dict[str, Any]:
+        """The arguments for ``redis.Redis``, with a pool of protected connections."""
+        if args:
+            signature = inspect.signature(self._library.Redis.__init__)
+            known = {name: options[name] for name in options if name not in OWN_OPTIONS}
+            _, *named = signature.bind(None, *args, **known).arguments.items()
+            options = {**options, **dict(named)}
+        _refuse_cache(options.get("cache") or options.get("cache_config"))
+        own = {name: options.pop(name) for name in OWN_OPTIONS if name in options}
+        if (pool := options.get("connection_pool")) is None:
+            kept = {name: options.pop(name) for name in ("single_connection_client",) if name in options}
+            if "event_dispatcher" in options:
+                kept["event_dispatcher"] = options["event_dispatcher"]
+            return {**kept, "connection_pool": self._new_pool(options, own)}
+        if own:
+            raise TypeError(f"give {', '.join(own)} to the connection pool, not to the client")
+        self._checked(pool.connection_class)
+        _refuse_cache(getattr(pool, "cache", None))
+        return options
+
+    def _new_pool(self, options: dict[str, Any], own: dict[str, Any]) -> Any:
+        # Only redis-py knows how its version turns a client's arguments into those of a pool.
+        template = self._library.Redis(**options)
+        template.auto_close_connection_pool = False
+        pool = template.connection_pool
+        for name in _ONLY_IF_GIVEN:
+            if name not in options:
+                pool.connection_kwargs.pop(name, None)
+        pool.connection_kwargs.update(own)
+        arguments = {**pool.connection_kwargs, "connection_class": pool.connection_class}
+        pool.connection_class = self.pool_options(arguments)["connection_class"]
+        return pool
+
+    def _checked(self, connection_class: type) -> type:
+        if not issubclass(connection_class, self._tcp):
+            package = self._tcp.__module__.removesuffix(".client")
+            raise TypeError(
+                f"{connection_class.__module__}.{connection_class.__name__} has no failover:"
+                f" use {package}.ConnectionPool, or a subclass of {package}.Connection"
+            )
+        return connection_class
+
+
+def _refuse_cache(cache: object) -> None:
+    if cache is not None:
+        raise ValueError(
+            "client-side caching would miss invalidations in a failover: use redis.Redis for it"
+        )

@@ -1,0 +1,240 @@
+"""The client's side of the ``ONCE`` protocol, without I/O: requests in, batches out, replies in.
+
+Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
+Rule 2: a request is kept until its reply is read, so that another node can resume its batch.
+Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import time
+from collections import deque
+from collections.abc import Iterator
+from typing import Any, Final
+
+from redis.exceptions import DataError
+
+from kvstore.redis.commands import (
+    BLOCKING,
+    BLOCKING_POPS,
+    REPEATABLE,
+    STATEFUL,
+    STREAMING,
+    Request,
+    pack,
+    unpack,
+)
+from kvstore.redis.connection_state import ConnectionState
+from kvstore.redis.errors import OutcomeUnknownError, ReplyLostError
+from kvstore.redis.nodes import Cluster
+
+# The server's limits.
+BATCH_REQUESTS_MAX: Final = 1000
+BATCH_BYTES_MAX: Final = 1024 * 1024  # the request that reaches it is the last
+ATTEMPTS_MAX: Final = 999
+ID_LIMIT: Final = 2**62
+
+HELLO: Final = pack(b"ONCE", b"HELLO")
+FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
+# id, number, count. Fixed widths make it one formatting step.
+_BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
+_ACK: Final = b"ONCE ACK"  # no caller's request has a space in its name
+_CHECKED: Final = STREAMING | {b"CLIENT"}
+_RECORDED: Final = STATEFUL | BLOCKING_POPS | {_ACK}
+
+# Returned by ``on_reply`` if the caller's reply is yet to come.
+PENDING: Final = object()
+
+
+class Session:
+    """The requests of one connection, from ``submit`` until their replies are read."""
+
+    def __init__(self, cluster: Cluster, database: int) -> None:
+        self._cluster, self._database = cluster, database
+        self._id = self._number = 0  # the session and its last batch; 0 until the first write
+        self._pid = os.getpid()
+        self._clock_offset_ns = 0  # the cluster's time minus this process' monotonic time
+        self.batch_count = 0  # batches with a header, ever
+        self._clear()
+
+    def _clear(self) -> None:
+        self.state = ConnectionState(self._database)
+        self.queued: deque[Request] = deque()
+        self.in_flight: deque[Request] = deque()  # the unanswered rest of the batch
+        self._batch_size = self._attempt = 0
+        self._has_header = False
+        self._popped: tuple[Request, Any] | None = None  # a pop and its reply, until the ACK's reply
+        self.may_have_written = False  # since the caller last had all its replies
+        self.is_streaming = False  # after SUBSCRIBE and the like: replies are no longer counted
+
+    def close(self) -> None:
+        """Drop all requests and state. Another connection may reuse a session that is at rest."""
+        if self._id and self._pid == os.getpid() and not (self.in_flight or self._popped):
+            self._cluster.idle_sessions.append((self._id, self._number))
+        self._id = 0
+        self._clear()
+
+    def on_hello(self, cluster_time_ns: int) -> None:
+        self._clock_offset_ns = cluster_time_ns - time.monotonic_ns()
+        if self._pid != os.getpid() and not self.in_flight:
+            self._id, self._pid = 0, os.getpid()  # the parent goes on with its session
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether a healthy node may stay silent for long."""
+        return not self.in_flight or self.in_flight[0][0] in BLOCKING
+
+    @property
+    def can_resume(self) -> bool:
+        return self._attempt < ATTEMPTS_MAX
+
+    # ---- Requests ----
+
+    def submit(self, requests: list[Request]) -> None:
+        """Queue the caller's requests. Raises DataError, and queues none, if one is unsupported."""
+        for name, data in requests:
+            if name in _CHECKED:
+                self._check(name, data, requests)
+        if not (self.in_flight or self.queued):
+            self.may_have_written = False
+        self.queued += requests
+
+    def _check(self, name: bytes, data: bytes, requests: list[Request]) -> None:
+        if name == b"CLIENT":
+            if [each.upper() for each in unpack(data)[1:]] in ([b"REPLY", b"OFF"], [b"REPLY", b"SKIP"]):
+                raise DataError("kvstore.redis needs every reply: use a pipeline, not CLIENT REPLY")
+            return
+        others = {each for each, _ in (*self.in_flight, *self.queued, *requests)}
+        if not others <= STREAMING | REPEATABLE:
+            raise DataError(f"{name.decode()} can't be pipelined with writes: send it by itself")
+        self.in_flight.clear()
+        self.is_streaming = True
+
+    def next_batch(self) -> bytes:
+        """The bytes to send now. Empty while a batch is in flight, or if nothing is queued."""
+        if self.is_streaming:
+            data = b"".join([data for _, data in self.queued])
+            self.queued.clear()
+            return data
+        if self.in_flight:
+            return b""
+        pieces, self._has_header = _take_batch(self.queued, self.in_flight)
+        self._batch_size, self._attempt = len(pieces), 0
+        if not self._has_header:
+            return b"".join(pieces)
+        if not self._id:
+            try:
+                self._id, self._number = self._cluster.idle_sessions.pop()
+            except IndexError:
+                self._id, self._number = _new_id(), 0
+        self._number = max(self._number + 1, self._clock_offset_ns + time.monotonic_ns())
+        self.may_have_written = True
+        self.batch_count += 1
+        return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
+
+    # ---- Replies ----
+
+    def on_reply(self, reply: Any) -> Any:
+        """Match a reply, or an error reply, to its request. Returns the caller's reply or PENDING."""
+        if not self.in_flight:
+            return reply  # a message
+        request = self.in_flight.popleft()
+        name = request[0]
+        if self.state.transaction:
+            return self.state.record(request, reply)
+        if name not in _RECORDED:
+            return reply
+        if name == _ACK:
+            return self._on_ack_reply(reply)
+        if name in BLOCKING_POPS:
+            return self._on_pop_reply(request, reply)
+        return self.state.record(request, reply)
+
+    def _on_pop_reply(self, pop: Request, reply: Any) -> Any:
+        if isinstance(reply, ReplyLostError):
+            self.queued.appendleft(pop)  # without an ACK, the cluster requeues the element
+        elif reply is None or isinstance(reply, Exception):
+            return reply
+        else:
+            self._popped = pop, reply
+            ack = pack(b"ONCE", b"ACK", b"%d" % self._id, b"%d" % self._number)
+            self.queued.appendleft((_ACK, ack))
+        return PENDING
+
+    def _on_ack_reply(self, is_ours: Any) -> Any:
+        assert self._popped is not None
+        if isinstance(is_ours, Exception):
+            raise OutcomeUnknownError(f"an element was popped, but not acknowledged: {is_ours}")
+        (pop, reply), self._popped = self._popped, None
+        if is_ours:
+            return reply
+        self.queued.appendleft(pop)  # the element was requeued meanwhile
+        return PENDING
+
+    # ---- On a new connection ----
+
+    def transaction_batches(self) -> Iterator[tuple[bytes, int]]:
+        """The batches that reopen the transaction, each with its number of replies.
+
+        They have no EXEC, so their made-up session is never opened.
+        """
+        requests = deque(self.state.transaction)
+        while requests:
+            pieces, _ = _take_batch(requests, deque())
+            number = self._clock_offset_ns + time.monotonic_ns()
+            yield b"".join([_BATCH % (_new_id(), number, len(pieces)), *pieces]), len(pieces)
+
+    def resume(self) -> bytes:
+        """ONCE RESUME with the unanswered requests. Empty if they can go into a new batch."""
+        if not (self.in_flight and self._has_header):
+            self.requeue()
+            return b""
+        self._attempt += 1
+        count = len(self.in_flight)
+        numbers = self._id, self._number, self._attempt, self._batch_size - count, count
+        header = pack(b"ONCE", b"RESUME", *(b"%d" % number for number in numbers))
+        return b"".join([header, *(data for _, data in self.in_flight)])
+
+    def on_resume_expired(self) -> None:
+        """Requeue the unanswered requests if that is safe, or raise OutcomeUnknownError."""
+        if not all(map(_can_restart, self.in_flight)):
+            raise OutcomeUnknownError(
+                "the cluster dropped this connection's session before the reply was read:"
+                " the request took effect once or not at all"
+            )
+        self.requeue()
+
+    def requeue(self) -> None:
+        """Put the unanswered requests into the next batch. They must not have taken effect."""
+        self.queued.extendleft(reversed(self.in_flight))
+        self.in_flight.clear()
+
+
+def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[bytes], bool]:
+    """Move one batch out of ``source``. Returns its packed requests, and whether one may write."""
+    pieces: list[bytes] = []
+    size_bytes, may_write = 0, False
+    while source and size_bytes < BATCH_BYTES_MAX and len(pieces) < BATCH_REQUESTS_MAX:
+        name, data = request = source.popleft()
+        batch.append(request)
+        pieces.append(data)
+        size_bytes += len(data)
+        if name not in REPEATABLE:
+            may_write = True
+            if name in BLOCKING_POPS or name == _ACK:
+                break
+    return pieces, may_write
+
+
+def _can_restart(request: Request) -> bool:
+    """Whether nothing is lost or applied twice if the request is executed again."""
+    name, data = request
+    if name == b"XREADGROUP":  # entries that it has read stay pending
+        return b"BLOCK" in (argument.upper() for argument in unpack(data)[4:])
+    return name in REPEATABLE or name in BLOCKING_POPS
+
+
+def _new_id() -> int:
+    return 1 + secrets.randbelow(ID_LIMIT - 1)
