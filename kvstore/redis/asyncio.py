@@ -1,7 +1,7 @@
 """``kvstore.redis`` for asyncio: ``failover.py`` on redis-py's streams, with pools and a client.
 
-    from kvstore.redis.asyncio import Redis
-    r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
+from kvstore.redis.asyncio import Redis
+r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
 """
 
 from __future__ import annotations
@@ -180,7 +180,9 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
         await self.disconnect(nowait=True)
 
     async def _io_probe(self, timeout_s: float) -> None:
-        probe = self._probe or self._probe_class(host=self.host, port=self.port, **self._probe_options)
+        probe = self._probe or self._probe_class(
+            host=self.host, port=self.port, **self._probe_options
+        )
         self._probe = probe
         probe.socket_timeout = probe.socket_connect_timeout = timeout_s
         await probe.send_command("ONCE", "HELLO")
@@ -206,7 +208,10 @@ class ConnectionPool(redis.asyncio.ConnectionPool):
     """A pool of protected connections. Its URL may name several nodes."""
 
     def __init__(
-        self, connection_class: type = Connection, max_connections: int | None = None, **options: Any
+        self,
+        connection_class: type = Connection,
+        max_connections: int | None = None,
+        **options: Any,
     ) -> None:
         options = _CLASSES.pool_options({**options, "connection_class": connection_class})
         super().__init__(max_connections=max_connections, **options)
@@ -219,7 +224,9 @@ class ConnectionPool(redis.asyncio.ConnectionPool):
 class BlockingConnectionPool(redis.asyncio.BlockingConnectionPool):
     """A pool of protected connections that waits for a free one. Its URL may name several nodes."""
 
-    def __init__(self, max_connections: int = 50, timeout: float | None = 20, **options: Any) -> None:
+    def __init__(
+        self, max_connections: int = 50, timeout: float | None = 20, **options: Any
+    ) -> None:
         super().__init__(max_connections, timeout, **_CLASSES.pool_options(options))
 
     @classmethod

@@ -93,7 +93,9 @@ class Connection(FailoverConnection, redis.Connection):
             return self._read_with_options(disable_decoding, options)
         started_s, failure = time.monotonic(), None
         try:
-            reply = session.on_reply(super().read_response(disable_decoding, disconnect_on_error=False))
+            reply = session.on_reply(
+                super().read_response(disable_decoding, disconnect_on_error=False)
+            )
             if reply is not PENDING and (session.in_flight or not session.queued):
                 return reply
         except BaseException as error:  # noqa: BLE001 - ``_read`` handles or raises it
@@ -182,7 +184,9 @@ class Connection(FailoverConnection, redis.Connection):
         self.disconnect()
 
     async def _io_probe(self, timeout_s: float) -> None:
-        probe = self._probe or self._probe_class(host=self.host, port=self.port, **self._probe_options)
+        probe = self._probe or self._probe_class(
+            host=self.host, port=self.port, **self._probe_options
+        )
         self._probe = probe
         probe.socket_timeout = probe.socket_connect_timeout = max(timeout_s, _TIMEOUT_MIN_S)
         probe.connect()
@@ -210,7 +214,10 @@ class ConnectionPool(redis.ConnectionPool):
     """A pool of protected connections. Its URL may name several nodes."""
 
     def __init__(
-        self, connection_class: type = Connection, max_connections: int | None = None, **options: Any
+        self,
+        connection_class: type = Connection,
+        max_connections: int | None = None,
+        **options: Any,
     ) -> None:
         options = _CLASSES.pool_options({**options, "connection_class": connection_class})
         super().__init__(max_connections=max_connections, **options)
@@ -223,7 +230,9 @@ class ConnectionPool(redis.ConnectionPool):
 class BlockingConnectionPool(redis.BlockingConnectionPool):
     """A pool of protected connections that waits for a free one. Its URL may name several nodes."""
 
-    def __init__(self, max_connections: int = 50, timeout: float | None = 20, **options: Any) -> None:
+    def __init__(
+        self, max_connections: int = 50, timeout: float | None = 20, **options: Any
+    ) -> None:
         super().__init__(max_connections, timeout, **_CLASSES.pool_options(options))
 
     @classmethod

@@ -89,7 +89,9 @@ class FailoverConnection:
         self._probe_options = probe_options(options)
         super().__init__(host=host, port=port, **options)  # type: ignore[call-arg]
         self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
-        self._first_wait_s = Deadline.after(self._options.reply_timeout_s).limit(self._options.silence_s)
+        self._first_wait_s = Deadline.after(self._options.reply_timeout_s).limit(
+            self._options.silence_s
+        )
 
     @property
     def awaits_reply(self) -> bool:
@@ -404,7 +406,9 @@ class FailoverConnection:
             self.socket_timeout, self.socket_connect_timeout = self._plain_timeouts_s
         else:
             timeout_s = self.socket_timeout = max(self._step_timeout_s(deadline), 0.001)
-            self.socket_connect_timeout = min(timeout_s, self._options.connect_timeout_s or timeout_s)
+            self.socket_connect_timeout = min(
+                timeout_s, self._options.connect_timeout_s or timeout_s
+            )
         callbacks, self._connect_callbacks = self._connect_callbacks, []
         try:
             await self._io_connect()

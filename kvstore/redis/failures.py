@@ -114,7 +114,9 @@ def is_refusal(error: BaseException) -> bool:
     if isinstance(error, exceptions.AuthenticationError | exceptions.ResponseError):
         return not is_unavailable(error)
     cause = error.__cause__ or error.__context__  # redis-py wraps the errors of the socket
-    return isinstance(cause, ssl.SSLError | FileNotFoundError) and not isinstance(cause, _TLS_CLOSED)
+    return isinstance(cause, ssl.SSLError | FileNotFoundError) and not isinstance(
+        cause, _TLS_CLOSED
+    )
 
 
 def forbids_retry(error: BaseException) -> bool:

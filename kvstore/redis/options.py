@@ -76,7 +76,9 @@ class ConnectionClasses:
         """The arguments for a pool of protected connections. Raises if there can't be one."""
         if "path" in options:
             raise ValueError("a Unix socket reaches one node only: give the nodes' TCP addresses")
-        _refuse_cache(options.get("cache") or options.get("cache_config") or options.get("cache_factory"))
+        _refuse_cache(
+            options.get("cache") or options.get("cache_config") or options.get("cache_factory")
+        )
         FailoverOptions.parse(options)
         parse_nodes(options.get("nodes", ()))
         given = options.get("connection_class", self._tcp)
@@ -90,8 +92,12 @@ class ConnectionClasses:
         merged = {**options, **parsed}  # the URL wins, as in redis-py
         if "connection_class" in options:
             merged["connection_class"] = given = options["connection_class"]
-            if first.lower().startswith("rediss:") and not issubclass(given, self._library.SSLConnection):
-                raise ValueError(f"rediss:// needs a connection class with TLS, not {given.__name__}")
+            if first.lower().startswith("rediss:") and not issubclass(
+                given, self._library.SSLConnection
+            ):
+                raise ValueError(
+                    f"rediss:// needs a connection class with TLS, not {given.__name__}"
+                )
         for nodes in (parsed.get("nodes", ()), options.get("nodes", ())):
             others += [nodes] if isinstance(nodes, str) else nodes
         return {**merged, "nodes": ",".join(others)} if others else merged
@@ -106,7 +112,9 @@ class ConnectionClasses:
         _refuse_cache(options.get("cache") or options.get("cache_config"))
         own = {name: options.pop(name) for name in OWN_OPTIONS if name in options}
         if (pool := options.get("connection_pool")) is None:
-            kept = {name: options.pop(name) for name in ("single_connection_client",) if name in options}
+            kept = {
+                name: options.pop(name) for name in ("single_connection_client",) if name in options
+            }
             if "event_dispatcher" in options:
                 kept["event_dispatcher"] = options["event_dispatcher"]
             return {**kept, "connection_pool": self._new_pool(options, own)}

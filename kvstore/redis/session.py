@@ -65,7 +65,9 @@ class Session:
         self.in_flight: deque[Request] = deque()  # the unanswered rest of the batch
         self._batch_size = self._attempt = 0
         self._has_header = False
-        self._popped: tuple[Request, Any] | None = None  # a pop and its reply, until the ACK's reply
+        self._popped: tuple[Request, Any] | None = (
+            None  # a pop and its reply, until the ACK's reply
+        )
         self.may_have_written = False  # since the caller last had all its replies
         self.is_streaming = False  # after SUBSCRIBE and the like: replies are no longer counted
 
@@ -103,7 +105,10 @@ class Session:
 
     def _check(self, name: bytes, data: bytes, requests: list[Request]) -> None:
         if name == b"CLIENT":
-            if [each.upper() for each in unpack(data)[1:]] in ([b"REPLY", b"OFF"], [b"REPLY", b"SKIP"]):
+            if [each.upper() for each in unpack(data)[1:]] in (
+                [b"REPLY", b"OFF"],
+                [b"REPLY", b"SKIP"],
+            ):
                 raise DataError("kvstore.redis needs every reply: use a pipeline, not CLIENT REPLY")
             return
         others = {each for each, _ in (*self.in_flight, *self.queued, *requests)}
