@@ -61,7 +61,7 @@ failover:  ## measure how long writes stop when the primary is killed, 20 times
 	$(PYTHON) -m benchmarks.failover --record
 
 clients:  ## count what Redis' client libraries notice of failovers, here and with Redis Sentinel
-	$(PYTHON) -m benchmarks.redis_clients --only learner,sentinel --rounds 3 --record
+	$(PYTHON) -m benchmarks.redis_clients --only learner,sentinel,kvstore.redis --rounds 3 --record
 
 queues:  ## count the tasks that queues lose while the primary is killed, here and with Redis
 	$(PYTHON) -m benchmarks.queues --record

@@ -2,6 +2,7 @@
 
     python -m benchmarks.redis_clients --record
     python -m benchmarks.redis_clients --only learner,sentinel --record
+    python -m benchmarks.redis_clients --only kvstore.redis --record
     python -m benchmarks.redis_clients --fault SIGSTOP --record
 
 For each kind of client there is a program with each library, unmodified and with default settings,
@@ -11,6 +12,7 @@ primary is killed, stopped, suspended and failed over, and all voters are restar
 - ``plain`` clients know the address of one node, which may be the one that fails.
 - ``learner`` is a plain client as well, but of a learner on the same machine.
 - ``sentinel`` and ``cluster`` clients know all nodes.
+- ``kvstore.redis``, sync and asyncio, knows all nodes too, and is connected to the primary.
 
 Then the same happens to Redis with Sentinel, as far as it has such clients. Clients and faults that
 are left out by ``--only`` or ``--fault`` keep the figures that were recorded before.
@@ -40,12 +42,18 @@ import redis
 
 from benchmarks.harness import doc_tables
 from benchmarks.harness.call_outcomes import Call, FaultRound, ImpactSummary, impact_per_round
-from benchmarks.harness.failing_clusters import FailingCluster, RedisWithSentinel, WithLearner
+from benchmarks.harness.failing_clusters import (
+    ClientsNodeLeads,
+    FailingCluster,
+    RedisWithSentinel,
+    WithLearner,
+)
 from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
 from benchmarks.harness.systems import require_programs, run_tool, scratch_directory, wait_until
 from kvstore.settings.address import Address
 
 CLIENTS: Final = Path(__file__).with_name("clients")
+KINDS: Final = (*WithLearner.clients, *ClientsNodeLeads.clients)
 CALM_S: Final = 1.0  # before each fault
 FOLLOW_S: Final = 2.0  # for clients to find the new primary, before the old one is back
 # The same for each system: a client without a timeout waits until the hang is over.
@@ -129,8 +137,15 @@ class Library(NamedTuple):
     command: Sequence[str]
 
 
+OWN_LIBRARIES: Final = [
+    Library(name, (sys.executable, "-m", "benchmarks.clients.exactly_once_incrementer", mode))
+    for name, mode in (("kvstore.redis", "sync"), ("kvstore.redis.asyncio", "asyncio"))
+]
+
+
 def install_libraries(directory: Path) -> Iterator[Library]:
     """Fetch the libraries for Python and Node.js into ``directory``. The others are there."""
+    require_programs("npm", "php", "ruby", "redis-server")
     for major in (6, 8):
         target = directory / f"redis-py-{major}"
         pip = (sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check")
@@ -272,7 +287,7 @@ def read_counters(primary: Address, keys: Sequence[str]) -> dict[str, int]:
 def parse_kinds(text: str) -> list[str]:
     """Parse a comma-separated list of client kinds."""
     kinds = text.split(",")
-    if unknown := set(kinds) - set(WithLearner.clients):
+    if unknown := set(kinds) - set(KINDS):
         raise argparse.ArgumentTypeError(f"no such client: {', '.join(sorted(unknown))}")
     return kinds
 
@@ -291,24 +306,28 @@ def main() -> None:
     parser.add_argument(
         "--only",
         type=parse_kinds,
-        default=WithLearner.clients,
+        default=KINDS,
         metavar="KIND,...",
-        help=f"which clients of {','.join(WithLearner.clients)}",
+        help=f"which clients of {','.join(KINDS)}",
     )
     parser.add_argument("--fault", choices=FAULTS, help="only this one")
     add_record_option(parser)
     args = parser.parse_args()
-    require_programs("npm", "php", "ruby", "redis-server")
     programs: list[Mapping[str, object]] = []
     with scratch_directory() as directory:
         machine = machine_facts(directory)
-        libraries = list(install_libraries(directory))
-        for cluster, faults in ((WithLearner(), FAULTS), (RedisWithSentinel(), COMPARED)):
+        needs_others = set(args.only) & set(WithLearner.clients)
+        others = list(install_libraries(directory)) if needs_others else []
+        for cluster, faults, libraries in (
+            (WithLearner(), FAULTS, others),
+            (ClientsNodeLeads(), FAULTS, OWN_LIBRARIES),
+            (RedisWithSentinel(), COMPARED, others),
+        ):
             kinds = [kind for kind in cluster.clients if kind in args.only]
             counts = {fault: args.rounds for fault in faults if args.fault in (None, fault)}
             if not (kinds and counts):
                 continue
-            cluster.start(directory / cluster.name)
+            cluster.start(directory / type(cluster).__name__)
             try:
                 found = measure(cluster, libraries, kinds, counts)
                 programs += [{**program, "date": machine["date"]} for program in found]

@@ -16,6 +16,8 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import redis
@@ -37,17 +39,23 @@ def connect(kind: str, nodes: list[tuple[str, int]]) -> Any:
     return redis.Redis(*nodes[0])
 
 
+@contextmanager
+def reported(key: str) -> Iterator[None]:
+    """Print the line for the call in the ``with`` block, and swallow its error."""
+    began_s, problem = time.monotonic(), ""
+    try:
+        yield
+    except Exception as error:  # noqa: BLE001 - the libraries raise errors of many kinds
+        problem = f"{type(error).__name__}: {error}".replace("\n", " ")
+    line = f"{began_s} {time.monotonic()} {key} {problem}\n"
+    os.write(sys.stdout.fileno(), line.encode())  # a whole line, whatever other threads write
+
+
 def increment_forever(client: Any, prefix: str) -> None:
     """Increment one key after the other, for ever."""
     for number in itertools.count():
-        key, problem = f"{prefix}:{number}", ""
-        began_s = time.monotonic()
-        try:
+        with reported(key := f"{prefix}:{number}"):
             client.incr(key)
-        except Exception as error:  # noqa: BLE001 - the libraries raise errors of many kinds
-            problem = f"{type(error).__name__}: {error}".replace("\n", " ")
-        line = f"{began_s} {time.monotonic()} {key} {problem}\n"
-        os.write(sys.stdout.fileno(), line.encode())  # a whole line, whatever other threads write
         time.sleep(PAUSE_S)
 
 

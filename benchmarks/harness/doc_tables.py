@@ -321,6 +321,7 @@ CLIENTS: Final = {
     "Sentinel": {"kind": "sentinel"},
     "Cluster": {"kind": "cluster"},
 }
+OWN_CLIENT: Final = {"`kvstore.redis`, its node fails": {"kind": "kvstore.redis"}}
 
 
 def _date_suffix(programs: Sequence[Figures], figures: Figures) -> str:
@@ -344,7 +345,7 @@ def redis_clients_tables(figures: Figures) -> str:
             ),
         ]
         for system in systems
-        for client, wanted in CLIENTS.items()
+        for client, wanted in (CLIENTS | OWN_CLIENT).items()
         if (programs := _matching_clients(figures, system=system, **wanted))
     ]
     by_fault = markdown_table(["client", *faults], rows)
@@ -358,6 +359,7 @@ def redis_clients_tables(figures: Figures) -> str:
             ),
         ]
         for library in libraries
+        if not _matching_clients(figures, library=library, kind="kvstore.redis")
     ]
     return f"{by_fault}\n\n{markdown_table(['kill -9', *CLIENTS], rows)}"
 
@@ -372,6 +374,7 @@ COMPARED: Final = {
     "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
     "this store, the same clients": {"system": "this store", "kind": "sentinel"},
     "this store, a learner on the client's machine": {"system": "this store", "kind": "learner"},
+    "this store, `kvstore.redis`": {"system": "this store", "kind": "kvstore.redis"},
 }
 FAILOVERS: Final = {
     "kill -9": "`kill -9`",
@@ -426,6 +429,16 @@ def secondary_table(figures: Figures) -> str:
         speeds = format_number(run["primary_rps"]), format_number(run["secondary_rps"])
         rows.append([title, *speeds, median, f"{low} to {high}"])
     heads = ["requests/s", "at the primary", "at a secondary", "ratio", "25th to 75th percentile"]
+    return markdown_table(heads, rows)
+
+
+def exactly_once_table(figures: Figures) -> str:
+    """Format one client's latency with redis-py and with ``kvstore.redis``."""
+    rows = []
+    for title, run in figures["operations"].items():
+        low, median, high = (f"{ratio:.2f}" for ratio in run["ratio_quartiles"])
+        rows.append([title, *(f"{ms:.2f}" for ms in run["times_ms"]), median, f"{low} to {high}"])
+    heads = ["ms", "redis-py", "`kvstore.redis`", "ratio", "25th to 75th percentile"]
     return markdown_table(heads, rows)
 
 
@@ -614,6 +627,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "queues": queues_table,
     "queue_commands": queue_commands_table,
     "secondary": secondary_table,
+    "exactly_once": exactly_once_table,
     "pipelines": pipelines_table,
     "collection_costs": collection_costs_tables,
     "applications": applications_table,

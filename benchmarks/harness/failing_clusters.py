@@ -136,6 +136,29 @@ class LastNodeLeads(ThisStore):
         self._manager.failover(self._manager.nodes[-1].node_id, report=discard_report)
 
 
+class ClientsNodeLeads(ThisStore):
+    """This store, with the node that has the clients as the primary before each fault.
+
+    ``kvstore.redis`` stays at the node that it has moved to, so later faults could miss it.
+    """
+
+    clients: Sequence[str] = ("kvstore.redis",)
+
+    def addresses_for_client(self, kind: str, number: int) -> Sequence[Address]:
+        return super().addresses_for_client(kind, self.nodes.index(self.primary()))
+
+    def restart_stopped_nodes(self) -> None:
+        super().restart_stopped_nodes()
+        busiest = max(self._manager.nodes, key=lambda node: self._count_clients(node.address))
+        self._manager.failover(busiest.node_id, report=discard_report)
+
+    def _count_clients(self, node: Address) -> int:
+        return sum(
+            each.status == psutil.CONN_ESTABLISHED and each.laddr.port == node.port
+            for each in self.process(node).net_connections()
+        )
+
+
 class RedisWithSentinel(FailingCluster):
     """A Redis master, two replicas and three Sentinels."""
 
