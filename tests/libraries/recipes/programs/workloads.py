@@ -1,0 +1,123 @@
+"""Uses a recipe until standard input has a line: ``python workloads.py use_rq``.
+
+Each workload yields 1, 2, 3 and so on, as the store or a worker has reported them. So a lost or
+repeated write breaks the sequence. The numbers go to the file ``steps``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import http.client
+import itertools
+import os
+import select
+import socket
+import sys
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import mail
+
+PAUSE_S = 0.1
+
+
+def _count_in_cache(alias: str) -> Iterator[int]:
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    from django.core.cache import caches
+
+    assert caches[alias].add("count", 0, timeout=None)
+    while True:
+        yield caches[alias].incr("count")
+
+
+def use_django() -> Iterator[int]:
+    return _count_in_cache("default")
+
+
+def use_django_redis() -> Iterator[int]:
+    return _count_in_cache("django-redis")
+
+
+def use_rq() -> Iterator[int]:
+    from rq_app import queue
+
+    for number in itertools.count(1):
+        yield queue.enqueue(mail.send, number).latest_result(timeout=600).return_value
+
+
+def use_dramatiq() -> Iterator[int]:
+    from dramatiq_app import send
+
+    for number in itertools.count(1):
+        send.send(number)
+        send.broker.join(send.queue_name)
+        yield number
+
+
+def use_arq() -> Iterator[int]:
+    from arq_app import redis
+
+    with asyncio.Runner() as runner:
+        for number in itertools.count(1):
+            job = runner.run(redis.enqueue_job("send", number))
+            yield runner.run(job.result(poll_delay=PAUSE_S))
+
+
+def use_celery() -> Iterator[int]:
+    from celery_app import app, send
+
+    # A result whose notification is lost.
+    key = app.backend.get_key_for_task("unannounced")
+    stored = app.backend.encode({"task_id": "unannounced", "status": "SUCCESS", "result": 0})
+    result = app.AsyncResult("unannounced")
+    assert result.get(on_interval=lambda: app.backend.client.set(key, stored)) == 0
+
+    # A consumer without an event loop, as in a worker with gevent.
+    with app.connection() as connection, connection.SimpleQueue("simple") as queue:
+        for number in itertools.count(1):
+            queue.put(send.delay(number).get())
+            message = queue.get()
+            message.ack()
+            while not app.control.ping(limit=1):  # pub/sub may lose it, but not for ever
+                pass
+            yield message.payload
+
+
+def use_limits() -> Iterator[int]:
+    from limits import RateLimitItemPerHour
+    from rate_limits import limiter
+
+    limit = RateLimitItemPerHour(100_000)
+    while limiter.hit(limit):
+        yield limit.amount - limiter.get_window_stats(limit).remaining
+
+
+def use_lock() -> Iterator[int]:
+    from accounts import deposit
+
+    while True:
+        yield deposit(1)
+
+
+def use_fastapi() -> Iterator[int]:
+    while True:
+        client = http.client.HTTPConnection("localhost")
+        with socket.socket(socket.AF_UNIX) as client.sock:
+            if client.sock.connect_ex("http.sock"):  # the server is starting
+                time.sleep(PAUSE_S)
+                continue
+            client.request("POST", "/visits")
+            yield int(client.getresponse().read())
+
+
+def main() -> None:
+    with Path("steps").open("a", buffering=1) as steps:
+        for number in globals()[sys.argv[1]]():
+            steps.write(f"{number}\n")
+            if select.select([sys.stdin], [], [], PAUSE_S)[0]:
+                return
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,214 @@
+"""The recipes of docs/REDIS_PY.md, run as written while their node is killed and the next is frozen.
+
+All recipes run at once on one cluster, each in its own processes.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import runpy
+import shlex
+import shutil
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from kvstore.testing import Cluster, Node
+from tests.libraries.queues.projects import Process
+from tests.support.program import run_program
+
+ROOT = Path(__file__).parents[3]
+PROGRAMS = Path(__file__).with_name("programs")
+PAGE = (ROOT / "docs" / "REDIS_PY.md").read_text(encoding="utf-8").partition("\n## Recipes\n")[2]
+FILES = {name: code for code, name in re.findall(r"```python\n(# (\S+)\n.*?)```", PAGE, re.DOTALL)}
+STEPS = 3  # of each recipe, before and after each fault
+GIVE_UP_S = 120.0
+
+pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
+pytest.importorskip("celery")
+
+
+@dataclass(frozen=True)
+class Recipe:
+    """A file of the page, and how the test uses it."""
+
+    file: str
+    workload: str
+    flags: Sequence[str] = ()  # added to the page's command
+    packages: Sequence[str] = ()  # for this recipe alone: they need an older redis-py
+    has_jobs: bool = False
+
+
+def celery_recipe(*packages: str) -> Recipe:
+    return Recipe("celery_app.py", "use_celery", ["--concurrency=1"], packages, has_jobs=True)
+
+
+RECIPES = {
+    "django": Recipe("settings.py", "use_django"),
+    "django-redis": Recipe("settings.py", "use_django_redis"),
+    "rq": Recipe("rq_app.py", "use_rq", has_jobs=True),
+    "dramatiq": Recipe("dramatiq_app.py", "use_dramatiq", ["--processes=1"], has_jobs=True),
+    "arq": Recipe(
+        "arq_app.py", "use_arq", packages=["arq>=0.26,<1", "redis==5.2.*"], has_jobs=True
+    ),
+    "celery-5.4": celery_recipe("celery==5.4.*", "kombu==5.4.*", "redis==5.2.*"),
+    "celery-5.5": celery_recipe("celery==5.5.*", "kombu==5.5.*", "redis==5.2.*"),
+    "celery-5.6": celery_recipe("celery==5.6.*", "kombu==5.6.*", "redis==6.4.*"),
+    "celery-5.7": celery_recipe(),
+    "limits": Recipe("rate_limits.py", "use_limits"),
+    "lock": Recipe("accounts.py", "use_lock"),
+    "fastapi": Recipe("web.py", "use_fastapi", ["--uds=http.sock"]),
+}
+
+
+class Application:
+    """A recipe's workload, and its worker or server, until ``stack`` closes."""
+
+    def __init__(self, recipe: Recipe, code: str, directory: Path, stack: ExitStack) -> None:
+        self._directory = shutil.copytree(PROGRAMS, directory, dirs_exist_ok=True)
+        (directory / recipe.file).write_text(code)
+        if recipe.packages:
+            pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile")
+            run_program((*pip, "--target=.", *recipe.packages), directory, os.environ)
+        environ = {**os.environ, "PYTHONPATH": f"{directory}{os.pathsep}{ROOT}"}
+        environ.pop("DJANGO_SETTINGS_MODULE", None)  # of other tests: Celery would look for it
+        commands = [["workloads", recipe.workload]]
+        for line in re.findall(r"^# \$ (.*)", code, re.MULTILINE):
+            program, *args = shlex.split(line)
+            commands.append([{"rq": "rq.cli"}.get(program, program), *args, *recipe.flags])
+        self.workload, *self.servers = [
+            stack.enter_context(
+                Process([sys.executable, "-m", *command], directory, environ, directory / "log")
+            )
+            for command in commands
+        ]
+
+    def numbers(self, file: str) -> list[int]:
+        path = self._directory / file
+        return [int(word) for word in path.read_text().split()] if path.exists() else []
+
+    def has_exited(self) -> bool:
+        return self.workload.popen.poll() is not None
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """What a recipe has done."""
+
+    steps: list[int]
+    jobs: list[int]
+    exit_statuses: list[int | None]  # of the workload, and of the worker or server
+    log: str
+
+
+def for_cluster(code: str, nodes: Sequence[Node], first_database: int) -> str:
+    """The code with real addresses, and with databases that no other recipe uses."""
+    code = re.sub(r"(?<=:6379/)\d", lambda found: str(first_database + int(found[0])), code)
+    addresses = {name: f"{node.host}:{node.port}" for name, node in zip("abc", nodes, strict=True)}
+    return re.sub(r"\b([abc]):6379", lambda found: addresses[found[1]], code)
+
+
+def wait_for_each(running: list[Application], is_done: Callable[[Application], bool]) -> None:
+    """Wait for all, and drop those that are late or have exited: only their tests will fail."""
+    until_s = time.monotonic() + GIVE_UP_S
+    while time.monotonic() < until_s and not all(is_done(a) or a.has_exited() for a in running):
+        time.sleep(0.1)
+    running[:] = filter(is_done, running)
+
+
+def wait_for_steps(running: list[Application]) -> None:
+    goals = {each: len(each.numbers("steps")) + STEPS for each in running}
+    wait_for_each(running, lambda each: len(each.numbers("steps")) >= goals[each])
+
+
+@pytest.fixture(scope="module")
+def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, Outcome]:
+    with Cluster(3) as cluster, ExitStack() as stack:
+        primary = cluster.primary()
+        nodes = sorted(cluster.nodes, key=lambda node: node is not primary)
+        applications = {
+            name: Application(
+                recipe,
+                for_cluster(FILES[recipe.file], nodes, 0 if name.startswith("django") else number),
+                tmp_path_factory.mktemp(name),
+                stack,
+            )
+            for number, (name, recipe) in enumerate(RECIPES.items())
+        }
+        running = list(applications.values())
+        wait_for_steps(running)
+
+        # Clients use the first node of their URL that has not failed.
+        for fault, node in ((cluster.kill, nodes[0]), (cluster.freeze, nodes[1])):
+            fault(node)
+            wait_for_steps(running)
+            cluster.heal()
+        wait_for_steps(running)  # the thawed node now reads the requests that were left with it
+
+        for each in running:
+            each.workload.send([0])
+        wait_for_each(running, Application.has_exited)
+        return {
+            name: Outcome(
+                each.numbers("steps"),
+                each.numbers("sent"),
+                [process.popen.poll() for process in (each.workload, *each.servers)],
+                "\n".join(each.workload.output_lines()),
+            )
+            for name, each in applications.items()
+        }
+
+
+@pytest.mark.parametrize("name", RECIPES)
+def test_recipe_when_its_node_fails_then_it_has_no_error_loss_or_duplicate(
+    name: str, outcomes: Mapping[str, Outcome]
+) -> None:
+    outcome = outcomes[name]
+    workload_status, *server_statuses = outcome.exit_statuses
+
+    assert workload_status == 0, outcome.log
+    assert all(status is None for status in server_statuses), outcome.log
+    assert not re.search("Error|Traceback|NotExactlyOnce", outcome.log), outcome.log
+    assert outcome.steps == list(range(1, len(outcome.steps) + 1))
+    assert outcome.jobs == (outcome.steps if RECIPES[name].has_jobs else [])
+
+
+def test_every_recipe_of_the_page_is_run() -> None:
+    assert {recipe.file for recipe in RECIPES.values()} == set(FILES)
+    assert len(FILES) == PAGE.count("```python")
+
+
+def test_every_celery_release_that_the_adapter_accepts_is_run() -> None:
+    import celery
+    import kombu
+
+    from kvstore.redis.celery import TESTED_RELEASES
+
+    oldest, *_, newest = TESTED_RELEASES
+
+    assert [name for name in RECIPES if "celery" in name] == [
+        f"celery-{r}" for r in TESTED_RELEASES
+    ]
+    assert f"Celery and kombu {oldest} to {newest}" in PAGE
+    for package in (celery, kombu):
+        assert package.__version__.startswith(f"{newest}."), "install requirements-dev.txt"
+        assert (
+            f"{package.__name__}[redis]=={newest}.*" in (ROOT / "requirements-dev.txt").read_text()
+        )
+
+
+@pytest.mark.parametrize("package", ["celery", "kombu"])
+@pytest.mark.parametrize("version", ["5.3.6", "5.8.0rc1", "5.70.0"])
+def test_celery_adapter_when_the_release_is_untested_then_its_import_says_what_to_install(
+    package: str, version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(f"{package}.__version__", version)
+
+    with pytest.raises(ImportError, match=f"not with {package} {version}. Run pip install"):
+        runpy.run_path(str(ROOT / "kvstore" / "redis" / "celery.py"))
