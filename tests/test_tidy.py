@@ -28,7 +28,7 @@ LAYERS: Final = (
     "kvstore.testing",
     *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.handlers", "kvstore.service"),
     *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
-    "kvstore.client",
+    *("kvstore.redis", "kvstore.client"),
     *(
         "kvstore.settings",
         "kvstore.commands",
@@ -43,7 +43,7 @@ FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 
 # Tools reach nodes only by sockets and signals, as users do. These packages and modules run in both.
 TOOLS: Final = (
-    *("kvstore.manager", "kvstore.django", "kvstore.testing"),
+    *("kvstore.manager", "kvstore.django", "kvstore.redis", "kvstore.testing"),
     *("cluster_manager", "example_client"),
 )
 SHARED: Final = (

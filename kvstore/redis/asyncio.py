@@ -54,9 +54,10 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
     _probe_class: ClassVar[Any] = redis.asyncio.Connection
 
     async def connect(self) -> None:
-        if self.is_connected and (self._is_ready or self._is_plain):
-            return
-        self._is_ready = self._is_plain = False  # redis-py can close without ``disconnect``
+        if self._is_ready or self._is_plain:
+            if self.is_connected:
+                return
+            self._on_disconnect()  # redis-py can close a connection without ``disconnect``
         if self._is_connector():
             await super().connect()
         elif self._cluster.has_sessions is False:
@@ -81,7 +82,7 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
 
     async def send_packed_command(self, command: Any, check_health: bool = True) -> None:
         if self._is_direct():
-            await super().send_packed_command(command, check_health)
+            await super().send_packed_command(command, check_health and self._is_plain)
         else:
             await self._send_requests(split_requests(command), check_health)
 
@@ -90,7 +91,7 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
             if not (self.awaits_reply or self._is_direct()):
                 await self.connect()
             if self._is_direct():
-                await super().send_packed_command([data for _, data in requests], check_health)
+                await self.send_packed_command([data for _, data in requests], check_health)
                 return
         if self.health_check_interval and check_health and not self.awaits_reply:
             await self.check_health()
@@ -139,7 +140,10 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
     # ---- I/O for ``FailoverConnection`` ----
 
     def _io_caller(self) -> object:
-        return asyncio.current_task()
+        try:
+            return asyncio.current_task()
+        except RuntimeError:  # the garbage collector closes a coroutine after its loop
+            return None
 
     @staticmethod
     def _io_guard_retry(retry: Any, session: Session) -> Callable[..., Any]:
@@ -179,13 +183,13 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
     async def _io_disconnect(self) -> None:
         await self.disconnect(nowait=True)
 
-    async def _io_probe(self, timeout_s: float) -> None:
+    async def _io_probe(self, request: bytes, timeout_s: float) -> None:
         probe = self._probe or self._probe_class(
             host=self.host, port=self.port, **self._probe_options
         )
         self._probe = probe
         probe.socket_timeout = probe.socket_connect_timeout = timeout_s
-        await probe.send_command("ONCE", "HELLO")
+        await probe.send_packed_command([request])
         await probe.read_response()
 
     async def _io_sleep(self, duration_s: float) -> None:
@@ -243,7 +247,7 @@ class Redis(redis.asyncio.Redis):
             self.auto_close_connection_pool = options.get("auto_close_connection_pool") is not False
 
     @classmethod
-    def from_url(  # type: ignore[override]
+    def from_url(
         cls,
         url: str,
         single_connection_client: bool = False,

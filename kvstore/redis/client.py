@@ -64,7 +64,7 @@ class Connection(FailoverConnection, redis.Connection):
 
     def send_packed_command(self, command: Any, check_health: bool = True) -> None:
         if self._is_direct():
-            super().send_packed_command(command, check_health)
+            super().send_packed_command(command, check_health and self._is_plain)
         else:
             self._send_requests(split_requests(command), check_health)
 
@@ -73,7 +73,7 @@ class Connection(FailoverConnection, redis.Connection):
             if not (self.awaits_reply or self._is_direct()):
                 self.connect()
             if self._is_direct():
-                super().send_packed_command([b"".join(data for _, data in requests)], check_health)
+                self.send_packed_command([b"".join(data for _, data in requests)], check_health)
                 return
         if self.health_check_interval and check_health and not self.awaits_reply:
             self.check_health()
@@ -183,7 +183,7 @@ class Connection(FailoverConnection, redis.Connection):
     async def _io_disconnect(self) -> None:
         self.disconnect()
 
-    async def _io_probe(self, timeout_s: float) -> None:
+    async def _io_probe(self, request: bytes, timeout_s: float) -> None:
         probe = self._probe or self._probe_class(
             host=self.host, port=self.port, **self._probe_options
         )
@@ -191,7 +191,7 @@ class Connection(FailoverConnection, redis.Connection):
         probe.socket_timeout = probe.socket_connect_timeout = max(timeout_s, _TIMEOUT_MIN_S)
         probe.connect()
         probe._sock.settimeout(probe.socket_timeout)
-        probe.send_command("ONCE", "HELLO")
+        probe.send_packed_command([request])
         probe.read_response()
 
     async def _io_sleep(self, duration_s: float) -> None:

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import copy
 import inspect
+import math
 import time
 import warnings
 from collections.abc import Awaitable, Callable, Iterable
@@ -37,6 +38,7 @@ from kvstore.redis.failures import (
     NodeUnavailableError,
     Outage,
     has_code,
+    is_expired_batch,
     is_refusal,
     is_unavailable,
     is_witness,
@@ -49,6 +51,7 @@ from kvstore.redis.session import FAILWATCH, HELLO, PENDING, Session
 Reader = Callable[[float], Awaitable[Any]]
 
 _CONNECT_POLL_S: Final = 0.01
+_TIMER_ERROR_S: Final = 0.002  # by which a timeout may end early
 # redis-py raises any of these if another thread closes the connection during a read.
 _ERRORS_OF_CLOSED_SOCKET: Final = (*CONNECTION_ERRORS, AttributeError)
 _READ: Final = pack(b"EXISTS", b"")
@@ -89,9 +92,8 @@ class FailoverConnection:
         self._probe_options = probe_options(options)
         super().__init__(host=host, port=port, **options)  # type: ignore[call-arg]
         self._plain_timeouts_s = self.socket_timeout, self.socket_connect_timeout
-        self._first_wait_s = Deadline.after(self._options.reply_timeout_s).limit(
-            self._options.silence_s
-        )
+        silence_s = self._options.silence_s
+        self._first_wait_s = min(silence_s, self._options.reply_timeout_s or silence_s)
 
     @property
     def awaits_reply(self) -> bool:
@@ -143,11 +145,11 @@ class FailoverConnection:
     def _send_now(self, requests: list[Request]) -> bool:
         """Take the requests, and send them if that needs no waiting. Else ``_send_rest`` is due."""
         session = self._session
+        if not (session.in_flight or session.is_streaming):
+            self._outage = None
         session.submit(requests)
         if self._unsent or not self._is_ready or self._epoch is not self._node.epoch:
             return False
-        if not (session.in_flight or session.is_streaming):
-            self._outage = None
         self._unsent = session.next_batch()
         self._heard_s = time.monotonic()
         return self._write()
@@ -212,6 +214,7 @@ class FailoverConnection:
                 raise self._closed_error() from failure
             reply = await self._run(read_reply, deadline, closes=closes)
         if self._session.queued and not self._session.in_flight and reply is not PENDING:
+            self._outage = None
             await self._send_rest()
         if isinstance(reply, exceptions.ResponseError):
             try:
@@ -224,7 +227,7 @@ class FailoverConnection:
         """The error for the caller. Raises a connection error for those that end the batch."""
         if has_code(error, "RESUME"):
             raise NodeUnavailableError(str(error))
-        if has_code(error, "EXPIRED") and self._session.in_flight:
+        if is_expired_batch(error):
             self._session.requeue()
             raise exceptions.ConnectionError(str(error))
         return ReplyLostError(str(error)) if has_code(error, "REPLYLOST") else error
@@ -252,7 +255,7 @@ class FailoverConnection:
         """Return if it is worth waiting on. Raises if the node has failed or the time is up."""
         step = deadline.for_step()
         step.check()
-        if time.monotonic() - self._heard_s >= self._options.silence_s:
+        if time.monotonic() - self._heard_s >= self._options.silence_s - _TIMER_ERROR_S:
             await self._probe_node(step)
             self._heard_s = time.monotonic()
             if self._is_ready and self._session.is_blocked:
@@ -264,20 +267,23 @@ class FailoverConnection:
         node = self._node
         if self._epoch is not node.epoch and not self._session.is_streaming:
             raise exceptions.ConnectionError("another connection has found the node unavailable")
-        if time.monotonic() - node.probed_s < self._options.silence_s / 2:
+        # A read shows that the node has a majority too. A node without one ends blocked requests
+        # and subscriptions by itself, so their frequent probes need not touch the store.
+        request = HELLO if self._session.is_blocked else _READ
+        if time.monotonic() - node.probed_s.get(request, -math.inf) < self._options.silence_s / 2:
             return
         try:
             try:
-                await self._io_probe(self._step_timeout_s(deadline))
+                await self._io_probe(request, self._step_timeout_s(deadline))
             except exceptions.ConnectionError:  # the node may have closed an idle probe connection
-                await self._io_probe(self._step_timeout_s(deadline))
+                await self._io_probe(request, self._step_timeout_s(deadline))
         except TIMEOUTS:
             deadline.check()
             raise exceptions.TimeoutError("the node is silent") from None
         except exceptions.RedisError as error:
             if not (is_refusal(error) or "max number of clients" in str(error)):
                 raise NodeUnavailableError(str(error)) from None
-        node.probed_s = time.monotonic()
+        node.probed_s[request] = time.monotonic()
 
     def _step_timeout_s(self, deadline: Deadline) -> float:
         factor = self._outage.timeout_factor if self._outage else 1
@@ -318,7 +324,10 @@ class FailoverConnection:
             if not (self._is_ready or self._is_plain):
                 await self._reconnect(deadline, closes)
             try:
-                self._unsent = self._unsent or self._session.next_batch()
+                session = self._session
+                self._unsent = self._unsent or (
+                    session.take_queued() if self._is_plain else session.next_batch()
+                )
                 await self._flush(deadline)
                 if read is None:
                     return None
@@ -375,7 +384,7 @@ class FailoverConnection:
             raise
         finally:
             self._connector = None
-        if not (self._session.in_flight or self._session.queued):
+        if not (self.awaits_reply or self._session.is_streaming):  # else the next reply ends it
             self._outage = None
         for reference in list(self._connect_callbacks):
             if (callback := reference()) and inspect.isawaitable(result := callback(self)):
@@ -423,12 +432,12 @@ class FailoverConnection:
             raise self._lost_error(f"no node has served for {elapsed_s:.1f} s: {error}") from error
         if not outage.has_tried_all:
             return
-        # One refusal is not enough: a witness knows no users.
+        # One refusal is not enough: that node may lag, or only its certificate be wrong.
         if outage.refusal and not outage.has_logged_in:
             if self._is_in_write():
                 raise self._lost_error(outage.refusal) from outage.refusal
             raise outage.refusal
-        if not session.in_flight and error and self._cluster.has_sessions is False:
+        if error and self._cluster.has_sessions is False and not self.awaits_reply:
             raise error
         if not self.awaits_reply and elapsed_s >= (options.connect_timeout_s or options.failover_s):
             raise self._timeout_error()
@@ -510,9 +519,8 @@ class FailoverConnection:
                 raise
         session, cluster = self._session, self._cluster
         outage.has_logged_in = True
-        has_state = session.state.watches or session.state.transaction
-        has_begun = session.in_flight or (session.queued and session.may_have_written)
-        if has_state or has_begun or (cluster.has_sessions and not outage.has_tried_all):
+        needs_session = self._is_in_write() or session.state.watches or session.state.transaction
+        if needs_session or (cluster.has_sessions and not outage.has_tried_all):
             raise exceptions.ConnectionError(f"{self._node} has no sessions: {reason}")
         if not cluster.has_warned:
             text = (
@@ -522,6 +530,7 @@ class FailoverConnection:
             warnings.warn(text, NotExactlyOnceWarning, stacklevel=1)
             cluster.has_warned = True
         await self._restore_watches(deadline)
+        session.requeue()  # reads
         self.socket_connect_timeout = self._plain_timeouts_s[1]
         cluster.has_sessions, self._is_plain = False, True
         self._io_set_timeout(self._plain_timeouts_s[0])
@@ -563,8 +572,8 @@ class FailoverConnection:
     async def _io_disconnect(self) -> None:
         raise NotImplementedError
 
-    async def _io_probe(self, timeout_s: float) -> None:
-        """Send ONCE HELLO on the probe connection, and read the reply."""
+    async def _io_probe(self, request: bytes, timeout_s: float) -> None:
+        """Send a request on the probe connection, and read the reply."""
         raise NotImplementedError
 
     async def _io_sleep(self, duration_s: float) -> None:

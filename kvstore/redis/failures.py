@@ -95,16 +95,22 @@ def has_code(error: BaseException, code: str) -> bool:
 
 
 def is_witness(error: BaseException) -> bool:
-    return isinstance(error, exceptions.ResponseError) and "witness" in str(error)
+    """Whether an error reply is that of a witness, which has neither data nor users."""
+    is_redirect = isinstance(error, exceptions.MovedError) or has_code(error, "MOVED")
+    return is_redirect or "this node is a witness" in str(error)
+
+
+def is_expired_batch(error: BaseException) -> bool:
+    """Whether the rest of the batch was refused. The code alone could be that of a script's error."""
+    return has_code(error, "EXPIRED") and "the batch is older than a session" in str(error)
 
 
 def is_unavailable(error: BaseException) -> bool:
     """Whether an error reply says that another node may serve the request."""
     return (
-        isinstance(
-            error, exceptions.BusyLoadingError | exceptions.ClusterDownError | exceptions.MovedError
-        )
-        or any(has_code(error, code) for code in ("RESUME", "CLUSTERDOWN", "MOVED", "BUSY"))
+        isinstance(error, exceptions.BusyLoadingError | exceptions.ClusterDownError)
+        or has_code(error, "CLUSTERDOWN")
+        or has_code(error, "RESUME")
         or is_witness(error)
     )
 

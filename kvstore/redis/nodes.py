@@ -29,7 +29,7 @@ class Node:
     host: str
     port: int
     failed_s: float = float("-inf")  # when a connection to it last failed
-    probed_s: float = float("-inf")  # when it last answered a probe
+    probed_s: dict[bytes, float] = field(default_factory=dict)  # when it last answered each probe
     # Replaced at each outage. A connection from an earlier epoch reconnects before it sends.
     epoch: object = field(default_factory=object)
 

@@ -10,7 +10,12 @@ from typing import Any, Final
 
 from kvstore.redis.nodes import parse_nodes, split_url
 
-OWN_OPTIONS: Final = ("nodes", "silence_timeout", "failover_timeout", "keep_watches")
+OWN_OPTIONS: Final[tuple[str, ...]] = (
+    "nodes",
+    "silence_timeout",
+    "failover_timeout",
+    "keep_watches",
+)
 SILENCE_TIMEOUT_S: Final = 1.0
 FAILOVER_TIMEOUT_S: Final = 30.0
 # ``redis.Redis`` passes its defaults for these on as if the caller had chosen them.

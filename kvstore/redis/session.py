@@ -120,9 +120,7 @@ class Session:
     def next_batch(self) -> bytes:
         """The bytes to send now. Empty while a batch is in flight, or if nothing is queued."""
         if self.is_streaming:
-            data = b"".join([data for _, data in self.queued])
-            self.queued.clear()
-            return data
+            return self.take_queued()
         if self.in_flight:
             return b""
         pieces, self._has_header = _take_batch(self.queued, self.in_flight)
@@ -138,6 +136,12 @@ class Session:
         self.may_have_written = True
         self.batch_count += 1
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
+
+    def take_queued(self) -> bytes:
+        """All queued requests without a header. Their replies are not counted."""
+        data = b"".join([data for _, data in self.queued])
+        self.queued.clear()
+        return data
 
     # ---- Replies ----
 

@@ -1,0 +1,112 @@
+"""Every way to make a client of ``kvstore.redis`` gives a protected one, or an error."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+import redis
+
+import kvstore.redis
+from kvstore.redis.nodes import split_url
+from tests.support.program import ROOT
+
+
+def nodes_of(client):
+    """The addresses that a new connection of the client knows. It is not opened."""
+    connection = client.connection_pool.make_connection()
+    return [str(node) for node in connection._cluster.nodes]
+
+
+CONSTRUCTORS = {
+    "from_url": lambda kv, library: kv.from_url("redis://a:1,b:2/0"),
+    "query": lambda kv, library: kv.Redis.from_url("redis://a:1?nodes=b:2"),
+    "host": lambda kv, library: kv.Redis(host="a", port=1, nodes=["b:2"]),
+    "ssl": lambda kv, library: kv.Redis(host="a", port=1, nodes="b:2", ssl=True),
+    "pool": lambda kv, library: kv.Redis.from_pool(
+        kv.ConnectionPool(host="a", port=1, nodes="b:2")
+    ),
+    "blocking pool": lambda kv, library: library.Redis(
+        connection_pool=kv.BlockingConnectionPool.from_url("rediss://a:1,b:2", timeout=1)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CONSTRUCTORS)
+def test_client_and_its_copy_know_all_nodes(connect, name):
+    """RQ copies a client in this way."""
+    client = CONSTRUCTORS[name](connect.module, connect.library)
+    pool = client.connection_pool
+    copied = connect.library.ConnectionPool(pool.connection_class, **pool.connection_kwargs)
+
+    assert nodes_of(client) == nodes_of(type(client)(connection_pool=copied)) == ["a:1", "b:2"]
+    has_tls = issubclass(pool.connection_class, connect.library.SSLConnection)
+    assert has_tls == (name in ("ssl", "blocking pool"))
+
+
+def test_positional_arguments():
+    client = kvstore.redis.Redis("a", 1, 3, None, 7, nodes="b:2")
+
+    assert nodes_of(client) == ["a:1", "b:2"]
+    assert client.connection_pool.connection_kwargs["socket_timeout"] == 7
+    assert client.auto_close_connection_pool
+
+
+def test_default_timeouts_of_redis_py_do_not_limit_a_failover(connect):
+    options = connect.module.Redis(host="a").connection_pool.make_connection()._options
+
+    assert (options.reply_timeout_s, options.connect_timeout_s) == (None, None)
+
+
+REFUSED = {
+    "has no failover": lambda kv, library: kv.Redis(connection_pool=library.ConnectionPool()),
+    "no failover: use": lambda kv, library: kv.Redis.from_pool(library.BlockingConnectionPool()),
+    "Unix socket": lambda kv, library: kv.Redis(unix_socket_path="kv.sock"),
+    "TCP addresses": lambda kv, library: kv.from_url("unix:///kv.sock"),
+    "client-side caching": lambda kv, library: kv.Redis(protocol=3, cache_config=object()),
+    "miss invalidations": lambda kv, library: kv.from_url("redis://a", cache_config=object()),
+    "to the connection pool": lambda kv, library: kv.Redis(
+        connection_pool=kv.ConnectionPool(), nodes="b"
+    ),
+    "with TLS": lambda kv, library: kv.from_url("rediss://a", connection_class=kv.Connection),
+    "host:port": lambda kv, library: kv.from_url("redis://a,b:port"),
+    "positive number": lambda kv, library: kv.from_url("redis://a?silence_timeout=0"),
+    "true or false": lambda kv, library: kv.from_url("redis://a?keep_watches=maybe"),
+}
+
+
+@pytest.mark.parametrize("message", REFUSED)
+def test_what_can_not_be_protected_is_refused(connect, message):
+    with pytest.raises((TypeError, ValueError), match=message):
+        REFUSED[message](connect.module, connect.library)
+
+
+def test_url_with_ipv6_addresses_and_commas_in_the_password():
+    url = "redis://user:a,b@c@[::1]:1,[fe80::2],c:3/4?client_name=x,y"
+    client = kvstore.redis.from_url(url)
+
+    assert split_url(url)[0] == "redis://user:a,b@c@[::1]:1/4?client_name=x,y"
+    assert nodes_of(client) == ["[::1]:1", "[fe80::2]:6379", "c:3"]
+    assert client.connection_pool.connection_kwargs["password"] == "a,b@c"
+
+
+def test_client_is_one_of_redis_py():
+    assert isinstance(kvstore.redis.Redis(), redis.Redis)
+
+
+@pytest.mark.slow
+def test_import_loads_no_server_code():
+    code = "import sys, kvstore.redis.asyncio; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
+
+    ours = {name for name in modules if name.startswith(("kvstore", "raft"))}
+    assert {name for name in ours if ".redis" not in name} == {"kvstore", "kvstore.startup"}
+
+
+@pytest.mark.slow
+def test_import_without_redis_py_names_the_extra():
+    command = [sys.executable, "-S", "-E", "-c", "import kvstore.redis"]
+    result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
+
+    assert "pip install 'kv-store-server[redis]'" in result.stderr

@@ -1,0 +1,518 @@
+"""``kvstore.redis`` on real nodes. A proxy loses a chosen reply, or delivers a request late."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from importlib.util import find_spec
+
+import pytest
+import redis
+
+import kvstore.redis.asyncio
+from kvstore.redis import (
+    NoNodeError,
+    OutcomeUnknownError,
+    Redis,
+    ReplyLostError,
+    ReplyTimeoutError,
+    UnreachableError,
+)
+from kvstore.testing import Cluster
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
+from tests.support.program import ROOT
+
+pytestmark = pytest.mark.cluster
+
+INCR = "return redis.call('INCR', 'n')"
+EXPIRED_BATCH = b"-EXPIRED the batch is older than a session that has been dropped\r\n"
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with Cluster(3) as running:
+        yield running
+
+
+@pytest.fixture
+def direct(cluster):
+    """A client that meets no proxy, on an empty store."""
+    with Redis.from_url(cluster.url, protocol=2, silence_timeout=20) as client:
+        client.flushall()
+        yield client
+
+
+@pytest.fixture
+def proxy(cluster, direct, make_proxy):
+    return make_proxy(cluster.nodes[0].port)
+
+
+@pytest.fixture
+def url(cluster, proxy):
+    """The proxy first, and then another node."""
+    return f"redis://{proxy.address},127.0.0.1:{cluster.nodes[1].port}"
+
+
+@pytest.fixture(params=[2, 3], ids=["resp2", "resp3"])
+def r(request, connect, url):
+    return connect(url, protocol=request.param)
+
+
+def next_message(pubsub):
+    while (message := pubsub.get_message(timeout=0.05)) is None:
+        pass
+    return message["type"], message["data"]
+
+
+# ---- Writes ----
+
+WRITES = {
+    "write": (b"INCRBY", lambda r: r.incr("n"), 1),
+    "script": (b"EVAL", lambda r: r.eval(INCR, 0), 1),
+    "function": (b"FCALL", lambda r: r.fcall("add", 0), 1),
+    "transaction": (
+        b"EXEC",
+        lambda r: r.pipeline().get("n").incr("n").ping().execute(),
+        [None, 1, True],
+    ),
+    "read before write": (
+        b"INCRBY",
+        lambda r: r.pipeline(False).keys().get("n").incr("n").get("n").execute(),
+        [[], None, 1, b"1"],
+    ),
+}
+
+
+@pytest.mark.parametrize("fault", ["lose_reply", "hold_request"])
+@pytest.mark.parametrize("case", WRITES)
+def test_write_takes_effect_once_and_returns_its_reply(r, proxy, direct, case, fault):
+    marker, write, reply = WRITES[case]
+    library = f"#!lua name=lib\nredis.register_function('add', function() {INCR} end)"
+    direct.function_load(library, replace=True)
+    getattr(proxy, fault)(marker)
+
+    assert write(r) == reply
+    proxy.deliver_late()
+    assert direct.get("n") == b"1"
+
+
+def test_write_survives_the_failure_of_its_resumption(connect, proxy, direct):
+    proxy.lose_reply(b"INCRBY")
+    proxy.hold_request(b"RESUME")
+    proxy.lose_reply(b"RESUME")
+
+    assert connect(f"redis://{proxy.address}").incr("n") == 1
+    proxy.deliver_late()
+    assert direct.get("n") == b"1"
+
+
+@pytest.mark.parametrize("is_transaction", [False, True])
+def test_pipeline_of_several_batches(connect, url, proxy, is_transaction):
+    pipeline = connect(url).pipeline(is_transaction)
+    for _ in range(2100):
+        pipeline.incr("n")
+    proxy.lose_reply(b"last")
+
+    assert pipeline.echo("last").execute() == [*range(1, 2101), b"last"]
+
+
+def test_large_requests_are_cut_into_batches(connect, url, direct):
+    pipeline = connect(url).pipeline(False)
+    for _ in range(8):
+        pipeline.append("text", b"x" * 500_000)
+
+    assert pipeline.execute()[-1] == 4_000_000
+
+
+def test_error_reply_is_the_original_one(r, proxy, direct):
+    direct.set("n", "text")
+    proxy.lose_reply(b"INCRBY", meanwhile=lambda: direct.delete("n"))
+
+    with pytest.raises(redis.ResponseError, match="not an integer"):
+        r.incr("n")
+
+
+@pytest.mark.parametrize("code", ["EXPIRED", "BUSY", "UNKNOWN"])
+def test_error_of_a_script_is_not_taken_for_one_of_the_protocol(connect, url, direct, code):
+    with pytest.raises(redis.ResponseError, match=f"^{code} token"):
+        connect(url).eval(f"redis.call('INCR', 'n') return redis.error_reply('{code} token')", 0)
+
+    assert direct.get("n") == b"1"
+
+
+def test_reply_too_large_to_keep_says_that_the_write_was_done(connect, url, proxy, direct):
+    direct.set("large", b"x" * 2**21)
+    proxy.lose_reply(b"GETDEL")
+
+    with pytest.raises(ReplyLostError):
+        connect(url).getdel("large")
+    assert not direct.exists("large")
+
+
+def test_expired_batch_is_sent_as_a_new_one(connect, url, proxy):
+    proxy.hold_request(b"INCRBY", reply=EXPIRED_BATCH)
+
+    assert connect(url).incr("n") == 1
+
+
+def test_expired_resumption_is_an_unknown_outcome(connect, proxy):
+    r = connect(f"redis://{proxy.address}", retry=connect.retry(3))
+    proxy.lose_reply(b"INCRBY")
+    proxy.hold_request(b"RESUME", reply=EXPIRED_BATCH)
+
+    with pytest.raises(OutcomeUnknownError, match="once or not at all"):
+        r.incr("n")
+    assert r.incr("n") == 2
+
+
+def test_read_has_no_header_and_a_write_shares_one_send_with_its_header(connect, url, proxy):
+    r = connect(url)
+
+    r.get("n")
+    assert proxy.received[-1] == b"*2\r\n$3\r\nGET\r\n$1\r\nn\r\n"
+    r.pipeline(False).set("a", 1).set("b", 2).execute()
+    assert proxy.received[-1].startswith(b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n")
+    assert proxy.received[-1].count(b"SET") == 2
+
+
+# ---- The connection's state ----
+
+
+def increment_if_unchanged(r):
+    pipeline = r.pipeline()
+    pipeline.watch("n")
+    pipeline.multi()
+    return pipeline.incr("n").execute()
+
+
+def test_completed_exec_is_no_watch_error(r, proxy):
+    proxy.lose_reply(b"EXEC")
+
+    assert increment_if_unchanged(r) == [1]
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_watch_moves_to_the_next_node(r, proxy, direct, is_changed):
+    direct.set("n", 5)
+    proxy.hold_request(b"EXEC", meanwhile=lambda: is_changed and direct.set("n", 5))
+
+    with pytest.raises(redis.WatchError) if is_changed else nullcontext():
+        assert increment_if_unchanged(r) == [6]
+    proxy.deliver_late()
+    assert direct.get("n") == (b"5" if is_changed else b"6")
+
+
+def test_without_keep_watches_exec_fails_and_is_never_done(connect, url, proxy, direct):
+    proxy.hold_request(b"EXEC")
+
+    with pytest.raises(redis.WatchError):
+        increment_if_unchanged(connect(url + "?keep_watches=no"))
+    proxy.deliver_late()
+    assert direct.get("n") is None
+
+
+def test_watch_is_restored_in_its_own_database(connect, url, proxy, direct):
+    r = connect(url, single_connection_client=True)
+    assert r.execute_command("WATCH", "n") is True
+    r.select(2)
+    r.execute_command("MULTI")
+    r.execute_command("INCR", "n")
+    proxy.hold_request(b"EXEC", meanwhile=lambda: direct.set("n", 1))
+
+    assert r.execute_command("EXEC") is None
+
+
+def test_login_database_and_name_are_restored(connect, url, proxy, direct):
+    direct.execute_command("ACL", "SETUSER", "other", "on", ">secret", "~*", "+@all")
+    r = connect(url, decode_responses=True)
+    r.auth("secret", "other")
+    r.client_setname("worker")
+    r.pipeline().select(5).execute()
+    proxy.lose_reply(b"INCRBY")
+
+    assert r.incr("n") == 1
+    info = r.client_info()
+    assert (info["user"], info["db"], info["name"], r.get("n")) == ("other", 5, "worker", "1")
+
+
+def test_connection_with_tracking_does_not_move_unnoticed(connect, url, proxy):
+    r = connect(url, protocol=3)
+    r.client_tracking_on()
+    proxy.lose_reply(b"GET")
+
+    with pytest.raises(NoNodeError):
+        r.get("n")
+
+
+# ---- Blocking pops ----
+
+
+@pytest.mark.parametrize("fault", ["lose_reply", "hold_request"])
+@pytest.mark.parametrize("marker", [b"BLPOP", b"ACK"])
+def test_pop_takes_one_element(r, proxy, direct, marker, fault):
+    direct.rpush("queue", "a", "b", "c")
+    getattr(proxy, fault)(marker)
+
+    assert list(r.blpop("queue", 0)) == [b"queue", b"a"]
+    proxy.deliver_late()
+    assert direct.lrange("queue", 0, -1) == [b"b", b"c"]
+
+
+def test_pops_in_a_pipeline_and_in_a_transaction(r, direct):
+    direct.rpush("queue", "a", "b", "c", "d")
+
+    for is_transaction, elements in ((False, [b"a", b"b"]), (True, [b"c", b"d"])):
+        pipeline = r.pipeline(is_transaction).blpop("queue").incr("n").blpop("queue")
+        assert [reply[1] for reply in pipeline.execute()[::2]] == elements
+
+
+def test_element_that_the_caller_never_read_is_requeued(connect, url, direct):
+    direct.rpush("queue", "a")
+    r = connect(url, single_connection_client=True)
+    r.ping()
+    r.connection.send_command("BLPOP", "queue", 0)
+    eventually(lambda: not direct.exists("queue"), "the element is popped")
+
+    assert r.connection.awaits_reply
+    r.connection.disconnect()
+    assert direct.blpop("queue", WAIT_TIMEOUT_S) == (b"queue", b"a")
+
+
+def test_blocked_request_stays_on_a_node_that_answers_probes(connect, url, proxy):
+    r = connect(url, silence_timeout=0.3)
+
+    assert r.blpop("queue", 0.5) is None
+    assert proxy.connection_count >= 2
+
+
+# ---- Silence and timeouts ----
+
+
+def test_one_connection_finds_a_silent_node_for_all(connect, url, proxy):
+    first, second = connect(url, silence_timeout=0.3), connect(url)
+    assert (first.incr("n"), second.incr("n")) == (1, 2)
+    proxy.is_silent = True
+
+    assert first.incr("n") == 3
+    proxy.received.clear()
+    assert second.incr("n") == 4
+    assert not proxy.received
+
+
+def test_socket_timeout_ends_a_write_and_retry_does_not_repeat_it(connect, url, proxy):
+    """Nor does the timeout become a WatchError, which would say that nothing was written."""
+    r = connect(
+        url, socket_timeout=0.5, retry=connect.retry(3), retry_on_error=[redis.TimeoutError]
+    )
+    pipeline = r.pipeline()
+    pipeline.watch("n")
+    pipeline.multi()
+    proxy.is_silent = True
+
+    with pytest.raises(ReplyTimeoutError, match="once or not at all"):
+        pipeline.incr("n").execute()
+    assert r.get("n") is None
+
+
+def test_retry_repeats_a_read_after_socket_timeout(connect, url, proxy):
+    r = connect(
+        url, socket_timeout=0.5, retry=connect.retry(9), retry_on_error=[redis.TimeoutError]
+    )
+    r.set("n", 1)
+    proxy.is_silent = True
+
+    assert r.get("n") == b"1"
+
+
+def test_retry_does_not_repeat_a_pipeline_after_an_error_reply(connect, url, direct):
+    r = connect(url, retry=connect.retry(3), retry_on_error=[redis.ConnectionError])
+
+    with pytest.raises(redis.AuthenticationError):
+        r.pipeline(False).incr("n").auth("wrong", "nobody").execute()
+    assert direct.get("n") == b"1"
+
+
+def test_errors_say_whether_a_write_was_in_flight_when_no_node_is_left(connect, proxy):
+    r = connect(f"redis://{proxy.address}", failover_timeout=0.1)
+    proxy.lose_reply(b"INCRBY", meanwhile=proxy.close)
+
+    with pytest.raises(UnreachableError, match="once or not at all"):
+        r.incr("n")
+    with pytest.raises(NoNodeError, match="nothing was written"):
+        r.incr("n")
+
+
+def test_socket_connect_timeout_ends_the_search_for_a_node(connect, proxy):
+    proxy.close()
+    r = connect(f"redis://{proxy.address}", socket_connect_timeout=0.1, failover_timeout=1e6)
+
+    with pytest.raises(redis.TimeoutError, match="nothing was written"):
+        r.incr("n")
+
+
+def test_timeout_of_a_read_leaves_the_request_in_flight(connect, url, direct):
+    r = connect(url, single_connection_client=True)
+    r.ping()
+    r.connection.send_command("BLPOP", "queue", 0)
+
+    with nullcontext() if connect.is_asyncio else pytest.raises(redis.TimeoutError):
+        assert r.connection.read_response(timeout=0.01, disconnect_on_error=False) is None
+    direct.rpush("queue", "a")
+    assert r.connection.read_response() == [b"queue", b"a"]
+
+
+def test_health_check_precedes_a_request(connect, url, proxy):
+    r = connect(url, health_check_interval=1e-9)
+    r.incr("n")
+
+    assert r.incr("n") == 2
+    assert b"PING" in proxy.received[-2]
+
+
+# ---- Subscribers ----
+
+
+@pytest.mark.parametrize("fault", ["closed", "silent"])
+def test_subscriber_subscribes_again(connect, url, proxy, direct, fault):
+    pubsub = connect(url, silence_timeout=0.3 if fault == "silent" else 20).pubsub()
+    pubsub.subscribe("news")
+    assert next_message(pubsub) == ("subscribe", 1)
+
+    proxy.is_silent = True
+    if fault == "closed":
+        proxy.break_connections()
+
+    assert next_message(pubsub) == ("subscribe", 1)
+    direct.publish("news", "hello")
+    assert next_message(pubsub) == ("message", b"hello")
+
+
+def test_subscriber_that_must_not_miss_messages_gets_an_error(connect, url, proxy, monkeypatch):
+    monkeypatch.setattr(connect.module.Connection, "resubscribes", False)
+    pubsub = connect(url).pubsub()
+    pubsub.subscribe("news")
+    next_message(pubsub)
+    proxy.break_connections()
+
+    with pytest.raises(redis.ConnectionError):
+        next_message(pubsub)
+
+
+# ---- Threads, processes, greenlets and tasks ----
+
+
+def test_short_connections_reuse_one_session(connect, url, proxy):
+    for _ in range(3):
+        r = connect(url)
+        r.incr("n")
+        r.connection_pool.disconnect()
+
+    assert len({data.split()[6] for data in proxy.received if b"BATCH" in data}) == 1
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+@pytest.mark.parametrize("is_single", [False, True])
+def test_child_process_has_its_own_socket_and_session(url, proxy, is_single):
+    with Redis.from_url(url) as closed:
+        closed.incr("n")
+        r = Redis.from_url(url, single_connection_client=is_single, silence_timeout=20)
+        r.incr("n")
+
+    if not (pid := os.fork()):
+        try:
+            os._exit(r.incr("n"))
+        finally:
+            os._exit(0)
+
+    assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 3
+    assert r.incr("n") == 4
+    assert len({data.split()[6] for data in proxy.received if b"BATCH" in data}) == 3
+    r.close()
+
+
+def test_closing_the_pool_ends_a_blocked_request_in_another_thread(url, direct):
+    r = Redis.from_url(url, silence_timeout=20)
+    with ThreadPoolExecutor() as threads:
+        pop = threads.submit(r.blpop, "queue", 0)
+        eventually(lambda: any(c["cmd"] == "blpop" for c in direct.client_list()), "it blocks")
+        r.connection_pool.disconnect()
+
+        assert isinstance(pop.exception(WAIT_TIMEOUT_S), UnreachableError)
+
+
+GEVENT = """
+from gevent import monkey; monkey.patch_all()
+import gevent, sys
+from kvstore.redis import Redis
+r = Redis.from_url(sys.argv[1])
+with gevent.Timeout(0.05, False):
+    r.blpop("queue", 0)
+jobs = gevent.joinall([gevent.spawn(r.incr, "n") for _ in range(20)], raise_error=True)
+assert sorted(job.value for job in jobs) == list(range(1, 21))
+"""
+
+
+@pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+def test_greenlets_share_a_client(url, proxy):
+    proxy.lose_reply(b"INCRBY")
+
+    subprocess.run([sys.executable, "-c", GEVENT, url], cwd=ROOT, check=True)
+
+
+def test_cancelled_write_leaves_no_reply_for_the_next_request(url, proxy, direct):
+    async def cancel():
+        r = kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=20)
+        is_sent, is_cancelled = threading.Event(), threading.Event()
+        proxy.lose_reply(b"INCRBY", meanwhile=lambda: (is_sent.set(), is_cancelled.wait()))
+        write = asyncio.create_task(r.incr("n"))
+        await asyncio.to_thread(is_sent.wait)
+        write.cancel()
+        await asyncio.wait([write])
+        is_cancelled.set()
+        assert write.cancelled()
+        assert await r.incr("n", 10) == 11
+        await r.aclose()
+
+    asyncio.run(cancel())
+
+
+# ---- Real faults ----
+
+
+@pytest.mark.parametrize("fault", ["kill", "freeze", "partition"])
+def test_threads_and_a_blocked_consumer_outlive_their_node(cluster, direct, fault):
+    own = cluster.primary()
+    url = cluster.url.replace("//", f"//127.0.0.1:{own.port},")
+    r = Redis.from_url(url, failover_timeout=WAIT_TIMEOUT_S)
+    # With another name for each node, it has to find the fault by itself.
+    consumer = Redis.from_url(
+        url.replace("127.0.0.1", "localhost"), failover_timeout=WAIT_TIMEOUT_S
+    )
+    has_failed = threading.Event()
+
+    def count(key):
+        value = 0
+        while not has_failed.is_set():
+            assert r.incr(key) == (value := value + 1)
+        assert r.incr(key) == value + 1
+
+    with r, consumer, ThreadPoolExecutor() as threads:
+        pop = threads.submit(consumer.blpop, "queue", 0)
+        counters = [threads.submit(count, key) for key in "ab"]
+        try:
+            eventually(lambda: any(c["cmd"] == "blpop" for c in r.client_list()), "it blocks")
+            getattr(cluster, fault)(own)
+            has_failed.set()
+            r.rpush("queue", "job")
+
+            assert pop.result(WAIT_TIMEOUT_S)[1] == b"job"
+            assert [counter.result(WAIT_TIMEOUT_S) for counter in counters] == [None, None]
+        finally:
+            has_failed.set()
+            cluster.heal()
+            consumer.connection_pool.disconnect()
