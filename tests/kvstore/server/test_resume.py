@@ -305,11 +305,19 @@ def test_fenced_blocked_client_gets_no_element(connect):
     Batch(pusher, "RPUSH q a b").run(pusher)
     assert other.read(1) == [["q", "a"]]
     assert blocked.read(2) == ["-RESUME"]
+    assert pop.ack(other) == 1
     assert pusher.ask("LRANGE q 0 -1") == [["b"]]
 
 
 def test_write_outside_a_batch_is_refused(connect):
     assert connect().ask("INCR n", "SET n 1", "GET n") == ["-ERR", "-ERR", None]
+
+
+def test_subcommands_for_the_connection_never_reach_the_log(connect):
+    wire = connect()
+    lines = ["SESSION DO 1 1 1 ONCE HELLO", "MULTI", "ONCE FAILWATCH", "INCR n", "EXEC"]
+
+    assert Batch(wire, *lines).run(wire) == ["-ERR", "OK", "OK", "QUEUED", [1]]
 
 
 @pytest.mark.parametrize(

@@ -28,7 +28,7 @@ NOW_MS = 1_800_000_000_000
 TIMESTAMPS = st.integers(0, 2**64 - 1)
 SERIALS = st.integers(1, INT64_MAX)
 ENVELOPES = st.sampled_from(IN_DATABASE) | st.builds(
-    Envelope, st.integers(0, 15), st.tuples(SERIALS, SERIALS, SERIALS)
+    Envelope, st.integers(0, 15), st.tuples(SERIALS, SERIALS, SERIALS), st.none()
 )
 # The first argument is the command's name, which distinguishes it from an envelope in argv form.
 ARGVS = st.lists(st.binary(max_size=40), max_size=11).map(lambda rest: [b"SET", *rest])
@@ -121,5 +121,5 @@ def test_payload_when_of_a_later_version_then_refused() -> None:
 
     with pytest.raises(ValueError, match="unknown payload format 5"):
         decode_payload(b"\x05" + payload[1:])
-    with pytest.raises(ValueError, match="columns 0b1000 of a payload are unknown"):
-        decode_payload(payload[:17] + b"\x08" + payload[18:])
+    with pytest.raises(ValueError, match="columns 0b10000 of a payload are unknown"):
+        decode_payload(payload[:17] + b"\x10" + payload[18:])
