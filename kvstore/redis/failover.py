@@ -107,8 +107,11 @@ class FailoverConnection:
 
     @retry.setter
     def retry(self, retry: Any) -> None:
-        self._retry = copy.copy(retry)
-        self._retry.call_with_retry = self._io_guard_retry(retry, self._session)
+        if not hasattr(retry, "__dict__"):  # redis-py 5's asyncio class has slots
+            with_dict = type("Retry", (type(retry),), {})
+            retry = with_dict(retry._backoff, retry._retries, retry._supported_errors)
+        self._retry = copy.copy(retry)  # redis-py adds ``retry_on_error`` to this copy
+        self._retry.call_with_retry = self._io_guard_retry(self._retry, self._session)
 
     def pack_commands(self, commands: Iterable[Any]) -> Any:
         if self._is_plain:

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 import redis
+from redis.backoff import NoBackoff
+from redis.retry import Retry
 
 import kvstore.redis
 from kvstore.redis.nodes import split_url
@@ -110,3 +112,18 @@ def test_import_without_redis_py_names_the_extra():
     result = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=False)
 
     assert "pip install 'kv-store-server[redis]'" in result.stderr
+
+
+def test_retry_on_error_when_a_retry_policy_is_given_then_it_adds_to_its_errors() -> None:
+    connection = kvstore.redis.Connection(
+        retry=Retry(NoBackoff(), 2), retry_on_error=[redis.ReadOnlyError]
+    )
+    failures: list[Exception] = []
+
+    def refuse() -> None:
+        raise redis.ReadOnlyError
+
+    with pytest.raises(redis.ReadOnlyError):
+        connection.retry.call_with_retry(refuse, failures.append)
+
+    assert len(failures) == 3
