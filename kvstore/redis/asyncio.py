@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, Self
 
@@ -27,9 +25,10 @@ from kvstore.redis.errors import (
     UnreachableError,
 )
 from kvstore.redis.failover import FailoverConnection
-from kvstore.redis.failures import Deadline, forbids_retry
+from kvstore.redis.failures import Deadline
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
-from kvstore.redis.session import PENDING, Session
+from kvstore.redis.retry import AsyncGuardedRetry
+from kvstore.redis.session import PENDING
 
 __all__ = [
     "BlockingConnectionPool",
@@ -51,6 +50,7 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
     """A ``redis.asyncio.Connection`` with failover and exactly-once writes."""
 
     _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
+    _retry_class: ClassVar[Any] = AsyncGuardedRetry
     _probe_class: ClassVar[Any] = redis.asyncio.Connection
 
     async def connect(self) -> None:
@@ -144,24 +144,6 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
             return asyncio.current_task()
         except RuntimeError:  # the garbage collector closes a coroutine after its loop
             return None
-
-    @staticmethod
-    def _io_guard_retry(retry: Any, session: Session) -> Callable[..., Any]:
-        def call_with_retry(do: Any, fail: Any, *args: Any, **options: Any) -> Any:
-            batch_count = session.batch_count
-
-            async def on_failure(error: Exception, *details: Any) -> None:
-                if batch_count == session.batch_count and not forbids_retry(error):
-                    await fail(error, *details)
-                    return
-                # It cleans up, but its WatchError would claim that nothing was written.
-                with suppress(redis.RedisError):
-                    await fail(error, *details)
-                raise error
-
-            return type(retry).call_with_retry(retry, do, on_failure, *args, **options)
-
-        return call_with_retry
 
     def _io_set_timeout(self, timeout_s: float | None) -> None:
         # In session mode this class times each read itself.

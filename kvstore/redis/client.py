@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 import threading
 import time
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
 from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, Self, TypeVar
@@ -16,9 +16,10 @@ from redis.retry import Retry
 
 from kvstore.redis.commands import Request, command_name, split_requests
 from kvstore.redis.failover import FailoverConnection
-from kvstore.redis.failures import Deadline, forbids_retry
+from kvstore.redis.failures import Deadline
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
-from kvstore.redis.session import PENDING, Session
+from kvstore.redis.retry import GuardedRetry
+from kvstore.redis.session import PENDING
 
 T = TypeVar("T")
 
@@ -38,6 +39,7 @@ class Connection(FailoverConnection, redis.Connection):
     """A ``redis.Connection`` with failover and exactly-once writes."""
 
     _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
+    _retry_class: ClassVar[Any] = GuardedRetry
     _probe_class: ClassVar[Any] = redis.Connection
     _sock: Any
 
@@ -135,24 +137,6 @@ class Connection(FailoverConnection, redis.Connection):
 
     def _io_caller(self) -> object:
         return threading.get_ident()  # with gevent, that of the greenlet
-
-    @staticmethod
-    def _io_guard_retry(retry: Any, session: Session) -> Callable[..., Any]:
-        def call_with_retry(do: Any, fail: Any, *args: Any, **options: Any) -> Any:
-            batch_count = session.batch_count
-
-            def on_failure(error: Exception, *details: Any) -> None:
-                if batch_count == session.batch_count and not forbids_retry(error):
-                    fail(error, *details)
-                    return
-                # It cleans up, but its WatchError would claim that nothing was written.
-                with suppress(redis.RedisError):
-                    fail(error, *details)
-                raise error
-
-            return type(retry).call_with_retry(retry, do, on_failure, *args, **options)
-
-        return call_with_retry
 
     def _io_set_timeout(self, timeout_s: float | None) -> None:
         self.socket_timeout = timeout_s

@@ -11,7 +11,6 @@ Rule 3: redis-py's own methods run unchanged during its handshake, and with a pl
 
 from __future__ import annotations
 
-import copy
 import inspect
 import math
 import time
@@ -42,6 +41,7 @@ from kvstore.redis.failures import (
     is_refusal,
     is_unavailable,
     is_witness,
+    may_follow_close,
 )
 from kvstore.redis.nodes import DEFAULT_PORT, shared_cluster
 from kvstore.redis.options import OWN_OPTIONS, FailoverOptions, probe_options
@@ -52,8 +52,6 @@ Reader = Callable[[float], Awaitable[Any]]
 
 _CONNECT_POLL_S: Final = 0.01
 _TIMER_ERROR_S: Final = 0.002  # by which a timeout may end early
-# redis-py raises any of these if another thread closes the connection during a read.
-_ERRORS_OF_CLOSED_SOCKET: Final = (*CONNECTION_ERRORS, AttributeError)
 _READ: Final = pack(b"EXISTS", b"")
 
 
@@ -62,7 +60,10 @@ class FailoverConnection:
 
     # If False, a subscriber gets a ConnectionError, and so knows that it may have missed messages.
     resubscribes: ClassVar[bool] = True
+
+    # From the subclass.
     _no_retry: ClassVar[Any]
+    _retry_class: ClassVar[Any]
 
     # From redis-py's class.
     host: Any
@@ -107,8 +108,7 @@ class FailoverConnection:
 
     @retry.setter
     def retry(self, retry: Any) -> None:
-        self._retry = copy.copy(retry)
-        self._retry.call_with_retry = self._io_guard_retry(retry, self._session)
+        self._retry = self._retry_class(retry, self._session)
 
     def pack_commands(self, commands: Iterable[Any]) -> Any:
         if self._is_plain:
@@ -209,7 +209,7 @@ class FailoverConnection:
 
         if reply is PENDING:
             if not (self._is_ready or self.awaits_reply or self._session.is_streaming):
-                if failure is not None and not isinstance(failure, _ERRORS_OF_CLOSED_SOCKET):
+                if failure is not None and not may_follow_close(failure):
                     raise failure
                 raise self._closed_error() from failure
             reply = await self._run(read_reply, deadline, closes=closes)
@@ -335,8 +335,11 @@ class FailoverConnection:
                     return result
             except exceptions.AuthenticationError:
                 raise  # the reply to a request
-            except CONNECTION_ERRORS as error:
-                self._check_not_closed(closes)
+            except Exception as error:
+                if may_follow_close(error):
+                    self._check_not_closed(closes)
+                if not isinstance(error, CONNECTION_ERRORS):
+                    raise
                 self._is_ready = False
                 self._add_failure(error)
                 if not self._can_move():
@@ -547,11 +550,6 @@ class FailoverConnection:
 
     def _io_caller(self) -> object:
         """The identity of the current thread or task."""
-        raise NotImplementedError
-
-    @staticmethod
-    def _io_guard_retry(retry: Any, session: Session) -> Callable[..., Any]:
-        """``retry.call_with_retry``, but without retries once a batch was sent (rule 1)."""
         raise NotImplementedError
 
     def _io_set_timeout(self, timeout_s: float | None) -> None:

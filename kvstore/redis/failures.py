@@ -10,8 +10,6 @@ from typing import Final
 
 from redis import exceptions
 
-from kvstore.redis.errors import NoNodeError, OutcomeUnknownError
-
 TIMEOUTS: Final = (exceptions.TimeoutError, TimeoutError)
 CONNECTION_ERRORS: Final = (exceptions.ConnectionError, exceptions.TimeoutError, OSError)
 PAUSE_S: Final = 0.05  # after each round through all nodes
@@ -125,7 +123,6 @@ def is_refusal(error: BaseException) -> bool:
     )
 
 
-def forbids_retry(error: BaseException) -> bool:
-    """Whether redis-py's ``retry`` must not follow this error, even of a read."""
-    has_used_failover_timeout = type(error) is NoNodeError
-    return has_used_failover_timeout or isinstance(error, OutcomeUnknownError)
+def may_follow_close(error: BaseException) -> bool:
+    """Whether redis-py raises such an error when another thread closes a connection in a read."""
+    return isinstance(error, CONNECTION_ERRORS) or type(error) in (AttributeError, ValueError)
