@@ -49,6 +49,7 @@ from kvstore.scripts.speculative_reads import SpeculativeRun
 from kvstore.scripts.worker_cache_sync import WorkerCacheSync
 from kvstore.scripts.worker_process import SCRIPT_S_MAX, ScriptWorker, WorkerDiedError
 from kvstore.scripts.write_gate import WriteGate
+from kvstore.state.batch_sessions import ResumeError
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_batch
 from kvstore.state.forwarded_script_entries import encode_script_result
 from kvstore.state.state_machine import StoreMachine
@@ -300,6 +301,11 @@ class ScriptScheduler:
             store = self._machine.store
             now_ms = max(self._node.cluster_clock.now_ms(), store.last_stamp_ms)
             refusals = {each: store.sessions.batches.refusal(tag, now_ms) for each, tag in tagged}
+        # The session can't refuse the second copy of an attempt if both share an entry.
+        first_copies = {tag[:3]: request for request, tag in reversed(tagged)}
+        for request, tag in tagged:
+            if first_copies[tag[:3]] is not request:
+                refusals[request] = ResumeError("this attempt at the batch has arrived twice")
         for request, refusal in refusals.items():
             if refusal is not None:
                 request.on_done(refusal, 0)

@@ -101,7 +101,8 @@ class Replay:
         if isinstance(spec, KVError):
             return spec
         if may_block(spec, item):
-            return NULL_ARRAY  # it had timed out
+            # A pop without a kept reply got nothing. What XREAD got is never in the log.
+            return ReplyLostError() if "logged" in spec.flags else NULL_ARRAY
         return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
 
     def _exec_reply(

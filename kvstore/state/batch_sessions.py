@@ -187,6 +187,15 @@ class BatchSessions:
             return ResumeError("this attempt at the batch has been superseded")
         return None
 
+    def are_independent(self, session_ids: Sequence[int]) -> bool:
+        """Whether a command of one of these sessions can't cause the refusal of another's.
+
+        It can if a session is named twice, or if opening one drops another and raises the floor.
+        """
+        distinct = {*session_ids}
+        new_count = sum(session_id not in self._sessions for session_id in distinct)
+        return len(distinct) == len(session_ids) and len(self) + new_count <= BATCH_SESSIONS_MAX
+
     def fence(self, session_id: int, batch: int, attempt: int, now_ms: int) -> None:
         """End all earlier attempts at a batch. Raises the error of ``refusal``."""
         if refusal := self.refusal(BatchTag(session_id, batch, attempt, 2**16, 0), now_ms):

@@ -326,8 +326,9 @@ class KeyValueStore:
     def _try_keep_sets(self, runs: TaggedRuns) -> bool:
         """Record batches of SETs in their sessions. Does nothing if any of them may be refused."""
         batches, now_ms = self.sessions.batches, self.context.now_ms
-        is_repeated = len(runs) > 1 and len({tag.session for tag, _ in runs}) < len(runs)
-        if is_repeated or any(batches.refusal(tag, now_ms) for tag, _ in runs):
+        if len(runs) > 1 and not batches.are_independent([tag.session for tag, _ in runs]):
+            return False
+        if any(batches.refusal(tag, now_ms) for tag, _ in runs):
             return False
         for tag, count in runs:
             batches.keep(tag, (OK_LINE,), now_ms, count)
