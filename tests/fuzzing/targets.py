@@ -10,9 +10,12 @@
 | log | one file of a log's directory | recover the log up to some record, or raise DataDirError |
 | sealed-log | the same, with right checksums | recover a log in order, or raise DataDirError |
 | backup | a backup that was damaged before it was sealed | restore exactly its state, or raise StateDbError |
+| payloads | a log entry with the tags of batch sessions | give commands that encode alike, or ValueError; apply SETs alike on both paths |
+| session-rows | the saved row of a batch session | give a session that is saved alike, or an error |
 | dumps | a value for RESTORE, with a right checksum | refuse it before the log, or keep it |
 | rules | the rules of a user | give a user whose text makes the same user, or an error |
 | client-port | what a client sends to a live node | go on serving others, with no more memory |
+| batches | batches after ONCE HELLO, each sent twice | the same, and execute no write twice |
 | peer-port | what a peer sends to a live node | the same |
 | http-port | what a browser sends to a live node | the same, and know each error |
 """
@@ -22,6 +25,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
+import re
 import shutil
 import socket
 import ssl
@@ -33,6 +37,7 @@ from collections.abc import Iterable
 from itertools import pairwise
 from pathlib import Path
 from typing import ClassVar, Final, Self, cast
+from unittest.mock import patch
 
 from kvstore.access.access_control import AUTH_THROTTLE_WAIT_S_MAX
 from kvstore.access.command_rules import commands_allowed_by
@@ -44,11 +49,23 @@ from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
 from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_reply, encode_request
+from kvstore.service.batch_session import REQUESTS_MAX
 from kvstore.settings.address import Address
-from kvstore.state import snapshots
-from kvstore.state.entry_payload import encode_payload
+from kvstore.state import batch_sessions, snapshots
+from kvstore.state.batch_sessions import FLOOR_ROW, BatchSession
+from kvstore.state.entry_payload import (
+    BatchTag,
+    Envelope,
+    decode_payload,
+    decode_set_commands,
+    encode_batch,
+    encode_payload,
+    encode_set_commands,
+)
+from kvstore.state.sessions import ClientSessions
 from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_machine import restore_backup
 from kvstore.state.state_schema import StateDbError, StateHeader
@@ -593,6 +610,90 @@ class Backup(_OnDisk):
             return state(db.load()[1])
 
 
+# ---- Batch sessions ----------------------------------------------------------------------------
+
+
+def _some_tag(rng: random.Random) -> BatchTag:
+    """A tag with numbers so small that they often meet those of another."""
+    return BatchTag(rng.randint(1, 5), rng.randint(1, 4), *(rng.randint(0, 1) for _ in range(3)))
+
+
+class Payloads(Target):
+    """The column of tags in a log entry, and tagged fast-path SETs."""
+
+    name = "payloads"
+    executions = 1000
+    _SESSIONS_MAX = 3
+
+    def make(self, rng: random.Random) -> bytes:
+        if rng.random() < 0.5:
+            runs = [(_some_tag(rng), rng.randint(1, 3)) for _ in range(rng.randint(1, 3))]
+            count = sum(count for _, count in runs)
+            resp = b"".join(encode_request([b"SET", b"k%d" % n, b"v"]) for n in range(count))
+            sets = parse_fast_path_sets(resp, resp.split(CRLF))
+            assert sets is not None
+            data = encode_set_commands(NOW, sets, runs)
+        else:
+            envelopes = (
+                Envelope(rng.randint(0, 1), rng.choice((None, (1, 2, 1))), tag)
+                for tag in (_some_tag(rng), None, _some_tag(rng))[: rng.randint(1, 3)]
+            )
+            data = encode_batch(NOW, [(each, [b"INCR", b"n"]) for each in envelopes], PROGRAM.level)
+        return mutated(rng, data, changes_max=2) if rng.random() < 0.7 else data
+
+    def run(self, data: bytes) -> None:
+        try:
+            now_ms, writes = decode_payload(data)
+        except ValueError:
+            return
+        tags = [envelope.batch_tag for envelope, _ in writes if envelope.batch_tag]
+        if not tags or not all(tag.session and tag.position < REQUESTS_MAX for tag in tags):
+            return  # no node makes such tags
+        assert decode_payload(encode_batch(now_ms, writes, PROGRAM.level)) == (now_ms, writes)
+        if decode_set_commands(data):
+            with patch.object(batch_sessions, "BATCH_SESSIONS_MAX", self._SESSIONS_MAX):
+                self._apply_on_both_paths(data)
+
+    def _apply_on_both_paths(self, data: bytes) -> None:
+        outcomes = []
+        for apply in (KeyValueStore.apply, KeyValueStore.apply_steps):
+            store = KeyValueStore()
+            agree_on(store, PROGRAM.level)
+            for session in range(1, self._SESSIONS_MAX + 1):
+                write(store, b"FENCE", b"%d" % session, b"2", b"0")
+            results = apply(store, store.applied_index + 1, data)
+            outcomes.append(([encode_reply(reply) for reply, _ in results], store.state_hash))
+            assert store.state_hash == store.recompute_state_hash()
+        assert outcomes[0] == outcomes[1], "the fast path changes the outcome"
+
+
+class SessionRows(Target):
+    """The row of a batch session, or that of the floor: the input's first byte chooses."""
+
+    name = "session-rows"
+    executions = 2000
+    choice_bytes = 1
+
+    def make(self, rng: random.Random) -> bytes:
+        if rng.random() < 0.1:
+            return b"\0" + mutated(rng, rng.randbytes(8), changes_max=1)
+        session = BatchSession(1)
+        session.batch, session.done_count, session.used_ms = NOW * 10**6, 4, NOW
+        kept = ((b":1\r\n",), (), None, (b"+OK\r\n", b"$1\r\nx\r\n"))
+        session.replies = rng.choice((None, dict(enumerate(rng.sample(kept, rng.randint(0, 4))))))
+        return b"\1" + mutated(rng, session.to_row(), changes_max=2)
+
+    def run(self, data: bytes) -> None:
+        row_id, sessions, again = FLOOR_ROW + data[0], ClientSessions(), ClientSessions()
+        try:
+            sessions.load([(row_id, data[1:])])
+        except (ValueError, struct.error):
+            return
+        again.load(filter(None, [sessions.row(row_id)]))
+        assert again.row(row_id) == sessions.row(row_id)
+        assert again.batches.hash == sessions.batches.hash
+
+
 # ---- Rules -------------------------------------------------------------------------------------
 
 
@@ -698,9 +799,13 @@ class ClientPort(Target):
         assert exchange(self._address, b"PING\n").startswith(b'{"status": "OK"')
 
     @staticmethod
-    def _send(address: tuple[str, int], data: bytes, end: str) -> None:
+    def _send(address: tuple[str, int], data: bytes, end: str, first: bytes = b"") -> None:
+        """Send the data in pieces, after the request ``first`` has had its short reply."""
         # Whoever has sent wrong passwords waits for the next answer.
         with socket.create_connection(address, timeout=10 + AUTH_THROTTLE_WAIT_S_MAX) as sock:
+            if first:
+                sock.sendall(first)
+                assert sock.recv(4096).startswith(b":")
             try:
                 for piece in _pieces(data):
                     sock.sendall(piece)
@@ -723,6 +828,46 @@ class ClientPort(Target):
         self._baseline.check()
         log = self._cluster.node("node1").log.read_text(errors="replace")
         assert "Traceback" not in log, log[log.index("Traceback") - 200 :][:3000]
+
+
+class Batches(ClientPort):
+    """Connections in session mode. A write that runs without its tag shows as a second increment."""
+
+    name = "batches"
+    executions = 100
+    _COUNTER = re.compile(rb"once:[a-z]{8}")
+    _AROUND_INCR = (
+        *(b"%b", b"%b", b"MULTI;%b;EXEC", b"MULTI;%b;PING;EXEC", b"WATCH w;MULTI;%b;EXEC"),
+        *(b"MULTI;%b", b"GET k;%b;GET k", b"EVAL return(1) 0;%b", b"BLPOP q 0.001;%b"),
+    )
+    _OTHERS = (b"ONCE HELLO", b"ONCE FAILWATCH", b"ONCE ACK 1 1", b"ONCE BATCH 1 1 1", b"RESET")
+
+    def make(self, rng: random.Random) -> bytes:
+        session, lines = rng.randrange(1, 2**62), []
+        for batch in range(1, rng.randint(2, 4)):
+            requests: list[bytes] = []
+            for _ in range(rng.randint(1, 3)):
+                key = b"once:" + bytes(rng.choices(range(ord("a"), ord("z") + 1), k=8))
+                script = b"EVAL return(redis.call('INCR',KEYS[1])) 1 "
+                increment = rng.choice((b"INCR ", b"INCR ", script)) + key
+                requests += (rng.choice(self._AROUND_INCR) % increment).split(b";")
+                requests += rng.choices(rng.choice((_REQUESTS, self._OTHERS)), k=rng.randint(0, 1))
+            count = len(requests) + rng.choice((0, 0, 0, 0, -1, 1))
+            first = b"ONCE BATCH %d %d %d" % (session, batch, count)
+            resume = b"ONCE RESUME %d %d 1 %d %d" % (session, batch, rng.randint(0, 1), count)
+            lines += [*rng.choice(([first], [first], [resume], [resume], [])), *requests]
+        data = b"".join(encode_request(line.split()) for line in lines)
+        return rng.randbytes(1) + (mutated(rng, data, _CLIENT_TOKENS, 2) if rng.random() < 0.4 else data)
+
+    def run(self, data: bytes) -> None:
+        for end in (_ENDS[data[0] % len(_ENDS)], "read"):
+            self._send(self._address, data[1:], end, first=encode_request([b"ONCE", b"HELLO"]))
+        with self._cluster.resp("node1") as connection:
+            for key in set(self._COUNTER.findall(data)):
+                count = connection.ask("GET", key)
+                if isinstance(count, bytes) and count.isdigit():
+                    assert int(count) <= data.count(key), f"{key!r} counts {count!r}"
+                    connection.ask("DEL", key)
 
 
 class PeerPort(ClientPort):
@@ -817,6 +962,6 @@ class HttpPort(ClientPort):
 
 _ALL: Final[tuple[type[Target], ...]] = (
     *(Commands, Replies, Frames, Handshakes, Tls, Log, SealedLog, Backup),
-    *(Dumps, Rules, ClientPort, PeerPort, HttpPort),
+    *(Payloads, SessionRows, Dumps, Rules, ClientPort, Batches, PeerPort, HttpPort),
 )
 TARGETS: Final[dict[str, type[Target]]] = {target.name: target for target in _ALL}

@@ -126,10 +126,19 @@ class SimRequestTracker:
 
     def write(self, commands: Sequence[Argv], on_done: Callable[[PendingRequest], None]) -> None:
         """Have these done, each as an entry. Raises RaftError: then none was, or will be."""
+        level = self._server.store.cluster_level.level
+        self.propose(
+            lambda now_ms: [encode_batch(now_ms, [(NO_ENVELOPE, a)], level) for a in commands],
+            on_done,
+        )
+
+    def propose(
+        self, encode: Callable[[int], list[bytes]], on_done: Callable[[PendingRequest], None]
+    ) -> None:
+        """Propose the payloads that ``encode`` makes for a timestamp. Raises like ``write``."""
         server, clock = self._server, self._server.cluster_clock
         knows_time = server.core.role is Role.LEADER and clock.is_synchronized
-        now_ms, level = clock.now_ms() if knows_time else 0, server.store.cluster_level.level
-        payloads = [encode_batch(now_ms, [(NO_ENVELOPE, argv)], level) for argv in commands]
+        payloads = encode(clock.now_ms() if knows_time else 0)
         self._cluster.ledger.on_written(payloads)
         pending = self._pending(on_done, payloads, needs_timestamp=not knows_time)
         pending.preserve_order = self._cluster.chance(self._cluster.habits.keeps_place)

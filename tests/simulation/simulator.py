@@ -52,7 +52,8 @@ what printed lines mean, where they don't say it:
       the disk keeps the first entries of the last write; "torn": some of its sectors
   the state of a differs
       a reports a wrong state hash until it restarts
-keys that begin with r are registers, with n counters; those with t expire; p9 belongs to connection 9
+keys that begin with r are registers, with n counters; those with t expire; p9 belongs to connection 9;
+those with b are written in batch sessions
 """
 
 
