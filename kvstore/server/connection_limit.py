@@ -18,6 +18,7 @@ import threading
 import time
 from typing import Final
 
+from kvstore.errors import ProtocolError
 from kvstore.node.thread_limit import TaskLimit
 from kvstore.service.client import Client
 from kvstore.settings.fd_limit import is_reserved_fd
@@ -35,7 +36,7 @@ WARNING_INTERVAL_S: Final = 10.0
 
 def log_connection_error(client_address: object, error: BaseException | None) -> None:
     """Log a connection's error: usually a disconnect. A bug closes only the connection that hit it."""
-    if isinstance(error, OSError):
+    if isinstance(error, OSError | ProtocolError):
         log.debug("connection ended client=%s: %r", client_address, error)
     else:
         log.error("connection failed client=%s", client_address, exc_info=error)

@@ -37,6 +37,7 @@ import psutil
 from kvstore.errors import BusyError, NoPrimaryError
 from kvstore.progress_reports import silent
 from tests.chaos.classes import CLASSES
+from tests.chaos.exactly_once import ExactlyOnce
 from tests.chaos.links import CLIENT, ENCRYPTED, Network
 from tests.chaos.redis_clients import PlainClients, node_programs
 from tests.chaos.stage import CannotTestError, ChaosCluster, FaultClass, Rounds, Stage, repeat
@@ -203,7 +204,9 @@ def _run(
 ) -> None:
     cluster, notes = stage.cluster, plain.notes
     before = resource_counts(cluster)
-    others = [kind(cluster.full_addresses, notes, result.seed) for kind in WORKLOADS]
+    others = [
+        kind(cluster.full_addresses, notes, result.seed) for kind in (*WORKLOADS, ExactlyOnce)
+    ]
     load = Load(notes, [*others, plain, Workers(cluster, notes, result.seed)])
 
     def enough() -> bool:

@@ -27,6 +27,7 @@ from kvstore.settings.address import Address
 from raft.transport.frames import Hello, encode_handshake
 from tests.chaos import runner, workloads
 from tests.chaos.classes import CLASSES
+from tests.chaos.exactly_once import ExactlyOnce
 from tests.chaos.links import CLIENT, INSIDE, OUTSIDE, LinkConditions, Network
 from tests.chaos.members import transfer_unheard
 from tests.chaos.redis_clients import (
@@ -169,6 +170,21 @@ def test_read_that_is_older_than_an_acknowledged_write_is_noticed(
     assert len(notes.problems) == count
     assert all("5 was acknowledged before" in problem for problem in notes.problems)
     assert len(stale.check(cast("KVStoreClient", FakePrimary(reply)))) == count
+
+
+@pytest.mark.parametrize(
+    ("count", "queue", "problems_count"),
+    [(2, [3], 0), (3, [3], 4), (1, [3], 4), (2, [], 1), (2, [2, 3], 1), (2, [3, 3], 1)],
+)
+def test_exactly_once_workload_notices_any_loss_or_duplicate(
+    count: int, queue: list[int], problems_count: int
+) -> None:
+    """Three tasks were pushed, and each other kind of request was answered twice."""
+    workload = ExactlyOnce([NOBODY], Observations(), SEED)
+    workload.counts = dict.fromkeys(workload.kinds, 2) | {"push": 3}
+    final = SimpleNamespace(get=lambda _: count, execute=lambda *_: queue)
+
+    assert len(workload.check(cast("KVStoreClient", final))) == problems_count
 
 
 @pytest.mark.parametrize(

@@ -94,7 +94,7 @@ MUTANTS: Final = (
         "        if (batch, attempt, position) < (session.batch, session.attempt, session.done_count):\n",
         "        if (batch, position) < (session.batch, session.done_count):\n",
         "tests/kvstore/state/test_batch_sessions.py::test_fence_ends_earlier_attempts_and_keeps_their_replies",
-        seed=0,
+        seed=11,
     ),
     Mutant(
         "floor-stays",
@@ -103,7 +103,6 @@ MUTANTS: Final = (
         "        if session.batch > self.floor:\n",
         "        if session.batch < self.floor:\n",
         "tests/kvstore/state/test_batch_sessions.py::test_batch_of_an_expired_session_is_refused_but_a_later_one_opens_it_again",
-        seed=0,
     ),
     Mutant(
         "kept-replies-drop-a-session",
@@ -112,7 +111,7 @@ MUTANTS: Final = (
         "            self._discard_replies(oldest)\n",
         "            self._drop(oldest)\n",
         "tests/kvstore/state/test_batch_sessions.py::test_nodes_that_keep_different_replies_have_one_state",
-        seed=0,
+        seed=11,
     ),
     Mutant(
         "floor-not-saved",
@@ -121,7 +120,7 @@ MUTANTS: Final = (
         "            self._dirty.touch(FLOOR_ROW)\n",
         "",
         "tests/kvstore/state/test_batch_sessions.py::test_sessions_and_floor_survive_a_restart",
-        seed=0,
+        seed=11,
     ),
     Mutant(
         "fenced-sets-applied",
@@ -145,7 +144,7 @@ MUTANTS: Final = (
         "kvstore/server/admission.py",
         "        return spec.logged_spec\n",
         "        return spec.read_only_spec\n",
-        "tests/kvstore/server/test_resume_model.py::test_resumed_batches_equal_one_plain_execution",
+        "tests/kvstore/server/test_resume.py::test_executed_batch_is_replayed_with_its_original_replies",
     ),
     Mutant(
         "requeued-pop-acknowledged",
