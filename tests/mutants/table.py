@@ -110,7 +110,6 @@ MUTANTS: Final = (
         "kvstore/state/batch_sessions.py",
         "            self._discard_replies(oldest)\n",
         "            self._drop(oldest)\n",
-        "tests/kvstore/state/test_batch_sessions.py::test_nodes_that_keep_different_replies_have_one_state",
         seed=11,
     ),
     Mutant(

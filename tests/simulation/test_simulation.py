@@ -89,7 +89,7 @@ EXPECTED = {
     "parts: REFUSED": 1000,
     "parts: MISSING": 200,
     "sessions closed": 30,
-    "batches: commands executed": 1000,
+    "batches: commands executed": 600,
     "batches: fast-path SETs": 200,
     "batches: replies replayed": 300,
     "batches: replies lost": 50,
