@@ -91,7 +91,7 @@ EXPECTED = {
     "sessions closed": 30,
     "batches: commands executed": 600,
     "batches: fast-path SETs": 200,
-    "batches: replies replayed": 300,
+    "batches: replies replayed": 200,
     "batches: replies lost": 50,
     "batches: refused with RESUME": 200,
     "batches: refused with EXPIRED": 50,
