@@ -22,7 +22,7 @@ from kvstore.server.request import QueuedTransaction, Request
 from kvstore.server.retrying_runner import RequestRunner
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
-from kvstore.state.batch_sessions import KeptReply
+from kvstore.state.batch_sessions import WATCH_FAILED, KeptReply
 from kvstore.state.transactions import (
     WATCHED_BYTES_MAX,
     CommandQueue,
@@ -237,7 +237,7 @@ class TransactionHandler:
         queue = self._end_transaction()
         if kept is None:
             return if_lost
-        if not kept:
+        if tuple(kept) == WATCH_FAILED:
             return NULL_ARRAY
         if len(kept) != len(queue.store_commands()):  # this node has refused to queue one
             return if_lost

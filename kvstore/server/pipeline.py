@@ -22,6 +22,7 @@ from kvstore.server.multi import watch_error
 from kvstore.server.request import (
     MixedPipeline,
     PipelinedTransaction,
+    PopAck,
     Request,
     RequestKind,
     TransactionPipeline,
@@ -61,6 +62,8 @@ def next_request(
     if not (spec.is_for_store or spec.name == "MULTI"):
         is_watch = spec.name == "WATCH" and watch_error(client, first) is None
         return Watch(client, first) if is_watch else None, start + 1
+    if spec.name == "ONCE":
+        return PopAck(client, [first], "write"), start + 1
     if len(items) == start + 1:  # the common case
         request_kind = _grouping_traits_of(spec).kind
         return Request(client, [first], request_kind) if request_kind else None, start + 1
@@ -208,7 +211,12 @@ class _RequestBuilder:
         if spec.name == "MULTI":
             return self._consume_transaction()
         traits = _grouping_traits_of(spec)
-        if traits.kind is None or may_block(spec, item) or not self._fits(traits, 1):
+        if (
+            traits.kind is None
+            or spec.name == "ONCE"
+            or may_block(spec, item)
+            or not self._fits(traits, 1)
+        ):
             return False
         if self._split_points.must_split_before(item):
             return False

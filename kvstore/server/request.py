@@ -18,7 +18,15 @@ from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
 from kvstore.service.batch_session import BatchSessionMode
 from kvstore.service.client import Client
-from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Write, with_batch_tag
+from kvstore.state.batch_sessions import ResumeError
+from kvstore.state.entry_payload import (
+    IN_DATABASE,
+    NO_ENVELOPE,
+    PRECEDES_WRITE,
+    BatchTag,
+    Write,
+    with_batch_tag,
+)
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
 from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
@@ -490,6 +498,20 @@ class QueuedTransaction(Transaction):
         if not (self.results or self.error or self.watch_failed):
             return ()  # the client thread has yet to run it
         return [(self._finish(self), 0)]
+
+
+class PopAck(Request):
+    """ONCE ACK. The client's caller gets the element only with this reply, so it must arrive."""
+
+    __slots__ = ()
+
+    def replies(self) -> Sequence[Result]:
+        tag = self.tags[0] if self.tags else None
+        is_alone = tag is not None and not (tag.position or tag.flags & PRECEDES_WRITE)
+        pops = self.client.unacked_pops
+        if tag and is_alone and pops.unack_if_disconnected(tag, int(self.argvs[0][3])):
+            return [(ResumeError("the connection was closed before this reply"), 0)]
+        return super().replies()
 
 
 class Watch(Request):

@@ -79,7 +79,9 @@ class Replay:
             name = b"" if isinstance(item, KVError) else item[0].upper()
             if name == b"EXEC" and client.queue is not None:
                 yield encode(client, [], self._exec_reply(position, transactions, executor))
-            elif client.queue is None and (reply := self._store_reply(client, position, item)):
+            elif (client.queue is None or name == b"ONCE") and (
+                reply := self._store_reply(client, position, item)
+            ):
                 yield encode(client, [], reply)
             else:
                 yield from execute([item])

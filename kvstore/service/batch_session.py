@@ -32,10 +32,10 @@ from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.state.batch_sessions import SESSION_ID_MAX
 from kvstore.state.entry_payload import IS_RESP3, PRECEDES_WRITE, BatchTag
-from kvstore.state.transactions import CommandQueue
+from kvstore.state.transactions import CommandQueue, queued_command_size_bound
 
 REQUESTS_MAX: Final = 1000  # in a batch
-BATCH_BYTES_MAX: Final = 2 * 1024 * 1024  # of its arguments, without those of the last request
+BATCH_BYTES_MAX: Final = 2 * 1024 * 1024  # without the last request
 ATTEMPTS_MAX: Final = 999
 BATCH_NUMBER_MAX: Final = 2**63 - 1
 
@@ -210,7 +210,7 @@ class BatchSessionMode:
         self._held.append(item)
         if len(self._held) == header.requests_count:
             return self.release_held(client)
-        self._held_bytes += 0 if isinstance(item, KVError) else sum(map(len, item))
+        self._held_bytes += 0 if isinstance(item, KVError) else queued_command_size_bound(item)
         if self._held_bytes <= BATCH_BYTES_MAX:
             return []
         return [self._break(f"a batch may have {BATCH_BYTES_MAX} bytes before its last request")]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
 from kvstore.service.client_socket import ClientSocket
+from kvstore.state.entry_payload import BatchTag
+from kvstore.state.unacked_pops import batch_of_delivery
 
 
 class UnackedPops:
@@ -40,6 +42,17 @@ class UnackedPops:
         if self._awaiting_ack is not None:
             self._pop_acks.disown(self._awaiting_ack)
             self._awaiting_ack = None
+
+    def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
+        """Requeue the element of this ONCE ACK if the client has left. Returns whether it did."""
+        delivery = self._awaiting_ack
+        if delivery is None or batch_of_delivery(delivery.name) != (ack.session, pop_batch):
+            return False
+        if not self._socket.is_read_closed():
+            return False
+        self._awaiting_ack = None
+        self._pop_acks.unack(delivery, ack, pop_batch)
+        return True
 
     def ack_all(self) -> None:
         """Acknowledge all pops: the client has sent a new request, so it has read the earlier replies."""

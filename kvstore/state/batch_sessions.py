@@ -25,6 +25,7 @@ of the decision which session is dropped. Each node discards them by its own bud
 from __future__ import annotations
 
 import struct
+import sys
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
@@ -53,17 +54,17 @@ REPLY_OVERHEAD_BYTES: Final = 120
 FLOOR_ROW: Final = 1 << 62
 SESSION_ID_MAX: Final = FLOOR_ROW - 1
 
-# One encoded reply; or one for each store command of a transaction, and none if a watched key had
-# changed. None: they were too large to keep.
+# One encoded reply; or one for each store command of a transaction. None: they were too large.
 KeptReply = Sequence[bytes] | None
+WATCH_FAILED: Final = (b"",)  # that of a transaction whose watched key had changed
 
 _NEVER_MS: Final = 2**63
 _NS_PER_MS: Final = 10**6
 _FLOOR: Final = struct.Struct(">Q")
-_pack_for_hash = struct.Struct(">QQHH").pack
-# Batch, attempt, done_count, used_ms, used_order, whether replies are kept. Then each reply as an
-# argument list: its position, "+" (or "-" if it was too large), and its parts.
-_ROW: Final = struct.Struct(">QHHQQ?")
+_pack_for_hash = struct.Struct(">QQHHQ").pack
+# Batch, attempt, done_count, used_ms, used_order, settled_pop, whether replies are kept. Then each
+# reply as an argument list: its position, "+" (or "-" if it was too large), and its parts.
+_ROW: Final = struct.Struct(">QHHQQQ?")
 
 
 class BatchExpiredError(KVError):
@@ -83,13 +84,15 @@ class BatchSession:
 
     __slots__ = (
         *("attempt", "batch", "done_count", "hash", "id"),
-        *("replies", "replies_bytes", "used_ms", "used_order"),
+        *("replies", "replies_bytes", "settled_pop", "used_ms", "used_order"),
     )
 
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self.batch = self.attempt = 0
         self.done_count = 0  # the commands before this position are executed, or never will be
+        # The batch of the latest blocking pop that stays in effect although its undo record is gone.
+        self.settled_pop = 0
         self.used_ms = 0
         self.used_order = 0  # restores the order of last use after a restart
         self.hash = 0
@@ -99,12 +102,14 @@ class BatchSession:
 
     def compute_hash(self) -> int:
         """Its share of the state hash, which leaves out the replies."""
-        return crc32(_pack_for_hash(self.id, self.batch, self.attempt, self.done_count))
+        return crc32(
+            _pack_for_hash(self.id, self.batch, self.attempt, self.done_count, self.settled_pop)
+        )
 
     def to_row(self) -> bytes:
         """Serialize everything but the id."""
         progress = self.batch, self.attempt, self.done_count, self.used_ms, self.used_order
-        head = _ROW.pack(*progress, self.replies is not None)
+        head = _ROW.pack(*progress, self.settled_pop, self.replies is not None)
         if not self.replies:
             return head
         replies = [
@@ -117,7 +122,7 @@ class BatchSession:
     def from_row(cls, session_id: int, data: bytes) -> BatchSession:
         """The session that ``to_row`` turned into ``data``. Raises ValueError or struct.error."""
         session = cls(session_id)
-        *progress, has_replies = _ROW.unpack_from(data)
+        *progress, session.settled_pop, has_replies = _ROW.unpack_from(data)
         session.batch, session.attempt, session.done_count, session.used_ms, session.used_order = (
             progress
         )
@@ -140,7 +145,11 @@ def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
     protocol = 3 if tag.flags & IS_RESP3 else 2
     if argv[0] != b"EXEC":
         return (encode_reply(reply, protocol),)
-    return [encode_reply(each, protocol) for each in reply] if isinstance(reply, list) else ()
+    return (
+        [encode_reply(each, protocol) for each in reply]
+        if isinstance(reply, list)
+        else WATCH_FAILED
+    )
 
 
 def _size_bytes(reply: KeptReply) -> int:
@@ -160,6 +169,7 @@ class BatchSessions:
         # Local to this node: the sessions that have kept replies, the oldest batch first.
         self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
         self._replies_bytes = 0
+        self.replies_bytes_max = sys.maxsize  # a lower budget, under --max-memory
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -219,7 +229,7 @@ class BatchSessions:
         session.replies_bytes += size_bytes * count
         self._replies_bytes += size_bytes * count
         self._with_replies[session_id] = session
-        while self._replies_bytes > ALL_REPLIES_BYTES_MAX:
+        while self._replies_bytes > min(ALL_REPLIES_BYTES_MAX, self.replies_bytes_max):
             oldest = next(iter(self._with_replies.values()))
             self._dirty.touch(FLOOR_ROW + oldest.id)
             self._discard_replies(oldest)
@@ -245,10 +255,25 @@ class BatchSessions:
             session.done_count = done_count
         session.used_ms = now_ms
         session.used_order = self._used_order = self._used_order + 1
+        self._update_hash(session)
+        return session
+
+    def is_pop_settled(self, session_id: int, batch: int) -> bool:
+        """Whether the blocking pop of this batch stays in effect, although its undo record is gone."""
+        session = self._sessions.get(session_id)
+        return session is not None and session.settled_pop == batch != 0
+
+    def set_settled_pop(self, session_id: int, batch: int) -> None:
+        """Set what ``is_pop_settled`` reports; 0 for none. Does nothing without such a session."""
+        if session := self._sessions.get(session_id):
+            self._dirty.touch(FLOOR_ROW + session_id)
+            session.settled_pop = batch
+            self._update_hash(session)
+
+    def _update_hash(self, session: BatchSession) -> None:
         new_hash = session.compute_hash()
         self.hash += new_hash - session.hash
         session.hash = new_hash
-        return session
 
     def _discard_replies(self, session: BatchSession) -> None:
         self._with_replies.pop(session.id, None)

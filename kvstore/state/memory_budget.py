@@ -74,6 +74,11 @@ def save_bytes_max(memory_bytes_max: int) -> int:
     return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
 
 
+def kept_replies_bytes_max(memory_bytes_max: int) -> int:
+    """The limit for the replies that batch sessions keep. They count as data, which they must not crowd out."""
+    return _buffer_bytes(memory_bytes_max, _SAVE_SHARE)
+
+
 def key_access_bytes_max(memory_bytes_max: int) -> int:
     """The limit for the access times or counts of keys."""
     return _buffer_bytes(memory_bytes_max, _KEY_ACCESS_SHARE)

@@ -28,7 +28,14 @@ UNCLAIMED_ENTRIES_MAX: Final = 100
 # These are recorded elsewhere: transactions by their commands, and the third one as WATCH.
 _RECORDED_ELSEWHERE: Final = frozenset((b"EXEC", b"ANSWER", b"VERSION"))
 # How many args may be shown. The rest are password hashes, or data that only nodes can read.
-_VISIBLE_ARGS: Final = {b"SYSTEM": 3, b"JOB": 2, b"CALLED": 2, b"UNREAD": 2, b"KEEP": 1}
+_VISIBLE_ARGS: Final = {
+    b"SYSTEM": 3,
+    b"JOB": 2,
+    b"CALLED": 2,
+    b"UNREAD": 2,
+    b"UNACK": 1,
+    b"KEEP": 1,
+}
 
 
 @dataclass

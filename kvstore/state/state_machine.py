@@ -244,6 +244,7 @@ class StoreMachine(state_machine.StateMachine):
             store.set_observers(self.store.observers)
             store.on_stream = self.store.on_stream
             store.slow_log = self.slow_log
+            store.sessions.batches.replies_bytes_max = self.store.sessions.batches.replies_bytes_max
             store.context.key_access = self.key_access
             if self.store.change_keeper is not None:
                 store.set_change_keeper(self.store.change_keeper)

@@ -79,7 +79,12 @@ from kvstore.state.replica_stream import (
 from kvstore.state.sessions import ClientSessions
 from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
-from kvstore.state.unacked_pops import batch_suffix, decode_pop_undo_record, encode_pop_undo_record
+from kvstore.state.unacked_pops import (
+    batch_of_delivery,
+    batch_suffix,
+    decode_pop_undo_record,
+    encode_pop_undo_record,
+)
 from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_ORDER_LEVEL
 from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
@@ -925,23 +930,48 @@ class KeyValueStore:
         validate(argv)
         if argv[1].upper() != b"ACK":
             raise BadRequestError("only ONCE ACK is a write")
-        suffix = batch_suffix(int(argv[2]), int(argv[3]))
+        session, batch = int(argv[2]), int(argv[3])
+        suffix = batch_suffix(session, batch)
         names = [name for name in self.deliveries if name.endswith(suffix)]
+        if not names:
+            return int(self.sessions.batches.is_pop_settled(session, batch))
         self._apply_pop_ack(keys, [b"DELIVERED", *names])
-        return len(names)
+        self.sessions.batches.set_settled_pop(session, batch)
+        return 1
+
+    def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
+        """UNACK: undo an acknowledged pop, and make 0 the kept reply to its ACK."""
+        session, batch, attempt, pop_batch = map(int, argv[1:5])
+        batches, now_ms = self.sessions.batches, self.context.now_ms
+        # It takes the position after the ACK. So it runs once, and not after a fence.
+        if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
+            return 0
+        if batches.is_pop_settled(session, pop_batch) and self._undo_pop(keys.number, argv[5:]):
+            batches.set_settled_pop(session, 0)
+        reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
+        batches.keep(BatchTag(session, batch, attempt, 0, 0), (reply,), now_ms, count=2)
+        return 1
 
     def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
         text = self.system_value(DELIVERY + argv[1])
         if text is None:
             return 0
         self._apply_pop_ack(keys, argv)
-        number, undo = decode_pop_undo_record(text)
-        self._notify_transaction(begins=True)
-        for command, reply in requeue(self.databases[number], undo):
-            if self._touched:
-                self._notify_command(number, command, reply)
-        self._notify_transaction(begins=False)
+        is_undone = self._undo_pop(*decode_pop_undo_record(text))
+        if not is_undone and (batch := batch_of_delivery(argv[1])):
+            self.sessions.batches.set_settled_pop(*batch)  # its client must not pop again
         return 1
+
+    def _undo_pop(self, database: int, undo: Argv) -> bool:
+        """Put an element back. False if that is no longer possible, as when it was moved on."""
+        is_undone = False
+        self._notify_transaction(begins=True)
+        for command, reply in requeue(self.databases[database], undo):
+            is_undone = True
+            if self._touched:
+                self._notify_command(database, command, reply)
+        self._notify_transaction(begins=False)
+        return is_undone
 
     # ---- Cluster level and clock - -------------------------------------------------------------
 
@@ -1055,6 +1085,7 @@ _STORE_COMMANDS: Final[Mapping[bytes, Callable[[KeyValueStore, Keyspace, Argv], 
     b"EXEC": KeyValueStore._execute_transaction,
     b"SESSION": KeyValueStore._apply_session,
     b"ONCE": KeyValueStore._apply_client_ack,
+    b"UNACK": KeyValueStore._apply_unack,
     b"FENCE": KeyValueStore._apply_fence,
     b"KEEP": KeyValueStore._apply_keep,
     b"SYSTEM": KeyValueStore._apply_system,

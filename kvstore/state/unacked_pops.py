@@ -5,6 +5,9 @@
     UNREAD name undo...          a client did not read it after all: record it under a new name
     REQUEUE name                 undo the pop, unless it was already undone or acknowledged
     ONCE ACK session batch       like DELIVERED, from the client of a batch session itself
+    UNACK session batch attempt pop-batch undo...
+                                 that client left before the reply to its ACK: undo the pop after
+                                 all, unless the client has resumed elsewhere
 
 A name starts with the member and process to which the client is connected. If they are gone, the
 primary requeues their deliveries. ``kvstore/feeds/blocking/pop_acks.py`` proposes these commands.
@@ -32,6 +35,12 @@ def delivery_name(owner: DeliveryOwner, number: int) -> bytes:
 def batch_suffix(session: int, batch: int) -> bytes:
     """The end of a delivery's name if its pop belongs to this batch of a batch session."""
     return b":%d:%d" % (session, batch)
+
+
+def batch_of_delivery(name: bytes) -> tuple[int, int] | None:
+    """The session and batch in a delivery's name, if it has a ``batch_suffix``."""
+    _, *numbers = name.rpartition(b" ")[2].split(b":")
+    return (int(numbers[0]), int(numbers[1])) if numbers else None
 
 
 def delivery_owner(name: bytes) -> DeliveryOwner:

@@ -149,8 +149,8 @@ MUTANTS: Final = (
         "requeued-pop-acknowledged",
         "ONCE ACK grants an element that has been requeued",
         "kvstore/state/store.py",
-        "        return len(names)\n",
-        "        return 1\n",
+        "            return int(self.sessions.batches.is_pop_settled(session, batch))\n",
+        "            return 1\n",
         "tests/kvstore/server/test_resume.py::test_pop_without_ack_is_requeued_and_a_late_ack_says_so",
     ),
     # ---- A witness ----

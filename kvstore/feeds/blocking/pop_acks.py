@@ -17,7 +17,8 @@ lost if a client leaves the reply unread beyond ``ASSUME_READ_S`` and its node d
 the client's machine loses power, which sends no reset.
 
 Neither happens in a batch session, where nothing is assumed. Its client commits ``ONCE ACK`` through
-any node before it uses the element, and the log decides between that and a requeue.
+any node before it uses the element, and the log decides between that and a requeue. If the client
+leaves before the reply to that is sent, the element is requeued too (``UNACK``).
 """
 
 from __future__ import annotations
@@ -63,6 +64,7 @@ class Delivery:
         self.request = request  # the pop command
         self.reply: Reply = None
         self.sent_s = 0.0
+        self.unack_args: Argv = ()  # set if it is to be requeued by UNACK
         self.is_settled = False  # acknowledged, or lost
 
 
@@ -168,6 +170,12 @@ class PopAcks:
             delivery.is_settled = True
             self.disown(delivery)
 
+    def unack(self, delivery: Delivery, ack: BatchTag, pop_batch: int) -> None:
+        """Requeue an element whose client will never read the reply to its ONCE ACK."""
+        delivery.unack_args = [b"%d" % number for number in (*ack[:3], pop_batch)]
+        self._lost.append(delivery)
+        self._node.loop.schedule_iteration()
+
     # ---- Thread raft-loop ----
 
     def before_sleep(self, *, has_writes_in_flight: bool = False) -> float | None:
@@ -192,7 +200,9 @@ class PopAcks:
             self._propose_or_retry(*acks)
         for delivery in _drain_queue(self._lost):
             undo = undo_pop_command(delivery.request, delivery.reply)
-            write = IN_DATABASE[delivery.database], [b"UNREAD", delivery.name, *undo]
+            args = delivery.unack_args
+            head = [b"UNACK", *args] if args else [b"UNREAD", delivery.name]
+            write = IN_DATABASE[delivery.database], [*head, *undo]
             self._propose_or_retry(write, partial(self._on_proposed, [delivery], self._lost))
         return POLL_S
 

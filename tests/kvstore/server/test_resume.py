@@ -134,6 +134,10 @@ BATCHES = {
         ["MULTI", "INCR n", "NONSENSE", "EXEC", "INCR n"],
         ["OK", "QUEUED", "-ERR", "-EXECABORT", 1],
     ),
+    "ACK within a transaction": (
+        ["MULTI", "ONCE ACK 1 1", "INCR n", "EXEC"],
+        ["OK", 0, "QUEUED", [1]],
+    ),
     "script": ([INCR_SCRIPT], [1]),
     "reading script before a write": ([GET_SCRIPT, "SET x 1 KEEPTTL", "INCR n"], [None, "OK", 1]),
     "reading script apart from the write": (
@@ -267,6 +271,40 @@ def test_watch_before_a_replayed_write_fails_the_next_exec(connect):
 
     assert batch.resume(other)[1] is None
     assert Batch(other, "MULTI", "SET n 1", "EXEC", after=batch).run(other)[-1] is None
+
+
+def test_watched_transaction_without_store_commands_is_not_replayed_as_failed(connect):
+    wire = connect("WATCH w")
+    batch = Batch(wire, "MULTI", "ECHO x", "EXEC", "INCR n")
+
+    assert batch.run(wire) == batch.resume(connect("WATCH w")) == ["OK", "QUEUED", ["x"], 1]
+
+
+def test_move_that_can_not_be_undone_stays_in_effect(connect):
+    wire, other = connect(), connect()
+    Batch(wire, "RPUSH q a b", "RPUSH marker x").run(wire)
+    move = Batch(wire, "BLMOVE q taken LEFT RIGHT 0")
+    assert move.run(wire) == Batch(other, "LPOP taken").run(other) == ["a"]
+
+    Batch(wire, "BLPOP marker 0").run(wire)  # is requeued no earlier than the move
+    wire.sock.close()
+    eventually(lambda: other.ask("LLEN marker") == [1] or None, "the requeue")
+    assert move.ack(other) == 1
+
+
+def test_pop_is_requeued_if_the_client_leaves_before_the_reply_to_its_ack(connect):
+    wire, other = connect(), connect()
+    Batch(wire, "RPUSH q a b").run(wire)
+    pop = Batch(wire, "BLPOP q 0")
+    pop.run(wire)
+    ack = Batch(wire, f"ONCE ACK {pop.session} {pop.number}", after=pop)
+    wire.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CORK, 1)  # the end arrives with the ACK
+
+    ack.send(wire)
+    wire.sock.shutdown(socket.SHUT_WR)
+    assert wire.read(1) == ["-RESUME"]
+    eventually(lambda: other.ask("LRANGE q 0 -1") == [["a", "b"]] or None, "the requeue")
+    assert ack.resume(other) == [0]
 
 
 def test_acknowledged_pop_is_not_requeued(connect):

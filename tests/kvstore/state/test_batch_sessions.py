@@ -10,7 +10,7 @@ from benchmarks.blocks import new_store
 from kvstore.errors import KVError
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.resp import encode_request
-from kvstore.state import batch_sessions
+from kvstore.state import batch_sessions, memory_budget
 from kvstore.state.batch_sessions import BATCH_SESSION_TTL_MS
 from kvstore.state.entry_payload import (
     NO_ENVELOPE,
@@ -134,6 +134,31 @@ def test_sessions_and_floor_survive_a_restart(tmp_path: Path, monkeypatch):
     assert again.fence(1, 1) == node.fence(1, 1) == "EXPIRED"
     assert again.do("INCR n", 4, 5) == node.do("INCR n", 4, 5) == 5  # both drop session 3
     assert again.store.state_hash == node.store.state_hash
+
+
+def test_kept_replies_stay_within_their_share_of_max_memory():
+    node = Node()
+    batches = node.store.sessions.batches
+    batches.replies_bytes_max = memory_budget.kept_replies_bytes_max(128 << 20)
+    for session in range(1, 21):
+        node.do("KEEP " + "x" * 900_000, session)
+
+    assert batches.memory_bytes < (128 << 20) // 20
+
+
+@pytest.mark.parametrize("has_resumed", [False, True])
+def test_unack_requeues_once_and_not_after_the_client_has_resumed(has_resumed):
+    node = Node()
+    node.write(b"RPUSH q a".split())
+    node.do(f"DELIVER 0:1:{FIRST} BLPOP q 0")
+    assert node.do(f"ONCE ACK 1 {FIRST}", batch=1) == 1
+    if has_resumed:
+        node.fence(batch=1)
+
+    for _ in range(2):
+        node.write([b"UNACK", *numbers(1, FIRST + 1, 0, FIRST), b"LPUSH", b"q", b"a"])
+    assert read_one(node.store, [b"LLEN", b"q"], NOW) == (0 if has_resumed else 1)
+    assert node.replies()[0] == (b":%d\r\n" % has_resumed,)
 
 
 def test_restore_drops_the_sessions():
