@@ -19,7 +19,7 @@ class GuardedRetry:
     """Stands in for the caller's ``Retry``, and lets it repeat only calls that sent no write."""
 
     def __init__(self, policy: Any, session: Session) -> None:
-        self.policy = policy.policy if isinstance(policy, GuardedRetry) else policy
+        self.policy: Any = policy.policy if isinstance(policy, GuardedRetry) else policy
         self._session = session
 
     def __getattr__(self, name: str) -> Any:
