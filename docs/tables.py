@@ -38,6 +38,7 @@ _PURPOSES: Final = {
     "tests/fuzzing/": "Fuzzing of all inputs",
     "tests/kvstore/": "The store, its commands, client library and servers",
     "tests/kvstore/cluster/": "Tests that span packages, on real nodes",
+    "tests/kvstore/redis_client/": "Tests of `kvstore/redis/`",
     "tests/libraries/": "Redis' client libraries in several languages",
     "tests/libraries/queues/": "Task queues with real workers",
     "tests/libraries/queues/programs/": "The tasks and producers of a project that uses such a queue",
