@@ -55,6 +55,16 @@ def command_name(first_argument: str | bytes) -> bytes:
     return b"".join(text.split()[:1]).upper()
 
 
+def is_unrepeatable_admin_command(request: Request) -> bool:
+    """Whether no session covers the command, and a second execution would give a wrong reply."""
+    name, data = request
+    if name not in (b"FUNCTION", b"ACL"):
+        return False
+    subcommand, *options = [argument.upper() for argument in unpack(data)[1:]] or [b""]
+    is_addition = subcommand in (b"LOAD", b"RESTORE") and not {b"REPLACE", b"FLUSH"} & {*options}
+    return subcommand in (b"DELETE", b"DELUSER") or (name == b"FUNCTION" and is_addition)
+
+
 def pack(*arguments: bytes) -> bytes:
     bulks = [b"$%d\r\n%b\r\n" % (len(argument), argument) for argument in arguments]
     return b"*%d\r\n%b" % (len(arguments), b"".join(bulks))

@@ -38,6 +38,7 @@ from kvstore.redis.failures import (
     Outage,
     has_code,
     is_expired_batch,
+    is_interrupted_batch,
     is_refusal,
     is_unavailable,
     is_witness,
@@ -57,9 +58,6 @@ _READ: Final = pack(b"EXISTS", b"")
 
 class FailoverConnection:
     """A mixin that stands before one of redis-py's connection classes."""
-
-    # If False, a subscriber gets a ConnectionError, and so knows that it may have missed messages.
-    resubscribes: ClassVar[bool] = True
 
     # From the subclass.
     _no_retry: ClassVar[Any]
@@ -225,7 +223,7 @@ class FailoverConnection:
 
     def _error_reply(self, error: exceptions.ResponseError) -> exceptions.ResponseError:
         """The error for the caller. Raises a connection error for those that end the batch."""
-        if has_code(error, "RESUME"):
+        if is_interrupted_batch(error):
             raise NodeUnavailableError(str(error))
         if is_expired_batch(error):
             self._session.requeue()
@@ -333,8 +331,8 @@ class FailoverConnection:
                     return None
                 if (result := await read()) is not PENDING:
                     return result
-            except exceptions.AuthenticationError:
-                raise  # the reply to a request
+            except (exceptions.AuthenticationError, exceptions.BusyLoadingError):
+                raise  # the reply to a request: in session mode only a script says LOADING
             except Exception as error:
                 if may_follow_close(error):
                     self._check_not_closed(closes)
@@ -349,7 +347,7 @@ class FailoverConnection:
         """Whether a failover would leave the caller with nothing missed that it must know of."""
         session = self._session
         if session.is_streaming:  # redis-py's PubSub subscribes again in a connect callback
-            return self.resubscribes and any(each() for each in self._connect_callbacks)
+            return any(each() for each in self._connect_callbacks)
         return self.awaits_reply and not session.state.is_tracking
 
     def _check_not_closed(self, closes: int) -> None:

@@ -103,12 +103,17 @@ def is_expired_batch(error: BaseException) -> bool:
     return has_code(error, "EXPIRED") and "the batch is older than a session" in str(error)
 
 
+def is_interrupted_batch(error: BaseException) -> bool:
+    """Whether the batch must be resumed elsewhere. The code alone could be that of a script's error."""
+    return has_code(error, "RESUME") and "continue with ONCE RESUME" in str(error)
+
+
 def is_unavailable(error: BaseException) -> bool:
     """Whether an error reply says that another node may serve the request."""
     return (
         isinstance(error, exceptions.BusyLoadingError | exceptions.ClusterDownError)
         or has_code(error, "CLUSTERDOWN")
-        or has_code(error, "RESUME")
+        or is_interrupted_batch(error)
         or is_witness(error)
     )
 

@@ -23,6 +23,7 @@ from kvstore.redis.commands import (
     STATEFUL,
     STREAMING,
     Request,
+    is_unrepeatable_admin_command,
     pack,
     unpack,
 )
@@ -42,6 +43,8 @@ FAILWATCH: Final = pack(b"ONCE", b"FAILWATCH")
 _BATCH: Final = b"*5\r\n$4\r\nONCE\r\n$5\r\nBATCH\r\n$19\r\n%019d\r\n$19\r\n%019d\r\n$4\r\n%04d\r\n"
 _ACK: Final = b"ONCE ACK"  # no caller's request has a space in its name
 _CHECKED: Final = STREAMING | {b"CLIENT"}
+_ENDS_BATCH: Final = BLOCKING_POPS | {_ACK}
+_STREAM_READS: Final = frozenset((b"XREAD", b"XREADGROUP"))
 _RECORDED: Final = STATEFUL | BLOCKING_POPS | {_ACK}
 
 # Returned by ``on_reply`` if the caller's reply is yet to come.
@@ -200,6 +203,11 @@ class Session:
         if not (self.in_flight and self._has_header):
             self.requeue()
             return b""
+        if any(map(is_unrepeatable_admin_command, self.in_flight)):
+            raise OutcomeUnknownError(
+                "the connection was lost during a change of functions or users, which took effect"
+                " once or not at all: check with FUNCTION LIST or ACL USERS"
+            )
         self._attempt += 1
         count = len(self.in_flight)
         numbers = self._id, self._number, self._attempt, self._batch_size - count, count
@@ -232,8 +240,9 @@ def _take_batch(source: deque[Request], batch: deque[Request]) -> tuple[list[byt
         size_bytes += len(data)
         if name not in REPEATABLE:
             may_write = True
-            if name in BLOCKING_POPS or name == _ACK:
-                break
+        # What a blocked command got is replayed only if it is the last of its batch.
+        if name in _ENDS_BATCH or (name in _STREAM_READS and b"\nBLOCK\r" in data.upper()):
+            break
     return pieces, may_write
 
 
@@ -241,7 +250,8 @@ def _can_restart(request: Request) -> bool:
     """Whether nothing is lost or applied twice if the request is executed again."""
     name, data = request
     if name == b"XREADGROUP":  # entries that it has read stay pending
-        return b"BLOCK" in (argument.upper() for argument in unpack(data)[4:])
+        options = {argument.upper() for argument in unpack(data)[4:]}
+        return b"BLOCK" in options and b"NOACK" not in options
     return name in REPEATABLE or name in BLOCKING_POPS
 
 

@@ -18,6 +18,7 @@ from kvstore.protocol.replies import NULL_ARRAY, OK, Argv, EncodedReply, Reply, 
 from kvstore.protocol.resp import error_text
 from kvstore.protocol.would_block import CatchUpNeededError, WouldBlockError
 from kvstore.server import admission, request_stats
+from kvstore.server.reply_encoding import is_resumable
 from kvstore.server.request import QueuedTransaction, Request
 from kvstore.server.retrying_runner import RequestRunner
 from kvstore.service.client import Client
@@ -272,6 +273,9 @@ class TransactionHandler:
         # CLIENT TRACKING ON takes effect after the reads of the same transaction.
         if client.cache not in (cache, None):
             self._service.feeds.tracking.invalidate_cache(client.cache)
+        if client.session_mode is not None:
+            # A PUBLISH may have found no primary. A replay runs the local commands again.
+            return next(filter(is_resumable, exec_replies), exec_replies)
         return exec_replies
 
     def _preload_scripts(self, queue: CommandQueue) -> None:

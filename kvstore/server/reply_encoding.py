@@ -68,15 +68,19 @@ def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes
     return resp.encode_reply(reply, client.protocol, slot)
 
 
+def is_resumable(reply: Reply) -> bool:
+    """Whether this is an error after which a batch session tries again, preferably elsewhere."""
+    is_final = isinstance(reply, BadRequestError | MovedAwayError)
+    return isinstance(reply, KVError) and reply.resp_code in _RESUMABLE_CODES and not is_final
+
+
 def _end_batch_if_resumable(client: Client, error: KVError) -> KVError:
     """Replace a temporary error with RESUME, and close: the rest of the batch must not overtake."""
     if error.resp_code == BatchExpiredError.resp_code:
         client.close_after_reply = True
-    elif error.resp_code in _RESUMABLE_CODES and not isinstance(
-        error, BadRequestError | MovedAwayError
-    ):
+    elif is_resumable(error):
         client.close_after_reply = True
-        return ResumeError(str(error))
+        return ResumeError(f"{error} (continue with ONCE RESUME)")
     return error
 
 

@@ -137,12 +137,35 @@ def test_error_reply_is_the_original_one(r, proxy, direct):
         r.incr("n")
 
 
-@pytest.mark.parametrize("code", ["EXPIRED", "BUSY", "UNKNOWN"])
+@pytest.mark.parametrize("code", ["EXPIRED", "RESUME", "BUSY", "UNKNOWN"])
 def test_error_of_a_script_is_not_taken_for_one_of_the_protocol(connect, url, direct, code):
     with pytest.raises(redis.ResponseError, match=f"^{code} token"):
         connect(url).eval(f"redis.call('INCR', 'n') return redis.error_reply('{code} token')", 0)
 
     assert direct.get("n") == b"1"
+
+
+def test_loading_error_of_a_script_reaches_the_caller(connect, url, direct):
+    with pytest.raises(redis.BusyLoadingError):
+        connect(url).eval("redis.call('INCR', 'n') return redis.error_reply('LOADING x')", 0)
+
+    assert direct.get("n") == b"1"
+
+
+def test_lost_reply_of_function_load_is_an_unknown_outcome(connect, url, proxy, direct):
+    direct.function_flush()
+    proxy.lose_reply(b"FUNCTION")
+
+    with pytest.raises(OutcomeUnknownError, match="FUNCTION LIST"):
+        connect(url).function_load("#!lua name=l\nredis.register_function('f', function() end)")
+
+
+def test_blocking_stream_read_before_a_write_returns_its_entries(r, proxy, direct):
+    direct.xadd("s", {"f": "v"}, id="1-1")
+    proxy.lose_reply(b"INCRBY")
+
+    entries, count = r.pipeline(False).xread({"s": 0}, block=1000).incr("n").execute()
+    assert entries and count == 1
 
 
 def test_reply_too_large_to_keep_says_that_the_write_was_done(connect, url, proxy, direct):
@@ -390,17 +413,6 @@ def test_subscriber_subscribes_again(connect, url, proxy, direct, fault):
     assert next_message(pubsub) == ("subscribe", 1)
     direct.publish("news", "hello")
     assert next_message(pubsub) == ("message", b"hello")
-
-
-def test_subscriber_that_must_not_miss_messages_gets_an_error(connect, url, proxy, monkeypatch):
-    monkeypatch.setattr(connect.module.Connection, "resubscribes", False)
-    pubsub = connect(url).pubsub()
-    pubsub.subscribe("news")
-    next_message(pubsub)
-    proxy.break_connections()
-
-    with pytest.raises(redis.ConnectionError):
-        next_message(pubsub)
 
 
 # ---- Threads, processes, greenlets and tasks ----
