@@ -10,7 +10,17 @@ import argparse
 import os
 import sys
 import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
+
+# A clone has requirements.txt beside the package. Its programs are files, unless pip has installed it too.
+_RUNS_FROM_CLONE: Final = os.path.exists(
+    os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "requirements.txt")
+) and os.path.basename(sys.argv[0]) not in ("kv-cluster", "kv-client", "kv-store-server")
+CLUSTER: Final = "python cluster_manager.py" if _RUNS_FROM_CLONE else "kv-cluster"
+CLIENT: Final = "python example_client.py" if _RUNS_FROM_CLONE else "kv-client"
+SERVER: Final = "python kv_store_server.py" if _RUNS_FROM_CLONE else "kv-store-server"
 
 DEAD_NODE: Final = 'docs/TROUBLESHOOTING.md ("A node is dead")'
 MESSAGES: Final = 'docs/TROUBLESHOOTING.md ("Messages, and what to do")'
@@ -35,6 +45,30 @@ _INSTALLED: Final = {
     "python cluster_manager.py": "kv-cluster",
     "python example_client.py": "kv-client",
 }
+
+_uses_action_flag = False  # set by the main thread of kv-cluster, before it starts others
+
+
+@contextmanager
+def action_flag_spelling(is_used: bool) -> Iterator[None]:
+    """Let hints say ``--action ACTION`` if the user has typed that: scripts may read them."""
+    global _uses_action_flag
+    _uses_action_flag = is_used
+    try:
+        yield
+    finally:
+        _uses_action_flag = False
+
+
+def cluster_command(name: str, operand: str = "", operand_flag: str = "") -> str:
+    """A subcommand of kv-cluster for a hint. After ``--action``, ``operand_flag`` precedes the operand."""
+    parts = ("--action", name, operand_flag) if _uses_action_flag else (CLUSTER, name)
+    return " ".join(filter(None, (*parts, operand)))
+
+
+def error_prefix() -> str:
+    """The name with which kv-cluster begins its errors."""
+    return "cluster_manager" if _uses_action_flag or _RUNS_FROM_CLONE else CLUSTER
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):

@@ -25,7 +25,7 @@ from tests.support.program import ROOT, sources
 # ``raft``.
 LAYERS: Final = (
     "programs",
-    "kvstore.testing",
+    *("kvstore.cli", "kvstore.testing"),
     *("kvstore.manager", "kvstore.server", "kvstore.node", "kvstore.handlers", "kvstore.service"),
     *("kvstore.scripts", "kvstore.feeds", "kvstore.access", "kvstore.state", "kvstore.django"),
     *("kvstore.redis", "kvstore.client"),
@@ -43,7 +43,7 @@ FACES: Final = ("kvstore", "kvstore.lock", "kvstore.login")
 
 # Tools reach nodes only by sockets and signals, as users do. These packages and modules run in both.
 TOOLS: Final = (
-    *("kvstore.manager", "kvstore.django", "kvstore.redis", "kvstore.testing"),
+    *("kvstore.cli", "kvstore.manager", "kvstore.django", "kvstore.redis", "kvstore.testing"),
     *("cluster_manager", "example_client"),
 )
 SHARED: Final = (

@@ -29,6 +29,7 @@ from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from raft.transport.sockets import dial
 from raft.transport.tls import CertificateError, TlsSocket, load_authority, load_certificate
 
+ENDPOINTS_VARIABLE: Final = "KV_ENDPOINTS"  # the cluster of kv-cluster and kv-client
 LOGIN_VARIABLES: Final = (
     *("KV_USER", "KV_PASSWORD", "KV_PASSWORD_FILE"),
     *("KV_TLS_CA", "KV_TLS_CERT", "KV_TLS_KEY"),

@@ -11,8 +11,8 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-import cluster_manager
 from cluster_manager import ManagerError, main
+from kvstore.cli import subcommands
 from kvstore.client.login import Login
 from kvstore.manager import local_node_registry
 from kvstore.manager.remote_cluster import ClusterOperator
@@ -72,7 +72,7 @@ def test_status_when_some_nodes_are_of_another_host_then_the_manager_counts_them
 def test_status_when_no_endpoint_answers_then_names_them(monkeypatch, capsys, nobody):
     """Their addresses are all that is known. The login is that of the URL, as in other programs."""
     used: list[Login] = []
-    monkeypatch.setattr(cluster_manager, "use_login", used.append)
+    monkeypatch.setattr(subcommands, "use_login", used.append)
 
     assert main(["--action", "status", "--endpoints", f"rediss://{nobody}"]) == 1
 

@@ -1,0 +1,204 @@
+"""Runs the subcommands of ``kv-cluster``.
+
+``ClusterManager`` does the work on this host. With endpoints it is ``ClusterOperator``, which needs the
+nodes' client ports only.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from kvstore.cli.completion import completion_script
+from kvstore.cli.manual import show_manual
+from kvstore.cli.output import (
+    print_line,
+    print_status,
+    progress_printer,
+    show_monitor,
+    watch_status,
+)
+from kvstore.cli.parsing import creates_cluster_by_restore
+from kvstore.client.login import ENDPOINTS_VARIABLE
+from kvstore.manager.backups import verify
+from kvstore.manager.local_node_registry import ClusterRecord
+from kvstore.manager.manager import BASE_PORT_DEFAULT, ClusterManager
+from kvstore.manager.point_in_time import PointInTimeRestore
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.node.host_checks import RECORD_NAME
+from kvstore.progress_reports import ManagerError
+from kvstore.settings.config import ConfigError
+from kvstore.startup import explain_import_error
+
+
+def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path) -> int:
+    """Run the subcommand; returns the exit status."""
+    if options.action == "manual":
+        with suppress(BrokenPipeError):  # as after `| head`
+            show_manual(options.operands)
+    elif options.action == "completion":
+        print_line(completion_script(options.operands[0]))
+    elif options.action == "verify":
+        path = Path(options.operands[0])
+        print_line(f"{path} is intact: {verify(path)}.")
+    elif options.action == "certs":
+        _make_certificates(options)
+    elif options.endpoints:
+        operator = ClusterOperator(options.endpoints, timeout_s=options.timeout)
+        return _run_remote_action(operator, options)
+    else:
+        return _run_local_action(_local_manager(options, server_args, server_script), options)
+    return 0
+
+
+def _local_manager(
+    options: argparse.Namespace, server_args: Sequence[str] | None, server_script: Path
+) -> ClusterManager:
+    """The manager of the data directory. Raises ConfigError if KV_ENDPOINTS names another cluster."""
+    base_port = options.base_port
+    if base_port is None and ClusterRecord.load(options.data_dir / RECORD_NAME) is None:
+        base_port = BASE_PORT_DEFAULT
+    manager = ClusterManager(
+        options.nodes,
+        base_port,
+        options.data_dir,
+        server_args,
+        witness=bool(options.witness) and options.action != "add",
+        server_script=server_script,
+        start_timeout_s=options.timeout,
+    )
+    own = {str(node.address) for node in manager.nodes}
+    for address in map(str, options.expected_endpoints):
+        if address.replace("localhost:", "127.0.0.1:") not in own:
+            raise ConfigError(
+                f"{ENDPOINTS_VARIABLE} names {address}, but this {options.action} would act on another "
+                f"cluster, the one in {options.data_dir.absolute()}. If you mean that one, add "
+                f"--data-dir {options.data_dir}. If not, run it on the nodes' machine, with their "
+                "--data-dir."
+            )
+    return manager
+
+
+def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> int:
+    """Run an action on this host's processes and files, or pass it to ``_run_remote_action``."""
+    report, progress = print_line, progress_printer()
+    if options.action == "start":
+        manager.start(report, progress)
+    elif options.action == "stop":
+        if not manager.stop(report) and (found := manager.running_elsewhere()):
+            raise ManagerError(
+                f"nothing was stopped: no node runs in {manager.data_dir.absolute()}. But these "
+                "run elsewhere:\n  "
+                + "\n  ".join(found)
+                + "\nGive the --data-dir that the cluster was started with."
+            )
+    elif options.action == "restart":
+        manager.restart(report, progress)
+    elif options.action == "monitor":
+        manager.check_founded()
+        if not any(node.alive for node in manager.status().nodes):
+            manager.start(report, progress)
+        show_monitor(manager)
+    elif options.action == "add":
+        manager.add(options.node_id, options.learner, report, progress, witness=options.witness)
+    elif options.action == "replace":
+        manager.replace(options.node_id, report, progress)
+    elif creates_cluster_by_restore(options):
+        _restore(manager, options)
+    else:
+        return _run_remote_action(manager, options)
+    return 0
+
+
+def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:
+    report, progress = print_line, progress_printer()
+    if not options.at:
+        manager.restore(Path(getattr(options, "from")), options.force, report, progress)
+    else:
+        manager.restore_to_time(
+            options.at, _source_directories(options), options.force, report, progress
+        )
+
+
+def _restore_online(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    """Run a restore that leaves the cluster running: of single keys, or to a file."""
+    report, progress = print_line, progress_printer()
+    directories = _source_directories(options) or operator.restore_places or [options.data_dir]
+    if options.keys:
+        operator.restore_keys(options.keys, options.at, directories, report, progress)
+    else:
+        past = PointInTimeRestore(
+            directories, options.at, report, progress, options.endpoints or ()
+        )
+        past.write_backup(_output_path(options), report)
+        report(f"{options.to} holds {verify(Path(options.to))}.")
+
+
+def _source_directories(options: argparse.Namespace) -> list[Path]:
+    """The directories that --from names for a point-in-time restore."""
+    return [
+        Path(directory) for directory in (getattr(options, "from") or "").split(",") if directory
+    ]
+
+
+def _make_certificates(options: argparse.Namespace) -> None:
+    try:
+        from kvstore.manager import certificates
+    except ImportError as error:
+        why = explain_import_error(error) or f"a package does not fit: {error}"
+        raise ManagerError(f"no certificates can be made: {why}") from None
+    directory = Path(options.to)
+    if directory.exists() and not directory.is_dir():
+        raise ManagerError(
+            f"{directory} is a file: {options.target_label} names the directory for the certificates"
+        )
+    certificates.write_certificates(directory, options.hosts or (), print_line)
+
+
+def _run_remote_action(operator: ClusterOperator, options: argparse.Namespace) -> int:
+    """Run an action that needs only the nodes' client ports."""
+    report, progress = print_line, progress_printer()
+    if options.action == "status":
+        status = operator.await_ready(progress=progress) if options.wait else None
+        if options.watch:
+            return watch_status(operator)
+        return print_status(status or operator.health(), options)
+    elif options.action == "monitor":
+        show_monitor(operator)
+    elif options.action == "remove":
+        operator.remove(options.node_id, report, progress, force=options.force)
+    elif options.action == "failover":
+        operator.failover(options.to, report, progress)
+    elif options.action == "backup" and options.from_node:
+        operator.backup_from_survivor(options.from_node, _output_path(options), report, progress)
+    elif options.action == "backup":
+        operator.backup(_output_path(options), report, progress)
+    elif options.action == "export":
+        operator.export(_output_path(options), report, progress)
+    elif options.action == "move":
+        _migrate(operator, options)
+    elif options.action == "import":
+        operator.import_from_redis(getattr(options, "from"), report, force=options.force)
+    elif options.action == "restore":
+        _restore_online(operator, options)
+    return 0
+
+
+def _migrate(operator: ClusterOperator, options: argparse.Namespace) -> None:
+    if options.back:
+        operator.move_back(options.to, print_line)
+    else:
+        operator.move(options.to, print_line, only_look=options.dry_run)
+
+
+def _output_path(options: argparse.Namespace) -> Path:
+    """The file to write. Raises ManagerError if it can't be made."""
+    path = Path(options.to)
+    if path.is_dir() or not path.parent.is_dir():
+        wrong = (
+            f"{path} is a directory" if path.is_dir() else f"there is no directory {path.parent}"
+        )
+        raise ManagerError(f"{wrong}: {options.target_label} names the file to write")
+    return path

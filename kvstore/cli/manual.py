@@ -1,0 +1,179 @@
+"""``kv-cluster manual``: lists, shows and searches the pages of the manual.
+
+The build copies the pages into ``kvstore/manual/`` with the paths that they have in the source code,
+where they are read in place.
+"""
+
+from __future__ import annotations
+
+import math
+import pydoc
+import re
+import shutil
+import sys
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from kvstore.client.terminal_output import print_text
+from kvstore.manual_links import CLUSTER
+from kvstore.progress_reports import ManagerError
+
+_PACKAGE: Final = Path(__file__).resolve().parents[1]
+_ROOT: Final = _PACKAGE / "manual" if (_PACKAGE / "manual").is_dir() else _PACKAGE.parent
+_PATTERNS: Final = ("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md", "deploy/**/*")
+# Pages for developers, history and files to copy are found only where a user's page says less.
+_SECONDARY: Final = re.compile(r"changelog|adr/|deploy/|file_m|impl|archit|testing_g|raft_t|bench")
+_SECONDARY_WEIGHT: Final = 0.3
+_HEADING_WEIGHT: Final = 3.0
+_STOP_WORDS: Final = frozenset(
+    "a an and are can do does how i in is it my of the to what when which with".split()  # noqa: SIM905
+)
+OTHER_SECTIONS_MAX: Final = 6
+
+
+@dataclass(frozen=True, slots=True)
+class Section:
+    """A heading with the text up to the next heading. ``with_subsections`` goes on below deeper ones."""
+
+    page: str
+    heading: str
+    text: str
+    with_subsections: str
+
+
+def pages() -> dict[str, Path]:
+    """The files of the manual by their names: ``quickstart``, ``adr/0001-...``, ``deploy/alerts.yml``."""
+    paths = (path for pattern in _PATTERNS for path in sorted(_ROOT.glob(pattern)))
+    return {
+        _page_name(path.relative_to(_ROOT).as_posix()): path for path in paths if path.is_file()
+    }
+
+
+def _page_name(path: str) -> str:
+    return path.lower().removeprefix("../").removeprefix("docs/").removesuffix(".md")
+
+
+def show_manual(arguments: Sequence[str]) -> None:
+    """Print the list of pages, a page, or the best section. Raises ManagerError if nothing matches."""
+    if not pages():
+        raise ManagerError(f"this copy has no manual: README.md and docs/ are missing in {_ROOT}")
+    if not arguments:
+        print_text(_contents())
+        return
+    # A link of the manual works as it stands: CLUSTERING.md#high-availability.
+    first, _, anchor = arguments[0].partition("#")
+    page = _find_page(first)
+    query = " ".join((anchor, *arguments[1:]) if page else arguments).strip()
+    if page and not query:
+        _page_through(pages()[page].read_text(encoding="utf-8"))
+        return
+    found = (page and search(query, [page])) or search(" ".join(arguments), list(pages()))
+    if not found:
+        raise ManagerError(
+            f"the manual has nothing on {' '.join(arguments)!r}. Try another word, or list the "
+            f"pages: {CLUSTER} manual"
+        )
+    best, *others = found[: OTHER_SECTIONS_MAX + 1]
+    lines = [f"From the page {best.page}:", "", best.with_subsections]
+    if others:
+        lines += ["", "See also:", *(f"  {_command_for(section)}" for section in others)]
+    _page_through("\n".join(lines))
+
+
+def _find_page(typed: str) -> str | None:
+    """The page with this name or path. An ADR is also found by its number, as ``adr/0001``."""
+    name = _page_name(typed)
+    for page in pages():
+        if name.replace("-", "_") == page or name in (page, re.sub(r"(?<=^adr/\d{4}).*", "", page)):
+            return page
+    return None
+
+
+def _contents() -> str:
+    lines = ["The manual of KV Store. Begin with quickstart.", ""]
+    for name in pages():
+        if "/" not in name:
+            lines.append(f"  {name:<27} {next(sections(name)).heading}")
+    files = " ".join(name for name in pages() if name.startswith("deploy/"))
+    lines += [
+        f"  {'adr/0001 ...':<27} Design decisions",
+        "",
+        f"Files to copy: {files}",
+        "",
+        f"Show one: {CLUSTER} manual PAGE",
+        f"Search:   {CLUSTER} manual WORDS",
+        f"They are in {_ROOT}",
+    ]
+    return "\n".join(lines)
+
+
+def _command_for(section: Section) -> str:
+    return f"{CLUSTER} manual {section.page} {' '.join(_tokens(section.heading))}".rstrip()
+
+
+def _page_through(text: str) -> None:
+    """Show the text in the pager if it is longer than the terminal, else print it."""
+    if sys.stdout.isatty() and text.count("\n") >= shutil.get_terminal_size().lines:
+        pydoc.pager(text)
+    else:
+        print_text(text.removesuffix("\n"))
+
+
+# ---- Search --------------------------------------------------------------------------------------
+
+
+def sections(page: str) -> Iterator[Section]:
+    """The sections of a page. A file that is not Markdown is one section."""
+    path = pages()[page]
+    text = path.read_text(encoding="utf-8")
+    # A comment in a block of code is no heading.
+    marks = re.finditer(r"^ *```.*?^ *```|^(#+) ([^\n]+)", text, re.MULTILINE | re.DOTALL)
+    headings = [(m.start(), len(m[1]), m[2]) for m in marks if m[1] and path.suffix == ".md"]
+    headings = [*(headings or [(0, 1, "")]), (len(text), 0, "")]
+    for index, (start, level, heading) in enumerate(headings[:-1]):
+        later = headings[index + 1 :]
+        end = next(at for at, depth, _ in later if depth <= level or level == 1)
+        yield Section(page, heading, text[start : later[0][0]], text[start:end].rstrip())
+
+
+def search(query: str, page_names: Sequence[str]) -> list[Section]:
+    """The sections that have words of the query, the best first.
+
+    A heading that is the query comes first. The others are ranked by BM25, with more weight for a word
+    in the heading and for sections that have all words.
+    """
+    tokens = _tokens(query)
+    stems = {_stem(token) for token in set(tokens) - _STOP_WORDS or tokens}
+    candidates = [section for page in page_names for section in sections(page)]
+    texts = {section: [*map(_stem, _tokens(section.text))] for section in candidates}
+    mean_length = sum(map(len, texts.values())) / len(texts)
+    rarity = {
+        stem: math.log(1 + len(texts) / (1 + sum(stem in text for text in texts.values())))
+        for stem in stems
+    }
+
+    def rank(section: Section) -> tuple[bool, float]:
+        text, heading = texts[section], _tokens(section.heading)
+        saturation = 0.6 + 0.6 * len(text) / mean_length
+        counts = {stem: text.count(stem) for stem in stems if stem in text}
+        score = len(counts) * sum(
+            rarity[stem] * (n / (n + saturation) + _HEADING_WEIGHT * (stem in map(_stem, heading)))
+            for stem, n in counts.items()
+        )
+        if _SECONDARY.match(section.page):
+            return heading == tokens and len(page_names) == 1, score * _SECONDARY_WEIGHT
+        return heading == tokens, score
+
+    matching = (section for section in candidates if not stems.isdisjoint(texts[section]))
+    return sorted(matching, key=rank, reverse=True)
+
+
+def _tokens(text: str) -> list[str]:
+    return re.findall(r"[a-z0-9]+", text.lower())
+
+
+def _stem(token: str) -> str:
+    """A word without its ending, so that "sizing" finds "size", and "zone" finds "zones"."""
+    return re.sub(r"(?<=...)(ing|ed|es|e|(?<!s)s)$", "", token)

@@ -1,0 +1,114 @@
+"""What ``kv-cluster`` prints: reports, progress, the status, and the live views."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import time
+from contextlib import suppress
+from dataclasses import asdict
+from datetime import UTC, datetime
+from typing import Final
+
+from rich.console import Console
+from rich.live import Live
+from rich.text import Text
+
+from kvstore.client.terminal_output import escaped, print_error, print_text, safe_printer
+from kvstore.manager.remote_cluster import ClusterOperator
+from kvstore.manager.status import ClusterStatus
+from kvstore.manager.status_table import render_status
+from kvstore.manual_links import cluster_command, error_prefix
+from kvstore.progress_reports import Report, silent
+
+WATCH_INTERVAL_S: Final = 0.5
+
+
+def watch_status(operator: ClusterOperator) -> int:
+    """Show the status again and again until Ctrl-C. It changes nothing, unlike the monitor."""
+    console = _console()
+    with suppress(KeyboardInterrupt), Live(console=console, auto_refresh=False) as live:
+        while True:
+            live.update(render_status(operator.health(), console.width), refresh=True)
+            time.sleep(WATCH_INTERVAL_S)
+    return 0
+
+
+def show_monitor(operator: ClusterOperator) -> None:
+    """Report events with their time, and on a terminal show the status live below them."""
+    console = _console()
+
+    def report(event: str) -> None:
+        now = datetime.now(UTC).astimezone()
+        line = f"{now.isoformat(timespec='milliseconds')} {event}"
+        if console.is_terminal:
+            console.print(Text(escaped(line)))
+        else:
+            print_line(line)
+
+    try:
+        if console.is_terminal:
+            with Live(console=console, auto_refresh=False) as live:
+                operator.monitor(
+                    report,
+                    show=lambda status: live.update(
+                        render_status(status, console.width), refresh=True
+                    ),
+                )
+        else:
+            operator.monitor(report)
+    except KeyboardInterrupt:
+        hint = f" ({cluster_command('stop')} stops them)" if operator.nodes else ""
+        print_text(f"The monitor ends; the nodes keep running{hint}.")
+
+
+def print_status(status: ClusterStatus, options: argparse.Namespace) -> int:
+    """Print the status; returns the matching exit status."""
+    if options.json:
+        print_text(json.dumps({**asdict(status), "degraded": status.degraded}, indent=2))
+    else:
+        console = _console()
+        console.print(render_status(status, console.width))
+        here = [node for node in status.nodes if node.managed]
+        if not all(node.alive for node in here):
+            print_text(f"Start the nodes that are down here: {cluster_command('start')}")
+        if here and not any(node.alive for node in here):
+            print_text(
+                f"See a cluster on other machines: {cluster_command('status')} --endpoints HOST:PORT"
+            )
+    return 0 if status.healthy else 1
+
+
+def _console() -> Console:
+    # COLUMNS is the width of the terminal. Output that goes elsewhere gets 80.
+    return Console() if sys.stdout.isatty() else Console(width=80)
+
+
+def print_line(text: str) -> None:
+    """Print a line. If output fails, the work continues without it."""
+    try:
+        print_text(text)
+    except OSError as error:  # a pipe that nobody reads, a full disk, a terminal that is gone
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        if not isinstance(error, BrokenPipeError):
+            _print_stderr(
+                f"{error_prefix()}: no more output ({error.strerror}), but the work continues"
+            )
+
+
+_print_stderr = safe_printer(print_error)
+
+
+def progress_printer() -> Report:
+    """A callback that prints progress when it changes: on stderr, and on a terminal only."""
+    said = ""
+
+    def progress(text: str) -> None:
+        nonlocal said
+        if text != said:
+            _print_stderr(f"  {text}")
+        said = text
+
+    return progress if sys.stderr.isatty() else silent

@@ -1,0 +1,253 @@
+"""The parser and the help of ``kv-cluster SUBCOMMAND``, and the choice of the cluster.
+
+Rule 1: a flag wins over ``KV_ENDPOINTS``.
+Rule 2: a subcommand that needs the nodes' processes or files does not use the variable. It gets it as
+``expected_endpoints``, to refuse another cluster than the one that the variable names.
+"""
+
+from __future__ import annotations
+
+import argparse
+import difflib
+import os
+import sys
+from collections.abc import Iterable, Mapping, Sequence
+from textwrap import fill
+from typing import Final, NoReturn
+
+from kvstore.cli.subcommands import (
+    COMMON_FLAGS,
+    DATA_DIR_DEFAULT,
+    FLAGS,
+    MUTUALLY_EXCLUSIVE,
+    SHELLS,
+    SUBCOMMANDS,
+    Subcommand,
+    parse_endpoints,
+)
+from kvstore.client.login import ENDPOINTS_VARIABLE
+from kvstore.client.terminal_output import ArgumentParser, print_error, print_text
+from kvstore.manual_links import CLUSTER, SERVER, HelpFormatter
+from kvstore.version import VERSION
+
+HELP_WIDTH: Final = 78
+EXIT_USAGE: Final = 2
+# What people who know other tools type.
+_SYNONYMS: Final = {
+    "up": "start",
+    "down": "stop",
+    "info": "status",
+    "health": "status",
+    "snapshot": "backup",
+    "save": "backup",
+    "load": "import",
+    "rm": "remove",
+    "man": "manual",
+    "docs": "manual",
+}
+_SERVER_FLAGS_HELP: Final = (
+    f"Flags after -- go to every node, and later starts repeat them. '{SERVER} --help' lists them. "
+    "Running nodes get new flags by restart. --http-port= removes one flag, and -- alone removes all."
+)
+
+
+def overview() -> str:
+    """The top-level help. It fits on one screen."""
+    lines = (
+        f"usage: {CLUSTER} COMMAND [FLAGS]",
+        "Creates, watches and changes a KV Store cluster.",
+        "",
+        *(f"  {f'{name} {row.operand}':<25}{row.summary}" for name, row in SUBCOMMANDS.items()),
+        "",
+        f"COMMAND --help shows its flags. {ENDPOINTS_VARIABLE}=HOST:PORT,... names a cluster.",
+        "Exit status: 0 done, 1 failed, 2 wrong argument, 130 interrupted by Ctrl-C.",
+    )
+    return "\n".join(lines)
+
+
+def parse_subcommand(args: Sequence[str], server_args: Sequence[str] | None) -> argparse.Namespace:
+    """The options of ``SUBCOMMAND ...``. Exits after the help, and with 2 if an argument is wrong."""
+    name, rest = _split_subcommand(args)
+    row, parser = SUBCOMMANDS[name], build_parser(name)
+    options, unknown = parser.parse_known_intermixed_args(rest)
+    if unknown:
+        parser.error(_explain_unknown_flag(name, unknown[0].partition("=")[0]))
+    if server_args is not None and not row.starts_nodes:
+        parser.error(f"{name} starts no nodes, so it takes no flags for them after --")
+    _take_operand(parser, name, options)
+    if name == "restore":
+        check_restore(parser, options, "restore needs FILE, or --at TIME")
+    check_endpoints(parser, options, server_args)
+    _apply_endpoints_variable(parser, row, options, server_args)
+    options.data_dir = options.data_dir or DATA_DIR_DEFAULT
+    return options
+
+
+def _split_subcommand(args: Sequence[str]) -> tuple[str, list[str]]:
+    """The subcommand's name and all other arguments. Flags may stand before it."""
+    at = 0
+    while at < len(args) and args[at].startswith("-"):
+        at += 2 if args[at] in FLAGS and FLAGS[args[at]].metavar else 1
+    if at >= len(args):
+        _exit_without_subcommand(args)
+    name, rest = args[at], [*args[:at], *args[at + 1 :]]
+    if name == "help":
+        return _split_subcommand([*rest, "--help"])
+    if name not in SUBCOMMANDS:
+        hint = _did_you_mean(_SYNONYMS.get(name, name.lower()), SUBCOMMANDS)
+        print_error(f"{CLUSTER}: there is no command {name!r}.{hint} --help lists the commands.")
+        sys.exit(EXIT_USAGE)
+    return name, rest
+
+
+def _exit_without_subcommand(args: Sequence[str]) -> NoReturn:
+    if "--version" in args:
+        print_text(f"{os.path.basename(sys.argv[0])} {VERSION}")
+    elif "--help" in args or "-h" in args:
+        print_text(overview())
+    else:
+        print_error(overview())
+        sys.exit(EXIT_USAGE)
+    sys.exit(0)
+
+
+def _did_you_mean(typed: str, known: Iterable[str]) -> str:
+    close = difflib.get_close_matches(typed, list(known), n=1, cutoff=0.7)
+    return f" Did you mean {close[0]}?" if close else ""
+
+
+def build_parser(name: str) -> argparse.ArgumentParser:
+    """The parser of one subcommand. The options of the other subcommands get their defaults."""
+    row = SUBCOMMANDS[name]
+    usage = ("%(prog)s", row.operand, "[FLAGS]" * bool(row.flags))
+    examples = "".join(f"\n  {CLUSTER} {example}" for example in row.examples)
+    server_flags = f"{_fill(_SERVER_FLAGS_HELP)}\n\n" * row.starts_nodes
+    parser = ArgumentParser(
+        prog=f"{CLUSTER} {name}",
+        usage=" ".join(filter(None, (*usage, "[-- SERVER-FLAGS]" * row.starts_nodes))),
+        description=_fill(f"{row.summary}. {row.details}"),
+        epilog=f"{server_flags}Example{'s' * (len(row.examples) > 1)}:{examples}",
+        formatter_class=HelpFormatter,
+        allow_abbrev=False,
+        add_help=False,
+    )
+    parser.add_argument("-h", "--help", action="help", help=argparse.SUPPRESS)
+    parser.add_argument("operands", nargs="*", help=argparse.SUPPRESS)
+    parser.set_defaults(action=name, **{dest(flag): None for flag in FLAGS})
+    unlisted = (*COMMON_FLAGS * ("--data-dir" in row.flags), row.operand_flag)
+    hidden = {flag: argparse.SUPPRESS for flag in unlisted if flag and flag not in row.flags}
+    add_flags(parser, {**row.flags, **hidden})
+    return parser
+
+
+def _fill(text: str) -> str:
+    return fill(text, HELP_WIDTH, break_on_hyphens=False)
+
+
+def dest(flag: str) -> str:
+    """The name of a flag's value in the options."""
+    return flag.removeprefix("--").replace("-", "_")
+
+
+def add_flags(parser: argparse.ArgumentParser, helps: Mapping[str, str]) -> None:
+    """Add these flags of the table, each with its help."""
+    adders = dict.fromkeys(helps, parser.add_argument)
+    for names in MUTUALLY_EXCLUSIVE:
+        if all(name in helps for name in names):
+            adders |= dict.fromkeys(names, parser.add_mutually_exclusive_group().add_argument)
+    for name, add in adders.items():
+        flag, text = FLAGS[name], helps[name]
+        if flag.metavar:
+            add(name, type=flag.parse, default=flag.default, metavar=flag.metavar, help=text)
+        else:
+            add(name, action="store_true", default=False, help=text)
+
+
+def _explain_unknown_flag(name: str, flag: str) -> str:
+    row = SUBCOMMANDS[name]
+    if flag == "--endpoints" and "--data-dir" in row.flags:
+        return f"{name} has no --endpoints: it needs the nodes' own machine, so run it there"
+    if owners := [other for other, its in SUBCOMMANDS.items() if flag in its.flags]:
+        return f"{name} has no {flag}: it goes with {', '.join(owners)}"
+    otherwise = (
+        " Flags for the servers go after --" if row.starts_nodes else " --help lists its flags."
+    )
+    return f"{name} has no {flag}.{_did_you_mean(flag, row.flags) or otherwise}"
+
+
+def _take_operand(parser: argparse.ArgumentParser, name: str, options: argparse.Namespace) -> None:
+    """Check the operands, and store the operand where its flag would be."""
+    row, operands = SUBCOMMANDS[name], options.operands
+    options.target_label = "--to" if "--to" in row.flags else "the argument"
+    if name == "manual":
+        return
+    flagged = getattr(options, dest(row.operand_flag), None)
+    if surplus := operands[1 if row.operand and not flagged else 0 :]:
+        parser.error(f"unexpected argument {surplus[0]!r}")
+    if "" in operands or (row.needs_operand and not (operands or flagged)):
+        parser.error(f"{name} needs {row.operand}, as in: {CLUSTER} {row.examples[0]}")
+    if name == "completion" and operands[0] not in SHELLS:
+        parser.error(f"there is no completion for {operands[0]!r}, only for {', '.join(SHELLS)}")
+    if name == "restore" and operands and options.at:
+        parser.error("give either FILE or --at TIME. With --at, --from DIR names the backups")
+    if operands and row.operand_flag:
+        setattr(options, dest(row.operand_flag), operands[0])
+
+
+def check_restore(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, without_source: str
+) -> None:
+    """Exit if the options of a restore do not go together."""
+    if not (options.at or getattr(options, "from")):
+        parser.error(without_source)
+    if (options.keys or options.to) and not options.at:
+        parser.error("--keys and --to go with --at TIME")
+    if options.keys and options.to:
+        parser.error(
+            "--keys changes the running cluster, and --to writes a file: use only one of them"
+        )
+    if options.endpoints and creates_cluster_by_restore(options):
+        parser.error(
+            "--endpoints goes with --keys or --to: a new cluster has to be created on its own "
+            "machines. To create one on this machine, leave --endpoints out"
+        )
+
+
+def creates_cluster_by_restore(options: argparse.Namespace) -> bool:
+    return options.action == "restore" and not (options.keys or options.to)
+
+
+def check_endpoints(
+    parser: argparse.ArgumentParser, options: argparse.Namespace, server_args: Sequence[str] | None
+) -> None:
+    """Exit if ``--endpoints`` comes with options for the nodes of this host."""
+    if options.endpoints and _has_local_options(options, server_args):
+        parser.error(
+            "--nodes, --base-port and flags for servers are for nodes of this host, not for "
+            "--endpoints"
+        )
+
+
+def _has_local_options(options: argparse.Namespace, server_args: Sequence[str] | None) -> bool:
+    return bool(options.nodes or options.base_port or server_args is not None)
+
+
+def _apply_endpoints_variable(
+    parser: argparse.ArgumentParser,
+    row: Subcommand,
+    options: argparse.Namespace,
+    server_args: Sequence[str] | None,
+) -> None:
+    options.expected_endpoints = ()
+    text = os.environ.get(ENDPOINTS_VARIABLE)
+    if not text or options.endpoints or options.data_dir or "--data-dir" not in row.flags:
+        return
+    try:
+        endpoints = parse_endpoints(text)
+    except argparse.ArgumentTypeError as error:
+        parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
+    works_remotely = "--endpoints" in row.flags and not creates_cluster_by_restore(options)
+    if works_remotely and not _has_local_options(options, server_args):
+        options.endpoints = endpoints
+    else:
+        options.expected_endpoints = endpoints

@@ -1,0 +1,309 @@
+"""The table of ``kv-cluster``'s subcommands and flags.
+
+It is the single source of the parsers (``parsing.py``, ``action_flag.py``), of each ``--help`` and
+of the shell completion (``completion.py``).
+"""
+
+from __future__ import annotations
+
+import argparse
+import re
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from kvstore.client.login import ENDPOINTS_VARIABLE, parse_addresses
+from kvstore.manager.local_node_registry import NODES_DEFAULT
+from kvstore.manager.manager import BASE_PORT_DEFAULT
+from kvstore.manager.node_client import current_login, use_login
+from kvstore.manager.remote_cluster import START_TIMEOUT_S
+from kvstore.settings.address import Address
+from kvstore.settings.config import PEER_PORT_OFFSET
+
+DATA_DIR_DEFAULT: Final = Path("data")
+SHELLS: Final = ("bash", "zsh", "fish")
+
+
+def _parse_seconds(text: str) -> float:
+    with suppress(ValueError):
+        if 0 < (seconds := float(text)) < float("inf"):
+            return seconds
+    raise argparse.ArgumentTypeError(f"expected seconds, more than 0, not {text!r}")
+
+
+def _parse_hosts(text: str) -> list[str]:
+    """Parse host names or IP addresses. Anything else would give a certificate that fails."""
+    hosts = [host.strip() for host in text.split(",")]
+    for host in hosts:
+        if not re.fullmatch(r"(\*\.)?\w[\w.-]*", host, re.ASCII):
+            try:
+                ip_address(host)
+            except ValueError:
+                raise argparse.ArgumentTypeError(
+                    f"expected names or addresses without ports, as a.example,10.0.0.1, not {text!r}"
+                ) from None
+    return hosts
+
+
+def parse_endpoints(text: str) -> tuple[Address, ...]:
+    """Parse addresses or URLs such as ``rediss://HOST:PORT``, and adopt the URLs' login."""
+    try:
+        addresses, login = parse_addresses(text.split(","), current_login())
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
+    use_login(login)
+    return tuple(addresses)
+
+
+@dataclass(frozen=True, slots=True)
+class Flag:
+    """The value that a flag takes. Without a ``metavar`` it takes none."""
+
+    metavar: str = ""
+    parse: Callable[[str], object] = str
+    default: object = None
+
+
+FLAGS: Final[Mapping[str, Flag]] = {
+    "--timeout": Flag("SECONDS", _parse_seconds, START_TIMEOUT_S),
+    "--nodes": Flag("N", int),
+    "--base-port": Flag("PORT", int),
+    "--data-dir": Flag("DIR", Path),
+    "--endpoints": Flag("HOST:PORT,...", parse_endpoints),
+    "--node-id": Flag("NAME"),
+    "--to": Flag("FILE"),
+    "--from": Flag("DIR"),
+    "--from-node": Flag("NAME|HOST:PORT"),
+    "--at": Flag("TIME"),
+    "--keys": Flag("PATTERN"),
+    "--hosts": Flag("HOST,...", _parse_hosts),
+    **dict.fromkeys(("--learner", "--witness", "--json", "--wait", "--watch"), Flag()),
+    **dict.fromkeys(("--force", "--dry-run", "--back"), Flag()),
+}
+MUTUALLY_EXCLUSIVE: Final = (("--learner", "--witness"), ("--dry-run", "--back"))
+# Every subcommand that has --data-dir accepts these, so that a script can pass the same ones to all.
+COMMON_FLAGS: Final = ("--timeout", "--nodes", "--base-port", "--data-dir")
+
+
+@dataclass(frozen=True, slots=True)
+class Subcommand:
+    """One row of the table."""
+
+    summary: str  # one line of the overview
+    details: str
+    examples: tuple[str, ...]  # without the program's name
+    flags: Mapping[str, str] = field(default_factory=dict)  # with the help of each
+    operand: str = ""  # as the usage shows it: in brackets if it is optional
+    operand_flag: str = ""  # the flag that takes the operand after --action
+    starts_nodes: bool = False  # then the servers' flags may follow --
+
+    @property
+    def needs_operand(self) -> bool:
+        return bool(self.operand) and not self.operand.startswith("[")
+
+
+_LOCAL: Final = {
+    "--data-dir": f"Directory of the cluster's data and logs. (default: {DATA_DIR_DEFAULT})",
+    "--timeout": f"How long to wait for a node or a change. (default: {START_TIMEOUT_S:g})",
+}
+_LOCAL_OR_REMOTE: Final = {
+    "--endpoints": f"One or more nodes of a cluster on any machines. (default: ${ENDPOINTS_VARIABLE}, "
+    "unless --data-dir is given) For a password and TLS, set KV_PASSWORD_FILE and KV_TLS_CA.",
+    **_LOCAL,
+}
+_LAYOUT: Final = {
+    "--nodes": f"Number of nodes. (default: as before, or {NODES_DEFAULT} for a new cluster)",
+    "--base-port": "Client port of node1. node2 has the next port, and so on. The ports between nodes "
+    f"are {PEER_PORT_OFFSET} higher. (default: as before, or {BASE_PORT_DEFAULT} for a new cluster)",
+}
+
+SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
+    "start": Subcommand(
+        "Create a cluster on this machine, or start its nodes",
+        "Returns when all nodes vote. A higher --nodes than before adds nodes. The log of node1 is "
+        "DIR/node1.log.",
+        ("start", "start --nodes 5 --base-port 7000 --data-dir five", "start -- --http-port 8379"),
+        {**_LAYOUT, "--witness": "Make the last new node a witness.", **_LOCAL},
+        starts_nodes=True,
+    ),
+    "status": Subcommand(
+        "Show each node, what is wrong, and what to do",
+        'Exits with 0 if a majority of the nodes serves, even if one is down ("degraded" in --json), '
+        "and with 1 if the cluster does not serve.",
+        ("status", "status --endpoints 10.0.0.1:6379,10.0.0.2:6379"),
+        {
+            "--json": "Print JSON for scripts.",
+            "--wait": "Wait until every node is up, has caught up and votes. Learners on other "
+            "machines may be down.",
+            "--watch": "Show the status live until Ctrl-C.",
+            **_LOCAL_OR_REMOTE,
+        },
+    ),
+    "stop": Subcommand(
+        "Stop the nodes on this machine; the data stays",
+        "The primary stops last. A node that takes longer than 10 s is killed.",
+        ("stop",),
+        _LOCAL,
+    ),
+    "restart": Subcommand(
+        "Restart one node at a time while the others serve",
+        "A rolling restart, the primary last. Stops early if the cluster could lose its majority.",
+        ("restart", "restart -- --http-port 8379"),
+        _LOCAL,
+        starts_nodes=True,
+    ),
+    "monitor": Subcommand(
+        "Show the status live, and restart nodes that die",
+        "Starts the cluster if no node runs. Ctrl-C ends the monitor; the nodes keep running. With "
+        "--endpoints it restarts nothing.",
+        ("monitor",),
+        _LOCAL_OR_REMOTE,
+        starts_nodes=True,
+    ),
+    "add": Subcommand(
+        "Start one more node on this machine",
+        "It gets the next free port. Returns when it votes, or for a learner when it has all data. If "
+        "that fails, the node is removed again.",
+        ("add node4", "add reader --learner"),
+        {
+            "--learner": "Add a learner, which has all data but never votes.",
+            "--witness": "Add a witness, which votes and keeps the newest log, but has no data.",
+            **_LOCAL,
+        },
+        "NAME",
+        "--node-id",
+        starts_nodes=True,
+    ),
+    "remove": Subcommand(
+        "Remove a node permanently",
+        "Its process exits. On this machine its data directory is kept as DIR/NAME.removed-TIME.",
+        ("remove node4",),
+        {
+            "--force": "Even if only one node with data and the witness are left.",
+            **_LOCAL_OR_REMOTE,
+        },
+        "NAME",
+        "--node-id",
+    ),
+    "replace": Subcommand(
+        "Replace a node whose disk or machine is lost",
+        "Starts a new node of the same name on this machine.",
+        ("replace node2",),
+        _LOCAL,
+        "NAME",
+        "--node-id",
+        starts_nodes=True,
+    ),
+    "failover": Subcommand(
+        "Make another node the primary",
+        "Without a name, the most up-to-date node takes over.",
+        ("failover", "failover node2"),
+        _LOCAL_OR_REMOTE,
+        "[NAME]",
+        "--to",
+    ),
+    "backup": Subcommand(
+        "Save all data while the cluster serves",
+        "The backup is verified.",
+        ("backup monday.kv",),
+        {
+            "--from-node": "Save what this node has, even if the cluster has lost its majority.",
+            **_LOCAL_OR_REMOTE,
+        },
+        "FILE",
+        "--to",
+    ),
+    "verify": Subcommand(
+        "Check a backup, and show what it holds",
+        "Needs no cluster.",
+        ("verify monday.kv",),
+        operand="FILE",
+    ),
+    "restore": Subcommand(
+        "Restore a backup, or the data of a past time",
+        "Creates a new cluster on this machine, from FILE or with --at. With --keys or --to, the "
+        "running cluster keeps serving. --at needs nodes that run with --backup-every.",
+        (
+            "restore monday.kv",
+            "restore --at 10:32 --keys 'user:*'",
+            "restore --at '5m ago' --to before.kv",
+        ),
+        {
+            "--at": "Point-in-time recovery: 10:32, '2026-12-23 10:32:07' or '5m ago', in the time "
+            "zone of this machine. Later writes are left out.",
+            "--keys": "With --at: restore only these keys, in the running cluster. '*' means all.",
+            "--to": "With --at: only write a backup of that time.",
+            "--from": "With --at: the directories of the nodes and their backups, separated by "
+            "commas, if they are not in --data-dir.",
+            "--force": "Replace the cluster in --data-dir. Its data is kept in "
+            "DIR/before-restore-TIME.",
+            **_LAYOUT,
+            **_LOCAL_OR_REMOTE,
+        },
+        "[FILE]",
+        "--from",
+        starts_nodes=True,
+    ),
+    "export": Subcommand(
+        "Write all data as lines of JSON",
+        "The cluster keeps serving. import reads the file.",
+        ("export all.jsonl",),
+        _LOCAL_OR_REMOTE,
+        "FILE",
+        "--to",
+    ),
+    "import": Subcommand(
+        "Copy keys from an export, a dump.rdb or a live Redis",
+        "Keys of a file replace existing ones. For a Redis with a password, set REDISCLI_AUTH. Repeat "
+        "an import from Redis in the same directory to copy only what has changed since.",
+        ("import all.jsonl", "import dump.rdb", "import redis://10.0.0.9:6379"),
+        {
+            "--force": "From a running Redis: copy even if some keys exist here. These keep their "
+            "values. From a dump.rdb: read it although Redis has written to the log next to it since.",
+            **_LOCAL_OR_REMOTE,
+        },
+        "FILE|URL",
+        "--from",
+    ),
+    "move": Subcommand(
+        "Move all keys to a Redis or Valkey Cluster",
+        "This cluster keeps serving. At the end, writes pause for less than a second, and clients are "
+        "redirected.",
+        ("move redis://10.0.0.9:7000 --dry-run", "move redis://10.0.0.9:7000"),
+        {
+            "--dry-run": "Only check what does not fit, and what your programs must change.",
+            "--back": "Undo the move. Refused if the new cluster has been written to since.",
+            **_LOCAL_OR_REMOTE,
+        },
+        "URL",
+        "--to",
+    ),
+    "certs": Subcommand(
+        "Create or renew a CA and TLS certificates",
+        "Writes them into DIR, for all nodes.",
+        ("certs certs --hosts 10.0.0.1,10.0.0.2,10.0.0.3",),
+        {
+            "--hosts": "Names or addresses of the machines. (default: all that have a certificate, "
+            "or this machine)"
+        },
+        "DIR",
+        "--to",
+    ),
+    "manual": Subcommand(
+        "Read or search the manual",
+        "Alone, it lists the pages. With a page, it shows the page. With words, it shows the section "
+        "that fits best, and lists the next best. Words after a page search that page only.",
+        ("manual quickstart", "manual reboot", "manual troubleshooting a node is dead"),
+        operand="[PAGE] [WORDS]",
+    ),
+    "completion": Subcommand(
+        "Print the completion script for bash, zsh or fish",
+        'For bash or zsh, add to its rc file: eval "$(kv-cluster completion bash)". For fish: '
+        "kv-cluster completion fish | source",
+        ("completion bash",),
+        operand="SHELL",
+    ),
+}
