@@ -13,7 +13,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
-import kvstore  # noqa: F401  # first: see kvstore/startup.py
+import kvstore.startup  # noqa: F401  # first: see kvstore/startup.py
 
 # isort: split
 import argparse

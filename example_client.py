@@ -1,14 +1,13 @@
-"""An interactive prompt for a cluster, a bulk loader, and demonstrations of ``KVStoreClient``.
+"""``kv-client``: a prompt, single commands, a bulk loader, and demonstrations of ``KVStoreClient``.
 
-    python example_client.py --demo basic
-    python example_client.py --demo interactive
+    python example_client.py
+    python example_client.py GET user:1
     python example_client.py --load users.jsonl
+    python example_client.py --demo basic
 
 A demonstration checks what it claims: if a claim does not hold, the program exits with status 1. It
 uses its own keys and removes them. Only the failover demonstration kills a node, and for that it
 starts its own cluster.
-1. It uses keys of its own and removes them. Only the failover demonstration kills a node, and for
-that it starts a cluster of its own.
 
 The prompt is in ``kvstore/client/repl.py``, the loader in ``kvstore/client/loader.py``, the client
 library in ``kvstore/client/client.py``.
@@ -19,6 +18,7 @@ from __future__ import annotations
 import argparse
 import io
 import json
+import os
 import secrets
 import sys
 import tempfile
@@ -34,11 +34,12 @@ sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves i
 
 from kvstore.client import DEFAULT_NODES, JSONValue, KVStoreClient
 from kvstore.client.loader import LoadError, load
-from kvstore.client.login import Login, parse_addresses
-from kvstore.client.repl import interact
+from kvstore.client.login import ENDPOINTS_VARIABLE, Login, parse_addresses
+from kvstore.client.repl import help_text, interact
+from kvstore.client.single_command import NEED_PROMPT, run_command
 from kvstore.client.terminal_output import ArgumentParser, print_error, print_text
 from kvstore.errors import KVError, MismatchError, NoPrimaryError, NotPrimaryError
-from kvstore.manual_links import MANUAL, HelpFormatter
+from kvstore.manual_links import MANUAL, HelpFormatter, cluster_command
 from kvstore.startup import explain_import_error
 from kvstore.version import VERSION
 
@@ -51,48 +52,41 @@ CALL_TIMEOUT_S: Final = 10.0
 LOAD_TIMEOUT_S: Final = 30.0  # enough for a failover by time-out (5-8 s) in the middle of a batch
 SETTLE_TIMEOUT_S: Final = 30.0  # for the secondaries to catch up, or to elect a primary
 EXIT_INTERRUPTED: Final = 130  # by shell convention
-START_HINT: Final = (
-    "Start a cluster first: python cluster_manager.py --action start (installed with pip: "
-    "kv-cluster --action start)"
-)
+START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
 NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --nodes HOST:PORT,..."
 
+_MISPLACED_FLAGS: Final = ("--nodes", "--endpoints", "--help")
+
 _DESCRIPTION: Final = """\
-Talks to a running cluster: at a prompt, as a bulk loader, or in demonstrations of the Python client.
-No cluster yet? Start one: python cluster_manager.py --action start
+Talks to a KV Store cluster. No cluster yet? Start one: kv-cluster start
 
-Type commands at a prompt (HELP lists them):
-  python example_client.py --demo interactive
-
-See what the client can do. Each demonstration removes its keys afterwards:
-  python example_client.py --demo basic
-
-Load a file with a line such as {"key": "user:1", "value": "Ada"} for each key:
-  python example_client.py --load users.jsonl
+Open a prompt (HELP lists the commands), or run the lines of a file:
+  kv-client
+  kv-client < commands.txt
+Run one command. Flags stand before it. A pipe gets the stored bytes, and a
+line for each element of a list:
+  kv-client GET user:1
 """
 
 _EPILOG: Final = f"""\
-Demonstrations:
+For a password and TLS, set KV_PASSWORD_FILE and KV_TLS_CA.
+
+Demonstrations of the Python client (each removes its keys afterwards):
   basic        store, read, count, compare and set, expire, delete
   collections  a session, a queue, a set, a leaderboard and a log
   json         JSON values keep their types
   concurrent   many threads share one client and lose no update
   replication  all nodes hold the same data
-  failover     start three nodes of its own, kill the primary, and lose no write
-  all          all of these
-
-Examples:
-  Another cluster, with TLS and a password:
-    KV_PASSWORD_FILE=password KV_TLS_CA=ca.pem \\
-        python example_client.py --demo interactive --nodes 10.0.0.1:6379
-  Commands from a file:
-    python example_client.py --demo interactive < commands.txt
+  failover     start three nodes of its own, kill the primary, lose no write
 
 Exit status:
-  0    done
-  1    failed: no node answers, a line could not be loaded, or a demonstration went wrong
+  0    done. The prompt ends with 0 even after errors
+  1    failed: no node answers, COMMAND got an error, a line could not be
+       loaded, or a demonstration went wrong
   2    an argument is wrong
+  3    the reply to COMMAND is nil: no such key, or SET NX did not set it
+  4    COMMAND got no reply, and may have been done
   130  interrupted by Ctrl-C
 
 {MANUAL}
@@ -425,13 +419,19 @@ def _node_list(text: str) -> list[str]:
 
 
 def _build_parser() -> argparse.ArgumentParser:
-    parser = ArgumentParser(description=_DESCRIPTION, epilog=_EPILOG, formatter_class=HelpFormatter)
+    parser = ArgumentParser(
+        usage="%(prog)s [FLAGS] [COMMAND [ARGUMENT ...]]",
+        description=_DESCRIPTION,
+        epilog=_EPILOG,
+        formatter_class=HelpFormatter,
+    )
     parser.add_argument("--version", action="version", version=f"%(prog)s {VERSION}")
-    action = parser.add_mutually_exclusive_group(required=True)
+    action = parser.add_mutually_exclusive_group()
     action.add_argument(
         "--demo",
         choices=[*DEMOS, "all", "interactive"],
-        help="Open a prompt, or run demonstrations.",
+        metavar="NAME",
+        help="Run one of the demonstrations below, or all. interactive opens the prompt.",
     )
     action.add_argument(
         "--load",
@@ -448,31 +448,70 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--nodes",
         type=_node_list,
-        default=",".join(DEFAULT_NODES),
         metavar="HOST:PORT,...",
-        help="Some nodes of the cluster. The client finds the others. (default: %(default)s)",
+        help="Some nodes of the cluster. The client finds the others. (default: "
+        f"${ENDPOINTS_VARIABLE}, or {','.join(DEFAULT_NODES)})",
     )
     return parser
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def _parse_args(arguments: Sequence[str]) -> tuple[argparse.Namespace, Sequence[str]]:
+    """The flags, and the command that follows them. Invalid arguments exit with status 2."""
+    at = 0
+    while at < len(arguments) and arguments[at].startswith("-") and arguments[at] != "--":
+        at += 1 if "=" in arguments[at] else 2  # each flag takes a value, or ends the program
     parser = _build_parser()
-    options = parser.parse_args(arguments)
+    options, command = parser.parse_args(arguments[:at]), arguments[at:]
+    if command and command[0] == "--":
+        command = command[1:]
+    elif late := [arg for arg in command if arg.partition("=")[0] in _MISPLACED_FLAGS]:
+        # `DEL a --nodes other:6379` would delete three keys in the default cluster.
+        flag = late[0].partition("=")[0]
+        parser.error(
+            f"flags stand before the command. If {flag} is data, put -- before the command"
+        )
+    if command and (options.demo or options.load):
+        parser.error(f"a command does not go with --demo or --load: {command[0]}")
+    if command and (instead := NEED_PROMPT.get(command[0].upper())):
+        parser.error(f"{command[0]} has no effect as a single command: {instead}")
     if options.key_field and not options.load:
         parser.error("--key-field belongs to --load")
+    if options.nodes is None:
+        try:
+            options.nodes = _node_list(
+                os.environ.get(ENDPOINTS_VARIABLE) or ",".join(DEFAULT_NODES)
+            )
+        except argparse.ArgumentTypeError as error:
+            parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
+    return options, command
+
+
+def _run(client: KVStoreClient, options: argparse.Namespace, command: Sequence[str]) -> int:
+    """Do what the arguments ask for; returns the exit status."""
+    if options.load:
+        return 0 if load(client, options.load, options.key_field, say) else 1
+    if options.demo not in (None, "interactive"):
+        run_demos(client, list(DEMOS) if options.demo == "all" else [options.demo])
+    elif command and command[0].upper() == "HELP":
+        say(help_text(command[1].upper() if command[1:] else None))
+    else:
+        _require_reachable_node(client)
+        if command:
+            return run_command(client, [os.fsencode(argument) for argument in command])
+        lines = None if sys.stdin.isatty() else sys.stdin
+        is_legacy_script = lines is not None and options.demo == "interactive"
+        # The prompt escapes what it shows, and then adds colors of its own.
+        interact(client, lines, partial(print, flush=True), is_legacy_script=is_legacy_script)
+    return 0
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    options, command = _parse_args(sys.argv[1:] if arguments is None else arguments)
     _configure_stream_encodings()
     timeout_s = LOAD_TIMEOUT_S if options.load else CALL_TIMEOUT_S
     try:
         with KVStoreClient(options.nodes, timeout_s=timeout_s) as client:
-            if options.load:
-                return 0 if load(client, options.load, options.key_field, say) else 1
-            if options.demo == "interactive":
-                _require_reachable_node(client)
-                # The prompt escapes what it shows, and then adds colors of its own.
-                lines = None if sys.stdin.isatty() else sys.stdin
-                interact(client, lines, partial(print, flush=True))
-            else:
-                run_demos(client, list(DEMOS) if options.demo == "all" else [options.demo])
+            return _run(client, options, command)
     except ClaimError as error:
         return _fail(f"This is not true here: {error}")
     except NoPrimaryError as error:
@@ -485,7 +524,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:
         _fail(f"Interrupted. {CONTINUE_HINT if options.load else ''}".rstrip())
         return EXIT_INTERRUPTED
-    return 0
 
 
 def _configure_stream_encodings() -> None:

@@ -217,7 +217,7 @@ class Server:
         self._auth_policy = PeerAuthPolicy(settings.data_dir)
         self._secret = SecretFile(settings.cluster_secret_file, settings.data_dir)
         log.info("cluster secret file=%s", self._secret.path)
-        hint = " (cluster_manager.py --action certs)"
+        hint = f" ({manual_links.cluster_command('certs')})"
         certificates = None if settings.tls is None else Certificates(settings.tls, hint=hint)
         self._auth = PeerAuth(
             self._secret.secrets,

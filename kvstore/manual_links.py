@@ -1,7 +1,7 @@
-"""References to the manual for use in messages, and the layout of ``--help``.
+"""What messages tell users to type or to read, and the layout of ``--help``.
 
-``tests/test_manual.py`` checks that every page and section that a message names is there. Installed
-packages have no ``docs/``, so a page is named as the file that it is in the source code.
+In a clone, programs and pages are named as its files. An installed copy names its commands, and
+``kv-cluster manual``. ``tests/test_manual.py`` checks that every page and section is there.
 """
 
 from __future__ import annotations
@@ -14,37 +14,41 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-# A clone has requirements.txt beside the package. Its programs are files, unless pip has installed it too.
-_RUNS_FROM_CLONE: Final = os.path.exists(
-    os.path.join(os.path.dirname(os.path.dirname(os.path.abspath(__file__))), "requirements.txt")
-) and os.path.basename(sys.argv[0]) not in ("kv-cluster", "kv-client", "kv-store-server")
+_ROOT: Final = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
+# After `pip install -e .`, the installed commands run from the clone too.
+_RUNS_FROM_CLONE: Final = os.path.exists(os.path.join(_ROOT, "docs/QUICKSTART.md")) and (
+    os.path.basename(sys.argv[0]) not in ("kv-cluster", "kv-client", "kv-store-server")
+)
 CLUSTER: Final = "python cluster_manager.py" if _RUNS_FROM_CLONE else "kv-cluster"
 CLIENT: Final = "python example_client.py" if _RUNS_FROM_CLONE else "kv-client"
 SERVER: Final = "python kv_store_server.py" if _RUNS_FROM_CLONE else "kv-store-server"
+SERVER_NAME: Final = SERVER.removeprefix("python ")
 
-DEAD_NODE: Final = 'docs/TROUBLESHOOTING.md ("A node is dead")'
-MESSAGES: Final = 'docs/TROUBLESHOOTING.md ("Messages, and what to do")'
-LOST_QUORUM: Final = 'docs/TROUBLESHOOTING.md ("Lost quorum and disaster recovery")'
-STRANDED: Final = 'docs/TROUBLESHOOTING.md ("Two of three are not enough")'
-SPLIT_BRAIN: Final = 'docs/TROUBLESHOOTING.md ("Split brain: two clusters")'
-REBUILD: Final = 'docs/TROUBLESHOOTING.md ("Rebuild a node")'
-DISK_FULL: Final = 'docs/TROUBLESHOOTING.md ("Disk or memory is full")'
-NEW_ADDRESSES: Final = 'docs/CLUSTERING.md ("New addresses and names")'
-SECURITY: Final = "docs/SECURITY.md"
-MISSING: Final = 'docs/FROM_REDIS.md ("What is missing")'
-BACK_TO_REDIS: Final = 'docs/FROM_REDIS.md ("Go back to Redis")'
+
+def _link(page: str, section: str = "") -> str:
+    if _RUNS_FROM_CLONE:
+        return f'docs/{page}.md ("{section}")' if section else f"docs/{page}.md"
+    return f"kv-cluster manual {page.lower()}" + (f' "{section}"' if section else "")
+
+
+# The manager recognizes these in a node's alarms, however that node is installed.
+STRANDED_SECTION: Final = "Two of three are not enough"
+SPLIT_BRAIN_SECTION: Final = "Split brain: two clusters"
+
+DEAD_NODE: Final = _link("TROUBLESHOOTING", "A node is dead")
+MESSAGES: Final = _link("TROUBLESHOOTING", "Messages, and what to do")
+LOST_QUORUM: Final = _link("TROUBLESHOOTING", "Lost quorum and disaster recovery")
+STRANDED: Final = _link("TROUBLESHOOTING", STRANDED_SECTION)
+SPLIT_BRAIN: Final = _link("TROUBLESHOOTING", SPLIT_BRAIN_SECTION)
+REBUILD: Final = _link("TROUBLESHOOTING", "Rebuild a node")
+DISK_FULL: Final = _link("TROUBLESHOOTING", "Disk or memory is full")
+NEW_ADDRESSES: Final = _link("CLUSTERING", "New addresses and names")
+SECURITY: Final = _link("SECURITY")
+MISSING: Final = _link("FROM_REDIS", "What is missing")
+BACK_TO_REDIS: Final = _link("FROM_REDIS", "Go back to Redis")
 
 # The last lines of each ``--help``.
-MANUAL: Final = """\
-The manual is in the folder docs/ of the source code. Begin with docs/QUICKSTART.md. If something is
-wrong, see docs/TROUBLESHOOTING.md."""
-
-# What to type for each program in the source code, and where pip has installed it.
-_INSTALLED: Final = {
-    "python kv_store_server.py": "kv-store-server",
-    "python cluster_manager.py": "kv-cluster",
-    "python example_client.py": "kv-client",
-}
+MANUAL: Final = "To read or search the manual: kv-cluster manual [PAGE] [WORDS]"
 
 _uses_action_flag = False  # set by the main thread of kv-cluster, before it starts others
 
@@ -72,17 +76,15 @@ def error_prefix() -> str:
 
 
 class HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """Puts each option's help below it, and shows commands under their installed names."""
+    """Puts each option's help below it, and in a clone names its files in place of the installed commands."""
 
     def __init__(self, prog: str) -> None:
         super().__init__(prog, max_help_position=6)
 
     def format_help(self) -> str:
         text = super().format_help()
-        if os.path.basename(sys.argv[0]) in _INSTALLED.values():
-            for source, installed in _INSTALLED.items():
-                text = text.replace(source, installed)
-        return text
+        text = text.replace("kv-cluster", CLUSTER).replace("kv-client", CLIENT)
+        return text.replace("kv-store-server", SERVER)
 
     def _split_lines(self, text: str, width: int) -> list[str]:
         # No flag is broken at a hyphen: it could not be found any more.

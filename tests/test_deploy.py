@@ -144,6 +144,7 @@ def test_image_has_all_that_pip_needs():
         setuptools["dynamic"]["dependencies"]["file"][0],
         "*.py",
         *PACKAGES,
+        *("CHANGELOG.md", "docs/*.md", "deploy/README.md"),  # for kv-cluster manual
     }
 
 

@@ -175,7 +175,7 @@ def test_any_action_when_interrupted_then_exits_as_shells_expect(cluster, monkey
 
 
 @pytest.mark.parametrize(
-    "arguments", [("--demo", "basic"), ("--demo", "interactive"), ("--load", __file__)]
+    "arguments", [("--demo", "basic"), ("--demo", "interactive"), ("--load", __file__), ()]
 )
 def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
     capsys, monkeypatch, arguments: tuple[str, ...]
@@ -187,13 +187,15 @@ def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
     with closed_address() as nobody:
         assert main([*arguments, "--nodes", nobody]) == 1
 
-    assert "python cluster_manager.py --action start" in capsys.readouterr().err
+    assert "python cluster_manager.py start" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        ("", "required"),
+        ("DEL a --nodes other:1", "flags stand before the command"),
+        ("--demo basic GET a", "a command does not go with --demo"),
+        ("multi", "multi has no effect as a single command"),
         ("--demo nothing", "invalid choice: 'nothing'"),
         ("--demo basic --load file", "not allowed with"),
         ("--demo basic --key-field id", "--key-field"),
@@ -336,14 +338,14 @@ def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
         ("HELP @set", "SADD        Adds members to a set"),
         ("help set", "SET key value"),
         ("EXPIRES k 5", "Did you mean EXPIRE?"),
-        ("LOLWUT 5", "LOLWUT is a command of Redis that this store does not have."),
-        ("HELP migrate", "MIGRATE is a command of Redis that this store does not have."),
+        ("LOLWUT 5", "LOLWUT is a command of Redis that KV Store does not have."),
+        ("HELP migrate", "MIGRATE is a command of Redis that KV Store does not have."),
         ("MIGRAET", "Did you mean MIGRATE? MIGRATE is a command of Redis"),
         ("HELP bf.add", 'see docs/FROM_REDIS.md ("What is missing")'),
         ("get", "Usage: GET key"),
         ("SCAN 0 MATCH", "Usage: SCAN cursor [MATCH pattern]"),
         ("AUTH", "Usage: AUTH [user] password"),
-        ("MULTI", "Use redis-cli"),
+        ("READONLY", "Use redis-cli"),
         ("DEL 'a b", "unbalanced quotes"),
     ],
 )
@@ -414,7 +416,7 @@ def test_load_when_names_have_control_characters_then_shows_them_escaped(
 # The client library refuses these, because they concern one connection, and it has many.
 NO_USE = {"HELLO", "CLIENT", "READONLY", "READWRITE", "RESET", "BACKUP", "ONCE"}
 NO_USE |= {name for name, row in COMMANDS.items() if "subscribes" in row.flags}
-NO_USE |= {"MULTI", "EXEC", "DISCARD", "WATCH", "UNWATCH"}
+NO_USE -= {"SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"}
 USEFUL = COMMANDS.keys() - NO_USE
 
 

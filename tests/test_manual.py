@@ -6,10 +6,14 @@ import ast
 import re
 from typing import Final
 
+from kvstore import manual_links
+from kvstore.cli.manual import search
 from tests.support.program import ROOT, sources
 
 # docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")
 PLACE: Final = re.compile(r'(docs/[\w/.-]+\.md)(?: \("([^"]+)"\))?')
+# kv-cluster manual troubleshooting "A node is dead"
+COMMAND: Final = re.compile(r'kv-cluster manual ([a-z_]+) "([^"]+)"')
 
 
 def texts_of_programs() -> list[str]:
@@ -26,12 +30,17 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
     """An operator who follows a message at night must not search in vain."""
     texts = texts_of_programs()
     texts.append((ROOT / "kvstore/server/http/page.html").read_text())
+    texts += [text for text in vars(manual_links).values() if isinstance(text, str)]
     places = {place for text in texts for place in PLACE.findall(text)}
+    commands = (found for text in texts for found in COMMAND.findall(text))
+    places |= {(f"docs/{page.upper()}.md", section) for page, section in commands}
 
     assert ("docs/TROUBLESHOOTING.md", "A node is dead") in places
     for page, section in places:
         lines = (ROOT / page).read_text().splitlines()
         assert not section or f"## {section}" in lines or f"### {section}" in lines, page
+        name = page.removeprefix("docs/").removesuffix(".md").lower()
+        assert not section or search(section, [name])[0].heading == section
 
 
 def test_every_message_that_the_manual_explains_is_one_that_a_program_says():

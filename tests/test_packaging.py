@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -10,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvstore.cli.manual_files import manual_files
 from kvstore.client import KVStoreClient
 from kvstore.errors import NoPrimaryError
 from kvstore.manager.ports import find_free_ports
@@ -26,6 +29,7 @@ DATA_FILES = (
     "kvstore/py.typed",
     "raft/py.typed",
 )
+MANUAL = manual_files(ROOT)
 
 
 class Installation:
@@ -33,14 +37,19 @@ class Installation:
 
     def __init__(self, directory: Path) -> None:
         source = copy_program(directory / "source")  # a build leaves files beside its sources
-        for name in ("pyproject.toml", "requirements.txt", "README.md", "LICENSE", *DATA_FILES):
+        for name in ("pyproject.toml", "requirements.txt", "LICENSE", *DATA_FILES, *MANUAL):
+            (source / name).parent.mkdir(parents=True, exist_ok=True)
             (source / name).write_bytes((ROOT / name).read_bytes())
         self.site = directory / "site"
         self.folder = directory / "empty"
         self.folder.mkdir()
         self.environ = {k: v for k, v in os.environ.items() if not k.startswith(("KV_", "PYTHON"))}
         offline = ("--no-index", "--no-deps", "--no-build-isolation")
-        self.run(sys.executable, "-m", "pip", "install", *offline, f"--target={self.site}", source)
+        # By way of the sdist, so that a file that it lacks is missed too.
+        build = f"from setuptools import build_meta; build_meta.build_sdist({str(directory)!r})"
+        run_program((sys.executable, "-c", build), source, self.environ)
+        (sdist,) = directory.glob("*.tar.gz")
+        self.run(sys.executable, "-m", "pip", "install", *offline, f"--target={self.site}", sdist)
         self.environ["PYTHONPATH"] = str(self.site)
 
     def run(self, *argv: object) -> str:
@@ -66,6 +75,19 @@ def test_package_holds_every_module_and_the_version(installed: Installation) -> 
     assert not [name for name in DATA_FILES if not (installed.site / name).exists()]
 
 
+def test_installed_manual_is_whole_and_opens_at_the_sections_that_messages_name(
+    installed: Installation,
+) -> None:
+    assert manual_files(installed.site / "kvstore/manual") == MANUAL
+    named = re.findall(r"deploy/[\w.-]*\w", "".join((ROOT / name).read_text() for name in MANUAL))
+    assert {name for name in named if (ROOT / name).is_file()} <= {*MANUAL}
+
+    ask = "from kvstore.manual_links import DEAD_NODE; print(DEAD_NODE)"
+    program, *arguments = shlex.split(installed.run(sys.executable, "-c", ask))
+
+    assert "## A node is dead\n" in installed.run(installed.program(program), *arguments)
+
+
 def test_installed_programs_start_use_and_stop_a_cluster(installed: Installation) -> None:
     """All that the README shows in a clone works in an empty folder."""
     (port, *_) = find_free_ports(3)
@@ -87,6 +109,9 @@ with KVStoreClient("127.0.0.1:{port}") as kv:
             installed.program("kv-client"), "--demo=basic", nodes
         )
         assert installed.run(sys.executable, "-c", python).strip() == "Berlin"
+        client = installed.program("kv-client")
+        assert installed.run(client, nodes, "GET", "city") == "Berlin\n"
+        assert "kv-cluster manual from_redis" in installed.run(client, "HELP", "FT.SEARCH")
     finally:
         said = installed.run(manager, "--action", "stop")
     assert "Cluster stopped." in said

@@ -126,7 +126,8 @@ def quickstart(port: int) -> str:
     The counter of the second terminal runs until the reader kills all nodes.
     """
     page = (ROOT / "docs" / "QUICKSTART.md").read_text()
-    script = []
+    # As the page says for a port that is in use.
+    script = ["export KV_ENDPOINTS=127.0.0.1:6379,127.0.0.1:6380,127.0.0.1:6381"]
     for marker, commands in re.findall(
         r"^(<!-- second terminal -->\n)?```bash\n(.+?)\n```$", page, re.MULTILINE | re.DOTALL
     ):
@@ -137,9 +138,8 @@ def quickstart(port: int) -> str:
     text = "\n".join(script)
     for shown, typed in (
         ("kill -9 $(cat data/node?/lock)", "pkill -P $counter; wait $counter || true\n{}"),
-        ("redis-cli -p 6379 GET counter", "echo GET counter: $({})"),
-        ("--demo interactive", f"{{}} --nodes 127.0.0.1:{port} < /dev/null"),
-        ("restore --from today.kv", f"{{}} --base-port {port}"),
+        ("kv-client GET counter", "echo GET counter: $({})"),
+        ("restore today.kv", f"{{}} --base-port {port}"),
         ("KVStoreClient()", f'KVStoreClient("127.0.0.1:{port}")'),
         ("sleep 10", "sleep 1"),  # to see it takes a person longer
     ):

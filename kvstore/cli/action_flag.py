@@ -19,7 +19,7 @@ from kvstore.cli.parsing import (
 )
 from kvstore.cli.subcommands import COMMON_FLAGS, DATA_DIR_DEFAULT, FLAGS, SUBCOMMANDS
 from kvstore.client.terminal_output import ArgumentParser, print_text
-from kvstore.manual_links import SERVER
+from kvstore.manual_links import SERVER_NAME
 from kvstore.version import VERSION
 
 # The options that go with each action; True if the action needs the option.
@@ -78,7 +78,7 @@ def _check_options_fit_action(parser: argparse.ArgumentParser, options: argparse
                 if options.action in ("add", "replace"):
                     hint = (
                         ". Elsewhere --action remove takes a lost node out, and a new one joins by "
-                        f"itself: {SERVER} --join HOST:PORT"
+                        f"itself: {SERVER_NAME} --join HOST:PORT"
                     )
             parser.error(f"{name} goes with --action {actions} only{hint}")
         if not given and fitting.get(name):

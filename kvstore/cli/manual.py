@@ -1,6 +1,6 @@
 """``kv-cluster manual``: lists, shows and searches the pages of the manual.
 
-The build copies the pages into ``kvstore/manual/`` with the paths that they have in the source code,
+``manual_build.py`` copies the pages into ``kvstore/manual/`` with the paths that they have in the source code,
 where they are read in place.
 """
 
@@ -13,18 +13,22 @@ import shutil
 import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
+from textwrap import fill
 from typing import Final
 
+from kvstore.cli.manual_files import manual_files
 from kvstore.client.terminal_output import print_text
 from kvstore.manual_links import CLUSTER
 from kvstore.progress_reports import ManagerError
 
 _PACKAGE: Final = Path(__file__).resolve().parents[1]
 _ROOT: Final = _PACKAGE / "manual" if (_PACKAGE / "manual").is_dir() else _PACKAGE.parent
-_PATTERNS: Final = ("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md", "deploy/**/*")
 # Pages for developers, history and files to copy are found only where a user's page says less.
-_SECONDARY: Final = re.compile(r"changelog|adr/|deploy/|file_m|impl|archit|testing_g|raft_t|bench")
+_SECONDARY: Final = re.compile(
+    r"changelog|adr/|deploy/(?!readme)|file_m|impl|archit|testing_g|raft_t|bench"
+)
 _SECONDARY_WEIGHT: Final = 0.3
 _HEADING_WEIGHT: Final = 3.0
 _STOP_WORDS: Final = frozenset(
@@ -43,12 +47,10 @@ class Section:
     with_subsections: str
 
 
+@cache
 def pages() -> dict[str, Path]:
     """The files of the manual by their names: ``quickstart``, ``adr/0001-...``, ``deploy/alerts.yml``."""
-    paths = (path for pattern in _PATTERNS for path in sorted(_ROOT.glob(pattern)))
-    return {
-        _page_name(path.relative_to(_ROOT).as_posix()): path for path in paths if path.is_file()
-    }
+    return {_page_name(path): _ROOT / path for path in manual_files(_ROOT)}
 
 
 def _page_name(path: str) -> str:
@@ -93,14 +95,12 @@ def _find_page(typed: str) -> str | None:
 
 def _contents() -> str:
     lines = ["The manual of KV Store. Begin with quickstart.", ""]
-    for name in pages():
-        if "/" not in name:
-            lines.append(f"  {name:<27} {next(sections(name)).heading}")
+    lines += [f"  {name:<27} {next(sections(name)).heading}" for name in pages() if "/" not in name]
     files = " ".join(name for name in pages() if name.startswith("deploy/"))
     lines += [
-        f"  {'adr/0001 ...':<27} Design decisions",
+        f"  {'adr/0001, adr/0002, ...':<27} Design decisions",
         "",
-        f"Files to copy: {files}",
+        fill(f"Deployment: {files}", 80, subsequent_indent="  ", break_on_hyphens=False),
         "",
         f"Show one: {CLUSTER} manual PAGE",
         f"Search:   {CLUSTER} manual WORDS",
@@ -174,6 +174,7 @@ def _tokens(text: str) -> list[str]:
     return re.findall(r"[a-z0-9]+", text.lower())
 
 
+@cache
 def _stem(token: str) -> str:
     """A word without its ending, so that "sizing" finds "size", and "zone" finds "zones"."""
     return re.sub(r"(?<=...)(ing|ed|es|e|(?<!s)s)$", "", token)

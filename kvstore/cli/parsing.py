@@ -133,7 +133,7 @@ def build_parser(name: str) -> argparse.ArgumentParser:
     )
     parser.add_argument("-h", "--help", action="help", help=argparse.SUPPRESS)
     parser.add_argument("operands", nargs="*", help=argparse.SUPPRESS)
-    parser.set_defaults(action=name, **{dest(flag): None for flag in FLAGS})
+    parser.set_defaults(action=name, **{dest(flag): its.default for flag, its in FLAGS.items()})
     unlisted = (*COMMON_FLAGS * ("--data-dir" in row.flags), row.operand_flag)
     hidden = {flag: argparse.SUPPRESS for flag in unlisted if flag and flag not in row.flags}
     add_flags(parser, {**row.flags, **hidden})

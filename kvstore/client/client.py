@@ -74,6 +74,7 @@ from kvstore.errors import (
     OutcomeUnknownError,
     SerialReusedError,
 )
+from kvstore.manual_links import cluster_command
 from kvstore.protocol.json_values import json_or_text, text_or_json_bytes
 from kvstore.protocol.replies import Reply
 from kvstore.settings.address import Address
@@ -107,7 +108,7 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     b"AUTH": "as_user() gives a client with another login",
     b"SELECT": "in_database() gives a client for another database",
     b"FOLLOW": "watch() gives the changes one by one",
-    b"BACKUP": "its answer is a stream; use cluster_manager.py --action backup",
+    b"BACKUP": f"its answer is a stream; use {cluster_command('backup')}",
     b"ONCE": _CONNECTION_SCOPED_REASON,
 }
 
@@ -485,6 +486,15 @@ class KVStoreClient:
         connect_s = min(CONNECT_S_MIN, self._idle_timeout_s)
         with closing(NodeConnection(address, connect_s, login)) as connection:
             return connection.ask([_to_bytes(arg) for arg in argv], deadline)
+
+    def open_connection(self) -> NodeConnection:
+        """A connection to the primary that the caller owns and closes. Nothing on it is retried."""
+        self.ping()  # so that it is known who is the primary
+        address = self._pool.directory.pick_node(())
+        try:
+            return self._connect_watcher(address, time.monotonic() + self._timeout_s)
+        except OSError as error:
+            raise NoPrimaryError(f"{address}: {_describe_os_error(error)}") from error
 
     def execute(self, *argv: Argument) -> Reply:
         """Execute one Redis command, as in ``execute("SET", "k", "v")``, and return its reply."""

@@ -22,6 +22,7 @@ from tempfile import TemporaryFile
 from typing import BinaryIO, Final
 
 from kvstore.client import rdb_file_reader
+from kvstore.manual_links import cluster_command
 
 _CHUNK_BYTES: Final = 1024**2
 _BEGINNING_BYTES: Final = 16
@@ -67,7 +68,9 @@ def _check_format(path: Path, beginning: bytes) -> None:
     if _APPEND_ONLY_FILE.match(beginning) or path.suffix in (".aof", ".manifest"):
         raise LoadError(f"{path} is a log of Redis: {rdb_file_reader.AOF_IMPORT_ADVICE}.")
     if beginning == _BACKUP:
-        raise LoadError(f"{path} is a backup: create a new cluster from it with --action restore.")
+        raise LoadError(
+            f"{path} is a backup: create a new cluster from it with {cluster_command('restore')}."
+        )
     for magic, what in _ARCHIVES.items():
         if beginning.startswith(magic):
             raise LoadError(f"{path} is {what}: unpack it first.")

@@ -88,7 +88,7 @@ def database_count(status: Mapping[str, object]) -> int:
 def load(client: KVStoreClient, path: Path, key_field: str | None, report: Printer = print) -> bool:
     """Store every line of the file, or every key of a dump of Redis; True if none was bad.
 
-    A line is ``{"key": ..., "value": ...}``, or one of ``cluster_manager.py --action export``. With
+    A line is ``{"key": ..., "value": ...}``, or one of ``kv-cluster export``. With
     ``key_field`` it is any object, which is stored whole under the value of that field. Raises
     KVError if the cluster does not store a batch: call again to go on.
     """

@@ -184,7 +184,7 @@ class ClusterView(NamedTuple):
             reply, BadRequestError
         ):  # every node knows CLUSTER, and Redis wants a subcommand
             raise ConnectionError(
-                f"no node of this store, maybe Redis: it answers {str(reply)!r:.80}"
+                f"no node of KV Store, maybe Redis: it answers {str(reply)!r:.80}"
             )
         if isinstance(reply, KVError):
             raise ConnectionError(f"the node refuses to serve: {reply}")

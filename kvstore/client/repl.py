@@ -18,10 +18,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from textwrap import fill, indent
-from typing import Final
+from typing import Final, cast
 
 from kvstore import manual_links
 from kvstore.client import UNSUITABLE_COMMANDS, KVStoreClient
+from kvstore.client.prompt_transaction import TRANSACTION_COMMANDS, PromptTransaction
+from kvstore.client.subscription import SUBSCRIBE_COMMANDS, subscribe
 from kvstore.client.terminal_output import escaped, print_error
 from kvstore.commands.dispatch import validate
 from kvstore.commands.registry import COMMANDS, matches_help_topic, redact_secrets, unwrap_session
@@ -57,44 +59,67 @@ HISTORY_FILE: Final = Path("~/.kvstore_history")
 Printer = Callable[[str], object]
 
 
-def interact(client: KVStoreClient, lines: Iterable[str] | None, output: Printer = print) -> None:
+def interact(
+    client: KVStoreClient,
+    lines: Iterable[str] | None,
+    output: Printer = print,
+    *,
+    is_legacy_script: bool = False,
+) -> None:
     """Send each line and show its reply, until ``quit`` or the last line. Errors do not stop it.
 
-    Without ``lines``, they are typed at the terminal.
+    Without ``lines``, they are typed at the terminal. ``is_legacy_script`` is for lines that are piped
+    into ``--demo interactive``: a hash is a flat list, and SUBSCRIBE, which would never end, is refused.
     """
     with ExitStack() as clients_to_close:
         session = _PromptState(client, clients_to_close)
+        clients_to_close.callback(session.transaction.reset)
         for line in lines_from_terminal(output, session.prompt) if lines is None else lines:
             try:
                 argv = parse_line(line)
             except KVError as error:
+                session.transaction.on_refused_line()
                 output(_red(format_reply(error)))
                 continue
             match [token.decode(errors="replace").upper() for token in argv]:
                 case []:
                     continue
                 case ["QUIT" | "EXIT"]:
-                    return
+                    break
                 case ["HELP", *tokens]:
                     output(escaped(help_text(tokens[0] if tokens else None)))
+                case [name, *_] if name in SUBSCRIBE_COMMANDS and not (
+                    is_legacy_script or session.transaction.handles(argv)
+                ):
+                    _show_messages(session.client, argv, output)
                 case _:
-                    output(_execute_and_format(session, argv))
+                    output(_execute_and_format(session, argv, pairs_hashes=not is_legacy_script))
+        if session.transaction.queued is not None:
+            output("The transaction was discarded: there was no EXEC.")
 
 
 class _PromptState:
-    """The prompt's current client, which has the user and the database."""
+    """The prompt's current client, which has the user and the database, and its transaction."""
 
     def __init__(self, client: KVStoreClient, clients_to_close: ExitStack) -> None:
         self.client = client
+        self.transaction = PromptTransaction()
         self._clients_to_close = clients_to_close
 
     def prompt(self) -> str:
-        """As redis-cli shows it: a database other than 0 has its number there."""
-        return f"kv[{self.client.database}]> " if self.client.database else "kv> "
+        """As redis-cli shows it: a database other than 0 has its number there, and MULTI has TX."""
+        database = f"[{self.client.database}]" if self.client.database else ""
+        return f"kv{database}{'' if self.transaction.queued is None else '(TX)'}> "
 
     def execute(self, argv: Argv) -> Reply:
         """Like ``KVStoreClient.execute``; AUTH and SELECT switch to another client."""
+        if self.transaction.handles(argv):
+            return self.transaction.execute(self.client, argv)
         match [argv[0].upper(), *argv[1:]]:
+            case [b"AUTH" | b"SELECT", *_] if self.transaction.is_watching:
+                raise BadRequestError(
+                    "the user and the database can't change after WATCH: UNWATCH first"
+                )
             case [b"AUTH", password]:
                 other = self.client.as_user(password.decode(errors="replace"))
             case [b"AUTH", user, password]:
@@ -114,38 +139,60 @@ class _PromptState:
         return OK
 
 
-def _execute_and_format(session: _PromptState, argv: Argv) -> str:
+def _show_messages(client: KVStoreClient, argv: Argv, output: Printer) -> None:
+    """Subscribe, and show the messages until Ctrl-C."""
+    try:
+        validate(argv)
+        output("Waiting for messages. Ctrl-C returns to the prompt.")
+        for push in subscribe(client, argv):
+            output(escaped(format_push(push)))
+    except KVError as error:
+        output(_format_error(argv, error))
+    except KeyboardInterrupt:
+        output("Unsubscribed.")
+
+
+def _execute_and_format(session: _PromptState, argv: Argv, *, pairs_hashes: bool = True) -> str:
     """The reply as text, with the node that gave it and the time it took."""
     started_s = time.monotonic()
+    queued = session.transaction.queued
     try:
         with _show_notice_if_slow():
             reply = session.execute(argv)
-            shown = escaped(
-                format_reply(
-                    _mark_reply_as_key_names(reply) if argv[0].upper() in _LISTS_KEYS else reply
-                )
-            )
+        if queued is not None and isinstance(reply, list):
+            shown = format_reply([*map(_annotate_reply, queued, reply)])
+        elif queued is not None and argv[0].upper() == b"EXEC":
+            shown = f"{format_reply(reply)}\n  A watched key has changed, so nothing was done."
+        else:
+            shown = format_reply(_annotate_reply(argv, reply, pairs_hashes=pairs_hashes))
+        shown = escaped(shown)
     except KVError as error:
-        shown = "\n  ".join([_red(format_reply(error)), *map(escaped, _advice(argv, error))])
+        shown = _format_error(argv, error)
     except KeyboardInterrupt:
         shown = _red("(cancelled: if this was a write, it may have been done)")
     elapsed_ms = (time.monotonic() - started_s) * 1000
+    if session.transaction.queued is not None:
+        return shown  # no node was asked
     return f"{shown}\n  [{escaped(session.client.last_node or 'no node')}, {elapsed_ms:.1f} ms]"
 
 
-def _advice(argv: Argv, error: KVError) -> Iterator[str]:
+def _format_error(argv: Argv, error: KVError) -> str:
+    return "\n  ".join([_red(format_reply(error)), *map(escaped, error_advice(argv, error))])
+
+
+def error_advice(argv: Argv, error: KVError, *, at_prompt: bool = True) -> Iterator[str]:
     """Hints on what to type instead, if there are any."""
     name, text = argv[0].decode(errors="replace").upper(), str(error)
-    if type(error) is AccessError and "TLS" not in text:
+    if type(error) is AccessError and "TLS" not in text and at_prompt:
         yield f"Or log in here: {COMMANDS['AUTH'].usage}"
     elif text.startswith("unknown command"):
         # For a command of a module, the error has the hint already, unless an older node has sent it.
-        if manual_links.MISSING not in text:
+        if "Redis module" not in text:
             yield _unknown_command_hint(name)
     elif text.startswith(("wrong number", "syntax error")) and name in COMMANDS:
         yield f"Usage: {COMMANDS[name].usage}"
     elif type(error) is NoPrimaryError:
-        yield "See what is wrong: python cluster_manager.py --action status"
+        yield f"See what is wrong: {manual_links.cluster_command('status')}"
     elif isinstance(error, OutcomeUnknownError):
         yield "The write may have been done. Read the key before you repeat it."
     elif text.startswith("WRONGTYPE"):
@@ -158,9 +205,7 @@ def _unknown_command_hint(name: str) -> str:
         text = hint.removeprefix("- ")
         return f"{text[0].upper()}{text[1:]}."
     if name in MISSING_TOP_LEVEL_COMMANDS:
-        return (
-            f"{name} is a command of Redis that this store does not have. HELP lists the commands."
-        )
+        return f"{name} is a command of Redis that KV Store does not have. HELP lists the commands."
     names = [*(spec.name for spec in _available_commands()), *MISSING_TOP_LEVEL_COMMANDS]
     swapped = [known for known in names if sorted(known) == sorted(name)]
     for meant in swapped or difflib.get_close_matches(name, names, n=1):
@@ -367,6 +412,31 @@ _BLANKS_IN_JSON: Final = re.compile(r'("(?:[^"\\]|\\.)*")|\s+')
 _LISTS_KEYS: Final = frozenset((b"KEYS", b"SCAN", b"RANDOMKEY"))
 
 
+def format_reply_to(argv: Argv, reply: Reply) -> str:
+    """The reply to this command for a person."""
+    return format_reply(_annotate_reply(argv, reply))
+
+
+def format_push(push: Reply) -> str:
+    """A message or a confirmation of a subscription, on one line."""
+    match push:
+        case [b"message" | b"smessage" | b"pmessage", *_, bytes(channel), bytes(message)]:
+            return f"{_format_item(channel)}: {_format_item(message)}"
+        case [_, bytes(channel), int()]:
+            return f"Subscribed to {_format_item(channel)}."
+        case _:
+            return format_reply(push)
+
+
+def _annotate_reply(argv: Argv, reply: Reply, *, pairs_hashes: bool = True) -> Reply:
+    """The reply with what only its command tells: that it lists keys, or fields and values."""
+    name = argv[0].upper()
+    if name == b"HGETALL" and pairs_hashes and isinstance(reply, list) and reply:
+        fields = cast("list[bytes]", reply[::2])
+        return dict(zip(fields, cast("list[Reply]", reply[1::2]), strict=True))
+    return _mark_reply_as_key_names(reply) if name in _LISTS_KEYS else reply
+
+
 def _mark_reply_as_key_names(reply: Reply) -> Reply:
     """A reply of keys, so that ``format_reply`` keeps the quotes of a key that looks like JSON."""
     if isinstance(reply, bytes) and isinstance(json_or_text(reply), str):
@@ -420,7 +490,8 @@ def _format_value(stored: bytes) -> str:
 
 # ---- Help and completion -------------------------------------------------------------------------
 
-_LOCAL_COMMANDS: Final = frozenset(("QUIT", "AUTH", "SELECT"))  # which the prompt does itself
+# The commands that the prompt does itself.
+_LOCAL_COMMANDS: Final = {"QUIT", "AUTH", "SELECT"} | TRANSACTION_COMMANDS | SUBSCRIBE_COMMANDS
 
 
 def help_text(name: str | None) -> str:
@@ -458,7 +529,7 @@ def completions() -> dict[str, dict[str, None] | None]:
 
 
 def _available_commands() -> list[CommandSpec]:
-    """The commands that work at the prompt, where no command can be about one connection."""
+    """The commands that work at the prompt."""
     return [
         spec
         for name, spec in COMMANDS.items()
@@ -467,4 +538,4 @@ def _available_commands() -> list[CommandSpec]:
 
 
 def _format_help_entry(spec: CommandSpec) -> str:
-    return f"{spec.usage}\n  {spec.summary}\n  Since {spec.since}, group {spec.group}."
+    return f"{spec.usage}\n  {spec.summary}\n  Group {spec.group}: HELP @{spec.group}"

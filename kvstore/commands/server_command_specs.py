@@ -164,7 +164,7 @@ TABLE: Final = (
     _server("FAILOVER [TO node-id]", -1, "admin unpaused", NO_KEYS, _KV_VERSION,
             "Makes another voter the primary, without waiting for an election timeout."),
     _server("HANDOVER subcommand [argument ...]", -2, "admin copies resp unpaused", NO_KEYS, _KV_VERSION,
-            "Migrates all keys to another store. Used by cluster_manager.py --action move.",
+            "Migrates all keys to another store. Used by kv-cluster move.",
             subcommands="CHANGED END FINISH HELP MISSING READ RETURN SCAN SHOW STOP"),
     _server("BACKUP [WHOLE]", -1, "admin copies lines unpaused", NO_KEYS, _KV_VERSION,
             "Sends a backup, then closes the connection. WHOLE adds the rest of the node's log."),

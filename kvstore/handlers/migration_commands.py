@@ -1,4 +1,4 @@
-"""HANDOVER: the server side of ``cluster_manager.py --action move``, which migrates all keys.
+"""HANDOVER: the server side of ``kv-cluster move``, which migrates all keys.
 
 Each phase is stored in a system key, so it applies on all nodes across failovers. See
 ``kvstore/state/migration.py``.

@@ -29,6 +29,7 @@ from kvstore.handlers.discovery_commands import (
 )
 from kvstore.handlers.info import info, memory_stats
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
+from kvstore.manual_links import cluster_command
 from kvstore.protocol.arguments import parse_canonical_int, parse_int, printable, syntax_error
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.glob_patterns import glob_match
@@ -269,8 +270,8 @@ def _catch_up(client: Client) -> None:
             raise
         raise NoLeaderError(
             f"{error.reason or 'no primary is known'}. {FILE_NAME} was not written, because this "
-            "node may lack the last writes. To save what it has: cluster_manager.py --action "
-            "backup --from-node HOST:PORT"
+            "node may lack the last writes. To save what it has: "
+            f"{cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
         ) from None
 
 
@@ -284,7 +285,7 @@ def _require_disk(client: Client) -> None:
     """Raise BadRequestError if this node runs without a disk."""
     if client.service.settings.in_memory:
         raise BadRequestError(
-            "this node keeps all in memory (--in-memory): use cluster_manager.py --action backup"
+            f"this node keeps all in memory (--in-memory): use {cluster_command('backup')}"
         )
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from kvstore.manager.node_client import REPLY_BYTES_MAX, connect_node, parse_reply
+from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.settings.address import Address
 from kvstore.state.log_replay import apply_log
@@ -37,7 +38,7 @@ def verify(path: Path) -> str:
             if file.read(1) == b"{":
                 raise ManagerError(
                     f"{path} is not a backup, but an export (lines of JSON). To load it into a running "
-                    "cluster: --action import"
+                    f"cluster: {cluster_command('import')}"
                 ) from None
         raise ManagerError(str(error)) from error
     except OSError as error:

@@ -9,8 +9,8 @@ key:
     {"key": "jobs", "list": ["a", "b"]}                 a collection, see ``kvstore/client/json_collections.py``
     {..., "database": 3, "expires_ms": 1797850757000}   if it is not 0; if it expires, in Unix time
 
-``kvstore/client/jsonl_record_parser.py`` reads these lines, for ``--action import`` and ``example_client.py
---load``.
+``kvstore/client/jsonl_record_parser.py`` reads these lines, for ``kv-cluster import`` and
+``kv-client --load``.
 """
 
 from __future__ import annotations

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, TextIO
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import find_free_ports, is_port_free
+from kvstore.manual_links import cluster_command
 from kvstore.node.host_checks import RECORD_NAME
 from kvstore.progress_reports import ClusterBusyError, ManagerError, pluralize
 from kvstore.settings.address import PORT_MAX, Address
@@ -275,7 +276,7 @@ class LocalNodes:
         if count is not None and not 1 <= count <= VOTERS_MAX:
             raise ConfigError(
                 f"--nodes: a cluster has 1 to {VOTERS_MAX} voters, not {count}. For more copies of the "
-                "data, add learners (--action add --learner)"
+                f"data, add learners ({cluster_command('add')} --learner)"
             )
         if witness and count is not None and count < NODES_WITH_WITNESS_MIN:
             raise ConfigError(
@@ -399,7 +400,7 @@ class LocalNodes:
         if not may_change and self._server_args != self._recorded_args:
             raise ManagerError(
                 f"the running nodes have other flags ({shlex.join(self._recorded_args) or 'none'}). To give "
-                f"the new ones to all nodes: --action restart -- {shlex.join(self._given_args or ())}"
+                f"the new ones to all nodes: {cluster_command('restart')} -- {shlex.join(self._given_args or ())}"
             )
         check_files(parse_settings(self._server_args, {}))
 
@@ -414,7 +415,7 @@ class LocalNodes:
         if lacks_witness and len(self.nodes) >= count:
             raise ManagerError(
                 f"the cluster in {self.data_dir} has no witness, and a node can't change its role. To add "
-                "one: --action add --witness --node-id NAME. --action remove takes another node out"
+                f"one: {cluster_command('add', 'NAME', '--node-id')} --witness. {cluster_command('remove')} takes another node out"
             )
         while self.record is not None and len(self.nodes) < count:
             taken = {node.node_id for node in self.nodes}
@@ -600,6 +601,6 @@ class LocalNodes:
             raise ManagerError(
                 f"{self.record_path} says that this cluster has {pluralize(count, 'node')} from port "
                 f"{base_port} on: give --nodes {count} (or more) and --base-port {base_port}, or "
-                "leave them out. To make it smaller use --action remove; for another cluster use "
+                f"leave them out. To make it smaller use {cluster_command('remove')}; for another cluster use "
                 "another --data-dir"
             )

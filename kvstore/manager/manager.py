@@ -43,6 +43,7 @@ from kvstore.manager.remote_cluster import (
     quorum_risk,
 )
 from kvstore.manager.status import ClusterStatus, MemberReport, collect_status
+from kvstore.manual_links import SERVER_NAME, cluster_command
 from kvstore.node.host_checks import (
     RECORD_NAME,
     data_dir_of_port_owner,
@@ -131,8 +132,8 @@ class ClusterManager(ClusterOperator):
         self._local.load()
         if not self.is_founded:
             raise ManagerError(
-                f"there is no cluster in {self.data_dir}/. To create one: --action start. For nodes that "
-                "you have started with kv_store_server.py, add --endpoints HOST:PORT"
+                f"there is no cluster in {self.data_dir}/. To create one: {cluster_command('start')}. For nodes that "
+                f"you have started with {SERVER_NAME}, add --endpoints HOST:PORT"
             )
 
     def node(self, node_id: str) -> LocalNode:
@@ -183,6 +184,14 @@ class ClusterManager(ClusterOperator):
             self._resolve_interrupted_restore(report)
             yield
 
+    def _describe_start(self, missing: int) -> str:
+        count = len(self.nodes)
+        if missing < count:
+            return f"{count - missing} of {pluralize(count, 'node')} run already."
+        witnesses = sum(node.witness for node in self.nodes)
+        kinds = f"1 primary + {count - 1 - witnesses} secondary" + " + 1 witness" * witnesses
+        return f"Starting KV Store Cluster ({pluralize(count, 'node')}: {kinds})..."
+
     def _start_locked(
         self, report: Report, progress: Report, restore_from: Path | None = None
     ) -> None:
@@ -198,21 +207,18 @@ class ClusterManager(ClusterOperator):
             runs = f"{pluralize(count, 'node')}, primary {self.status().primary}"
             report(f"The cluster is already running ({runs}).")
             return
-        if len(missing) == count:
-            witnesses = sum(node.witness for node in self.nodes)
-            kinds = f"1 primary + {count - 1 - witnesses} secondary" + " + 1 witness" * witnesses
-            report(f"Starting KV Store Cluster ({pluralize(count, 'node')}: {kinds})...")
-        else:
-            report(f"{count - len(missing)} of {pluralize(count, 'node')} run already.")
+        report(self._describe_start(len(missing)))
+        # After a restart of all nodes, nobody knows yet which one will be the primary.
+        will_elect = len(missing) == count and not is_bootstrap
         started: list[LocalNode] = []
         try:
             for node in missing:
-                # After a restart nobody knows yet who will be elected. Name node1, as at bootstrap.
-                first = len(missing) == count and node is self.nodes[0]
+                first = is_bootstrap and len(missing) == count and node is self.nodes[0]
                 role = "PRIMARY" if first else node.role
-                report(f"Starting {node.node_id} on port {node.port} ({role})...")
+                label = "" if will_elect and role == "SECONDARY" else f" ({role})"
+                report(f"Starting {node.node_id} on port {node.port}{label}...")
                 started.append(node)
-                if is_bootstrap and first:
+                if first:
                     self._spawn(node, bootstraps=True, restore_from=restore_from)
                     self._await_bootstrap(node, deadline, progress)
                 else:
@@ -224,7 +230,7 @@ class ClusterManager(ClusterOperator):
             if is_bootstrap:
                 self._processes.terminate(started, silent)
                 raise
-            left = "The other nodes keep running. To see them: --action status. To stop them: --action stop."
+            left = f"The other nodes keep running. To see them: {cluster_command('status')}. To stop them: {cluster_command('stop')}."
             if self._await_primary_if_quorum(deadline, progress):
                 left = "A majority of the nodes keeps running."
             raise ManagerError(f"{error}\n{left}") from error
@@ -233,7 +239,7 @@ class ClusterManager(ClusterOperator):
                 self._processes.terminate(started, silent)
             raise
         primary = self._status_locked().primary
-        if primary not in (None, self.nodes[0].node_id):
+        if primary and (will_elect or primary != self.nodes[0].node_id):
             report(f"{primary} is the primary.")
         report("Cluster started successfully!")
         self._report_flags(report)
@@ -296,7 +302,7 @@ class ClusterManager(ClusterOperator):
             raise ManagerError(
                 f"{', '.join(str(each.directory) for each in found)}: this is the data of a stopped "
                 "cluster whose nodes have other names. Nothing was started. Start those nodes with "
-                "kv_store_server.py, or use another --data-dir for a new cluster"
+                f"{SERVER_NAME}, or use another --data-dir for a new cluster"
             )
 
     def _check_may_start(self, missing: Sequence[LocalNode]) -> bool:
@@ -483,8 +489,8 @@ class ClusterManager(ClusterOperator):
             reason = quorum_risk(status, node.node_id, voters=status.voters)
             if reason and not node.learner:
                 raise ManagerError(
-                    f"{node.node_id} is not restarted now: {reason} (--action stop and --action "
-                    "start restart all at once)"
+                    f"{node.node_id} is not restarted now: {reason} ({cluster_command('stop')} and "
+                    f"{cluster_command('start')} restart all at once)"
                 )
             if node.node_id == status.primary:
                 self._transfer_leadership(node.node_id, None, report, progress)
@@ -525,7 +531,7 @@ class ClusterManager(ClusterOperator):
             if member := status.member(node_id):
                 raise ManagerError(
                     f"{node_id} already exists, at {member.host}:{member.port}. If its data or its machine is "
-                    "lost: --action replace"
+                    f"lost: {cluster_command('replace')}"
                 )
             if witness:
                 _check_can_add_witness(status)
@@ -567,11 +573,13 @@ class ClusterManager(ClusterOperator):
             node = next((node for node in self.nodes if node.node_id == node_id), None)
             member = status.member(node_id)
             if node is None and member is None:
-                raise ManagerError(f"there is no {node_id} to replace. To add it: --action add")
+                raise ManagerError(
+                    f"there is no {node_id} to replace. To add it: {cluster_command('add')}"
+                )
             if (node and self._processes.find(node)) or (member and _member_responds(member)):
                 raise ManagerError(
                     f"{node_id} is running, and only a lost node can be replaced. To rebuild a running node, "
-                    "use --action remove, then --action add"
+                    f"use {cluster_command('remove')}, then {cluster_command('add')}"
                 )
             self._check_quorum_without(node_id, status)
             new = node or self._local.new_node(node_id, witness=bool(member and member.witness))
@@ -594,7 +602,9 @@ class ClusterManager(ClusterOperator):
             self._remove_member(node_id, report, silent, within_s=ROLLBACK_TIMEOUT_S)
         except ManagerError as error:
             # Leave its process alone: it may have its vote already, and be needed for a majority.
-            report(f"{node_id} can't be removed again now ({error}). Use --action remove later.")
+            report(
+                f"{node_id} can't be removed again now ({error}). Use {cluster_command('remove')} later."
+            )
 
     def _remove_member(
         self, node_id: str, report: Report, progress: Report, within_s: float | None = None
@@ -663,8 +673,8 @@ class ClusterManager(ClusterOperator):
         has_old_data = self._local.has_old_data()
         if not (has_old_data or is_repeated):
             raise ManagerError(
-                "a restore was interrupted here, and there was no data before. Repeat it with --action "
-                f"restore. Or, for a new cluster without data, delete {self._local.record_path} and "
+                "a restore was interrupted here, and there was no data before. Repeat it with "
+                f"{cluster_command('restore')}. Or, for a new cluster without data, delete {self._local.record_path} and "
                 f"{self.data_dir / first_node.node_id}"
             )
         self._local.roll_back_restore()
@@ -713,7 +723,7 @@ class ClusterManager(ClusterOperator):
             run = "run" if len(running) > 1 else "runs"
             raise ManagerError(
                 f"{', '.join(running)} {run}. A restore creates a new cluster, so stop the old one first "
-                "(--action stop). To restore single keys while the cluster runs: --at TIME --keys PATTERN"
+                f"({cluster_command('stop')}). To restore single keys while the cluster runs: --at TIME --keys PATTERN"
             )
         voters = [node for node in self.nodes if not node.learner]
         if len(voters) == 2 and any(node.witness for node in voters):

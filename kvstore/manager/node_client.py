@@ -11,6 +11,7 @@ from typing import Final
 
 from kvstore.client.login import Login
 from kvstore.errors import AccessError, NoPrimaryError
+from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError
 from kvstore.protocol.parser import quoted
 from kvstore.settings.address import Address
@@ -80,7 +81,7 @@ def query_node(
     except ssl.SSLCertVerificationError as error:
         hint = None
         if error.verify_code in _HOSTNAME_MISMATCH_CODES:
-            hint = f". Make one with this name: --action certs --to certs --hosts {address.host}"
+            hint = f". Make one with this name: {cluster_command('certs', 'certs', '--to')} --hosts {address.host}"
         raise LoginError(f"its TLS certificate is refused: {error.verify_message}", hint) from None
     except ssl.SSLError as error:
         if error.reason == "WRONG_VERSION_NUMBER":

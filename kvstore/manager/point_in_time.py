@@ -1,4 +1,4 @@
-"""Point-in-time recovery: ``--action restore --at``.
+"""Point-in-time recovery: ``kv-cluster restore --at``.
 
 ``kvstore/state/point_in_time.py`` finds and rebuilds the state at that time. The state becomes a
 backup, from which a new cluster is bootstrapped, or single keys of it are restored into a running
@@ -213,12 +213,12 @@ def _older_backup_hint(
     ours = [base for past in pasts for base in past.bases if base.path and base.unix_ms <= unix_ms]
     if ours:
         path = max(ours, key=lambda base: base.unix_ms).path
-        return f"\nThe last backup before it is {path}: --action restore --from FILE"
+        return f"\nThe last backup before it is {path}: {manual_links.cluster_command('restore', 'FILE', '--from')}"
     # Several clusters may share the folder.
     others = "".join(f"\n  {path}" for path in last_backups(directories, unix_ms))
     return others and (
         "\nOther clusters, or one that was here before, have left backups from before it. If one of "
-        f"these is yours: --action restore --from FILE{others}"
+        f"these is yours: {manual_links.cluster_command('restore', 'FILE', '--from')}{others}"
     )
 
 

@@ -13,6 +13,7 @@ from typing import Final
 
 from kvstore.manager.node_client import query_node
 from kvstore.manager.status import ClusterStatus, collect_status, query_nodes
+from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError
 from kvstore.settings.address import Address
 from kvstore.state.point_in_time import ClusterHistory
@@ -80,7 +81,7 @@ def _last_committed_entry(cluster_id: str, addresses: Sequence[Address]) -> tupl
         if not has_majority or time.monotonic() > deadline:
             raise ManagerError(
                 "no majority of its nodes follows a primary. Start the missing nodes, or save all that a "
-                "survivor has: --action backup --to FILE --from-node HOST:PORT"
+                f"survivor has: {cluster_command('backup', 'FILE', '--to')} --from-node HOST:PORT"
             )
         time.sleep(POLL_S)
 

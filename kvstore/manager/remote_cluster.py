@@ -252,7 +252,9 @@ class ClusterOperator:
         if member is None or not member.voter:
             return
         if status.voters == 1:
-            raise ManagerError(f"{node_id} is the last voter: --action stop ends the cluster")
+            raise ManagerError(
+                f"{node_id} is the last voter: {manual_links.cluster_command('stop')} ends the cluster"
+            )
         if status.data_voters == [node_id]:
             raise ManagerError(f"{node_id} is the last voter with data: add another node first")
         if reason := quorum_risk(status, node_id, voters=status.voters - 1):
@@ -280,12 +282,12 @@ class ClusterOperator:
             self.check_founded()  # only now: nodes that were started by hand have no record
             if outage_section(status) != manual_links.LOST_QUORUM:
                 raise ManagerError(
-                    f"no primary is available: {status.outage_reason}. --action status says more"
+                    f"no primary is available: {status.outage_reason}. {manual_links.cluster_command('status')} says more"
                     f"{otherwise}. See {manual_links.MESSAGES}"
                 )
             raise ManagerError(
                 "the cluster does not serve: no majority of the voters follows a primary. Start the "
-                f"missing nodes (--action status lists them){otherwise}. See {manual_links.LOST_QUORUM}"
+                f"missing nodes ({manual_links.cluster_command('status')} lists them){otherwise}. See {manual_links.LOST_QUORUM}"
             )
         return status
 

@@ -243,8 +243,8 @@ class ClusterStatus:
     def stranded_reason(self) -> str:
         """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
         alarms = (node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary)
-        alarm = next((text for text in alarms if manual_links.STRANDED in text), "")
-        why = alarm.partition(f". See {manual_links.STRANDED}")[0]
+        alarm = next((text for text in alarms if manual_links.STRANDED_SECTION in text), "")
+        why = alarm.partition(manual_links.STRANDED_SECTION)[0].rpartition(". See ")[0]
         wanted = why.rpartition(": start ")[2].split()
         is_empty = any(n.node_id in wanted and n.role and not n.cluster_id for n in self.nodes)
         return f"{why} with its old data directory. It runs with an empty one" if is_empty else why

@@ -81,7 +81,7 @@ def _advice(status: ClusterStatus) -> list[str]:
     if not status.healthy:
         return [f"What to do: {outage_section(status)}"]
     if status.degraded:
-        if any(manual_links.SPLIT_BRAIN in flaw for flaw in status.flaws):
+        if any(manual_links.SPLIT_BRAIN_SECTION in flaw for flaw in status.flaws):
             return [f"What to do: {manual_links.SPLIT_BRAIN}"]
         is_down = any(node.problem and not node.overloaded for node in status.nodes)
         return [f"What to do: {manual_links.DEAD_NODE if is_down else manual_links.MESSAGES}"]
@@ -108,12 +108,14 @@ def _status_hints(status: ClusterStatus) -> list[str]:
     if silent := [node.node_id for node in away if not node.locked]:
         remarks.append(
             f"Learners that do not answer: {', '.join(silent)}. The cluster does not need them. If the "
-            "machine of one is permanently gone: --action remove --node-id NAME."
+            f"machine of one is permanently gone: {manual_links.cluster_command('remove', 'NAME', '--node-id')}."
         )
     since_ms = [n.restorable_since_ms for n in status.nodes if n.restorable_since_ms is not None]
     if since_ms:
         since = f"{local_datetime(min(since_ms)):%Y-%m-%d %H:%M:%S}"
-        remarks.append(f"Any moment since {since} can be restored (--action restore --at).")
+        remarks.append(
+            f"Any moment since {since} can be restored ({manual_links.cluster_command('restore')} --at)."
+        )
     primary = status.node(status.primary) if status.primary else None
     if primary and primary.config_set:
         values = ", ".join(f"{name}={value}" for name, value in primary.config_set.items())

@@ -35,6 +35,7 @@ from kvstore.commands.request_parser import RequestParser
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
 from kvstore.handlers import admin_commands
+from kvstore.manual_links import cluster_command
 from kvstore.node import unused_data_dirs
 from kvstore.node.host_checks import is_being_restored, recorded_ports
 from kvstore.protocol.parser import ParsedRequest
@@ -447,7 +448,7 @@ def check_no_restore_in_progress(data_dir: Path) -> None:
         home = data_dir.absolute().parent
         raise JoinError(
             f"a restore of the cluster in {home} is running, or was interrupted. If it was "
-            "interrupted, this command finishes or undoes it: cluster_manager.py --action start "
+            f"interrupted, this command finishes or undoes it: {cluster_command('start')} "
             f"--data-dir {home}"
         )
 
@@ -475,7 +476,7 @@ def check_no_running_cluster(settings: Settings) -> None:
             raise JoinError(
                 f"--restore-from creates a new cluster, but {address} already belongs to one. To join "
                 "that cluster, leave out --restore-from. To replace it with the backup, stop all its "
-                "nodes first (on one machine, cluster_manager.py --action restore --force does all of "
+                f"nodes first (on one machine, {cluster_command('restore')} --force does all of "
                 f"that). To create a second cluster on purpose, name only this node: --join {here}"
             )
 

@@ -9,6 +9,7 @@ from typing import Final
 
 from kvstore.commands import registry, text_protocol
 from kvstore.errors import BadRequestError, KVError, MovedAwayError, NoPrimaryError, NotPrimaryError
+from kvstore.manual_links import cluster_command
 from kvstore.protocol import resp
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
@@ -53,7 +54,7 @@ def error_for_client(client: Client, error: KVError) -> KVError:
         return error
     node = client.service.node
     reason = node.halt_reason or node.stall_reason or str(error).rstrip(".")
-    return LoadingError(f"{reason}. To find out more: cluster_manager.py --action status")
+    return LoadingError(f"{reason}. To find out more: {cluster_command('status')}")
 
 
 def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes:

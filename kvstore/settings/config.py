@@ -358,7 +358,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "tls-cert",
             "FILE",
             "The node's certificate (PEM). It turns on TLS for clients and between nodes. "
-            "cluster_manager.py --action certs creates one.",
+            "kv-cluster certs creates one.",
         ),
         Setting("tls-key", "FILE", "Private key of that certificate."),
         Setting(
@@ -434,7 +434,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "backup-log",
             "TIME|no",
             "How long to keep the log between backups, for point-in-time recovery "
-            "(cluster_manager.py --action restore --at TIME).",
+            "(kv-cluster restore --at TIME).",
             derived="as long as the backups, if disk space allows",
         ),
     ),

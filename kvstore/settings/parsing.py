@@ -48,15 +48,15 @@ from kvstore.version import VERSION
 from raft.util.text_file import read_text
 
 _DESCRIPTION = """\
-Runs one node of kv-store, a Redis-compatible database that keeps every acknowledged write when a
+Runs one node of KV Store, a Redis-compatible database that keeps every acknowledged write when a
 machine dies. A cluster has three nodes or more.
 
 Three nodes on this machine, all started by the manager:
-  python cluster_manager.py --action start
+  kv-cluster start
 
 A cluster of one node on port 6379, and a second node that joins it:
-  python kv_store_server.py --primary
-  python kv_store_server.py --node-id node2 --port 6380
+  kv-store-server --primary
+  kv-store-server --node-id node2 --port 6380
 """
 
 _EPILOG = f"""\
@@ -66,7 +66,7 @@ has set for all nodes wins over them all, until CONFIG SET NAME default.
 
 Examples:
   Create a cluster on three machines, with the same command on each:
-    python kv_store_server.py --host 0.0.0.0 --bootstrap-expect 3 \\
+    kv-store-server --host 0.0.0.0 --bootstrap-expect 3 \\
         --join 10.0.0.1:6379,10.0.0.2:6379,10.0.0.3:6379 \\
         --cluster-secret-file cluster-secret --password-file password
   Connect a client:

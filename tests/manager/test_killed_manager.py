@@ -256,7 +256,7 @@ def test_restore_when_killed_where_no_data_was_then_no_start_bootstraps_an_empty
                     assert killed.start()
                     assert clusters(killed.data_dir) == NEW
                 except ManagerError as error:
-                    assert "Repeat it with --action restore" in str(error)
+                    assert "Repeat it with python cluster_manager.py restore" in str(error)
                     refusals += 1
         assert killed.restore()
         assert clusters(killed.data_dir) == NEW

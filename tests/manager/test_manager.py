@@ -94,6 +94,19 @@ def test_start_when_one_node_is_dead_then_starts_that_one(cluster: Cluster):
     assert cluster.status().nodes[1].pid == pid
 
 
+@pytest.mark.cluster
+def test_start_when_all_nodes_are_down_then_names_the_primary_once_it_is_elected(cluster: Cluster):
+    cluster.begin()
+    cluster.end()
+
+    said = cluster.begin()
+
+    assert said[1:-1] == [
+        *(f"Starting {node.node_id} on port {node.port}..." for node in cluster.nodes),
+        f"{cluster.status().primary} is the primary.",
+    ]
+
+
 @pytest.fixture
 def namesake(tmp_path: Path) -> Iterator[psutil.Popen]:
     """A process that does nothing, with node1's flags and a name that is easily misread."""
@@ -685,8 +698,8 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
     ("argv", "said"),
     [
         (["--action", "explode"], "invalid choice: 'explode'"),
-        ([], "required: --action"),
-        (["--act", "start"], "required: --action"),
+        ([], "COMMAND --help shows its flags"),
+        (["--act", "start"], "start has no --act"),
         (["--action", "start", "--nodes", "0"], "1 to 7 voters, not 0"),
         (["--action", "start", "--nodes", "8"], "1 to 7 voters, not 8. For more copies"),
         (["--action", "start", "--timeout", "-1"], "--timeout: expected seconds, more than 0, not"),
@@ -778,7 +791,7 @@ def test_server_flags_when_nodes_run_with_others_then_names_the_restart(make):
     cluster = make(server_args=["--fsync", "no"])
     cluster.begin()
     other = make(nodes=None, server_args=["--backup-every", "6h"])
-    hint = r"other flags \(--fsync=no\).* --action restart -- --backup-every 6h$"
+    hint = r"other flags \(--fsync=no\).*cluster_manager.py restart -- --backup-every 6h$"
 
     for act in (other.begin, lambda: other.add("node4"), other.monitor):
         with pytest.raises(ManagerError, match=hint):

@@ -40,7 +40,7 @@ def test_change_when_it_does_not_fit_the_members_then_is_refused(cluster: Cluste
     """Two processes must never have one name, and a running node is not lost."""
     before = pids(cluster)
 
-    with pytest.raises(ManagerError, match=r"node2 already exists.*--action replace"):
+    with pytest.raises(ManagerError, match=r"node2 already exists.*cluster_manager.py replace"):
         cluster.add("node2")
     with pytest.raises(
         ManagerError, match="node2 is running, and only a lost node can be replaced"
@@ -64,7 +64,7 @@ def test_only_voter_is_neither_replaced_as_primary_nor_removed(make):
         ManagerError, match="node1 is the only voter: no other node can be the primary"
     ):
         cluster.failover()
-    with pytest.raises(ManagerError, match="node1 is the last voter: --action stop"):
+    with pytest.raises(ManagerError, match=r"node1 is the last voter: .* stop ends"):
         cluster.remove("node1")
 
 

@@ -314,7 +314,7 @@ def test_restore_when_all_was_deleted_after_a_failover_then_a_new_cluster_is_as_
 ) -> None:
     """A second restore can go back further, into the time of the old cluster."""
     cluster, at, _ = accident
-    with pytest.raises(ManagerError, match="--action stop"):
+    with pytest.raises(ManagerError, match=r"cluster_manager\.py stop"):
         cluster.manager.restore_to_time(at, force=True, report=silent)
     cluster.manager.stop(silent)
 

@@ -45,6 +45,7 @@ from kvstore.errors import (
 from kvstore.manager.migration.import_record import ImportedKey, ImportRecord
 from kvstore.manager.migration.import_source import ImportSource
 from kvstore.manager.migration.redis_connection import SourceKey, read_dump, value_digest
+from kvstore.manual_links import cluster_command
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.arguments import DATABASES_MAX
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
@@ -145,7 +146,7 @@ def _check_databases(redis: ImportSource, count: int) -> None:
     if count <= last < DATABASES_MAX:
         raise ManagerError(
             f"there are keys in database {last}, but only {count} databases here. Give all nodes "
-            f"--databases {last + 1} (cluster_manager.py --action restart -- --databases {last + 1}), "
+            f"--databases {last + 1} ({cluster_command('restart')} -- --databases {last + 1}), "
             "or leave those keys out with --force"
         )
 

@@ -7,7 +7,7 @@
 | ``/readyz?primary`` | 200 on the primary alone |
 | ``/metrics`` | ``kvstore/server/http/metrics.py`` |
 | ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
-| ``/backup`` | the state as a file, which ``cluster_manager.py --action verify`` can check |
+| ``/backup`` | the state as a file, which ``kv-cluster verify`` can check |
 | ``/changes?keys=config:*`` | changes to these keys, as server-sent events |
 | ``/`` | the status page: ``kvstore/server/http/page.html`` |
 | ``/command`` | POST: one command as a JSON list of arguments. The status page uses it |

@@ -790,7 +790,7 @@ def test_status_when_requested_then_describes_one_node_or_all(
         # In a pool, READONLY could make a later get of another thread stale.
         *((word, word) for word in ("READONLY", "hello", "QUIT")),
         # Its answer is a stream, not a reply.
-        ("BACKUP", "^BACKUP is not supported by this client: .*--action backup"),
+        ("BACKUP", "^BACKUP is not supported by this client: .*cluster_manager.py backup"),
     ],
 )
 def test_request_when_it_concerns_the_connection_then_is_refused(

@@ -24,7 +24,7 @@ def test_save_when_a_node_uses_no_disk_then_refused(
 ) -> None:
     """The error says what saves the data instead."""
     with serving(node, tmp_path, "--in-memory") as server, client_of(server) as client:
-        with pytest.raises(redis.ResponseError, match="--action backup"):
+        with pytest.raises(redis.ResponseError, match=r"cluster_manager\.py backup"):
             client.execute_command(name)
         assert client.config_get("appendonly") == {"appendonly": "no"}
 

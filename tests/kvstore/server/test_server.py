@@ -338,7 +338,7 @@ def test_data_directory_when_a_restore_was_interrupted_then_the_server_names_the
     node = start("--data-dir=node1")
 
     assert node.exit_status() == EXIT_CONFIG
-    assert f"cluster_manager.py --action start --data-dir {tmp_path}\n" in node.output
+    assert f"cluster_manager.py start --data-dir {tmp_path}\n" in node.output
 
 
 def test_log_when_damaged_then_the_server_names_the_file_and_exits_with_78(start: Start) -> None:

@@ -1,0 +1,19 @@
+"""The files that make up the manual. The build runs this module alone, so it imports nothing of ours."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Final
+
+# Not all of deploy/: an operator may keep passwords or keys there.
+_DEPLOY_SUFFIXES: Final = ("md", "yml", "yaml", "json", "cfg", "conf", "service", "logrotate")
+_PATTERNS: Final = (
+    *("README.md", "docs/*.md", "CHANGELOG.md", "docs/adr/*.md", "deploy/Dockerfile"),
+    *(f"deploy/*.{suffix}" for suffix in _DEPLOY_SUFFIXES),
+)
+
+
+def manual_files(root: Path) -> list[str]:
+    """Their paths from ``root``, which is a clone or the installed ``kvstore/manual/``."""
+    paths = (path for pattern in _PATTERNS for path in sorted(root.glob(pattern)))
+    return [path.relative_to(root).as_posix() for path in paths]

@@ -1,0 +1,87 @@
+"""``kv-cluster manual`` on a small manual of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from cluster_manager import main
+from kvstore.cli import manual
+
+PAGES = {
+    "README.md": "# KV Store\n\nA reboot loses nothing. Zones are far apart.\n",
+    "CHANGELOG.md": "# Changes\n\n## Reboot\n\nReboot, reboot.\n",
+    "docs/FROM_REDIS.md": (
+        "# From Redis\n\n## Reboot a machine\n\n```\n# a comment\n```\n\n### Afterwards\n\nWait.\n\n"
+        "## Disk size\n\nEnough.\n"
+    ),
+    "docs/adr/0001-names.md": "# Names\n",
+    "deploy/alerts.yml": "# not a heading\ngroups:\n",
+    "deploy/password": "secret",
+}
+
+
+@pytest.fixture
+def show(tmp_path: Path, monkeypatch, capsys) -> Iterator[Callable[[str], str]]:
+    for name, text in PAGES.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    monkeypatch.setattr(manual, "_ROOT", tmp_path)
+    manual.pages.cache_clear()
+
+    def show(arguments: str) -> str:
+        assert main(["manual", *arguments.split()]) == 0
+        return capsys.readouterr().out
+
+    yield show
+    manual.pages.cache_clear()
+
+
+def test_manual_alone_lists_the_pages(show) -> None:
+    listed = show("")
+
+    assert "from_redis" in listed and "From Redis" in listed and "deploy/alerts.yml" in listed
+    assert "password" not in listed
+
+
+@pytest.mark.parametrize(
+    ("typed", "page"),
+    [
+        *((name, "docs/FROM_REDIS.md") for name in ("from-redis", "docs/FROM_REDIS.md")),
+        ("adr/0001", "docs/adr/0001-names.md"),
+        ("../deploy/alerts.yml", "deploy/alerts.yml"),
+    ],
+)
+def test_page_is_printed_as_it_is(show, typed: str, page: str) -> None:
+    assert show(typed) == PAGES[page]
+
+
+@pytest.mark.parametrize(
+    ("typed", "heading"),
+    [
+        ("reboot", "## Reboot a machine"),
+        ("How do I reboot?", "## Reboot a machine"),
+        ("sizing", "## Disk size"),
+        ("zone", "# KV Store"),
+        ("changelog reboot", "## Reboot"),
+        ("FROM_REDIS.md#disk-size", "## Disk size"),
+    ],
+)
+def test_words_show_the_best_section(show, typed: str, heading: str) -> None:
+    assert show(typed).splitlines()[2] == heading
+
+
+def test_section_has_its_subsections_and_commands_for_the_next_best(show) -> None:
+    section, _, others = show("reboot").partition("See also:\n")
+
+    assert "Wait." in section and "Enough." not in section
+    commands = [line.partition(" manual ")[2] for line in others.splitlines()]
+    assert {show(command).splitlines()[2] for command in commands} == {"# KV Store", "## Reboot"}
+
+
+@pytest.mark.parametrize("typed", ["zebra", "?"])
+def test_words_that_no_page_has_exit_with_1(show, capsys, typed: str) -> None:
+    assert main(["manual", typed]) == 1
+    assert "the manual has nothing on" in capsys.readouterr().err

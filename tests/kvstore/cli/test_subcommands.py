@@ -1,0 +1,195 @@
+"""The subcommands of kv-cluster: parsing, help, KV_ENDPOINTS and completion."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from cluster_manager import _parse_args, main
+from kvstore.cli.completion import completion_script
+from kvstore.cli.subcommands import FLAGS, SHELLS, SUBCOMMANDS
+from kvstore.settings.parsing import parse_settings
+from tests.support.fake_cluster import closed_address
+
+
+@pytest.fixture(autouse=True)
+def empty_directory(tmp_path: Path, monkeypatch) -> None:
+    """Where a person runs the tests, there may be a cluster."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("KV_ENDPOINTS", raising=False)
+
+
+def parsed(line: str) -> dict[str, object]:
+    options, server_args = _parse_args(shlex.split(line))
+    given = {name: value for name, value in vars(options).items() if value}
+    for name in ("operands", "target_label", "file"):
+        given.pop(name, None)
+    return given | {"server_args": server_args}
+
+
+def exit_of(line: str, capsys) -> tuple[object, str]:
+    with pytest.raises(SystemExit) as exited:
+        _parse_args(shlex.split(line))
+    return exited.value.code, "".join(capsys.readouterr())
+
+
+@pytest.mark.parametrize(
+    ("new", "old"),
+    [
+        ("start --nodes 5 -- --fsync no", "start --nodes 5 -- --fsync no"),
+        ("--data-dir stop status --base-port 7000", "status --data-dir stop --base-port 7000"),
+        ("add --learner n", "add --node-id n --learner"),
+        ("remove n --force", "remove --node-id n --force"),
+        ("replace --node-id n", "replace --node-id n"),
+        ("failover", "failover"),
+        ("failover n", "failover --to n"),
+        ("backup f --from-node n", "backup --to f --from-node n"),
+        ("restore f --force", "restore --from f --force"),
+        ("restore --at 1:00 --to f --from d", "restore --at 1:00 --to f --from d"),
+        ("export f --endpoints h:1", "export --to f --endpoints h:1"),
+        ("import f", "import --from f"),
+        ("move u --back", "move --to u --back"),
+        ("certs d --hosts a", "certs --to d --hosts a"),
+    ],
+)
+def test_subcommand_means_what_the_action_flag_means(new: str, old: str) -> None:
+    assert parsed(new) == parsed(f"--action {old}")
+
+
+@pytest.mark.parametrize("name", SUBCOMMANDS)
+def test_help_of_a_subcommand_has_only_its_flags_and_examples_that_parse(name: str, capsys) -> None:
+    status, text = exit_of(f"{name} --help", capsys)
+
+    assert status == 0
+    assert re.findall(r"^  (--[\w-]+)", text, re.MULTILINE) == list(SUBCOMMANDS[name].flags)
+    assert exit_of(f"help {name}", capsys) == (0, text)
+    for example in SUBCOMMANDS[name].examples:
+        assert example in text
+        assert parsed(example)["action"] == name
+
+
+def test_overview_fits_on_one_screen(capsys) -> None:
+    status, text = exit_of("--help", capsys)
+
+    assert status == 0
+    assert "KV Store" in text
+    assert len(text.splitlines()) <= 24
+    assert max(map(len, text.splitlines())) <= 80
+
+
+@pytest.mark.parametrize(
+    ("line", "said"),
+    [
+        ("stauts", "Did you mean status?"),
+        ("snapshot f", "Did you mean backup?"),
+        ("stop --json", "stop has no --json: it goes with status"),
+        ("status --jsno", "Did you mean --json?"),
+        ("start --http-port 80", "Flags for the servers go after --"),
+        ("stop --endpoints h:1", "run it there"),
+        ("stop node1", "unexpected argument 'node1'"),
+        ("status -- --fsync no", "status starts no nodes"),
+        ("backup", "backup needs FILE, as in"),
+        ("failover ''", "failover needs [NAME]"),
+        ("backup a --to b", "unexpected argument 'a'"),
+        ("restore", "restore needs FILE, or --at TIME"),
+        ("restore f --at 1:00", "either FILE or --at TIME"),
+        ("restore f --endpoints h:1", "--endpoints goes with --keys or --to"),
+        ("add n --learner --witness", "not allowed with"),
+        ("completion csh", "only for bash, zsh, fish"),
+    ],
+)
+def test_mistake_exits_with_2_and_says_what_is_right(line: str, said: str, capsys) -> None:
+    status, text = exit_of(line, capsys)
+
+    assert status == 2
+    assert said in text
+
+
+def test_hints_are_in_the_spelling_that_was_typed(capsys) -> None:
+    with closed_address() as nobody:
+        port = nobody.rpartition(":")[2]
+        assert main(["restart", "--base-port", port]) == 1
+        assert "To create one: python cluster_manager.py start." in capsys.readouterr().err
+        assert main(["--action=restart", "--base-port", port]) == 1
+        assert "To create one: --action start." in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("line", "hosts"),
+    [
+        ("status", ["far"]),
+        ("backup f", ["far"]),
+        ("restore --at 1:00 --keys k", ["far"]),
+        ("status --endpoints near:1", ["near"]),
+        ("status --data-dir data", []),
+        ("status --base-port 7000", []),
+        ("--action status", []),
+        ("restore f", []),
+        ("verify f", []),
+    ],
+)
+def test_variable_names_the_cluster_unless_a_flag_does(line: str, hosts, monkeypatch) -> None:
+    monkeypatch.setenv("KV_ENDPOINTS", "far:1")
+
+    assert [address.host for address in parsed(line).get("endpoints", ())] == hosts
+
+
+@pytest.mark.parametrize(
+    "line", ["start", "stop", "restart", "add n", "replace n", "restore f", "restore --at 1:00"]
+)
+def test_local_subcommand_refuses_another_cluster_than_the_variable_names(
+    line: str, monkeypatch, capsys, tmp_path: Path
+) -> None:
+    monkeypatch.setattr("kvstore.cli.actions._run_local_action", lambda manager, options: 0)
+    monkeypatch.setenv("KV_ENDPOINTS", "localhost:7001")
+
+    assert main(line.split()) == 2
+    assert "add --data-dir data" in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())
+    assert main([*line.split(), "--data-dir", "data"]) == 0
+    assert main([*line.split(), "--base-port", "7000"]) == 0  # then it is the same cluster
+
+
+def test_wrong_variable_is_named_by_the_manager_and_ignored_by_a_server(monkeypatch, capsys):
+    monkeypatch.setenv("KV_ENDPOINTS", "nonsense")
+
+    assert "KV_ENDPOINTS: expected HOST:PORT" in exit_of("status", capsys)[1]
+    assert parse_settings([], {"KV_ENDPOINTS": "nonsense"}) == parse_settings([], {})
+
+
+def test_every_flag_of_the_table_belongs_to_a_subcommand() -> None:
+    used = {flag for row in SUBCOMMANDS.values() for flag in (*row.flags, row.operand_flag)}
+
+    assert used - {""} == set(FLAGS)
+
+
+@pytest.mark.parametrize(
+    ("typed", "offered"),
+    [
+        ("res", "restart restore"),
+        ("status --w", "--wait --watch"),
+        ("manual quicks", "quickstart"),
+        ("completion z", "zsh"),
+        ("backup a", ""),  # then bash offers files
+    ],
+)
+def test_bash_completes_subcommands_flags_and_pages(typed: str, offered: str) -> None:
+    press_tab = f"COMP_WORDS=(kv-cluster {typed}); COMP_CWORD={len(typed.split())}; _kv_cluster"
+    script = f"{completion_script('bash')}\n{press_tab}; echo ${{COMPREPLY[*]}}"
+
+    assert subprocess.check_output(["bash", "-c", script], text=True).strip() == offered
+
+
+@pytest.mark.parametrize("shell", SHELLS)
+def test_completion_script_is_valid_in_its_shell(shell: str, capsys) -> None:
+    assert main(["completion", shell]) == 0
+    script = capsys.readouterr().out
+
+    assert all(name in script for name in SUBCOMMANDS)
+    if shutil.which(shell):
+        subprocess.run([shell, "-n"], input=script, text=True, check=True)
