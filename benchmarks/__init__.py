@@ -1,4 +1,4 @@
-"""Benchmarks of this store, and of other systems under the same load. Each one is a module."""
+"""Benchmarks of KV Store, and of other systems under the same load. Each one is a module."""
 
 from kvstore.startup import install_startup_excepthook
 

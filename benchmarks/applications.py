@@ -1,4 +1,4 @@
-"""How long jobs of BullMQ, Celery, Icinga and Sidekiq take with this store and with Redis, interleaved.
+"""How long jobs of BullMQ, Celery, Icinga and Sidekiq take with KV Store and with Redis, interleaved.
 
     python -m benchmarks.applications --record
     python -m benchmarks.applications --before ../before --only bullmq
@@ -7,7 +7,7 @@ The applications are unmodified, from npm, PyPI and Debian. Each ``clients/appli
 runs the jobs of one application against an empty server, and prints how long each took.
 
 Redis has ``appendfsync always`` and two replicas. Applications send no ``WAIT``, so Redis promises
-less here than this store. The program measures what ``WAIT 1`` would add to each request.
+less here than KV Store. The program measures what ``WAIT 1`` would add to each request.
 """
 
 from __future__ import annotations
@@ -186,9 +186,10 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=3)
     add_record_option(parser)
     args = parser.parse_args()
+    if args.record and args.before:
+        parser.error("the manual shows only this version: leave out --record or --before")
     require_programs("redis-server")
     with scratch_directory() as directory, ExitStack() as stack:
-        load, _, _ = os.getloadavg()  # of other programs
         machine = machine_facts(directory)
         commands = installed_commands(args.only, directory)
         real = RedisReplicas()
@@ -210,10 +211,8 @@ def main() -> None:
         runs = measure(commands, ports, args.rounds, directory / "log")
         versions = [f"redis {real.version()}"]
         versions += (f"{name}kv {cluster.version()}" for name, cluster in clusters.items())
-        note = (
-            f"Load average before: {load:.1f}. Versions: {', '.join(versions)}. Medians of {args.rounds} "
-            f"runs, interleaved. `WAIT 1` after a write takes another {measure_wait_ms(real.port):.2f} ms."
-        )
+        note = f"Versions: {', '.join(versions)}. Medians of {args.rounds} runs, interleaved."
+        print_progress(f"WAIT 1 after a write takes another {measure_wait_ms(real.port):.2f} ms")
     figures = {"runs": merge_with_recorded(runs) if args.record else runs}
     report("applications", machine, figures, is_recorded=args.record, note=note)
 

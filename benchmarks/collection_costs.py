@@ -10,7 +10,7 @@ is
 that of the primary.
 
 **Memory**: how much a new process grows when it gets the elements in random order. Redis is one
-process. This store is measured without the node around it, whose log and caches do not depend on
+process. KV Store is measured without the node around it, whose log and caches do not depend on
 the type.
 
 **Start**: a saved state of many elements is loaded and fully verified.

@@ -1,4 +1,4 @@
-"""Compares this store, etcd and Redis under the same load, in one run, on this machine.
+"""Compares KV Store, etcd and Redis under the same load, in one run, on this machine.
 
     python -m benchmarks.compare --quick
     python -m benchmarks.compare --only set-50c --systems kv,redis

@@ -21,7 +21,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.report import machine_facts, print_progress, report
 from benchmarks.harness.systems import KVCluster, primary_of, scratch_directory
 from cluster_manager import ManagerError
 from kvstore.errors import KVError
@@ -109,7 +109,6 @@ def main() -> int:
     parser.add_argument("old", type=Path, help="a tree of this project")
     parser.add_argument("new", type=Path, help="another one")
     parser.add_argument("--rounds", type=int, default=7)
-    add_record_option(parser)
     args = parser.parse_args()
     try:
         with scratch_directory() as directory, ExitStack() as stack:
@@ -124,7 +123,7 @@ def main() -> int:
                 "pipelines": {title: medians(*both) for title, both in times.items()},
             }
         note = f"Medians of {args.rounds} rounds, interleaved."
-        report("pipelines", machine, figures, is_recorded=args.record, note=note)
+        report("pipelines", machine, figures, is_recorded=False, note=note)
     except (ManagerError, OSError, KVError) as error:
         print(f"pipelines: {error}", file=sys.stderr)
         return 1

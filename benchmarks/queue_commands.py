@@ -14,7 +14,7 @@ connection. Here each
 write is on the disks of a majority before it is answered.
 
 The systems alternate in each round. A ratio is the median of the ratios of each round. The
-processor time is what a request costs each node of this store.
+processor time is what a request costs each node of KV Store.
 """
 
 from __future__ import annotations
@@ -199,7 +199,7 @@ class Run(NamedTuple):
 def measure(
     names: Sequence[str], rounds: int, directory: Path
 ) -> tuple[Mapping[str, Sequence[Run]], str]:
-    """Load this store and Redis alternately. Also returns the version of Redis."""
+    """Load KV Store and Redis alternately. Also returns the version of Redis."""
     runs: dict[str, list[Run]] = {name: [] for name in names}
     with ExitStack() as stack:
         cluster, rival = KVCluster(), RedisReplicas()

@@ -86,9 +86,9 @@ def _sentinels(cluster: FailingCluster) -> Sequence[str]:
 
 
 SETUPS: Final = {
-    "kv": Setup("this store", LastNodeLeads, _one_node_each),
-    "kv-all-nodes": Setup("this store, at all nodes", ThisStore, _all_nodes),
-    "kv-sentinel": Setup("this store, by Sentinel", ThisStore, _sentinels),
+    "kv": Setup("KV Store", LastNodeLeads, _one_node_each),
+    "kv-all-nodes": Setup("KV Store, at all nodes", ThisStore, _all_nodes),
+    "kv-sentinel": Setup("KV Store, by Sentinel", ThisStore, _sentinels),
     "redis": Setup("Redis with Sentinel", RedisWithSentinel, _sentinels),
 }
 

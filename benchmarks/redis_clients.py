@@ -336,7 +336,7 @@ def main() -> None:
     if args.record:
         programs += recorded_before(programs)
     programs.sort(key=lambda program: [*FAULTS].index(str(program["fault"])))
-    note = f"Each fault came {args.rounds} times. A date in a row is that of its oldest figures."
+    note = f"Each fault came {args.rounds} times."
     report("redis_clients", machine, {"programs": programs}, is_recorded=args.record, note=note)
 
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from benchmarks.harness.report import add_record_option, machine_facts, print_progress, report
+from benchmarks.harness.report import machine_facts, print_progress, report
 from benchmarks.harness.systems import KVCluster, primary_of, redis_benchmark, scratch_directory
 from benchmarks.harness.workload import VALUE_BYTES, LoadError, Workload
 from cluster_manager import ManagerError
@@ -29,8 +29,7 @@ def main() -> int:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    add_record_option(parser)
-    args = parser.parse_args()
+    parser.parse_args()
     cluster = KVCluster()
     if reason := cluster.missing_dependency():
         sys.exit(f"secondary: {reason} (on Debian it comes with redis-tools)")
@@ -46,7 +45,7 @@ def main() -> int:
         finally:
             cluster.stop()
     note = f"Medians of {ROUNDS} rounds of {REQUESTS} requests, interleaved."
-    report("secondary", machine, {"workloads": rows}, is_recorded=args.record, note=note)
+    report("secondary", machine, {"workloads": rows}, is_recorded=False, note=note)
     return 0
 
 

@@ -5,8 +5,8 @@
     git worktree add ../before HEAD~3
     python -m benchmarks.traffic --against ../before    # did a change help?
 
-It starts three nodes of this store, and Redis with two replicas twice: with "appendfsync always"
-and with "everysec". No WAIT is sent, so Redis promises less than this store. The systems take turns
+It starts three nodes of KV Store, and Redis with two replicas twice: with "appendfsync always"
+and with "everysec". No WAIT is sent, so Redis promises less than KV Store. The systems take turns
 in each round, and a run counts only if its work was done.
 
 A cell shows requests per second, and in brackets the processor time of a request in microseconds,

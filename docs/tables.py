@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Iterable, Sequence
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
@@ -20,57 +19,39 @@ DOCS: Final = Path(__file__).resolve().parent
 ROOT: Final = DOCS.parent
 # Commands that do less than in Redis, or something else.
 _DIFFERENT_FROM_REDIS: Final = {"CLUSTER", "SENTINEL"}
-# What folders are for, and files that do not begin with a sentence that says so.
+# What folders are for, unless their ``__init__.py`` says so, and root files without a docstring.
 _PURPOSES: Final = {
-    "(root)": "The programs; settings of tools",
     ".ci/": "What continuous integration runs",
-    "benchmarks/results/": "Measured figures, from which the charts and tables of the pages are made",
+    "benchmarks/results/": "Measured figures, from which the manual's tables are made",
     "deploy/": "Examples for systemd, Docker, Kubernetes, monitoring and load balancers",
     "docs/": "The manual, and the program that writes its tables",
-    "docs/adr/": "Decisions, each with its costs and what was rejected",
-    "docs/monitoring/": "Alerts for Prometheus, a dashboard for Grafana",
-    "kvstore/django/management/commands/": "Commands of `manage.py`",
-    "tests/": "Tests of pages, packages and alerts, and rules for the code",
+    "docs/adr/": "Design decisions, each with its costs and what was rejected",
+    "docs/monitoring/": "Earlier paths of the monitoring files in `deploy/`",
+    "tests/": "Tests of the manual, the packages and the alerts, and rules for the code",
     "tests/chaos/": "Real nodes under load, with injected faults",
     "tests/crash_points/": "Nodes that crash between any two disk writes",
-    "tests/differential/": "Differential tests: the same requests to this store and to Redis",
-    "tests/dumps/": "RDB files written by Redis and Valkey, and round trips of keys",
+    "tests/differential/": "The same requests to KV Store and to Redis",
+    "tests/dumps/": "RDB files of Redis and Valkey",
     "tests/fuzzing/": "Fuzzing of all inputs",
-    "tests/kvstore/": "The store, its commands, client library and servers",
-    "tests/kvstore/cluster/": "Tests that span packages, on real nodes",
-    "tests/kvstore/redis_client/": "Tests of `kvstore/redis/`",
-    "tests/libraries/": "Redis' client libraries in several languages",
-    "tests/libraries/queues/": "Task queues with real workers",
-    "tests/libraries/queues/programs/": "The tasks and producers of a project that uses such a queue",
-    "tests/manager/": "The manager, on fake and real nodes",
-    "tests/mutants/": "Mutation tests: deliberate bugs that the tests must catch",
-    "tests/offered/": "Backward compatibility: released interfaces, and data of earlier versions",
-    "tests/raft/": "Tests of the Raft library: core, storage, transport, driver",
-    "tests/raft/scenarios/": "Raft scenarios, with their expected traces",
-    "tests/raft/support/": "Helpers that need only the library: servers, disks, a small state machine",
+    "tests/kvstore/": "Tests of `kvstore/`, in folders of the same names",
+    "tests/libraries/": "Redis' client libraries and job queues, on real nodes",
+    "tests/manager/": "The cluster manager, on fake and real nodes",
+    "tests/mutants/": "Deliberate bugs that the tests must catch",
+    "tests/offered/": "Backward compatibility: released interfaces, examples and data",
+    "tests/raft/": "Tests of `raft/`, which run without `kvstore/`",
     "tests/request_paths/": "Each rule for requests, on each request path",
     "tests/simulation/": "Whole clusters in one process, with faults drawn from a seed",
     "tests/support/": "Test helpers: nodes, clusters, a linearizability checker",
-    "tests/support/mac/": "Makes Python on Linux behave as on macOS",
     ".gitignore": "What git ignores",
-    "*LICENSE": "The MIT licence",
-    "Makefile": "Checks, tests, benchmarks: `make` lists them",
-    "README.md": "What the store is, and how to run it",
-    "*/grafana.json": "The dashboard for Grafana",
-    "*/page.html": "The status page",
-    "*/page-failover.png": "The status page during a failover",
-    "*/py.typed": "Tells type checkers that the package has types",
-    "benchmarks/results/*": "Figures of the benchmark with this name",
-    "docs/*.svg": "A chart, drawn from `benchmarks/results/`",
-    "tests/differential/chosen.txt": "Requests that random generation misses",
-    "tests/differential/redis.jsonl.xz": "Recorded replies of Redis 7.0.15",
-    "tests/differential/redis-8.8.json.xz": "Recorded replies of Redis 8.8",
-    "tests/dumps/*.rdb.xz": "An RDB file written by this version",
-    "tests/kvstore/feeds/blocking/blocking_cases.txt": "Scenarios for blocked clients",
-    "tests/libraries/package.json": "The libraries for Node.js",
-    "tests/raft/scenarios/*.txt": "A Raft scenario, with its expected trace",
-    "tests/offered/*.log.xz": "A log written at this commit, with the state after each entry",
-    "tests/offered/*.tar.xz": "Data directories written at this commit",
+    "CHANGELOG.md": "What changed in each release, and how to upgrade",
+    "CONTRIBUTING.md": "How to change the code",
+    "LICENSE": "The MIT licence",
+    "Makefile": "Checks, tests and benchmarks: `make` lists them",
+    "README.md": "What KV Store is, and how to run it",
+    "pyproject.toml": "The package, and settings of pytest, ruff and mypy",
+    "requirements.txt": "What the programs need",
+    "requirements-test.txt": "What the README's test command needs",
+    "requirements-dev.txt": "What all checks and tests need",
 }
 # The groups of commands in the order of the page, with what readers may look for.
 _GROUPS: Final = {
@@ -146,14 +127,15 @@ def _commands_tables() -> str:
 
 
 def _decisions_table() -> str:
-    """The ADRs, each with its title and its state."""
+    """The ADRs, each with its title, and its state unless that is "accepted"."""
     rows = []
     for path in sorted(DOCS.glob("adr/*.md")):
         found = re.match(r"# (\d+)\. (.+)\n\nState: (.+)\n", path.read_text(encoding="utf-8"))
         assert found, f"{path.name} begins with neither its number and title nor its state"
         number, title, state = found.groups()
-        rows.append((f"[{number}](adr/{path.name})", title, state.replace("](", "](adr/")))
-    return _table(("ADR", "decision", "state"), rows)
+        suffix = "" if state == "accepted" else f" ({state.replace('](', '](adr/')})"
+        rows.append(f"{int(number)}. [{title}](adr/{path.name}){suffix}")
+    return "\n".join(rows)
 
 
 def list_files() -> list[str]:
@@ -164,38 +146,28 @@ def list_files() -> list[str]:
 
 
 def _manifest() -> str:
-    """All folders, and below them a table for each with its files."""
-    folders: dict[str, list[str]] = {}
-    for path in list_files():
-        folders.setdefault(path[: path.rfind("/") + 1] or "(root)", []).append(path)
-    rows = [
-        (f"[`{folder}`](#{re.sub(r'[^a-z_-]', '', folder)})", _purpose(folder))
+    """The root files, the packages, and the other folders of the two top levels."""
+    files = list_files()
+    folders = {path[: path.rfind("/") + 1] for path in files} - {""}
+    shown = [
+        folder
         for folder in sorted(folders)
+        if folder.count("/") <= 2 or f"{folder}__init__.py" in files
     ]
-    tables_of_files = (_folder_table(folder, paths) for folder, paths in sorted(folders.items()))
-    return "\n\n".join((_table(("folder", "holds"), rows), *tables_of_files))
-
-
-def _folder_table(folder: str, paths: Iterable[str]) -> str:
-    """The files of one folder, below its name."""
-    rows = ((f"[`{path.removeprefix(folder)}`](../{path})", _purpose(path)) for path in paths)
-    return f"### `{folder}`\n\n{_table(('file', 'holds'), rows)}"
+    sections = {"root file": [path for path in files if "/" not in path], "folder": shown}
+    return "\n\n".join(
+        _table((head, "holds"), ((f"[`{path}`](../{path})", _purpose(path)) for path in paths))
+        for head, paths in sections.items()
+    )
 
 
 def _purpose(path: str) -> str:
-    """What a file or folder is for: as _PURPOSES says, or else as the file itself begins."""
-    for pattern, purpose in _PURPOSES.items():
-        if fnmatch(path, pattern):
-            return purpose
-    if path.endswith("/"):
-        package = f"{path}__init__.py"
-        if (ROOT / package).exists():
-            return _purpose(package)
-        source = path.removeprefix("tests/")
-        return f"Tests of `{source}`" if (ROOT / source).is_dir() else ""
-    text = " ".join(
-        _opening_paragraph((ROOT / path).read_text(encoding="utf-8", errors="replace")).split()
-    )
+    """What a file or folder is for: as _PURPOSES says, or else as its first sentence does."""
+    if path in _PURPOSES:
+        return _PURPOSES[path]
+    source = ROOT / (f"{path}__init__.py" if path.endswith("/") else path)
+    assert source.exists(), f"say in _PURPOSES of docs/tables.py what {path} is for"
+    text = " ".join(_opening_paragraph(source.read_text(encoding="utf-8")).split())
     return re.split(r"(?<=[.?])\s", text, maxsplit=1)[0].replace("``", "`").rstrip(":.")
 
 

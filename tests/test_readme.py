@@ -183,12 +183,13 @@ def test_figures_in_the_pages_are_those_that_were_measured() -> None:
         assert path.read_text() == svg, path.name
 
 
-def test_manifest_has_a_line_for_every_file() -> None:
+def test_manifest_has_a_line_for_every_root_file_and_top_folder() -> None:
     """`make tables` writes them."""
     manifest = (ROOT / "docs" / "FILE_MANIFEST.md").read_text()
-    rows = re.findall(r"^\| \[`[^`]+`\]\(\.\./(.+?)\) \|", manifest, re.MULTILINE)
+    rows = re.findall(r"^\| \[`[^`]+`\]\(\.\./(.+?)\) \| \S", manifest, re.MULTILINE)
+    tops = {"".join(path.partition("/")[:2]) for path in tracked_files()}
 
-    assert not {*tracked_files()} - {*rows}, "docs/FILE_MANIFEST.md is old: run `make tables`"
+    assert not tops - {*rows}, "docs/FILE_MANIFEST.md is old: run `make tables`"
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.relative_to(ROOT).as_posix())

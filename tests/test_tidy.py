@@ -122,7 +122,7 @@ IMPURE_CALLS = {"open", "input", "print", "exec", "eval", "__import__", "hash", 
 
 SOURCES = list(sources())
 ALL_SOURCES = sorted([*SOURCES, *ROOT.glob("tests/**/*.py"), *ROOT.glob("benchmarks/**/*.py")])
-PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")])
+PAGES = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), ROOT / "kvstore/README.md"])
 SETTINGS = [ROOT / name for name in ("pyproject.toml", "Makefile", ".ci/run", ".gitignore")]
 
 
@@ -519,11 +519,11 @@ def test_packages_in_the_guide_are_the_packages_of_the_code() -> None:
 
 def test_testing_guide_names_tests_and_code_that_exist() -> None:
     """Each test and each name of the code in the guide, and in the list of traps, can be found."""
-    pages = ("TESTING_GUIDE.md", "RAFT_TRAPS.md")
-    guide = "\n".join((ROOT / "docs" / page).read_text() for page in pages)
+    pages = ("docs/TESTING_GUIDE.md", "docs/RAFT_TRAPS.md", "CONTRIBUTING.md")
+    guide = "\n".join((ROOT / page).read_text() for page in pages)
     files = [*SOURCES, *ROOT.glob("tests/**/*.py")]
     text = "\n".join(path.read_text() for path in files)
-    modules = {path.stem for path in files}
+    modules = {name for path in files for name in (path.stem, path.parent.name)}
     tests = set(re.findall(r"`(test_\w+)`", guide))
     code = re.findall(r"`([A-Za-z]\w*)\.(?!(?:py|txt|md|c|db|jsonl)`)(\w+)(?:\.(\w+))?`", guide)
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks.harness import exchange_load
-from benchmarks.harness.doc_tables import Figures, queue_slowdown_summary, traffic_table
+from benchmarks.harness.doc_tables import Figures, traffic_ratios_table, traffic_table
 from benchmarks.harness.exchange_load import Steps, Subscriber, run_exchanges
 from benchmarks.harness.session_load import set_in_sessions
 from benchmarks.harness.systems import KVCluster, check_by_resp, missing_program
@@ -129,14 +129,15 @@ def test_rate_when_the_generator_is_slower_than_the_primary_then_is_a_bound(
     assert [cell.strip() for cell in row.strip("|").split("|")] == ["jobs", *cells, "10.00"]
 
 
-def test_sentence_about_queues_follows_from_the_figures() -> None:
-    traffic = {"loads": {"queue-list": _load(10, 10), "queue-stream": _load(50, 50)}}
-    runs = [{"application": "Celery", "seconds": {"redis": [2], "primary": [3]}}]
+def test_ratio_for_the_manual_when_redis_outran_the_load_generator_then_is_a_bound() -> None:
+    loads = {"queue-list": _load(10, 10), "queue-stream": _load(50, 50)}
 
-    text = queue_slowdown_summary(traffic, {"runs": runs}).replace("\n", " ")
+    for load in loads.values():
+        load["systems"]["everysec"] = load["systems"]["always"]
 
-    assert "moves 4.0 times as many jobs through a list, and at least 4.0 times" in text
-    assert text.endswith("1.5 for Celery.")
+    rows = traffic_ratios_table({"loads": loads}).splitlines()[2:]
+
+    assert [row.split("|")[2].strip() for row in rows] == ["0.25", "≤ 0.25"]
 
 
 def test_summary_when_one_run_has_a_save_then_its_processor_time_counts() -> None:

@@ -2,8 +2,9 @@
 
     python -m benchmarks.harness.doc_tables
 
-A table goes into a page between ``<!-- results: growth -->`` and ``<!-- end of results -->``. A
-chart has panels of bars, and each panel has its own scale.
+A table goes into a page between ``<!-- results: growth -->`` and ``<!-- end of results -->``. Rates
+from different runs can't be compared, so the manual has them in one table, and ratios elsewhere.
+``TABLES`` has the fuller tables that the benchmarks print.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import json
 import statistics
 import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -24,10 +26,12 @@ PAGE_COLUMNS: Final = 118
 Figures = Mapping[str, Any]  # as in JSON
 
 
-def markdown_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
-    """A markdown table. All columns except the first are aligned to the right."""
+def markdown_table(
+    heads: Sequence[str], rows: Sequence[Sequence[str]], text_columns: int = 1
+) -> str:
+    """A markdown table. The columns after the first ``text_columns`` are aligned to the right."""
     widths = [max(map(len, column)) for column in zip(heads, *rows, strict=True)]
-    rule = ["-" * widths[0], *("-" * (width - 1) + ":" for width in widths[1:])]
+    rule = ["-" * (width - 1) + "-:"[at >= text_columns] for at, width in enumerate(widths)]
     return "\n".join(
         "| " + " | ".join(cell.ljust(w) for cell, w in zip(row, widths, strict=True)) + " |"
         for row in (heads, rule, *rows)
@@ -39,11 +43,11 @@ def format_number(figure: float) -> str:
     return f"{figure:,.1f}" if figure < 100 else f"{figure:,.0f}"
 
 
-# ---- This store, etcd and Redis ------------------------------------------------------------------
+# ---- KV Store, etcd and Redis ------------------------------------------------------------------
 
 # "Redis" alone would be ambiguous: its speed depends on what it waits for.
 SYSTEMS: Final = {
-    "kv": "this store",
+    "kv": "KV Store",
     "kv-secondary": "through a secondary",
     "kv-learner": "through a learner",
     "kv-lease": "with leases",
@@ -68,13 +72,35 @@ def compare_table(figures: Figures) -> str:
     )
 
 
-def headline_table(figures: Figures) -> str:
-    """Format the throughput rows that the README shows."""
-    workloads = [workload for workload in WORKLOADS if workload.pipeline == 1]
-    systems = [system for system in SYSTEMS if not system.startswith("kv-")]
+def results_table(figures: Figures) -> str:
+    """Format the manual's one table of absolute rates."""
     return _systems_table(
-        "requests/s", figures, workloads, lambda run: f"{run['rps']:,.0f}", systems
+        "requests/s (p99, ms)",
+        figures,
+        WORKLOADS,
+        lambda run: f"{run['rps']:,.0f} ({run['p99_ms']:.1f})",
+        [system for system in SYSTEMS if not system.startswith("kv-")],
     )
+
+
+def ratios_table(figures: Figures) -> str:
+    """Format the rate of each other way to use KV Store, or to wait for Redis, relative to KV Store."""
+    medians = _medians(figures)
+    systems = [
+        system
+        for system in ("kv-secondary", "kv-learner", "kv-lease", "redis-waitaof")
+        if any(measured == system for _, measured in medians)
+    ]
+    rows = []
+    for workload in WORKLOADS:
+        runs = [medians.get((workload.name, system)) for system in systems]
+        if any(runs):
+            own = medians[workload.name, "kv"]["rps"]
+            rows.append(
+                [workload.title, *(f"{run['rps'] / own:.2f}" if run else "" for run in runs)]
+            )
+    heads = ["rate, relative to KV Store's primary", *(SYSTEMS[system] for system in systems)]
+    return markdown_table(heads, rows)
 
 
 def _systems_table(
@@ -96,24 +122,6 @@ def _systems_table(
     return markdown_table([head, *(SYSTEMS[system] for system in systems)], rows)
 
 
-REDIS: Final = ("redis-everysec", "redis")
-
-
-def relative_to_redis_table(figures: Figures, costs: Figures) -> str:
-    """This store's speed and memory as a multiple of those of Redis, in both of its settings."""
-    medians = _medians(figures)
-    rows = []
-    for workload in WORKLOADS:
-        runs = [medians.get((workload.name, system)) for system in REDIS]
-        own = medians[workload.name, "kv"]["rps"]
-        ratios = [f"{own / run['rps']:.2f}" if run else "" for run in runs]
-        rows.append([f"requests/s: {workload.title}", *ratios])
-    for name, (_, _, ratio) in costs["memory"].items():
-        if name.startswith("strings"):
-            rows.append([f"memory: {name}", *[f"{ratio:.1f}"] * len(REDIS)])
-    return markdown_table(["this store, as a multiple of", *map(SYSTEMS.__getitem__, REDIS)], rows)
-
-
 def _compare_panels(figures: Figures) -> Panels:
     """SET on the left, GET on the right."""
     medians = _medians(figures)
@@ -127,16 +135,11 @@ def _compare_panels(figures: Figures) -> Panels:
 # ---- Application traffic -------------------------------------------------------------------------
 
 TRAFFIC_SYSTEMS: Final = {
-    "kv": "this store",
+    "kv": "KV Store",
     "other": "the other tree",
     "always": "Redis, always",
     "everysec": "Redis, everysec",
 }
-QUEUE_LOADS: Final = ("queue-list", "queue-stream")
-HEADLINE_LOADS: Final = (
-    *("set", "get", "session", "connect", "script-50c", "publish-100"),
-    *QUEUE_LOADS,
-)
 
 
 def _is_lower_bound(run: Figures) -> bool:
@@ -169,29 +172,41 @@ def traffic_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
-def traffic_headline_table(figures: Figures) -> str:
-    """Format the rates that the README shows."""
-    systems = ("kv", "always", "everysec")
+def traffic_ratios_table(figures: Figures) -> str:
+    """Format each load's rate relative to Redis. SET and GET are in ``results_table``."""
+    others = ("always", "everysec")
     rows = [
-        [load["title"], *(_rate_cell(load["systems"][name]) for name in systems)]
-        for load in (figures["loads"][name] for name in HEADLINE_LOADS)
+        [
+            load["title"],
+            *(_rate_ratio_cell(load["systems"]["kv"], load["systems"][n]) for n in others),
+        ]
+        for name, load in figures["loads"].items()
+        if name not in ("set", "get")
     ]
-    return markdown_table(["requests/s", *(TRAFFIC_SYSTEMS[name] for name in systems)], rows)
-
-
-def queue_slowdown_summary(traffic: Figures, applications: Figures) -> str:
-    """Say how much slower than with Redis job queues are: bare commands, and whole applications."""
-    factors = []
-    for name in QUEUE_LOADS:
-        runs = traffic["loads"][name]["systems"]
-        bound = "at least " if _is_lower_bound(runs["always"]) else ""
-        factors.append(f"{bound}{runs['always']['rps'] / runs['kv']['rps']:.1f}")
-    text = (
-        f"**Job queues are slower than with Redis.** Redis with *always* moves {factors[0]} times as "
-        f"many jobs through a list, and {factors[1]} times as many through a stream. In a separate "
-        f"run, applications took this many times as long as with it: {_application_ratios(applications)}."
+    return markdown_table(
+        ["KV Store's rate, relative to", *map(TRAFFIC_SYSTEMS.__getitem__, others)], rows
     )
-    return textwrap.fill(text, PAGE_COLUMNS)
+
+
+def speed_summary(compare: Figures, applications: Figures) -> str:
+    """Say for the README how much slower than Redis KV Store is: bare commands, and job queues."""
+    medians = _medians(compare)
+
+    def ratios(system: str) -> str:
+        names = (
+            workload.name
+            for workload in WORKLOADS
+            if (workload.connections, workload.pipeline) == (50, 1)
+        )
+        found = (medians[name, "kv"]["rps"] / medians[name, system]["rps"] for name in names)
+        return " and ".join(f"{ratio:.0%}" for ratio in found).replace("%", " %")
+
+    text = (
+        f"- **It is slower than Redis.** On 50 connections, `SET` and `GET` reach {ratios('redis-everysec')} "
+        f"of the rate of a Redis that waits for no disk and no replica, and {ratios('etcd')} of etcd's. "
+        f"Compared with a Redis that waits for its own disk, {_application_slowdowns(applications)}."
+    )
+    return textwrap.fill(text, PAGE_COLUMNS, subsequent_indent="  ")
 
 
 # ---- Growth --------------------------------------------------------------------------------------
@@ -240,14 +255,21 @@ def growth_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
-def _growth_panels(figures: Figures) -> Panels:
-    for op in ("SET", "GET"):
-        for name in BASELINE:
-            points = _series(figures, name)
-            yield (
-                f"{op}/s by {name}",
-                [Bar(_label(name, p[name]), p[op]["rps"], "kv") for p in points],
-            )
+def growth_ratios_table(figures: Figures) -> str:
+    """Format each point's rates relative to the usual case, and its memory."""
+    (usual,) = (point for point in figures["points"] if BASELINE.items() <= point.items())
+    rows = [
+        [
+            f"{name}: {_label(name, point[name])}",
+            *(f"{point[op]['rps'] / usual[op]['rps']:.2g}" for op in ("SET", "GET")),
+            f"{point['GET']['memory_mib']:.0f}",
+        ]
+        for name in BASELINE
+        for point in _series(figures, name)
+        if point[name] != BASELINE[name] and (name, point[name]) != ("connections", 1)
+    ]
+    rows.insert(0, ["usual case", "1", "1", f"{usual['GET']['memory_mib']:.0f}"])
+    return markdown_table(["relative rate", "SET", "GET", "memory, MiB"], rows)
 
 
 # ---- The other tables ----------------------------------------------------------------------------
@@ -267,18 +289,19 @@ def collection_costs_tables(figures: Figures) -> str:
     """Format the results for requests, memory and startup."""
     parts = []
     if requests := figures.get("requests"):
-        heads = ["as a multiple of SET or GET", "requests/s", "processor time"]
-        rows = [[name, *map(str, run[2:])] for name, run in requests.items()]
-        parts.append(markdown_table(heads, rows))
+        ratios = (
+            f"`{name}` {run[2]}" for name, run in requests.items() if name not in ("SET", "GET")
+        )
+        text = f"Rates on 50 connections, relative to `SET` or `GET`: {', '.join(ratios)}."
+        parts.append(textwrap.fill(text, PAGE_COLUMNS))
     if memory := figures.get("memory"):
-        ratios: dict[str, dict[str, str]] = {}
+        by_kind: dict[str, dict[str, str]] = {}
         for name, (_, _, ratio) in memory.items():
             kind, size = name.split(", ")
-            ratios.setdefault(kind, {})[size] = format_number(ratio)
-        sizes = list(next(iter(ratios.values())))
-        heads = ["memory, as a multiple of Redis'", *sizes]
-        rows = [[kind, *map(found.__getitem__, sizes)] for kind, found in ratios.items()]
-        parts.append(markdown_table(heads, rows))
+            by_kind.setdefault(kind, {})[size] = format_number(ratio)
+        sizes = list(next(iter(by_kind.values())))
+        rows = [[kind, *map(found.__getitem__, sizes)] for kind, found in by_kind.items()]
+        parts.append(markdown_table(["memory, relative to Redis", *sizes], rows))
     if start := figures.get("start"):
         parts.append(f"A node with {start['elements']:,} elements starts in {start['seconds']} s.")
     return "\n\n".join(parts)
@@ -306,97 +329,46 @@ def _counts(programs: Iterable[Figures]) -> tuple[int, int, int]:
     return max(errors), sum(lost), sum(twice)
 
 
-def _impact_cell(programs: Sequence[Figures]) -> str:
-    """Format a table cell: errors, longest wait, lost writes, duplicate writes."""
-    if not programs:
-        return ""
-    errors, lost, twice = _counts(programs)
-    return f"{errors} / {max(_waits_s(programs)):.1f} s / {lost} / {twice}"
-
-
-CLIENTS: Final = {
-    "plain, of a learner": {"kind": "learner"},
-    "plain, its node lives": {"kind": "plain", "node": "lives"},
-    "plain, its node fails": {"kind": "plain", "node": "fails"},
-    "Sentinel": {"kind": "sentinel"},
-    "Cluster": {"kind": "cluster"},
-}
-OWN_CLIENT: Final = {"`kvstore.redis`, its node fails": {"kind": "kvstore.redis"}}
-
-
-def _date_suffix(programs: Sequence[Figures], figures: Figures) -> str:
-    """Return the date of the oldest of these results, if others are newer."""
-    date = min(program["date"] for program in programs)
-    return "" if date == figures["machine"]["date"] else f" ({date})"
-
-
-def redis_clients_tables(figures: Figures) -> str:
-    """Format the impact of faults on clients, by fault and by library."""
-    faults, libraries, systems = (
-        list(dict.fromkeys(program[name] for program in figures["programs"]))
-        for name in ("fault", "library", "system")
-    )
-    rows = [
-        [
-            f"{system}: {client}{_date_suffix(programs, figures)}",
-            *(
-                _impact_cell(_matching_clients(figures, system=system, fault=f, **wanted))
-                for f in faults
-            ),
-        ]
-        for system in systems
-        for client, wanted in (CLIENTS | OWN_CLIENT).items()
-        if (programs := _matching_clients(figures, system=system, **wanted))
-    ]
-    by_fault = markdown_table(["client", *faults], rows)
-    kills = {"fault": "kill -9", "system": "this store"}
-    rows = [
-        [
-            library,
-            *(
-                _impact_cell(_matching_clients(figures, library=library, **kills, **wanted))
-                for wanted in CLIENTS.values()
-            ),
-        ]
-        for library in libraries
-        if not _matching_clients(figures, library=library, kind="kvstore.redis")
-    ]
-    return f"{by_fault}\n\n{markdown_table(['kill -9', *CLIENTS], rows)}"
-
-
 def _format_duration(time_s: float) -> str:
     """Format a duration in seconds, or in milliseconds if it is below 0.1 s."""
     return f"{time_s:.1f} s" if time_s >= 0.1 else f"{time_s * 1000:.0f} ms"
 
 
-# The clients that the README compares.
+# The clients that the README compares, and the others.
 COMPARED: Final = {
     "Redis with Sentinel": {"system": "Redis with Sentinel", "kind": "sentinel"},
-    "this store, the same clients": {"system": "this store", "kind": "sentinel"},
-    "this store, a learner on the client's machine": {"system": "this store", "kind": "learner"},
-    "this store, `kvstore.redis`": {"system": "this store", "kind": "kvstore.redis"},
+    "KV Store, the same clients": {"system": "KV Store", "kind": "sentinel"},
+    "KV Store, `kvstore.redis`": {"system": "KV Store", "kind": "kvstore.redis"},
 }
-FAILOVERS: Final = {
-    "kill -9": "`kill -9`",
+OTHER_CLIENTS: Final = {
+    "a learner's address": {"system": "KV Store", "kind": "learner"},
+    "another node's address": {"system": "KV Store", "kind": "plain", "node": "lives"},
+    "only that node's address": {"system": "KV Store", "kind": "plain", "node": "fails"},
+    "Cluster client": {"system": "KV Store", "kind": "cluster"},
+}
+FAULTS: Final = {
+    "kill -9": "is killed",
     "SIGSTOP": "hangs for 10 s",
-    "FAILOVER": "planned failover",
+    "FAILOVER": "hands over, as planned",
+    "SIGTERM": "is stopped",
+    "restart": "restarts with all others",
 }
 
 
-def failovers_table(figures: Figures) -> str:
-    """Format the README's table of what clients see in a crash, a hang or a planned failover."""
+def failovers_table(
+    figures: Figures, clients: Mapping[str, Mapping[str, str]], faults: Iterable[str]
+) -> str:
+    """Format what these clients see of each fault."""
     rows = []
-    for client, wanted in COMPARED.items():
-        cells, lost, twice = [], 0, 0
-        for fault in FAILOVERS:
+    for fault in faults:
+        title = FAULTS[fault]
+        for client, wanted in clients.items():
             if programs := _matching_clients(figures, fault=fault, **wanted):
-                errors, its_lost, its_twice = _counts(programs)
-                cells += [_format_duration(max(_waits_s(programs))), f"{errors:,}"]
-                lost, twice = lost + its_lost, twice + its_twice
-        if cells:
-            rows.append([client, *cells, f"{lost:,}", f"{twice:,}"])
-    heads = [head for title in FAILOVERS.values() for head in (f"{title}: longest wait", "errors")]
-    return markdown_table(["", *heads, "writes lost", "duplicates"], rows)
+                counts = (f"{count:,}" for count in _counts(programs))
+                rows.append([title, client, _format_duration(max(_waits_s(programs))), *counts])
+                title = ""
+    heads = ["the primary", "", "longest wait", "errors", "writes lost", "duplicates"]
+    return markdown_table(heads, rows, text_columns=2)
 
 
 # ---- Queues --------------------------------------------------------------------------------------
@@ -421,6 +393,22 @@ def queue_commands_table(figures: Figures) -> str:
     return markdown_table(heads, rows)
 
 
+def queue_commands_summary(figures: Figures) -> str:
+    """Say how the rate of each command that queues send compares with that of SET."""
+    ratios = (
+        f"`{name}` {run['of_set']}" for name, run in figures["commands"].items() if name != "SET"
+    )
+    return textwrap.fill(f"Rates relative to `SET`: {', '.join(ratios)}.", PAGE_COLUMNS)
+
+
+def exactly_once_ratios_table(figures: Figures) -> str:
+    """Format one client's latency with ``kvstore.redis``, relative to redis-py."""
+    rows = [
+        [title, f"{run['ratio_quartiles'][1]:.2f}"] for title, run in figures["operations"].items()
+    ]
+    return markdown_table(["latency, relative to redis-py", "`kvstore.redis`"], rows)
+
+
 def secondary_table(figures: Figures) -> str:
     """Format one connection's throughput at the primary and at a secondary."""
     rows = []
@@ -443,7 +431,7 @@ def exactly_once_table(figures: Figures) -> str:
 
 
 def pipelines_table(figures: Figures) -> str:
-    """Format the times of pipelines in two versions of this store."""
+    """Format the times of pipelines in two versions of KV Store."""
     old, new = figures["versions"]
     rows = [
         [title, *(format_number(run[column]) for column in ("old_ms", "new_ms", "ratio"))]
@@ -459,8 +447,6 @@ QUEUE_COLUMNS: Final[Mapping[str, Callable[[Figures], str]]] = {
     "worker exits": lambda run: f"{run['ended']:,}",
     "longest pause": lambda run: f"{run['pause_s']:.1f} s",
 }
-# With their colours.
-QUEUE_CHART_SYSTEMS: Final = {"this store": "kv", "Redis with Sentinel": "redis"}
 
 
 def queues_table(figures: Figures) -> str:
@@ -477,27 +463,19 @@ def queues_table(figures: Figures) -> str:
     return markdown_table(["clients of", "tasks", "kills", *QUEUE_COLUMNS], rows)
 
 
-def _chart_runs(figures: Figures) -> dict[str, list[Figures]]:
-    """Return the runs that the chart shows, by library, in the order of QUEUE_CHART_SYSTEMS."""
-    found: dict[str, list[Figures]] = {}
-    for system in QUEUE_CHART_SYSTEMS:
-        for run in figures["runs"]:
-            if run["system"] == system:
-                found.setdefault(run["library"], []).append(run)
-    return found
-
-
-def _queues_panels(figures: Figures) -> Panels:
-    for library, runs in _chart_runs(figures).items():
-        bars = [
-            Bar(
-                run["system"].partition(" with")[0],
-                run["pause_s"],
-                QUEUE_CHART_SYSTEMS[run["system"]],
-            )
-            for run in runs
-        ]
-        yield f"{library}: longest pause, s", bars
+def queue_totals_table(figures: Figures) -> str:
+    """Format a row for each system, over all queue libraries."""
+    by_system: dict[str, list[Figures]] = {}
+    for run in figures["runs"]:
+        by_system.setdefault(run["system"], []).append(run)
+    rows = []
+    for system, runs in by_system.items():
+        totals = {
+            name: sum(run[name] for run in runs) for name in ("refused", "lost", "twice", "ended")
+        }
+        totals["pause_s"] = max(run["pause_s"] for run in runs)
+        rows.append([system, *(cell(totals) for cell in QUEUE_COLUMNS.values())])
+    return markdown_table(["clients of", *QUEUE_COLUMNS], rows)
 
 
 # ---- Applications --------------------------------------------------------------------------------
@@ -505,7 +483,7 @@ def _queues_panels(figures: Figures) -> Panels:
 # Each column's heading, and the column that is the baseline of its ratios.
 APPLICATION_COLUMNS: Final = {
     "redis": ("Redis, always", ""),
-    "primary": ("this store", "redis"),
+    "primary": ("KV Store", "redis"),
     "secondary": ("at a secondary", "redis"),
     "before: primary": ("before", "primary"),
     "before: secondary": ("before, at a secondary", "secondary"),
@@ -541,24 +519,26 @@ def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> st
     return f"{shown} ({ratio:.1f})" if ratio else shown
 
 
-def _application_ratios(figures: Figures) -> str:
-    """List the range of each application's job times at the primary, relative to Redis."""
+def application_ratios_table(figures: Figures) -> str:
+    """Format each job's time relative to Redis."""
+    rows = [
+        [run["job"], *(f"{_ratio(run['seconds'], name):.1f}" for name in ("primary", "secondary"))]
+        for run in figures["runs"]
+    ]
+    return markdown_table(["time, relative to Redis", "at the primary", "at a secondary"], rows)
+
+
+def _application_slowdowns(figures: Figures) -> str:
+    """Say how many times as long each application's jobs take at the primary as with Redis."""
     ratios: dict[str, list[float]] = {}
     for run in figures["runs"]:
         if ratio := _ratio(run["seconds"], "primary"):
             ratios.setdefault(run["application"], []).append(ratio)
     parts = []
     for name, found in ratios.items():
-        ends = dict.fromkeys(f"{ratio:.1f}" for ratio in (min(found), max(found)))
-        parts.append(f"{' to '.join(ends)} for {name}")
-    return "; ".join(parts)
-
-
-def applications_summary(figures: Figures) -> str:
-    """Summarize in one sentence each application's job times at the primary, relative to Redis."""
-    ratios = _application_ratios(figures)
-    sentence = f"Times as a multiple of those with Redis (`appendfsync always`): {ratios}."
-    return textwrap.fill(sentence, PAGE_COLUMNS)
+        ends = dict.fromkeys(f"{ratio:.0f}" for ratio in (min(found), max(found)))
+        parts.append(f"{' to '.join(ends)} times as long with {name}")
+    return f"jobs take {', '.join(parts)}"
 
 
 # ---- Charts --------------------------------------------------------------------------------------
@@ -616,6 +596,7 @@ def render_chart(
 
 # ---- The pages -----------------------------------------------------------------------------------
 
+# What each benchmark prints.
 TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "compare": compare_table,
     "waitaof": compare_table,
@@ -623,7 +604,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "growth": growth_table,
     "failover": failover_summary,
     "operations": operations_table,
-    "redis_clients": redis_clients_tables,
+    "redis_clients": partial(failovers_table, clients=COMPARED | OTHER_CLIENTS, faults=FAULTS),
     "queues": queues_table,
     "queue_commands": queue_commands_table,
     "secondary": secondary_table,
@@ -639,39 +620,46 @@ def load_results(name: str) -> Figures:
     return figures
 
 
+# What BENCHMARKS shows, by its marker: the results, and their format.
+PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
+    "compare": ("compare", results_table),
+    "waitaof": ("waitaof", ratios_table),
+    "traffic": ("traffic", traffic_ratios_table),
+    "applications": ("applications", application_ratios_table),
+    "exactly_once": ("exactly_once", exactly_once_ratios_table),
+    "growth": ("growth", growth_ratios_table),
+    "collection_costs": ("collection_costs", collection_costs_tables),
+    "queue_commands": ("queue_commands", queue_commands_summary),
+    "failover": ("failover", failover_summary),
+    "queues": ("queues", queue_totals_table),
+    "operations": ("operations", operations_table),
+}
+
+
 def render_tables() -> dict[str, str]:
     """Return the text of each table, by the name of its marker in the pages."""
+    compare, clients = load_results("compare"), load_results("redis_clients")
+    machine = compare["machine"]
+    dates = sorted({program["date"] for program in clients["programs"]})
     found = {
-        "headline": headline_table(load_results("compare")),
-        "traffic_headline": traffic_headline_table(load_results("traffic")),
-        "queue_slowdown": queue_slowdown_summary(
-            load_results("traffic"), load_results("applications")
-        ),
-        "beside_redis": relative_to_redis_table(
-            load_results("compare"), load_results("collection_costs")
-        ),
-        "failovers": failovers_table(load_results("redis_clients")),
-        "applications_beside_redis": applications_summary(load_results("applications")),
+        "speed": speed_summary(compare, load_results("applications")),
+        "failovers": failovers_table(clients, COMPARED, [*FAULTS][:3]),
+        "other_clients": failovers_table(clients, OTHER_CLIENTS, [*FAULTS][:2])
+        + f"\n\nMeasured {' to '.join(dict.fromkeys((dates[0], dates[-1])))}. {clients['note']}",
+        "other_nodes": ratios_table(compare),
+        "machine": f"The machine has {machine['cores']} cores ({machine['processor']}) and "
+        f"{machine['python']}. A synced write of 4 KiB takes {machine['fdatasync_4k_p50_ms']} ms.",
     }
-    for name, table in TABLES.items():
+    for marker, (name, table) in PAGE_TABLES.items():
         figures = load_results(name)
-        machine = figures["machine"]
-        conditions = (
-            f"Measured on {machine['date']} with {machine['cores']} cores ({machine['processor']}) "
-            f"and {machine['python']}. A synced write of 4 KiB took "
-            f"{machine['fdatasync_4k_p50_ms']} ms. {figures['note']}"
-        )
-        found[name] = f"{table(figures)}\n\n{textwrap.fill(conditions, PAGE_COLUMNS)}"
+        conditions = f"Measured {figures['machine']['date']}. {figures['note']}"
+        found[marker] = f"{table(figures)}\n\n{textwrap.fill(conditions, PAGE_COLUMNS)}"
     return found
 
 
 def render_charts() -> dict[Path, str]:
     """All charts by their file."""
-    return {
-        DOCS / "compare.svg": render_chart(_compare_panels(load_results("compare")), 2, 166),
-        DOCS / "growth.svg": render_chart(_growth_panels(load_results("growth")), 4, 70),
-        DOCS / "queues.svg": render_chart(_queues_panels(load_results("queues")), 4, 70),
-    }
+    return {DOCS / "compare.svg": render_chart(_compare_panels(load_results("compare")), 2, 166)}
 
 
 def write_docs() -> None:

@@ -1,4 +1,4 @@
-"""Clusters for fault injection under client load: this store, and Redis with Sentinel.
+"""Clusters for fault injection under client load: KV Store, and Redis with Sentinel.
 
 Both have three nodes on this host. Redis is set up like the example with three boxes in the
 documentation of Sentinel: one master, two replicas, three Sentinels, and ``min-replicas-to-write
@@ -76,7 +76,7 @@ class FailingCluster(ABC):
 class ThisStore(FailingCluster):
     """This project's cluster with its default settings."""
 
-    name = "this store"
+    name = "KV Store"
     clients: Sequence[str] = ("plain", "sentinel", "cluster")
 
     def start(self, directory: Path) -> None:
@@ -101,7 +101,7 @@ class ThisStore(FailingCluster):
 
 
 class WithLearner(ThisStore):
-    """This store, plus a learner that serves this machine's clients and never fails."""
+    """KV Store, plus a learner that serves this machine's clients and never fails."""
 
     clients: Sequence[str] = (*ThisStore.clients, "learner")
 
@@ -119,7 +119,7 @@ class WithLearner(ThisStore):
 
 
 class LastNodeLeads(ThisStore):
-    """This store, with the last node as the primary whenever all nodes take part.
+    """KV Store, with the last node as the primary whenever all nodes take part.
 
     So the other two can be nodes that never fail, however often the primary does.
     """
@@ -137,7 +137,7 @@ class LastNodeLeads(ThisStore):
 
 
 class ClientsNodeLeads(ThisStore):
-    """This store, with the node that has the clients as the primary before each fault.
+    """KV Store, with the node that has the clients as the primary before each fault.
 
     ``kvstore.redis`` stays at the node that it has moved to, so later faults could miss it.
     """

@@ -178,7 +178,7 @@ class Processes:
         self._children.clear()
 
 
-# ---- RESP servers: this store and Redis ----------------------------------------------------------
+# ---- RESP servers: KV Store and Redis ----------------------------------------------------------
 
 
 @contextmanager
@@ -419,7 +419,7 @@ class KVCluster:
 
 
 class KVLeaseCluster(KVCluster):
-    """This store with ``--read-mode lease``: reads need no quorum round, but trust the clocks."""
+    """KV Store with ``--read-mode lease``: reads need no quorum round, but trust the clocks."""
 
     name = "kv-lease"
     ops: tuple[str, ...] = ("GET",)
@@ -427,7 +427,7 @@ class KVLeaseCluster(KVCluster):
 
 
 class KVSecondary(KVCluster):
-    """This store through a secondary, as used by clients that know any one node."""
+    """KV Store through a secondary, as used by clients that know any one node."""
 
     name = "kv-secondary"
 
@@ -438,7 +438,7 @@ class KVSecondary(KVCluster):
 
 
 class KVLearner(KVCluster):
-    """This store through a learner, as used by clients with one on their own machine."""
+    """KV Store through a learner, as used by clients with one on their own machine."""
 
     name = "kv-learner"
 
@@ -539,7 +539,7 @@ class RedisReplicas:
 
 
 class RedisWaitaof(RedisReplicas):
-    """Redis with this store's guarantee: a SET is on the disks of the primary and of a replica."""
+    """Redis with KV Store's guarantee: a SET is on the disks of the primary and of a replica."""
 
     name = "redis-waitaof"
     ops: tuple[str, ...] = ("SET",)

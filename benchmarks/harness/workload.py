@@ -53,7 +53,7 @@ WORKLOADS = tuple(
     for connections, pipeline in ((1, 1), (50, 1), (50, 16))
 )
 
-# As KVStoreClient writes. Only this store has sessions.
+# As KVStoreClient writes. Only KV Store has sessions.
 IN_SESSION = Workload("SET in session", 50)
 
 # The case that growth.py changes in one field at a time.
@@ -77,7 +77,7 @@ class Sample(NamedTuple):
 
 
 class Cost(NamedTuple):
-    """A sample of this store, with what it cost its nodes."""
+    """A sample of KV Store, with what it cost its nodes."""
 
     rps: float
     p50_ms: float

@@ -185,7 +185,7 @@ def test_commands_without_docstrings_still_load() -> None:
 
 @pytest.mark.cluster
 def test_command_of_the_guide_when_added_to_one_file_then_is_everywhere(tmp_path: Path) -> None:
-    guide = (ROOT / "docs" / "TESTING_GUIDE.md").read_text(encoding="utf-8")
+    guide = (ROOT / "CONTRIBUTING.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"```python\n(@commands.*?)```", guide, re.DOTALL)
     with (copy_program(tmp_path) / "kvstore/data/basic_types/hashes.py").open(
         "a", encoding="utf-8"
