@@ -198,7 +198,7 @@ def test_add_when_the_cluster_runs_then_returns_with_a_voter_more(cluster: Clust
     assert "--learner" not in cluster.argv("extra")[0]
     later = make(nodes=None)
     later.end()
-    assert f"Starting extra on port {free} (SECONDARY)..." in later.begin()
+    assert f"Starting extra on port {free}..." in later.begin()
     assert later.status().failures_tolerated == 1
 
 
