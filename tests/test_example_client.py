@@ -976,7 +976,10 @@ def test_load_when_a_key_comes_twice_then_the_last_line_wins(cluster: FakeCluste
 )
 def test_key_that_the_prompt_prints_can_be_pasted(key: bytes) -> None:
     printed = repl._execute_and_format(
-        Mock(execute=lambda _: [key], client=Mock(last_node="")), [b"keys", b"*"]
+        Mock(
+            transaction=repl.PromptTransaction(), execute=lambda _: [key], client=Mock(last_node="")
+        ),
+        [b"keys", b"*"],
     )
     (quoted,) = re.findall(r'".*"', printed)
 

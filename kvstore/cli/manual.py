@@ -85,10 +85,11 @@ def show_manual(arguments: Sequence[str]) -> None:
 
 
 def _find_page(typed: str) -> str | None:
-    """The page with this name or path. An ADR is also found by its number, as ``adr/0001``."""
+    """The page with this path or name, also in the singular. An ADR's number is enough: ``adr/0001``."""
     name = _page_name(typed)
+    spellings = (name, f"{name}s", name.replace("-", "_"))
     for page in pages():
-        if name.replace("-", "_") == page or name in (page, re.sub(r"(?<=^adr/\d{4}).*", "", page)):
+        if page in spellings or (name.startswith("adr/") and page.startswith(f"{name}-")):
             return page
     return None
 

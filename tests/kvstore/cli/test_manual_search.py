@@ -17,6 +17,7 @@ PAGES = {
         "# From Redis\n\n## Reboot a machine\n\n```\n# a comment\n```\n\n### Afterwards\n\nWait.\n\n"
         "## Disk size\n\nEnough.\n"
     ),
+    "docs/LOCKS.md": "# Locks\n",
     "docs/adr/0001-names.md": "# Names\n",
     "deploy/alerts.yml": "# not a heading\ngroups:\n",
     "deploy/password": "secret",
@@ -50,6 +51,7 @@ def test_manual_alone_lists_the_pages(show) -> None:
     ("typed", "page"),
     [
         *((name, "docs/FROM_REDIS.md") for name in ("from-redis", "docs/FROM_REDIS.md")),
+        ("lock", "docs/LOCKS.md"),
         ("adr/0001", "docs/adr/0001-names.md"),
         ("../deploy/alerts.yml", "deploy/alerts.yml"),
     ],
