@@ -71,7 +71,9 @@ def gone(kind: str, is_there: Callable[[str], bool]) -> list[Offer]:
 def find(path: str) -> Any:
     """What has this name: a module, or something in one. None if there is nothing."""
     module, *names = path.split(".")
-    while names and (ROOT / module).is_dir() and find_spec(f"{module}.{names[0]}"):
+    while (
+        names and (ROOT / module.replace(".", "/")).is_dir() and find_spec(f"{module}.{names[0]}")
+    ):
         module = f"{module}.{names.pop(0)}"
     try:
         return reduce(getattr, names, importlib.import_module(module))
