@@ -113,13 +113,16 @@ def render_tables() -> dict[str, str]:
 
 
 def _settings_table() -> str:
-    rows: list[Sequence[str]] = []
-    for group, settings in GROUPS.items():
-        rows.append((f"**{group}**", "", ""))
-        for row in settings:
-            flag = f"{row.flag} {row.metavar}".rstrip()
-            rows.append((f"`{flag}`", f"`{row.default}`" if row.default else row.derived, row.help))
-    return _table(("flag", "default", "meaning"), rows)
+    """List the flags by group, with their defaults. ``--help`` explains them."""
+    rows = (
+        (group, ", ".join(f"`{row.flag}`{_default(row.default)}" for row in settings))
+        for group, settings in GROUPS.items()
+    )
+    return _table(("group", "flags, with their defaults"), rows)
+
+
+def _default(text: str | None) -> str:
+    return f" ({text})" if text and text != "false" else ""
 
 
 def _commands_tables() -> str:
