@@ -1,4 +1,4 @@
-"""The code blocks in the README and the manual of each release, read from the git history."""
+"""The code blocks in the README and the manual of today, and of each release in the git history."""
 
 from __future__ import annotations
 
@@ -15,6 +15,14 @@ from tests.support.program import ROOT
 
 _BLOCK: Final = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 _PAGE: Final = re.compile(r"(raft/|deploy/)?README\.md|docs/\w+\.md")
+# Today's examples that these tests leave out, with the reasons: see ``matches``.
+NOT_RUN_TODAY: Final = {
+    r"^(README|docs/QUICKSTART)": "tests/test_readme.py runs them",
+    r"^docs/REDIS_PY.md python\n# \w+\.py": "tests/libraries/recipes runs them",
+    r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
+    r"\npip install ": "tests/test_packaging.py installs",
+    r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
+}
 
 
 class Example(NamedTuple):
@@ -22,6 +30,10 @@ class Example(NamedTuple):
     page: str  # its path
     language: str
     text: str
+
+    @property
+    def is_shell(self) -> bool:
+        return self.language in ("bash", "sh")
 
 
 def _git(*arguments: str) -> str:
@@ -39,6 +51,16 @@ def all_examples() -> tuple[Example, ...]:
         for version, (commit, _) in RELEASED.items()
         for page in filter(_PAGE.fullmatch, _git("ls-tree", "-r", "--name-only", commit).split())
         for _, language, text in _BLOCK.findall(_git("show", f"{commit}:{page}"))
+    )
+
+
+@cache
+def todays_examples() -> tuple[Example, ...]:
+    pages = ("README.md", "deploy/README.md", *(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
+    return tuple(
+        Example("today", page, language, textwrap.dedent(text))
+        for page in sorted(pages)
+        for _, language, text in _BLOCK.findall((ROOT / page).read_text())
     )
 
 

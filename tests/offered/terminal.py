@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tomllib
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,11 @@ from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.program import PACKAGES, ROOT
 
 TOOLS: Final = ("unshare", "nsenter", "ip", "nc", "curl", "openssl", "redis-cli", "redis-server")
+HOSTS: Final = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
+SECRETS: Final = (
+    "mkdir -p /etc/kv-store && umask 077 && openssl rand -hex 32 > /etc/kv-store/cluster-secret && "
+    "openssl rand -hex 16 | tee password > /etc/kv-store/password"
+)
 _SETUP: Final = (
     "mount -t tmpfs tmpfs /dev/shm && ip link set lo up && "
     "for n in 1 2 3 4 5 6 7 8 9; do ip address add 10.0.0.$n/32 dev lo; done"
@@ -57,6 +63,14 @@ class Terminal:
         (programs / "activate").touch()
         (programs / "python").write_text(f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
         (programs / "python").chmod(0o755)
+        installed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"]
+        for name, entry_point in installed.items():  # as pip writes them
+            module, function = entry_point.split(":")
+            (programs / name).write_text(
+                f"#!/usr/bin/env python\nimport sys\nsys.path.insert(0, {str(directory)!r})\n"
+                f"from {module} import {function}\nsys.exit({function}())\n"
+            )
+            (programs / name).chmod(0o755)
         self.environ = {
             "HOME": str(directory),
             "TZ": "UTC",
@@ -81,6 +95,11 @@ class Terminal:
             )
         self._started.append(process)
         return process, output
+
+    def start_on(self, host: str, command: str) -> None:
+        """Start a server's command as on the machine with this address."""
+        own = command.replace("--host 0.0.0.0", f"--host {host}").replace("python ", "python ../")
+        self.start(f"mkdir -p {host} && cd {host} && exec {own}")
 
     def run(self, command: str) -> str:
         """The output of a command, which has to succeed."""

@@ -2,7 +2,8 @@
 
 ``GROUPS`` assigns each code block to the test that runs it, and ``NOT_RUN`` has the others with their
 reasons. All machines of an example share one network namespace (``terminal.py``), so
-``--host 0.0.0.0`` becomes the machine's own address.
+``--host 0.0.0.0`` becomes the machine's own address. Today's examples join the groups, but for shell
+commands, which ``test_todays_examples.py`` runs in the order of their pages.
 """
 
 from __future__ import annotations
@@ -11,15 +12,14 @@ import json
 import re
 import shlex
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
 import pytest
 
 from kvstore.settings.parsing import parse_settings
-from tests.offered.examples import all_examples, matches, on_page
-from tests.offered.terminal import Terminal
+from tests.offered.examples import NOT_RUN_TODAY, Example, all_examples, matches, on_page, todays_examples
+from tests.offered.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import RELEASED
 from tests.support.cluster import eventually
 
@@ -39,6 +39,7 @@ GROUPS: Final = {
     "walk": r"^(README|docs/QUICKSTART)",
     "raft": r"^raft/README",
     "toml": r"^\S+ toml",
+    "json": r"^\S+ json",
     "doctest": r"\n>>> ",
     "transcript": r"^\S+ \n(\$ |SESSION OPEN|CONFIG SET|ACL SETUSER)",
     "watch": r"kv\.watch\(",
@@ -58,11 +59,11 @@ GROUPS: Final = {
 }
 START: Final = "python cluster_manager.py --action start"
 STATUS: Final = "python cluster_manager.py --action status --wait"
-HOSTS: Final = ("10.0.0.1", "10.0.0.2", "10.0.0.3")
-SECRETS: Final = (
-    "mkdir -p /etc/kv-store && umask 077 && openssl rand -hex 32 > /etc/kv-store/cluster-secret && "
-    "openssl rand -hex 16 | tee password > /etc/kv-store/password"
-)
+
+
+def examples_in_groups() -> list[Example]:
+    todays = (each for each in todays_examples() if not each.is_shell)
+    return [*all_examples(), *(e for e in todays if not any(matches(p, e) for p in NOT_RUN_TODAY))]
 
 
 def group(name: str) -> list[str]:
@@ -70,7 +71,7 @@ def group(name: str) -> list[str]:
     patterns = {**dict.fromkeys(NOT_RUN, ""), **{p: n for n, p in GROUPS.items()}}
     found = [
         each.text
-        for each in all_examples()
+        for each in examples_in_groups()
         if next((n for p, n in patterns.items() if matches(p, each)), None) == name
     ]
     assert found, name
@@ -80,27 +81,14 @@ def group(name: str) -> list[str]:
 def test_every_example_is_run_or_has_a_reason_why_not() -> None:
     patterns = *NOT_RUN, *GROUPS.values()
 
-    assert [e for e in all_examples() if not any(matches(p, e) for p in patterns)] == []
-
-
-@pytest.fixture
-def terminal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Terminal]:
-    opened = Terminal(tmp_path_factory.mktemp("t"))  # short, for the path of a socket file
-    yield opened
-    opened.close()
-
-
-def start_on(terminal: Terminal, host: str, command: str) -> None:
-    """Start a server's command as on the machine with this address."""
-    own = command.replace("--host 0.0.0.0", f"--host {host}").replace("python ", "exec python ../")
-    terminal.start(f"mkdir -p {host} && cd {host} && {own}")
+    assert [e for e in examples_in_groups() if not any(matches(p, e) for p in patterns)] == []
 
 
 def start_machines(terminal: Terminal, command: str = "") -> None:
     join = ",".join(f"{host}:6379" for host in HOSTS)
     usual = f"python kv_store_server.py --host 0.0.0.0 --bootstrap-expect 3 --join {join}"
     for host in HOSTS:
-        start_on(terminal, host, command or usual)
+        terminal.start_on(host, command or usual)
     terminal.run(f"{STATUS} --endpoints {join}")
 
 
@@ -201,12 +189,17 @@ assert globals().get("fence", 1) > 0
 """
 
 
+def with_addresses(program: str) -> str:
+    """The program with addresses for the hosts a, b and c."""
+    return re.sub(r'\b[abc](?=:6379|", port=)', lambda name: HOSTS["abc".index(name[0])], program)
+
+
 @pytest.mark.cluster
 def test_python_examples_run(terminal: Terminal) -> None:
     start_machines(terminal)
     terminal.run(START)
     for program in group("program"):
-        said = terminal.python(CONTEXT + program + USES_CLIENTS)
+        said = terminal.python(CONTEXT + with_addresses(program) + USES_CLIENTS)
         assert "print(" not in program or re.fullmatch(r"I have the lock.* \d+\n", said)
     stored = (
         "import sqlite3; print(*sqlite3.connect('reports.db').execute('SELECT text FROM report'))"
@@ -268,6 +261,9 @@ def test_transcripts_get_the_replies_that_they_showed(terminal: Terminal) -> Non
             assert without_versions(said).strip() == without_versions(shown).strip()
         else:
             check_commands(terminal, text)
+    for text in group("json"):
+        (terminal.directory / "all.jsonl").write_text(text)
+        assert " 0 bad" in terminal.run("kv-cluster import all.jsonl")
 
 
 def without_versions(text: str) -> str:
@@ -420,7 +416,7 @@ def test_commands_for_several_machines_create_a_cluster(terminal: Terminal) -> N
 
     full, witness = group("witness")
     for host, text in zip(HOSTS, (full, full, witness), strict=True):
-        start_on(terminal, host, text)
+        terminal.start_on(host, text)
     status = terminal.run(f"{STATUS} --json --endpoints 10.0.0.1:6379,10.0.0.3:6379")
     status = json.loads(status[status.index("{") :])
     assert status["failures_tolerated"] == 1
@@ -437,7 +433,7 @@ def test_commands_for_tls_create_a_cluster_that_the_clients_reach(terminal: Term
     copy = 'ssh() { mkdir -p "/etc/kv-store/${1#*@}"; }; scp() { cp "${@:1:$#-1}" /etc/kv-store/$host; }'
     terminal.run(f"{copy}\n{certs}")
     for host in HOSTS:
-        start_on(terminal, host, server.replace("/etc/kv-store", f"/etc/kv-store/{host}"))
+        terminal.start_on(host, server.replace("/etc/kv-store", f"/etc/kv-store/{host}"))
     terminal.environ |= {"KV_PASSWORD_FILE": "password", "KV_TLS_CA": "certs/ca.pem"}
     terminal.run(f"{STATUS} --endpoints {','.join(f'{host}:6379' for host in HOSTS)}")
 
@@ -457,9 +453,9 @@ def test_commands_for_operators_succeed(terminal: Terminal) -> None:
     *_, server = group("machines")
     start_machines(terminal, server)
     (learner,) = (text for text in group("operator") if "--learner" in text)
-    start_on(terminal, "10.0.0.9", learner)
+    terminal.start_on("10.0.0.9", learner)
     terminal.run('until [ "$(redis-cli SET k v)" = OK ]; do sleep 0.1; done')
-    start_on(terminal, "10.0.0.4", server.replace("10.0.0.3:6379", "10.0.0.3:6379,10.0.0.4:6379"))
+    terminal.start_on("10.0.0.4", server.replace("10.0.0.3:6379", "10.0.0.3:6379,10.0.0.4:6379"))
 
     for text in group("operator"):
         if "--action remove" not in text and text != learner:
@@ -471,7 +467,7 @@ def test_commands_for_operators_succeed(terminal: Terminal) -> None:
             terminal.run(text)
             terminal.kill(containing="--host 10.0.0.2")
             terminal.run("rm -r 10.0.0.2")
-            start_on(terminal, "10.0.0.2", server)
+            terminal.start_on("10.0.0.2", server)
             terminal.run(f"{STATUS} --endpoints 10.0.0.2:6379")
 
 
@@ -491,7 +487,7 @@ def test_recovery_from_one_disk_and_a_restore_on_three_machines(terminal: Termin
     (restore,) = group("restore")
     terminal.run("mkdir 10.0.0.1 && mv rescued.kv 10.0.0.1/monday.kv")
     for host in HOSTS:
-        start_on(terminal, host, restore if host == HOSTS[0] else restore.split("\\")[0])
+        terminal.start_on(host, restore if host == HOSTS[0] else restore.split("\\")[0])
     terminal.run(f"{STATUS} --endpoints 10.0.0.2:6379,10.0.0.3:6379")
 
     assert terminal.run("redis-cli -h 10.0.0.2 GET k") == "v\n"

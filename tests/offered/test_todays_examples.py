@@ -1,0 +1,124 @@
+"""The shell commands of today's manual run as written, in the order of their page.
+
+Every shell block runs, unless ``NOT_RUN`` has a reason. ``BEFORE`` does what the text around a block
+takes for granted. Python, TOML and transcripts join their groups in ``test_examples.py``.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Final
+
+import pytest
+
+from tests.offered.examples import NOT_RUN_TODAY, Example, matches, todays_examples
+from tests.offered.terminal import HOSTS, SECRETS, Terminal
+
+pytestmark = [pytest.mark.proof]
+
+JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
+SERVER: Final = f"kv-store-server --host 0.0.0.0 --bootstrap-expect 3 --join {JOIN}"
+ACCESS: Final = (
+    "--cluster-secret-file /etc/kv-store/cluster-secret --password-file /etc/kv-store/password"
+)
+
+
+def types(terminal: Terminal, text: str) -> str:
+    """The output of a block. Servers start on their machines, and exported variables stay."""
+    said = ""
+    for part in re.split(r"(?m)^(kv-store-server (?:.*\\\n)*.*)\n?", text):
+        if part.startswith("kv-store-server"):
+            start_server(terminal, part)
+        elif part.strip():
+            said += terminal.run(f"{part}\nenv > .exported")
+            exported = (terminal.directory / ".exported").read_text()
+            terminal.environ |= dict(re.findall(r"(?m)^((?:KV|REDISCLI)_\w+)=(.*)", exported))
+    return said
+
+
+def start_server(terminal: Terminal, command: str) -> None:
+    """Start it on each machine that its flags are meant for, and wait until it listens."""
+    if count := re.search(r"--bootstrap-expect (\d)", command):
+        hosts = HOSTS[: int(count[1])]
+    else:
+        hosts = ("10.0.0.3",) if "--witness" in command else ("127.0.0.1",)
+    for host in hosts:
+        terminal.start_on(host, command)
+    for host in hosts:
+        terminal.run(f"until nc -z {host} 6379; do sleep 0.1; done")
+
+
+def start_afresh(terminal: Terminal) -> None:
+    terminal.kill()
+    terminal.run("rm -rf 10.0.0.? 127.0.0.1 data")
+
+
+def start_fourth_node(terminal: Terminal) -> None:
+    terminal.start_on("10.0.0.4", f"{SERVER},10.0.0.4:6379 {ACCESS}")
+
+
+def redis_at(host: str, port: int) -> str:
+    return (
+        f"redis-server --bind {host} --port {port} --protected-mode no --daemonize yes "
+        f"--dbfilename {host}-{port}.rdb\nuntil redis-cli -h {host} -p {port} PING; do sleep 0.1; done"
+    )
+
+
+# By page: the steps before each block that a pattern matches. A string is typed.
+BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
+    "docs/CLUSTERING.md": {
+        r"--bootstrap-expect 3": [start_afresh, SECRETS],
+        r"--endpoints 10\.0\.0\.4": [start_fourth_node],
+        r"--bootstrap-expect 2": [start_afresh],
+        r"--learner": ["kv-cluster status --wait"],
+    },
+    "docs/FROM_REDIS.md": {
+        r"import redis://": [
+            "kv-cluster start",
+            redis_at("10.0.0.9", 6379),
+            "redis-cli -h 10.0.0.9 SET k v && redis-cli -h 10.0.0.9 ACL SETUSER ann on '>pw'",
+        ],
+        r"REPLICAOF": [redis_at("127.0.0.1", 7000)],
+        r"move redis://": ["redis-cli CLIENT UNPAUSE", redis_at("10.0.0.9", 7000)],
+    },
+}
+# What a reader fills in or repeats.
+TYPED: Final = {
+    r"(?m)^(.*grep replica) +# repeat.*": r"until \1 | grep state=online; do sleep 0.1; done",
+}
+# Output that tells of a failure, though the exit status is 0.
+FAILURE: Final = re.compile(r"a node is missing|(?m:^(ERR|NOAUTH|LOADING) )")
+
+
+def shell_blocks() -> dict[str, list[Example]]:
+    pages: dict[str, list[Example]] = {}
+    for each in todays_examples():
+        if each.is_shell and not any(matches(pattern, each) for pattern in NOT_RUN_TODAY):
+            pages.setdefault(each.page, []).append(each)
+    return pages
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("page", shell_blocks())
+def test_commands_of_a_page_succeed_from_top_to_bottom(terminal: Terminal, page: str) -> None:
+    for example in shell_blocks()[page]:
+        for pattern, steps in BEFORE.get(page, {}).items():
+            for step in steps if matches(pattern, example) else ():
+                types(terminal, step) if isinstance(step, str) else step(terminal)
+        text = example.text
+        for shown, typed in TYPED.items():
+            text = re.sub(shown, typed, text)
+
+        said = types(terminal, text)
+
+        assert not FAILURE.search(said), f"{text}\n{said}"
+
+
+def test_every_preparation_has_its_block() -> None:
+    assert [
+        (page, pattern)
+        for page, patterns in BEFORE.items()
+        for pattern in patterns
+        if not any(matches(pattern, each) for each in shell_blocks()[page])
+    ] == []
