@@ -43,7 +43,7 @@ groups:
           severity: warning
         annotations:
           summary: "The next failure ends the service"
-          description: "A node or a link is missing. cluster_manager.py --action status names it."
+          description: "A node or a link is missing. kv-cluster status names it."
       - alert: MemberLags
         expr: max by (member) (kv_member_lag_entries) > 10000
         for: 5m
@@ -75,7 +75,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} reaches two nodes that can't reach each other"
-          description: "cluster_manager.py --action status names them. Check firewalls and certificates."
+          description: "kv-cluster status names them. Check firewalls and certificates."
       - alert: DiskIsStuck
         expr: kv_disk_is_stuck == 1
         for: 1m
@@ -132,3 +132,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} complains"
           description: "STATUS says about what, and what to do."
+      - alert: BackupFailed
+        expr: kv_backup_failed == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} can't make a backup, or its --backup-command fails"
+          description: "STATUS says which. The node's log has the command's output."
+      # Nodes with a backup directory each know different backups, and the newest counts.
+      - alert: BackupIsOld
+        expr: min by (job) (kv_backup_age_seconds) > 2 * max by (job) (kv_backup_interval_seconds)
+        for: 1h
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} has no good backup from the last two intervals"
+          description: "Backups fail, or --backup-command fails or is too slow. See kv-cluster status."

@@ -37,12 +37,20 @@ spec:
   template:
     metadata: {labels: {app: kv}}
     spec:
-      # Two nodes on one machine would fail together.
+      # Two nodes in one zone would fail together.
       topologySpreadConstraints:
         - maxSkew: 1
-          topologyKey: kubernetes.io/hostname
+          topologyKey: topology.kubernetes.io/zone
           whenUnsatisfiable: ScheduleAnyway
           labelSelector: {matchLabels: {app: kv}}
+      # So would two on one machine. A second constraint would ignore machines without a zone label.
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector: {matchLabels: {app: kv}}
       securityContext:
         runAsNonRoot: true
         runAsUser: 1000

@@ -20,6 +20,7 @@ SPLIT_BRAIN: Final = 'docs/TROUBLESHOOTING.md ("Split brain: two clusters")'
 REBUILD: Final = 'docs/TROUBLESHOOTING.md ("Rebuild a node")'
 DISK_FULL: Final = 'docs/TROUBLESHOOTING.md ("Disk or memory is full")'
 NEW_ADDRESSES: Final = 'docs/CLUSTERING.md ("New addresses and names")'
+OFF_SITE: Final = 'docs/BACKUPS.md ("Off-site backups in an S3 bucket")'
 SECURITY: Final = "docs/SECURITY.md"
 MISSING: Final = 'docs/FROM_REDIS.md ("What is missing")'
 BACK_TO_REDIS: Final = 'docs/FROM_REDIS.md ("Go back to Redis")'

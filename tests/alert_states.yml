@@ -69,7 +69,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "The next failure ends the service"
-              description: "A node or a link is missing. cluster_manager.py --action status names it."
+              description: "A node or a link is missing. kv-cluster status names it."
       - eval_time: 10m
         alertname: NodeHasTrouble
         exp_alerts:
@@ -171,7 +171,7 @@ tests:
           - exp_labels: {severity: warning, instance: a}
             exp_annotations:
               summary: "a reaches two nodes that can't reach each other"
-              description: "cluster_manager.py --action status names them. Check firewalls and certificates."
+              description: "kv-cluster status names them. Check firewalls and certificates."
       - eval_time: 10m
         alertname: DiskIsStuck
         exp_alerts:
@@ -179,3 +179,29 @@ tests:
             exp_annotations:
               summary: "The disk of b takes no writes"
               description: "It hangs or is full. The node does not count for the majority."
+
+  - name: one cluster has no recent backup, and in another only one node has the new ones
+    interval: 1m
+    input_series:
+      - {series: 'kv_backup_interval_seconds{job="bad", instance="a"}', values: "3600x70"}
+      - {series: 'kv_backup_age_seconds{job="bad", instance="a"}', values: "7300+60x70"}
+      - {series: 'kv_backup_failed{job="bad", instance="a"}', values: "1x70"}
+      - {series: 'kv_backup_interval_seconds{job="good", instance="b"}', values: "3600x70"}
+      - {series: 'kv_backup_age_seconds{job="good", instance="b"}', values: "4000x70"}
+      - {series: 'kv_backup_age_seconds{job="good", instance="c"}', values: "90000x70"}
+      - {series: 'kv_backup_failed{job="good", instance="b"}', values: "0x70"}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: BackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bad, instance: a}
+            exp_annotations:
+              summary: "a can't make a backup, or its --backup-command fails"
+              description: "STATUS says which. The node's log has the command's output."
+      - eval_time: 65m
+        alertname: BackupIsOld
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bad}
+            exp_annotations:
+              summary: "bad has no good backup from the last two intervals"
+              description: "Backups fail, or --backup-command fails or is too slow. See kv-cluster status."

@@ -30,6 +30,7 @@ from kvstore.errors import (
 )
 from kvstore.handlers.readiness import unready_reason
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.service.backup_state import BackupState
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.address import Address, parse_host, parse_port
@@ -152,6 +153,7 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
             service.restorable_since_ms,
             service.runtime_config.effective_overrides(),
             service.routing.other_shards,
+            service.backup_state,
         )
 
 
@@ -172,6 +174,7 @@ def _status_fields(
     restorable_since_ms: int | None = None,
     config_set: Mapping[str, str] | None = None,
     other_shards: Sequence[Shard] = (),
+    backup: BackupState | None = None,
 ) -> dict[str, object]:
     primary, unready = status.leader, unready_reason(status)
     behind = [f"{n} can't keep up with the log: raise --max-log" for n in status.left_behind]
@@ -221,6 +224,7 @@ def _status_fields(
         "program_level": PROGRAM.level,
         "memory_bytes": store.memory_bytes,
         "restorable_since_ms": restorable_since_ms,
+        "backup": None if backup is None else backup.status_fields(),
         "config_set": config_set or {},  # cluster-wide settings
         "uptime_seconds": round(time.monotonic() - started_s, 1),
         "version": PROGRAM.version,

@@ -66,6 +66,8 @@ class NodeReport:
     unready_reason: str | None = None  # as in /readyz; versions before 0.7.0 do not report it
     disk: str | None = None  # "ok", "slow" or "stuck"
     unreachable: Mapping[str, str] = field(default_factory=dict)  # why it can't reach these members
+    backup_every_seconds: int | None = None  # None: it makes no scheduled backups
+    backup_age_seconds: int | None = None  # of the last good backup that it knows of
 
     @property
     def address(self) -> Address:
@@ -90,6 +92,7 @@ class NodeReport:
             return value if isinstance(value, int) else None
 
         config_set, primary = status.get("config_set"), status.get("primary")
+        backup = found if isinstance(found := status.get("backup"), dict) else {}
         node_id = str(status.get("node_id"))
         if self.node_id not in ("", node_id):
             raise ValueError(f"it is {node_id}")
@@ -122,6 +125,8 @@ class NodeReport:
             unready_reason=str(status.get("unready_reason") or "") or None,
             disk=str(status.get("disk") or "") or None,
             unreachable=_down_links(status.get("members")),
+            backup_every_seconds=backup.get("every_seconds"),
+            backup_age_seconds=backup.get("age_seconds"),
         )
 
 

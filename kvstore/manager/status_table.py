@@ -110,6 +110,8 @@ def _status_hints(status: ClusterStatus) -> list[str]:
             f"Learners that do not answer: {', '.join(silent)}. The cluster does not need them. If the "
             "machine of one is permanently gone: --action remove --node-id NAME."
         )
+    if any(node.backup_every_seconds for node in status.nodes):
+        remarks.append(_backup_remark(status))
     since_ms = [n.restorable_since_ms for n in status.nodes if n.restorable_since_ms is not None]
     if since_ms:
         since = f"{local_datetime(min(since_ms)):%Y-%m-%d %H:%M:%S}"
@@ -126,6 +128,14 @@ def _status_hints(status: ClusterStatus) -> list[str]:
         )
         remarks.append(f"Different versions run: {'; '.join(of_each)}.")
     return remarks
+
+
+def _backup_remark(status: ClusterStatus) -> str:
+    """The age of the last good backup. Nodes with a folder each know different ones."""
+    ages_s = [n.backup_age_seconds for n in status.nodes if n.backup_age_seconds is not None]
+    if not ages_s:
+        return "No node that answers knows of a good backup yet."
+    return f"The last good backup is {format_duration(min(ages_s))} old."
 
 
 # ---- The cells -----------------------------------------------------------------------------------

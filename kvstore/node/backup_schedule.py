@@ -10,6 +10,8 @@ future are ignored, and backups are ordered by their log index, which only grows
 Between backups every node archives its log for point-in-time recovery
 (``kvstore/node/log_retention.py``). So nothing is missing when another node takes over the backups.
 
+``kvstore/node/backup_command.py`` copies the newest backup off the machine.
+
 Thread ``backups``.
 """
 
@@ -23,11 +25,14 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvstore.node.backup_command import BackupCommand
 from kvstore.node.log_retention import remove_expired_segments
+from kvstore.service.backup_state import BackupState
 from kvstore.service.service import Service
 from kvstore.state.point_in_time import BaseBackup
 from kvstore.state.snapshots import read_header, verify_backup
 from kvstore.state.state_schema import StateDbError
+from raft.core.membership import Member
 from raft.status import NodeStatus
 from raft.storage.disk import sync_directory, write_new_file
 from raft.storage.log_archive import first_contiguous_index
@@ -37,21 +42,28 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_S: Final = 5.0
 RETRY_S: Final = 60.0
 SUFFIX: Final = ".backup"
+TIME_FORMAT: Final = "%Y%m%dT%H%M%SZ"
+CLOCK_SKEW_S: Final = 60.0  # between nodes that share a folder
 
 
 def is_backup_node(status: NodeStatus) -> bool:
-    """Whether this node makes the backups now: of the members that it reaches, the first follower.
+    """Whether this node makes the backups now."""
+    chosen = _backup_member(status)
+    return chosen is not None and chosen.member_id == status.identity.member_id
+
+
+def _backup_member(status: NodeStatus) -> Member | None:
+    """The member that makes the backups now: of those that this node reaches, the first follower.
 
     Never a permanent learner: those that serve local applications may have no ``--backup-every``.
     Nor the witness, which has no data.
     """
     if not status.is_serving:
-        return False
+        return None
     able = (m for m in status.members if not (m.member.stays_learner or m.member.witness))
     there = [m for m in able if m.link in ("", "up")]
     followers = [m for m in there if not m.is_leader] or there
-    chosen = min(followers, key=lambda m: m.member.member_id, default=None)
-    return chosen is not None and chosen.member.member_id == status.identity.member_id
+    return min((m.member for m in followers), key=lambda member: member.member_id, default=None)
 
 
 class BackupSchedule:
@@ -64,6 +76,8 @@ class BackupSchedule:
         self._failed_s = -RETRY_S
         self._made_s = float("-inf")  # when this node made the last one (monotonic)
         self._bases: dict[Path, BaseBackup] = {}  # cached backup headers
+        self._command = BackupCommand(service)
+        self._good_unix_s: float | None = None  # as in ``BackupState``
 
     def start(self) -> None:
         """Start the thread, if there is a schedule."""
@@ -76,6 +90,7 @@ class BackupSchedule:
     # ---- Thread backups ----
 
     def _run(self) -> None:
+        self.update_state()
         while not self._stopping.wait(POLL_INTERVAL_S):
             if time.monotonic() - self._failed_s >= RETRY_S:
                 self.back_up_if_due()
@@ -83,6 +98,8 @@ class BackupSchedule:
                     OSError
                 ):  # if the backups can't be reached, ``back_up_if_due`` has reported it
                     self.trim_log_archive()
+            self.copy_if_due()
+            self.update_state()
 
     def back_up_if_due(self) -> None:
         """Make a backup if this node should make one now. If that fails, STATUS says so."""
@@ -97,6 +114,35 @@ class BackupSchedule:
             self._service.alarms.set_alarm("backups", text, logging.ERROR)
         else:
             self._service.alarms.set_alarm("backups", "")  # another node may have made it
+
+    def copy_if_due(self) -> None:
+        """Start ``--backup-command`` for the newest backup, if that is this node's task."""
+        if not self._settings.backup_command:
+            return
+        # Its maker copies a new backup even after a failover: no other node may have the file.
+        is_maker = time.monotonic() - self._made_s < self._settings.backup_every_s
+        is_responsible = is_maker or is_backup_node(self._service.node.status())
+        with suppress(OSError):  # the backup's age shows a folder that stays out of reach
+            self._command.run_if_due(self._newest_backup() if is_responsible else None)
+
+    def update_state(self) -> None:
+        """Publish the last good backup and any failure, for STATUS and the metrics."""
+        service, has_command = self._service, bool(self._settings.backup_command)
+        with suppress(OSError):  # then the last known backup keeps aging
+            if has_command:
+                self._good_unix_s = _made_unix_s(self._command.last_copied())
+            else:
+                newest = self._newest_backup()
+                self._good_unix_s = None if newest is None else _made_unix_s(newest.name)
+        alarm = self._command.alarm_text() if has_command else ""
+        service.alarms.set_alarm("backup command", alarm, logging.ERROR)
+        member = _backup_member(service.node.status())
+        service.backup_state = BackupState(
+            self._settings.backup_every_s,
+            None if member is None else member.node_id,
+            self._good_unix_s,
+            bool(alarm or service.alarms.text_for("backups")),
+        )
 
     def trim_log_archive(self) -> None:
         """Drop the archived log that no restore needs, and update STATUS. Raises OSError."""
@@ -120,6 +166,10 @@ class BackupSchedule:
             return False
         return all(abs(now_s - path.stat().st_mtime) >= every_s for path in self._list_backups())
 
+    def _newest_backup(self) -> Path | None:
+        dated = (path for path in self._list_backups() if _made_unix_s(path.name) is not None)
+        return max(dated, default=None)
+
     def _list_backups(self) -> list[Path]:
         """The backups of this cluster that are there, the oldest first."""
         return sorted(filter(self._is_ours, self._settings.backup_to.glob(f"kv-*{SUFFIX}")))
@@ -141,7 +191,7 @@ class BackupSchedule:
         directory = self._settings.backup_to
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         owner, member_id, _ = self._service.node.identity
-        path = directory / f"kv-{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{owner}{SUFFIX}"
+        path = directory / f"kv-{datetime.now(UTC):{TIME_FORMAT}}-{owner}{SUFFIX}"
         # The same for each attempt: a node that dies at it again and again would fill the disk.
         draft = directory / f"kv-{member_id}.partial"
         self._service.node.save_state()
@@ -157,8 +207,19 @@ class BackupSchedule:
         self._made_s = time.monotonic()
         others = sorted((each for each in self._list_backups() if each != path), key=_last_index)
         for old in others[: max(0, len(others) + 1 - self._settings.backup_keep)]:
-            old.unlink(missing_ok=True)
+            if old != self._command.in_use:  # which goes with the next backup
+                old.unlink(missing_ok=True)
         return path
+
+
+def _made_unix_s(name: str) -> float | None:
+    """When a backup was made, by its file name; None if that has no date, or one in the future."""
+    date = name.removeprefix("kv-").removesuffix(SUFFIX).partition("-")[0]
+    try:
+        unix_s = datetime.strptime(date, TIME_FORMAT).replace(tzinfo=UTC).timestamp()
+    except ValueError:
+        return None
+    return unix_s if unix_s <= time.time() + CLOCK_SKEW_S else None
 
 
 def _last_index(path: Path) -> int:

@@ -116,6 +116,8 @@ class Settings:
     backup_every_s: float  # 0: never
     backup_keep: int
     backup_to: Path
+    backup_command: tuple[str, ...]  # empty: none. It may hold secrets, so no client may see it
+    backup_command_timeout_s: float
     backup_log_s: float | None  # 0: it is not kept; None: as long as the backups, if space allows
     notify_keyspace_events: str  # see kvstore/protocol/keyspace_events.py; "" for none
     log_level: LogLevel
@@ -358,7 +360,7 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "tls-cert",
             "FILE",
             "The node's certificate (PEM). It turns on TLS for clients and between nodes. "
-            "cluster_manager.py --action certs creates one.",
+            "kv-cluster certs creates one.",
         ),
         Setting("tls-key", "FILE", "Private key of that certificate."),
         Setting(
@@ -431,10 +433,23 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             derived="backups, next to the data directory, or inside it if only that is writable",
         ),
         Setting(
+            "backup-command",
+            "COMMAND",
+            "Run this after each scheduled backup, to copy it off the machine. The argument {} stands for "
+            "the backup's path; without it, the path is added at the end. Quotes work as in a shell, but "
+            "no shell runs it. In the settings file it is a list.",
+        ),
+        Setting(
+            "backup-command-timeout",
+            "TIME",
+            "Kill that command and its children after this time. It is then retried.",
+            "1h",
+        ),
+        Setting(
             "backup-log",
             "TIME|no",
             "How long to keep the log between backups, for point-in-time recovery "
-            "(cluster_manager.py --action restore --at TIME).",
+            "(kv-cluster restore --at TIME).",
             derived="as long as the backups, if disk space allows",
         ),
     ),

@@ -14,6 +14,7 @@ import argparse
 import difflib
 import math
 import re
+import shlex
 import socket
 import sys
 import tomllib
@@ -48,7 +49,7 @@ from kvstore.version import VERSION
 from raft.util.text_file import read_text
 
 _DESCRIPTION = """\
-Runs one node of kv-store, a Redis-compatible database that keeps every acknowledged write when a
+Runs one node of KV Store, a Redis-compatible database that keeps every acknowledged write when a
 machine dies. A cluster has three nodes or more.
 
 Three nodes on this machine, all started by the manager:
@@ -251,7 +252,7 @@ def _toml_text(setting: Setting, value: object, origin: str) -> str:
         wanted = " or ".join(_TYPE_NAMES[kind] for kind in types)
         raise ConfigError(f"{origin} must be {wanted}, not {shown}")
     if isinstance(value, list):
-        return ",".join(value)
+        return shlex.join(value) if setting.metavar == "COMMAND" else ",".join(value)
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 
@@ -270,6 +271,7 @@ FIELDS: Final = {
     "max-memory-policy": "memory_policy",
     "max-log": "log_bytes_max",
     "backup-every": "backup_every_s",
+    "backup-command-timeout": "backup_command_timeout_s",
     "backup-log": "backup_log_s",
 }
 
@@ -321,6 +323,8 @@ def _build_settings(raw: Mapping[str, _RawValue]) -> Settings:
         )
     if values.witness:  # it may share its settings with the others, but has nothing to back up
         values.backup_every_s = values.backup_log_s = 0.0
+        values.backup_command = ()
+    values.backup_command = values.backup_command or ()
     values.backup_every_s = values.backup_every_s or 0.0
     values.backup_to = values.backup_to or values.data_dir.parent / "backups"
     if values.in_memory or not values.backup_every_s:
@@ -420,6 +424,16 @@ def _parse_path(text: str) -> Path:
     return Path(text)
 
 
+def _parse_command(text: str) -> tuple[str, ...]:
+    try:
+        argv = tuple(shlex.split(text))
+    except ValueError:
+        raise ValueError("expected a command in which every quote is closed") from None
+    if not argv or not argv[0] or "\0" in text:
+        raise ValueError("expected a program and its arguments")
+    return argv
+
+
 def _parse_count(text: str) -> int:
     if not re.fullmatch(r"[0-9]{1,9}", text) or int(text) == 0:
         raise ValueError("expected a whole number from 1 to 999999999")
@@ -484,6 +498,7 @@ _VALUE_TYPES: Final = {
     "FILE": _ValueType(_parse_path),
     "DIR": _ValueType(_parse_path),
     "PATH": _ValueType(_parse_path),
+    "COMMAND": _ValueType(_parse_command, (list,)),
     "COUNT": _ValueType(_parse_count, (int,)),
     "SIZE": _ValueType(parse_size, (int, str)),
     "SECONDS": _ValueType(_parse_seconds, (float, int)),

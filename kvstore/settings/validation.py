@@ -68,6 +68,8 @@ def check_setting_conflicts(settings: Settings) -> None:
         raise ConfigError("--in-memory keeps nothing on disk: use either it or --data-dir")
     if settings.restore_from is not None and not settings.primary:
         raise ConfigError("--restore-from creates a cluster: add --primary")
+    if settings.backup_command and not settings.backup_every_s:
+        raise ConfigError("--backup-command runs after each scheduled backup: add --backup-every")
     _check_witness(settings)
     _check_backup_log(settings)
     _check_limits(settings)

@@ -713,6 +713,8 @@ def write_compacted_copy(connection: sqlite3.Connection, path: Path, cache_bytes
         # A copy that is not complete is removed, and to sync it at once would hold up the log.
         connection.execute("PRAGMA copy.journal_mode = OFF")
         connection.execute("PRAGMA copy.synchronous = OFF")
+        # Or a backup would have deleted values in its free pages: ``compact`` deletes them here.
+        connection.execute("PRAGMA copy.secure_delete = ON")
         connection.execute(f"PRAGMA copy.cache_size = -{cache_bytes >> 10}")
         connection.execute(f"PRAGMA copy.application_id = {_APPLICATION_ID}")
         connection.execute(f"PRAGMA copy.user_version = {_format_version(connection)}")

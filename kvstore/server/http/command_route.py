@@ -1,5 +1,7 @@
 """``POST /command``: runs one command, given as a JSON list of arguments.
 
+``/command?database=3`` runs it in that database, for users who may run SELECT.
+
 Rule 1: until it has read the response, the caller is a client like those on the client port. CLIENT
 can list and kill it, and it does not take a slot from health checks.
 Rule 2: a command's result has status 200, even if it is an error: see
@@ -17,9 +19,12 @@ from __future__ import annotations
 
 from http import HTTPStatus
 from typing import Final
+from urllib.parse import parse_qsl
 
 from kvstore.commands import registry
+from kvstore.errors import BadRequestError
 from kvstore.feeds.output_buffers import DuplexSocket, Sendable, rechunk
+from kvstore.protocol.arguments import parse_database
 from kvstore.protocol.replies import ChunkedBytes, Encoded
 from kvstore.protocol.resp_to_json import RespToJsonConverter
 from kvstore.server.connection import STALL_S
@@ -32,7 +37,7 @@ from raft.util.json_input import parse_json
 BODY_DIGITS_MAX: Final = 6  # limits the body to under 1 MB
 
 
-def handle(request: BaseHttpHandler) -> None:
+def handle(request: BaseHttpHandler, query: str) -> None:
     """Execute the posted command. Raises HttpError, or OSError if the client is gone."""
     body = _read_body(request)
     client = request.authenticate()
@@ -40,11 +45,26 @@ def handle(request: BaseHttpHandler) -> None:
         text = str(request.service.access.unauthenticated_error())
         raise HttpError(HTTPStatus.UNAUTHORIZED, text)
     argv = _parse_argv(body)
-    client.is_readonly = True  # so a secondary's page can show keys as well
-    client.language = "resp"  # which has values as they are stored
+    prepare_client(client, query)
     with request.registered_client(client):
         record_arrival(client, [argv])
         _execute(request, client, argv)
+
+
+def prepare_client(client: Client, query: str) -> None:
+    """Set up a client for the commands of the status page, in ``database=``. Raises HttpError."""
+    client.is_readonly = True  # so a secondary's page can show keys as well
+    client.language = "resp"  # which has values as they are stored
+    number = dict(parse_qsl(query)).get("database", "0").encode()
+    if number == b"0":
+        return
+    select = [b"SELECT", number]
+    if refusal := client.service.access.permission_error(client, registry.lookup(select), select):
+        raise HttpError(HTTPStatus.FORBIDDEN, str(refusal))
+    try:
+        client.database = client.service.store.databases.check(parse_database(number))
+    except BadRequestError as error:
+        raise HttpError(HTTPStatus.BAD_REQUEST, str(error)) from None
 
 
 def _read_body(request: BaseHttpHandler) -> bytes:

@@ -7,6 +7,7 @@ Nothing is counted only for this: a scrape reads what the node already tracks. N
 from __future__ import annotations
 
 import itertools
+import math
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -71,7 +72,8 @@ class _Collector:
         yield writes
         for name, text, total in _counters(service):
             yield CounterMetricFamily(name, text, value=total)
-        for name, text, value in itertools.chain(_gauges(service, status), _data_gauges(service)):
+        gauges = _gauges(service, status), _data_gauges(service), _backup_gauges(service)
+        for name, text, value in itertools.chain(*gauges):
             yield GaugeMetricFamily(name, text, value=value)
         info = GaugeMetricFamily(
             "kv_node_info", "Always 1.", labels=["node_id", "member_id", "cluster_id", "version"]
@@ -194,6 +196,19 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
         "Time since the node started.",
         time.monotonic() - service.statistics.started_s,
     )
+
+
+def _backup_gauges(service: Service) -> Iterator[tuple[str, str, float]]:
+    if (state := service.backup_state) is None:
+        return
+    age_s = state.age_s
+    yield "kv_backup_interval_seconds", "--backup-every.", state.every_s
+    yield (
+        "kv_backup_age_seconds",
+        "Age of the last good backup that this node knows of; +Inf: none.",
+        math.inf if age_s is None else age_s,
+    )
+    yield "kv_backup_failed", "Whether the last backup or its command failed.", state.has_failed
 
 
 def _data_gauges(service: Service) -> Iterator[tuple[str, str, float]]:

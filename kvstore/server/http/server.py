@@ -7,10 +7,11 @@
 | ``/readyz?primary`` | 200 on the primary alone |
 | ``/metrics`` | ``kvstore/server/http/metrics.py`` |
 | ``/status.json`` | the reply to CLUSTER, and the last hour's statistics |
-| ``/backup`` | the state as a file, which ``cluster_manager.py --action verify`` can check |
+| ``/backup`` | the state as a file, which ``kv-cluster verify`` can check |
 | ``/changes?keys=config:*`` | changes to these keys, as server-sent events |
 | ``/`` | the status page: ``kvstore/server/http/page.html`` |
 | ``/command`` | POST: one command as a JSON list of arguments. The status page uses it |
+| ``/keys`` | key names with type, size and expiry, for the status page |
 
 The first three need no login. The reason why a node is not ready names nodes, so it is shown only
 to users who may run STATUS. ``kvstore/server/http/base_handler.py`` authorizes the rest.
@@ -34,7 +35,7 @@ from kvstore.errors import NO_DATA_AT_WITNESS, KVError, NoSpaceError
 from kvstore.handlers import admin_commands
 from kvstore.handlers.readiness import unready_reason
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer
-from kvstore.server.http import changes_route, command_route
+from kvstore.server.http import changes_route, command_route, keys_route
 from kvstore.server.http.base_handler import READ_S, BaseHttpHandler, HttpError
 from kvstore.service.client import Client
 from kvstore.service.service import Service
@@ -122,6 +123,7 @@ class _Router(BaseHttpHandler):
             "/status.json": self._serve_status,
             "/backup": self._serve_backup,
             "/changes": lambda: changes_route.handle(self, query),
+            "/keys": lambda: keys_route.handle(self, query),
             "/": self._serve_page,
         }.get(path)
         self._run_handler(answer or self._not_found)
@@ -129,8 +131,9 @@ class _Router(BaseHttpHandler):
     do_HEAD = do_GET  # noqa: N815
 
     def do_POST(self) -> None:  # noqa: N802
-        is_command = self.path == "/command"
-        self._run_handler(partial(command_route.handle, self) if is_command else self._not_found)
+        path, _, query = self.path.partition("?")
+        answer = partial(command_route.handle, self, query)
+        self._run_handler(answer if path == "/command" else self._not_found)
 
     def _run_handler(self, function: Callable[[], None]) -> None:
         try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import urllib.error
 import urllib.request
@@ -298,3 +299,57 @@ def test_page_shows_a_collection_as_a_table(trio: Cluster, browser: Browser) -> 
             )
             assert cells == rows
             assert browser.run("$('text').hidden && $('save').disabled && !$('delete').disabled")
+
+
+KEY_ROWS = "[...$('found').rows].map(row => [...row.cells].map(cell => cell.textContent))"
+
+
+def test_page_when_a_database_is_chosen_then_it_lists_and_changes_only_its_keys(
+    trio: Cluster, browser: Browser
+) -> None:
+    primary = trio.primary()
+    with trio.resp(primary) as client:
+        client.ask("SET", "twin", "in 0")
+        client.ask("SELECT", "3")
+        client.ask("SET", "twin", "x" * 2**20, "EX", str(10 * 86400))
+        client.ask("HSET", "<i>", "a", "b")
+        choose(browser, url(trio, primary, "/"), "twin")
+        browser.wait_for("$('database').length === 16")
+
+        browser.run("$('database').value = 3; $('database').dispatchEvent(new Event('change'))")
+
+        assert browser.run("$('delete').disabled && !$('key').value")
+        browser.wait_for("$('found').rows.length === 2")
+        small, large = browser.run(KEY_ROWS)
+        assert (small[:2], small[3]) == (["<i>", "hash"], "never")
+        assert large == ["twin", "string", "1 MiB", "10 d"]
+        cluster_id = (trio.status(primary) or {})["cluster_id"]
+        assert browser.run("$('cluster').parentNode.innerText") == f"KV Store cluster {cluster_id}"
+        browser.run("$('key').value = 'new'")
+        assert save(browser, "in 3") == "Saved."
+        assert client.ask("GET", "new") == b"in 3"
+
+
+def test_keys_when_a_user_has_few_rights_then_they_apply(trio: Cluster) -> None:
+    primary = trio.primary()
+    login = {"Authorization": f"Basic {base64.b64encode(b'lister:pw').decode()}"}
+    keys, command = url(trio, primary, "/keys"), url(trio, primary, "/command")
+    with trio.resp(primary) as client:
+        client.ask("MSET", "acl:mine", "v", b"acl:other\xff", "v")
+        client.ask("ACL", "SETUSER", "lister", "on", ">pw", "~acl:mine", "+scan", "+type", "+pttl")
+        client.ask("ACL", "LOG", "RESET")
+
+        listed = json.loads(fetch(f"{keys}?match=acl:*", headers=login)[1])["keys"]
+
+        assert sorted(tuple(row.values()) for row in listed) == [
+            ("acl:mine", "string", None, -1),
+            ("acl:other\udcff", None, None, None),
+        ]
+        assert client.ask("ACL", "LOG") == []
+        assert fetch(f"{keys}?database=1", headers=login)[0] == 403
+        assert fetch(f"{command}?database=1", ["TYPE", "acl:mine"], login)[0] == 403
+        client.ask("ACL", "SETUSER", "lister", "-scan")
+        assert fetch(keys, headers=login)[0] == 403
+        client.ask("ACL", "DELUSER", "lister")
+    assert fetch(keys, headers={"Sec-Fetch-Site": "cross-site"})[0] == 403
+    assert [fetch(f"{keys}?{q}")[0] for q in ("database=99", "database=x", "cursor=x")] == [400] * 3

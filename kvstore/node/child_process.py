@@ -1,0 +1,102 @@
+"""Runs an operator's program with a time limit, under a small supervisor process.
+
+The supervisor is this file, run as a script. It needs only the standard library.
+
+Rule 1: the program has a process group of its own, which is killed when the program exits, when its
+time is up, and when the node is gone. The supervisor sees that by the end of its stdin, so also
+after ``kill -9``, and a node that stops has nothing to wait for.
+Rule 2: the program does not inherit the node's blocked signals, open files or terminal.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import select
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+TAIL_BYTES: Final = 2000
+GRACE_S: Final = 2.0  # from SIGTERM to SIGKILL, to abort an upload cleanly
+_POLL_S: Final = 0.05
+_PIPE_BYTES_MAX: Final = 1 << 20  # on Linux, so that one read empties a pipe
+
+
+class Outcome(NamedTuple):
+    """How a program has ended."""
+
+    failure: str  # such as "exited with status 1"; "" on success. Never quotes arguments or output
+    output: str = ""  # the last TAIL_BYTES of stdout and stderr
+
+
+def run_supervised(argv: Sequence[str], timeout_s: float) -> Outcome:
+    """Run a program, without a shell, and wait until it has ended."""
+    try:
+        with subprocess.Popen(
+            [sys.executable, "-I", __file__, str(timeout_s), *argv],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            start_new_session=True,
+        ) as supervisor:
+            assert supervisor.stdout is not None
+            report = supervisor.stdout.read()
+    except OSError as error:
+        return Outcome(f"could not be started: {error.strerror}")
+    return Outcome("lost its supervisor") if supervisor.returncode else Outcome(*json.loads(report))
+
+
+# ---- The supervisor process ----
+
+
+def _supervise(argv: Sequence[str], timeout_s: float) -> Outcome:
+    output, its_end = os.pipe()  # both ends stay open, so the pipe is readable only if it has data
+    try:
+        child = subprocess.Popen(
+            argv, stdin=subprocess.DEVNULL, stdout=its_end, stderr=its_end, start_new_session=True
+        )
+    except OSError as error:
+        return Outcome(f"could not be started: {error.strerror}")
+    tail, status, deadline_s = b"", None, time.monotonic() + timeout_s
+    while status is None and time.monotonic() < deadline_s:
+        status = child.poll()  # before the read, which then gets the last output
+        ready, _, _ = select.select([sys.stdin, output], [], [], _POLL_S)
+        if output in ready:
+            tail = (tail + os.read(output, _PIPE_BYTES_MAX))[-TAIL_BYTES:]
+        if sys.stdin in ready:
+            break
+    _kill_group(child)
+    return Outcome(_failure_text(status, timeout_s), tail.decode(errors="replace"))
+
+
+def _kill_group(child: subprocess.Popen[bytes]) -> None:
+    # An empty group is an error: ESRCH, or EPERM on macOS.
+    with suppress(OSError, subprocess.TimeoutExpired):
+        os.killpg(child.pid, signal.SIGTERM)
+        child.wait(GRACE_S)
+    with suppress(OSError):
+        os.killpg(child.pid, signal.SIGKILL)
+
+
+def _failure_text(status: int | None, timeout_s: float) -> str:
+    if status is None:
+        return f"was killed at its time limit of {timeout_s:g} s"
+    if status < 0:
+        return f"was killed by signal {-status}"
+    return f"exited with status {status}" if status else ""
+
+
+def main() -> None:
+    """Supervise the program in the arguments, and write its ``Outcome`` to stdout."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    outcome = _supervise(sys.argv[2:], float(sys.argv[1]))
+    with suppress(BrokenPipeError):  # the node is gone
+        os.write(sys.stdout.fileno(), json.dumps(outcome).encode())
+
+
+if __name__ == "__main__":
+    main()
