@@ -21,6 +21,7 @@ NOT_RUN_TODAY: Final = {
     r"^docs/REDIS_PY.md python\n# \w+\.py": "tests/libraries/recipes runs them",
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"\npip install ": "tests/test_packaging.py installs",
+    r"rclone": "needs rclone and an S3 server",
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
 }
 

@@ -19,9 +19,17 @@ pytestmark = [pytest.mark.proof]
 
 JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
 SERVER: Final = f"kv-store-server --host 0.0.0.0 --bootstrap-expect 3 --join {JOIN}"
+MACHINES: Final = f"{SERVER}\nkv-cluster status --wait --endpoints {JOIN}"
+FOURTH: Final = f"{SERVER.replace('0.0.0.0', '10.0.0.4')},10.0.0.4:6379"
 ACCESS: Final = (
     "--cluster-secret-file /etc/kv-store/cluster-secret --password-file /etc/kv-store/password"
 )
+
+# Each machine's /etc/kv-store is a directory named after it.
+SSH: Final = (
+    'ssh() { mkdir -p "/etc/kv-store/${1#*@}"; }; scp() { cp "${@:1:$#-1}" /etc/kv-store/$host; }'
+)
+NEXT_SECOND: Final = 'now=$(date +%s); until [ "$(date +%s)" != $now ]; do sleep 0.05; done'
 
 
 def types(terminal: Terminal, text: str) -> str:
@@ -39,12 +47,15 @@ def types(terminal: Terminal, text: str) -> str:
 
 def start_server(terminal: Terminal, command: str) -> None:
     """Start it on each machine that its flags are meant for, and wait until it listens."""
-    if count := re.search(r"--bootstrap-expect (\d)", command):
+    if named := re.search(r"--host (10\S+)", command):
+        hosts: tuple[str, ...] = (named[1],)
+    elif count := re.search(r"--bootstrap-expect (\d)", command):
         hosts = HOSTS[: int(count[1])]
     else:
         hosts = ("10.0.0.3",) if "--witness" in command else ("127.0.0.1",)
     for host in hosts:
-        terminal.start_on(host, command)
+        own = f"/etc/kv-store/{host}" if "--tls-cert" in command else "/etc/kv-store"
+        terminal.start_on(host, command.replace("/etc/kv-store", own))
     for host in hosts:
         terminal.run(f"until nc -z {host} 6379; do sleep 0.1; done")
 
@@ -54,8 +65,12 @@ def start_afresh(terminal: Terminal) -> None:
     terminal.run("rm -rf 10.0.0.? 127.0.0.1 data")
 
 
-def start_fourth_node(terminal: Terminal) -> None:
-    terminal.start_on("10.0.0.4", f"{SERVER},10.0.0.4:6379 {ACCESS}")
+def key_is_deleted(host: str, backups: str) -> str:
+    """After the first backup, write a key, note the time in the file ``at``, and delete the key."""
+    return (
+        f"redis-cli -h {host} SET user:1 old\nuntil ls {backups}/*.backup; do sleep 0.1; done\n"
+        f"{NEXT_SECOND}; date +%T > at; {NEXT_SECOND}; redis-cli -h {host} DEL user:1"
+    )
 
 
 def redis_at(host: str, port: int) -> str:
@@ -67,9 +82,24 @@ def redis_at(host: str, port: int) -> str:
 
 # By page: the steps before each block that a pattern matches. A string is typed.
 BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
+    "docs/BACKUPS.md": {
+        r"backup monday": ["kv-cluster start --nodes 1 -- --backup-every 6h --backup-to backups"],
+        r"--keys 'user:\*'\n": [key_is_deleted("127.0.0.1", "backups")],
+        r"1s ago": [
+            'until [ "$(ls backups/*.backup | wc -l)" = 2 ]; do sleep 0.1; done',
+            f"{NEXT_SECOND}; {NEXT_SECOND}",
+        ],
+        r"--from /var/lib": [
+            start_afresh,
+            "mkdir -p /srv/backups",
+            "kv-store-server --host 10.0.0.1 --primary --data-dir /var/lib/kv-store "
+            "--backup-every 6h --backup-to /srv/backups",
+            key_is_deleted("10.0.0.1", "/srv/backups"),
+        ],
+    },
     "docs/CLUSTERING.md": {
         r"--bootstrap-expect 3": [start_afresh, SECRETS],
-        r"--endpoints 10\.0\.0\.4": [start_fourth_node],
+        r"--endpoints 10\.0\.0\.4": [f"{FOURTH} {ACCESS}"],
         r"--bootstrap-expect 2": [start_afresh],
         r"--learner": ["kv-cluster status --wait"],
     },
@@ -82,10 +112,29 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
         r"REPLICAOF": [redis_at("127.0.0.1", 7000)],
         r"move redis://": ["redis-cli CLIENT UNPAUSE", redis_at("10.0.0.9", 7000)],
     },
+    "docs/SECURITY.md": {
+        r"restart -- --password-file": ["kv-cluster start"],
+        r"--tls-cert": [start_afresh],
+        r"redis-cli --tls": [
+            f"KV_PASSWORD_FILE=password KV_TLS_CA=certs/ca.pem kv-cluster status --wait --endpoints {JOIN}"
+        ],
+    },
+    "docs/TROUBLESHOOTING.md": {
+        r"\nkv-cluster status --endpoints": [MACHINES],
+        r"--data-dir /mnt": [
+            Terminal.kill,
+            "rm rescued.kv && mkdir mnt && mv 10.0.0.3/data/10.0.0.3-6379 /mnt/kv-store",
+        ],
+        r"cluster_id": [start_afresh, MACHINES],
+    },
 }
-# What a reader fills in or repeats.
+# What a reader fills in or repeats, and what stands in for other machines.
 TYPED: Final = {
     r"(?m)^(.*grep replica) +# repeat.*": r"until \1 | grep state=online; do sleep 0.1; done",
+    r"--at 10:32": "--at $(cat at)",
+    r"# on 10\.0\.0\.4: .*": FOURTH.replace("10.0.0.2:6379,", ""),
+    r"(?m)^for host .*\n +ssh ": rf"{SSH}\n\g<0>",
+    r"install -d .* /run/kv": "mkdir -p /run/kv",  # its user and group are not here
 }
 # Output that tells of a failure, though the exit status is 0.
 FAILURE: Final = re.compile(r"a node is missing|(?m:^(ERR|NOAUTH|LOADING) )")
