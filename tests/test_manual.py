@@ -37,7 +37,8 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
 def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     """People search the page for the words that they see."""
     page = (ROOT / "docs/TROUBLESHOOTING.md").read_text()
-    table = page.split("| the log, `STATUS` or `kv-cluster status` says | do |\n")[1].split("\n\n")[0]
+    head = "| the log, `STATUS` or `kv-cluster status` says | do |\n"
+    table = page.split(head)[1].split("\n\n")[0]
     messages = [
         text for row in table.splitlines() for text in re.findall("`(.+?)`", row.split("|")[1])
     ]

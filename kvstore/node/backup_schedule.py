@@ -82,6 +82,8 @@ class BackupSchedule:
     def start(self) -> None:
         """Start the thread, if there is a schedule."""
         if self._settings.backup_every_s:
+            # Before the thread looks at the folder: if that hangs, the alerts must still fire.
+            self._service.backup_state = BackupState(self._settings.backup_every_s)
             threading.Thread(target=self._run, name="backups", daemon=True).start()
 
     def stop(self) -> None:

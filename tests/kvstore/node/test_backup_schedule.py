@@ -18,7 +18,7 @@ from raft.core.membership import Identity, Member
 from raft.core.messages import FIRST_VERSION
 from raft.status import MemberStatus, NodeStatus
 from tests.support.cluster import SHORT_TIMERS, Cluster
-from tests.support.states import NOW, flush, open_db, snapshot, write_numbered
+from tests.support.states import NOW, flush, open_db, snapshot, write, write_numbered
 
 
 def status(me: str, links: dict[str, str], leader: str = "a") -> NodeStatus:
@@ -180,6 +180,19 @@ def test_schedule_when_the_log_goes_back_to_a_backup_then_reports_the_earliest_r
     (tmp_path / f"log-{7:08x}-{4:016x}-{9:016x}.kept").unlink()
     schedule.trim_log_archive()
     assert service.restorable_since_ms is None
+
+
+def test_backup_when_a_key_was_deleted_then_no_free_page_has_its_value(tmp_path: Path) -> None:
+    store = KeyValueStore()
+    with open_db(tmp_path) as db:
+        write(store, b"SET", b"kept", b"v")
+        flush(store, db)
+        write(store, b"SET", b"gone", b"private" * 3000)
+        flush(store, db)
+        write(store, b"DEL", b"gone")
+        flush(store, db)
+
+        assert b"private" not in snapshot(db)
 
 
 @pytest.mark.cluster

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Mapping
@@ -14,6 +15,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.manager.backups import verify
 from kvstore.manager.ports import find_free_ports
+from kvstore.service.backup_state import BackupState
 from tests.kvstore.server.test_server import exchange
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.cluster import SHORT_TIMERS, Cluster
@@ -328,6 +330,18 @@ def test_page_when_a_database_is_chosen_then_it_lists_and_changes_only_its_keys(
         browser.run("$('key').value = 'new'")
         assert save(browser, "in 3") == "Saved."
         assert client.ask("GET", "new") == b"in 3"
+
+
+def test_page_when_backups_fail_then_it_says_so_with_the_age_of_the_last_good_one(
+    trio: Cluster, browser: Browser
+) -> None:
+    browser.open(url(trio, trio.primary(), "/"))
+    browser.wait_for("$('backup').textContent.includes('no scheduled backups')")
+    backup = json.dumps(BackupState(21600, None, time.time() - 3 * 86400, True).status_fields())
+
+    shown = browser.run(f"showBackup({{...last, backup: {backup}}}), $('backup').textContent")
+
+    assert shown == "Backups every 6 h. They fail on this node. The last good one is 3 d old."
 
 
 def test_keys_when_a_user_has_few_rights_then_they_apply(trio: Cluster) -> None:
