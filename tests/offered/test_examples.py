@@ -18,7 +18,14 @@ from typing import Final
 import pytest
 
 from kvstore.settings.parsing import parse_settings
-from tests.offered.examples import NOT_RUN_TODAY, Example, all_examples, matches, on_page, todays_examples
+from tests.offered.examples import (
+    NOT_RUN_TODAY,
+    Example,
+    all_examples,
+    matches,
+    on_page,
+    todays_examples,
+)
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import RELEASED
 from tests.support.cluster import eventually

@@ -65,10 +65,10 @@ def start_afresh(terminal: Terminal) -> None:
     terminal.run("rm -rf 10.0.0.? 127.0.0.1 data")
 
 
-def key_is_deleted(host: str, backups: str) -> str:
-    """After the first backup, write a key, note the time in the file ``at``, and delete the key."""
+def key_is_deleted(host: str) -> str:
+    """Write a key, note the time in the file ``at``, and delete the key."""
     return (
-        f"redis-cli -h {host} SET user:1 old\nuntil ls {backups}/*.backup; do sleep 0.1; done\n"
+        f"redis-cli -h {host} SET user:1 old\n"
         f"{NEXT_SECOND}; date +%T > at; {NEXT_SECOND}; redis-cli -h {host} DEL user:1"
     )
 
@@ -84,9 +84,10 @@ def redis_at(host: str, port: int) -> str:
 BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
     "docs/BACKUPS.md": {
         r"backup monday": ["kv-cluster start --nodes 1 -- --backup-every 6h --backup-to backups"],
-        r"--keys 'user:\*'\n": [key_is_deleted("127.0.0.1", "backups")],
+        r"--keys 'user:\*'\n": [key_is_deleted("127.0.0.1")],
         r"1s ago": [
-            'until [ "$(ls backups/*.backup | wc -l)" = 2 ]; do sleep 0.1; done',
+            """id=$(redis-cli STATUS | sed 's/.*"cluster_id": "\\([^"]*\\).*/\\1/')\n"""
+            "until ls backups/*$id.backup; do sleep 0.1; done",
             f"{NEXT_SECOND}; {NEXT_SECOND}",
         ],
         r"--from /var/lib": [
@@ -94,7 +95,7 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
             "mkdir -p /srv/backups",
             "kv-store-server --host 10.0.0.1 --primary --data-dir /var/lib/kv-store "
             "--backup-every 6h --backup-to /srv/backups",
-            key_is_deleted("10.0.0.1", "/srv/backups"),
+            key_is_deleted("10.0.0.1"),
         ],
     },
     "docs/CLUSTERING.md": {
@@ -137,7 +138,7 @@ TYPED: Final = {
     r"install -d .* /run/kv": "mkdir -p /run/kv",  # its user and group are not here
 }
 # Output that tells of a failure, though the exit status is 0.
-FAILURE: Final = re.compile(r"a node is missing|(?m:^(ERR|NOAUTH|LOADING) )")
+FAILURE: Final = re.compile(r"a node is missing|\b0 keys put back|(?m:^(ERR|NOAUTH|LOADING) )")
 
 
 def shell_blocks() -> dict[str, list[Example]]:
