@@ -66,6 +66,8 @@ class NodeReport:
     unready_reason: str | None = None  # as in /readyz; versions before 0.7.0 do not report it
     disk: str | None = None  # "ok", "slow" or "stuck"
     unreachable: Mapping[str, str] = field(default_factory=dict)  # why it can't reach these members
+    backup_every_seconds: int | None = None  # None: it makes no scheduled backups
+    backup_age_seconds: int | None = None  # of the last good backup that it knows of
 
     @property
     def address(self) -> Address:
@@ -90,6 +92,7 @@ class NodeReport:
             return value if isinstance(value, int) else None
 
         config_set, primary = status.get("config_set"), status.get("primary")
+        backup = found if isinstance(found := status.get("backup"), dict) else {}
         node_id = str(status.get("node_id"))
         if self.node_id not in ("", node_id):
             raise ValueError(f"it is {node_id}")
@@ -122,6 +125,8 @@ class NodeReport:
             unready_reason=str(status.get("unready_reason") or "") or None,
             disk=str(status.get("disk") or "") or None,
             unreachable=_down_links(status.get("members")),
+            backup_every_seconds=backup.get("every_seconds"),
+            backup_age_seconds=backup.get("age_seconds"),
         )
 
 
@@ -243,8 +248,8 @@ class ClusterStatus:
     def stranded_reason(self) -> str:
         """Why the witness and the other nodes that run are not enough, and what to start; else ""."""
         alarms = (node.trouble or "" for node in self.nodes if node.cluster_id and not self.primary)
-        alarm = next((text for text in alarms if manual_links.STRANDED in text), "")
-        why = alarm.partition(f". See {manual_links.STRANDED}")[0]
+        alarm = next((text for text in alarms if manual_links.STRANDED_SECTION in text), "")
+        why = alarm.partition(manual_links.STRANDED_SECTION)[0].rpartition(". See ")[0]
         wanted = why.rpartition(": start ")[2].split()
         is_empty = any(n.node_id in wanted and n.role and not n.cluster_id for n in self.nodes)
         return f"{why} with its old data directory. It runs with an empty one" if is_empty else why
