@@ -10,7 +10,6 @@ Rule 2: the program does not inherit the node's blocked signals, open files or t
 
 from __future__ import annotations
 
-import json
 import os
 import select
 import signal
@@ -47,7 +46,8 @@ def run_supervised(argv: Sequence[str], timeout_s: float) -> Outcome:
             report = supervisor.stdout.read()
     except OSError as error:
         return Outcome(f"could not be started: {error.strerror}")
-    return Outcome("lost its supervisor") if supervisor.returncode else Outcome(*json.loads(report))
+    failure, _, output = report.decode().partition("\n")
+    return Outcome("lost its supervisor") if supervisor.returncode else Outcome(failure, output)
 
 
 # ---- The supervisor process ----
@@ -91,11 +91,11 @@ def _failure_text(status: int | None, timeout_s: float) -> str:
 
 
 def main() -> None:
-    """Supervise the program in the arguments, and write its ``Outcome`` to stdout."""
+    """Supervise the program in the arguments, and write its ``Outcome`` to stdout: failure, output."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     outcome = _supervise(sys.argv[2:], float(sys.argv[1]))
     with suppress(BrokenPipeError):  # the node is gone
-        os.write(sys.stdout.fileno(), json.dumps(outcome).encode())
+        os.write(sys.stdout.fileno(), "\n".join(outcome).encode())
 
 
 if __name__ == "__main__":

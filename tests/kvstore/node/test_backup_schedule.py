@@ -14,6 +14,7 @@ from kvstore.manager.backups import verify
 from kvstore.node import backup_schedule
 from kvstore.node.backup_schedule import BackupSchedule, is_backup_node
 from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member
 from raft.core.messages import FIRST_VERSION
 from raft.status import MemberStatus, NodeStatus
@@ -185,9 +186,9 @@ def test_schedule_when_the_log_goes_back_to_a_backup_then_reports_the_earliest_r
 def test_backup_when_a_key_was_deleted_then_no_free_page_has_its_value(tmp_path: Path) -> None:
     store = KeyValueStore()
     with open_db(tmp_path) as db:
-        write(store, b"SET", b"kept", b"v")
+        write(store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
         flush(store, db)
-        write(store, b"SET", b"gone", b"private" * 3000)
+        write(store, b"SET", b"gone", b"private" * 30_000)
         flush(store, db)
         write(store, b"DEL", b"gone")
         flush(store, db)
