@@ -66,7 +66,7 @@ def _is_allowed(client: Client, argv: Argv) -> bool:
     return client.user is not None and client.user.denial(registry.lookup(argv), argv) is None
 
 
-def _execute(client: Client, commands: Sequence[Argv]) -> list[Reply]:
+def _execute(client: Client, commands: Sequence[list[bytes]]) -> list[Reply]:
     """The replies to a pipeline. Raises HttpError if one is an error."""
     parser = ReplyParser()
     parser.feed(join_encoded(Executor(client).execute(commands)))
