@@ -116,6 +116,8 @@ class Settings:
     backup_every_s: float  # 0: never
     backup_keep: int
     backup_to: Path
+    backup_command: tuple[str, ...]  # empty: none. It may hold secrets, so no client may see it
+    backup_command_timeout_s: float
     backup_log_s: float | None  # 0: it is not kept; None: as long as the backups, if space allows
     notify_keyspace_events: str  # see kvstore/protocol/keyspace_events.py; "" for none
     log_level: LogLevel
@@ -429,6 +431,19 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "DIR",
             "Directory for scheduled backups.",
             derived="backups, next to the data directory, or inside it if only that is writable",
+        ),
+        Setting(
+            "backup-command",
+            "COMMAND",
+            "Run this after each scheduled backup, to copy it off the machine. The argument {} stands for "
+            "the backup's path; without it, the path is added at the end. Quotes work as in a shell, but "
+            "no shell runs it. In the settings file it is a list.",
+        ),
+        Setting(
+            "backup-command-timeout",
+            "TIME",
+            "Kill that command and its children after this time. It is then retried.",
+            "1h",
         ),
         Setting(
             "backup-log",
