@@ -13,8 +13,8 @@ import pytest
 from cluster_manager import _parse_args, main
 from kvstore.cli.completion import completion_script
 from kvstore.cli.subcommands import FLAGS, SHELLS, SUBCOMMANDS
+from kvstore.manager.ports import find_free_ports
 from kvstore.settings.parsing import parse_settings
-from tests.support.fake_cluster import closed_address
 
 
 @pytest.fixture(autouse=True)
@@ -111,12 +111,12 @@ def test_mistake_exits_with_2_and_says_what_is_right(line: str, said: str, capsy
 
 
 def test_hints_are_in_the_spelling_that_was_typed(capsys) -> None:
-    with closed_address() as nobody:
-        port = nobody.rpartition(":")[2]
-        assert main(["restart", "--base-port", port]) == 1
-        assert "To create one: python cluster_manager.py start." in capsys.readouterr().err
-        assert main(["--action=restart", "--base-port", port]) == 1
-        assert "To create one: --action start." in capsys.readouterr().err
+    port = str(find_free_ports(3)[0])
+
+    assert main(["restart", "--base-port", port]) == 1
+    assert "To create one: python cluster_manager.py start." in capsys.readouterr().err
+    assert main(["--action=restart", "--base-port", port]) == 1
+    assert "To create one: --action start." in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(
