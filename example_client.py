@@ -56,7 +56,7 @@ START_HINT: Final = f"Start a cluster first: {cluster_command('start')}"
 CONTINUE_HINT: Final = "To continue, run the same command again."
 NODES_HINT: Final = "If a cluster runs elsewhere, name some of its nodes: --nodes HOST:PORT,..."
 
-_MISPLACED_FLAGS: Final = ("--nodes", "--endpoints", "--help")
+_MISPLACED_FLAGS: Final = ("--nodes", "--node", "--endpoints", "--endpoint", "--help")
 
 _DESCRIPTION: Final = """\
 Talks to a KV Store cluster. No cluster yet? Start one: kv-cluster start
@@ -461,6 +461,8 @@ def _parse_args(arguments: Sequence[str]) -> tuple[argparse.Namespace, Sequence[
     while at < len(arguments) and arguments[at].startswith("-") and arguments[at] != "--":
         at += 1 if "=" in arguments[at] else 2  # each flag takes a value, or ends the program
     parser = _build_parser()
+    if arguments[at:] and {"-h", "-p"} & {*arguments[:at]}:  # the habit of redis-cli
+        parser.error("name the node with --nodes HOST:PORT, not with -h and -p")
     options, command = parser.parse_args(arguments[:at]), arguments[at:]
     if command and command[0] == "--":
         command = command[1:]

@@ -194,6 +194,8 @@ def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
     ("arguments", "said"),
     [
         ("DEL a --nodes other:1", "flags stand before the command"),
+        ("DEL a --node other:1", "flags stand before the command"),
+        ("-h other SET a b", "name the node with --nodes"),
         ("--demo basic GET a", "a command does not go with --demo"),
         ("multi", "multi has no effect as a single command"),
         ("--demo nothing", "invalid choice: 'nothing'"),

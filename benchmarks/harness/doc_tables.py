@@ -193,18 +193,15 @@ def speed_summary(compare: Figures, applications: Figures) -> str:
     medians = _medians(compare)
 
     def ratios(system: str) -> str:
-        names = (
-            workload.name
-            for workload in WORKLOADS
-            if (workload.connections, workload.pipeline) == (50, 1)
-        )
-        found = (medians[name, "kv"]["rps"] / medians[name, system]["rps"] for name in names)
-        return " and ".join(f"{ratio:.0%}" for ratio in found).replace("%", " %")
+        names = (workload.name for workload in WORKLOADS)
+        found = [medians[name, "kv"]["rps"] / medians[name, system]["rps"] for name in names]
+        return f"{100 * min(found):.0f} to {100 * max(found):.0f} %"
 
     text = (
-        f"- **It is slower than Redis.** On 50 connections, `SET` and `GET` reach {ratios('redis-everysec')} "
-        f"of the rate of a Redis that waits for no disk and no replica, and {ratios('etcd')} of etcd's. "
-        f"Compared with a Redis that waits for its own disk, {_application_slowdowns(applications)}."
+        f"- **It is slower than Redis.** `SET` and `GET` reach {ratios('redis-everysec')} of the rate of "
+        "a Redis that waits for no disk and no replica, the least on a single connection. Beside a "
+        f"Redis that waits for its own disk, {_application_slowdowns(applications)}, depending on "
+        "the job and the node."
     )
     return textwrap.fill(text, PAGE_COLUMNS, subsequent_indent="  ")
 
@@ -529,11 +526,11 @@ def application_ratios_table(figures: Figures) -> str:
 
 
 def _application_slowdowns(figures: Figures) -> str:
-    """Say how many times as long each application's jobs take at the primary as with Redis."""
+    """Say how many times as long each application's jobs take as with Redis."""
     ratios: dict[str, list[float]] = {}
     for run in figures["runs"]:
-        if ratio := _ratio(run["seconds"], "primary"):
-            ratios.setdefault(run["application"], []).append(ratio)
+        at_nodes = (_ratio(run["seconds"], node) for node in ("primary", "secondary"))
+        ratios.setdefault(run["application"], []).extend(filter(None, at_nodes))
     parts = []
     for name, found in ratios.items():
         ends = dict.fromkeys(f"{ratio:.0f}" for ratio in (min(found), max(found)))

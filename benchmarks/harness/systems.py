@@ -539,7 +539,7 @@ class RedisReplicas:
 
 
 class RedisWaitaof(RedisReplicas):
-    """Redis with KV Store's guarantee: a SET is on the disks of the primary and of a replica."""
+    """Redis that waits as KV Store does: a SET is on the disks of the primary and of a replica."""
 
     name = "redis-waitaof"
     ops: tuple[str, ...] = ("SET",)

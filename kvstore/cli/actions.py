@@ -45,12 +45,23 @@ def run(options: argparse.Namespace, server_args: Sequence[str] | None, server_s
         print_line(f"{path} is intact: {verify(path)}.")
     elif options.action == "certs":
         _make_certificates(options)
-    elif options.endpoints:
+    elif options.endpoints and not _variable_names_local_cluster(options, server_script):
         operator = ClusterOperator(options.endpoints, timeout_s=options.timeout)
         return _run_remote_action(operator, options)
     else:
         return _run_local_action(_local_manager(options, server_args, server_script), options)
     return 0
+
+
+def _variable_names_local_cluster(options: argparse.Namespace, server_script: Path) -> bool:
+    """Whether KV_ENDPOINTS names nodes of the data directory, so that their manager can do more."""
+    try:
+        if options.expected_endpoints and (options.data_dir / RECORD_NAME).exists():
+            _local_manager(options, None, server_script)
+            return True
+    except (ConfigError, ManagerError, OSError):
+        pass
+    return False
 
 
 def _local_manager(
@@ -76,7 +87,7 @@ def _local_manager(
                 f"{ENDPOINTS_VARIABLE} names {address}, but this {options.action} would act on another "
                 f"cluster, the one in {options.data_dir.absolute()}. If you mean that one, add "
                 f"--data-dir {options.data_dir}. If not, run it on the nodes' machine, with their "
-                "--data-dir."
+                "--data-dir" + (", or name their directories with --from." if options.at else ".")
             )
     return manager
 

@@ -246,8 +246,11 @@ def _apply_endpoints_variable(
         endpoints = parse_endpoints(text)
     except argparse.ArgumentTypeError as error:
         parser.error(f"{ENDPOINTS_VARIABLE}: {error}")
-    works_remotely = "--endpoints" in row.flags and not creates_cluster_by_restore(options)
-    if works_remotely and not _has_local_options(options, server_args):
+    options.expected_endpoints = endpoints
+    # Without --from, a restore reads ./data, whose past must not reach another cluster.
+    needs_data_dir = options.action == "restore" and (
+        creates_cluster_by_restore(options) or not getattr(options, "from")
+    )
+    is_local = needs_data_dir or _has_local_options(options, server_args)
+    if "--endpoints" in row.flags and not is_local:
         options.endpoints = endpoints
-    else:
-        options.expected_endpoints = endpoints

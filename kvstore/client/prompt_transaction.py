@@ -2,7 +2,7 @@
 
 Rule 1: commands are queued here, and sent together at EXEC. So a failover while somebody types loses
 nothing but a WATCH.
-Rule 2: after any error since WATCH or MULTI, EXEC does nothing. A command that was meant for a
+Rule 2: after a failed WATCH, or any error since MULTI, EXEC does nothing. A command that was meant for a
 transaction never runs outside of it, or without its WATCH.
 Rule 3: EXEC is never repeated.
 """
@@ -65,9 +65,12 @@ class PromptTransaction:
         finally:
             self.reset()
 
-    def on_refused_line(self) -> None:
+    def on_refused_line(self, line: str = "") -> None:
+        """Make the next EXEC fail if the line belongs to a transaction, or was to begin its WATCH."""
         if self.queued is not None:
             self._abort_reason = "of previous errors"
+        elif line.lstrip().upper().startswith("WATCH"):
+            self._abort_reason = "WATCH has failed"
 
     def reset(self) -> None:
         """Forget the queued commands and the watched keys."""

@@ -78,7 +78,7 @@ def interact(
             try:
                 argv = parse_line(line)
             except KVError as error:
-                session.transaction.on_refused_line()
+                session.transaction.on_refused_line(line)
                 output(_red(format_reply(error)))
                 continue
             match [token.decode(errors="replace").upper() for token in argv]:

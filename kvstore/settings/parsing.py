@@ -283,7 +283,8 @@ def _value(setting: Setting, raw: _RawValue) -> Any:
     try:
         return _value_type(setting).parse(raw.text)
     except ValueError as error:
-        raise ConfigError(f"{raw.origin}: {error}, not {raw.text!r}") from error
+        shown = "" if setting.metavar == "COMMAND" else f", not {raw.text!r}"  # it may hold secrets
+        raise ConfigError(f"{raw.origin}: {error}{shown}") from error
 
 
 def _build_settings(raw: Mapping[str, _RawValue]) -> Settings:

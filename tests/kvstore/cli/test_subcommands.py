@@ -10,10 +10,11 @@ from pathlib import Path
 
 import pytest
 
-from cluster_manager import _parse_args, main
+from cluster_manager import ClusterManager, _parse_args, main
 from kvstore.cli.completion import completion_script
 from kvstore.cli.subcommands import FLAGS, SHELLS, SUBCOMMANDS
 from kvstore.manager.ports import find_free_ports
+from kvstore.node.host_checks import RECORD_NAME
 from kvstore.settings.parsing import parse_settings
 
 
@@ -124,7 +125,8 @@ def test_hints_are_in_the_spelling_that_was_typed(capsys) -> None:
     [
         ("status", ["far"]),
         ("backup f", ["far"]),
-        ("restore --at 1:00 --keys k", ["far"]),
+        ("restore --at 1:00 --keys k --from /its/data", ["far"]),
+        ("restore --at 1:00 --keys k", []),
         ("status --endpoints near:1", ["near"]),
         ("status --data-dir data", []),
         ("status --base-port 7000", []),
@@ -140,7 +142,18 @@ def test_variable_names_the_cluster_unless_a_flag_does(line: str, hosts, monkeyp
 
 
 @pytest.mark.parametrize(
-    "line", ["start", "stop", "restart", "add n", "replace n", "restore f", "restore --at 1:00"]
+    "line",
+    [
+        "start",
+        "stop",
+        "restart",
+        "add n",
+        "replace n",
+        "restore f",
+        "restore --at 1:00",
+        "restore --at 1:00 --keys *",
+        "restore --at 1:00 --to f",
+    ],
 )
 def test_local_subcommand_refuses_another_cluster_than_the_variable_names(
     line: str, monkeypatch, capsys, tmp_path: Path
@@ -153,6 +166,23 @@ def test_local_subcommand_refuses_another_cluster_than_the_variable_names(
     assert not list(tmp_path.iterdir())
     assert main([*line.split(), "--data-dir", "data"]) == 0
     assert main([*line.split(), "--base-port", "7000"]) == 0  # then it is the same cluster
+
+
+@pytest.mark.parametrize(("endpoint", "status"), [("127.0.0.1:7001", 10), ("127.0.0.1:8001", 20)])
+def test_variable_that_names_the_local_cluster_leaves_it_to_its_manager(
+    endpoint: str, status: int, monkeypatch
+) -> None:
+    """Only that restarts nodes in monitor, and moves a removed node's data aside."""
+    manager = ClusterManager(3, 7000, "unused")
+    Path("data").mkdir()
+    Path("data", RECORD_NAME).touch()
+    monkeypatch.setattr("kvstore.cli.actions.ClusterRecord.load", lambda path: object())
+    monkeypatch.setattr("kvstore.cli.actions.ClusterManager", lambda *args, **kwargs: manager)
+    monkeypatch.setattr("kvstore.cli.actions._run_local_action", lambda manager, options: 10)
+    monkeypatch.setattr("kvstore.cli.actions._run_remote_action", lambda operator, options: 20)
+    monkeypatch.setenv("KV_ENDPOINTS", endpoint)
+
+    assert main(["monitor"]) == status
 
 
 def test_wrong_variable_is_named_by_the_manager_and_ignored_by_a_server(monkeypatch, capsys):

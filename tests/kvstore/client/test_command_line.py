@@ -102,6 +102,7 @@ def test_transaction_runs_at_exec_and_not_after_discard(kv) -> None:
     [
         *(["MULTI", bad] for bad in ("NOSUCH", "GET", "SET k 'open", "SELECT 1", "SUBSCRIBE c")),
         ["WATCH", "MULTI"],
+        ["WATCH 'open", "MULTI"],
     ],
 )
 def test_transaction_after_an_error_does_nothing(kv, lines: list[str]) -> None:

@@ -512,3 +512,10 @@ def test_failover_settings_reach_raft() -> None:
 
     assert (usual.early_failover, usual.preferred_leader) == (True, "")
     assert (given.early_failover, given.preferred_leader) == (False, "node2")
+
+
+def test_invalid_backup_command_is_not_echoed_because_it_may_hold_secrets() -> None:
+    with pytest.raises(ConfigError, match="--backup-command") as refused:
+        parse_settings(["--backup-every", "1h", "--backup-command", "upload 's3cret"], {})
+
+    assert "s3cret" not in str(refused.value)
