@@ -6,8 +6,10 @@ import ast
 import re
 from typing import Final
 
+import pytest
+
 from kvstore import manual_links
-from kvstore.cli.manual import search
+from kvstore.cli.manual import pages, search
 from tests.support.program import ROOT, sources
 
 # docs/TROUBLESHOOTING.md, or docs/TROUBLESHOOTING.md ("A node is dead")
@@ -64,3 +66,23 @@ def test_every_alert_is_explained_in_the_manual():
 
     assert alerts
     assert [name for name in alerts if f"`{name}`" not in page] == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("question", "answer"),
+    [
+        ("What machines do I need?", "1 GiB for a million"),
+        ("Can it span zones or regions?", "--preferred-primary"),
+        ("When is a deleted key really gone?", "GDPR"),
+        ("Does it work with asyncio?", "kvstore.redis.asyncio"),
+        ("How do I use it in my tests?", "kv_cluster"),
+        ("Which keys are big?", "--bigkeys"),
+        ("How do I reboot a machine?", "one machine at a time"),
+        ("Can I go back after an upgrade?", "roll back"),
+        ("How do backups get off site?", "rclone"),
+        ("Can an LLM agent keep its state here?", "LangGraph"),
+    ],
+)
+def test_search_for_a_common_question_shows_its_answer_first(question: str, answer: str):
+    assert answer in search(question, list(pages()))[0].with_subsections

@@ -52,7 +52,9 @@ def parse_action_flag(args: Sequence[str], server_args: Sequence[str] | None) ->
     parser.add_argument("--action", required=True, choices=list(_OPTIONS), metavar="ACTION")
     add_flags(parser, dict.fromkeys(FLAGS, ""))
     parser.add_argument("file", metavar="FILE", nargs="?")
-    parser.set_defaults(data_dir=DATA_DIR_DEFAULT, expected_endpoints=(), target_label="--to")
+    parser.set_defaults(
+        data_dir=DATA_DIR_DEFAULT, expected_endpoints=(), target_label="--to", is_subcommand=False
+    )
     options, unknown = parser.parse_known_args(args)
     if unknown:
         hint = "flags for the servers go after --"

@@ -119,8 +119,19 @@ def _run_local_action(manager: ClusterManager, options: argparse.Namespace) -> i
     elif creates_cluster_by_restore(options):
         _restore(manager, options)
     else:
+        # `--action status` has always shown three nodes that are down, and scripts read --json.
+        is_report = options.action == "status" and not (
+            options.json or options.wait or options.watch
+        )
+        if is_report and options.is_subcommand and _has_no_cluster(manager):
+            manager.check_founded()
         return _run_remote_action(manager, options)
     return 0
+
+
+def _has_no_cluster(manager: ClusterManager) -> bool:
+    """Whether the data directory has no cluster, and no node answers at its ports either."""
+    return not manager.is_founded and not any(node.role for node in manager.status().nodes)
 
 
 def _restore(manager: ClusterManager, options: argparse.Namespace) -> None:

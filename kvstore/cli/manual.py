@@ -29,10 +29,11 @@ _ROOT: Final = _PACKAGE / "manual" if (_PACKAGE / "manual").is_dir() else _PACKA
 _SECONDARY: Final = re.compile(
     r"changelog|adr/|deploy/(?!readme)|file_m|impl|archit|testing_g|raft_t|bench"
 )
+_FOR_USERS: Final = "Test your application"  # a section of such a page
 _SECONDARY_WEIGHT: Final = 0.3
 _HEADING_WEIGHT: Final = 3.0
 _STOP_WORDS: Final = frozenset(
-    "a an and are can do does how i in is it my of the to what when which with".split()  # noqa: SIM905
+    "a an and are can do does how i in is it my of the to use what when which with".split()  # noqa: SIM905
 )
 OTHER_SECTIONS_MAX: Final = 6
 
@@ -163,7 +164,7 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
             rarity[stem] * (n / (n + saturation) + _HEADING_WEIGHT * (stem in map(_stem, heading)))
             for stem, n in counts.items()
         )
-        if _SECONDARY.match(section.page):
+        if _SECONDARY.match(section.page) and section.heading != _FOR_USERS:
             return heading == tokens and len(page_names) == 1, score * _SECONDARY_WEIGHT
         return heading == tokens, score
 

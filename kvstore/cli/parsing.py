@@ -80,6 +80,7 @@ def parse_subcommand(args: Sequence[str], server_args: Sequence[str] | None) -> 
     check_endpoints(parser, options, server_args)
     _apply_endpoints_variable(parser, row, options, server_args)
     options.data_dir = options.data_dir or DATA_DIR_DEFAULT
+    options.is_subcommand = True
     return options
 
 

@@ -225,7 +225,7 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
     "restore": Subcommand(
         "Restore a backup, or the data of a past time",
         "Creates a new cluster on this machine, from FILE or with --at. With --keys or --to, the "
-        "running cluster keeps serving. --at needs nodes that run with --backup-every.",
+        "running cluster keeps serving. --at needs the log: --backup-every keeps it, and a young cluster still has it.",
         (
             "restore monday.kv",
             "restore --at 10:32 --keys 'user:*'",

@@ -100,5 +100,7 @@ def split_url(url: str) -> tuple[str, list[str]]:
     """Split ``redis://a,b,c/0`` into ``redis://a/0``, which redis-py can parse, and ``[b, c]``."""
     if (match := _URL.fullmatch(url)) is None:
         return url, []  # redis-py says what is wrong with it
+    if re.match(r"//|[^?#]*[,;]", match[3]):  # redis-py would ignore the rest, and the database
+        raise ValueError("name all nodes in one URL, as in redis://a:6379,b:6379,c:6379/0")
     first, *others = match[2].split(",")
     return match[1] + first + match[3], others

@@ -37,7 +37,8 @@ from raft.storage.log_archive import (
 )
 from raft.storage.wal_format import DataDirError, decode_identity
 
-# A deletion is reported if it removed at least this share of all keys, and this many.
+# A deletion is reported if it removed at least this share of all keys, and this many; or if
+# it was a flush that left no key.
 _LARGE_SHARE: Final = 0.1
 _LARGE_KEYS: Final = 10
 MANUAL_BACKUPS_SHOWN: Final = 3
@@ -173,7 +174,8 @@ class Replay:
                     return header
                 keys_before = len(store)
                 header = apply_entry(header, store, entry)
-                if (gone := keys_before - len(store)) >= _LARGE_KEYS:
+                gone = keys_before - len(store)
+                if gone >= _LARGE_KEYS or gone == keys_before > 0:
                     self._record_mass_deletion(joined, entry_ms, gone, keys_before)
             self._progress(entry_ms)
         if store.applied_index < self._history.logs[0].last[1]:
@@ -209,7 +211,8 @@ class Replay:
     def _record_mass_deletion(
         self, entry: Entry, entry_ms: int, gone: int, keys_before: int
     ) -> None:
-        if gone >= _LARGE_SHARE * keys_before and (commands := _client_command_names(entry)):
+        commands = _client_command_names(entry) if gone >= _LARGE_SHARE * keys_before else ""
+        if commands and (gone >= _LARGE_KEYS or "FLUSH" in commands):
             self.last_large_deletion = WriteSummary(entry_ms, commands, gone, keys_before)
 
 

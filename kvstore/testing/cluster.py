@@ -170,6 +170,11 @@ class Cluster:
 
     def primary(self) -> Node:
         """Wait until a node that is neither frozen nor partitioned is the primary, and return it."""
+        voters = [each for each in self.nodes if not each._settings.learner]
+        if voters and 2 * sum(each.pid is not None for each in voters) <= len(voters):
+            raise ClusterError(
+                "there can be no primary: too many nodes are killed. Call restart or heal"
+            )
         name = self._await(self._primary_status, _HAS_PRIMARY)["node_id"]
         return next(node for node in self.nodes if node.name == name)
 
@@ -182,8 +187,9 @@ class Cluster:
 
     # ---- Faults ----
 
-    def kill(self, node: Node) -> None:
+    def kill(self, node: Node | str) -> None:
         """Kill a node with SIGKILL, as in a crash."""
+        node = self._find(node)
         self._call("kill", node.name)
         node.pid = None
         self._frozen.discard(node)
@@ -194,23 +200,26 @@ class Cluster:
         self.kill(node)
         return node
 
-    def freeze(self, node: Node) -> None:
+    def freeze(self, node: Node | str) -> None:
         """Stop a node with SIGSTOP: its connections stay open, and it answers nothing."""
+        node = self._find(node)
         if node.pid and node not in self._frozen:
             self._call("freeze", node.name)
             self._frozen.add(node)
 
-    def partition(self, node: Node) -> None:
+    def partition(self, node: Node | str) -> None:
         """Cut off a node from the other nodes. Clients still reach it."""
+        node = self._find(node)
         self._isolate(self._isolated | {node})
 
     # ---- Repairs ----
 
-    def restart(self, node: Node) -> None:
+    def restart(self, node: Node | str) -> None:
         """Kill a node if it runs, and start it with its data and without faults.
 
         Waits until it has caught up, or, while no majority is up, until it answers.
         """
+        node = self._find(node)
         self.kill(node)
         self._isolate(self._isolated - {node})
         self._start(node)
@@ -303,6 +312,13 @@ class Cluster:
 
     def _run_on_primary(self, command: str) -> bool:
         return self.primary()._ask(command).get("status") == "OK"
+
+    def _find(self, node: Node | str) -> Node:
+        """The node, which may be given by its name."""
+        for each in self.nodes:
+            if node in (each, each.name):
+                return each
+        raise ValueError(f"{node!r} is none of {[each.name for each in self.nodes]}")
 
     def _is_up(self, node: Node) -> bool:
         return node.pid is not None and node not in self._frozen | self._isolated

@@ -28,7 +28,7 @@ def empty_directory(tmp_path: Path, monkeypatch) -> None:
 def parsed(line: str) -> dict[str, object]:
     options, server_args = _parse_args(shlex.split(line))
     given = {name: value for name, value in vars(options).items() if value}
-    for name in ("operands", "target_label", "file"):
+    for name in ("operands", "target_label", "file", "is_subcommand"):
         given.pop(name, None)
     return given | {"server_args": server_args}
 
@@ -173,7 +173,7 @@ def test_variable_that_names_the_local_cluster_leaves_it_to_its_manager(
     endpoint: str, status: int, monkeypatch
 ) -> None:
     """Only that restarts nodes in monitor, and moves a removed node's data aside."""
-    manager = ClusterManager(3, 7000, "unused")
+    manager = ClusterManager(3, 7000, Path("unused"))
     Path("data").mkdir()
     Path("data", RECORD_NAME).touch()
     monkeypatch.setattr("kvstore.cli.actions.ClusterRecord.load", lambda path: object())
@@ -183,6 +183,12 @@ def test_variable_that_names_the_local_cluster_leaves_it_to_its_manager(
     monkeypatch.setenv("KV_ENDPOINTS", endpoint)
 
     assert main(["monitor"]) == status
+
+
+def test_status_without_a_cluster_says_so_instead_of_showing_dead_nodes(capsys) -> None:
+    assert main(["status", "--data-dir", "typo", "--base-port", str(find_free_ports(3)[0])]) == 1
+
+    assert "there is no cluster in typo/" in capsys.readouterr().err
 
 
 def test_wrong_variable_is_named_by_the_manager_and_ignored_by_a_server(monkeypatch, capsys):

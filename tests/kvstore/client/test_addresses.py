@@ -235,7 +235,7 @@ def test_node_when_it_has_joined_no_cluster_yet_then_is_passed_over(
 
 def test_address_when_a_redis_is_there_then_the_error_says_so() -> None:
     """Its port is the default of both."""
-    with pytest.raises(ConnectionError, match="no node of this store, maybe Redis"):
+    with pytest.raises(ConnectionError, match="no node of KV Store, maybe Redis"):
         ClusterView.parse(BadRequestError("wrong number of arguments for 'cluster' command"))
 
 

@@ -117,6 +117,8 @@ def test_blocked_clients_when_one_waits_then_it_counts_until_it_leaves(
     """Those with a time limit count once more."""
     with connect(server) as forever, connect(server) as limited:
         forever.sendall(b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$1\r\n0\r\n")
+        while blocked(server) < 1:  # so that it is first in the queue
+            pass
         limited.sendall(b"*3\r\n$5\r\nBLPOP\r\n$1\r\nq\r\n$2\r\n99\r\n")
         while blocked(server) < 2:
             pass

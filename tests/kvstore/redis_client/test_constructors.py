@@ -73,6 +73,8 @@ REFUSED = {
     ),
     "with TLS": lambda kv, library: kv.from_url("rediss://a", connection_class=kv.Connection),
     "host:port": lambda kv, library: kv.from_url("redis://a,b:port"),
+    "in one URL": lambda kv, library: kv.from_url("redis://a:1,redis://b:2"),
+    "all nodes in one": lambda kv, library: kv.from_url("redis://a:1/2,b:2/2"),
     "positive number": lambda kv, library: kv.from_url("redis://a?silence_timeout=0"),
     "true or false": lambda kv, library: kv.from_url("redis://a?keep_watches=maybe"),
 }

@@ -514,8 +514,9 @@ def test_failover_settings_reach_raft() -> None:
     assert (given.early_failover, given.preferred_leader) == (False, "node2")
 
 
-def test_invalid_backup_command_is_not_echoed_because_it_may_hold_secrets() -> None:
+@pytest.mark.parametrize("command", ["upload 's3cret", "upload s3cret && echo done"])
+def test_invalid_backup_command_is_not_echoed_because_it_may_hold_secrets(command: str) -> None:
     with pytest.raises(ConfigError, match="--backup-command") as refused:
-        parse_settings(["--backup-every", "1h", "--backup-command", "upload 's3cret"], {})
+        parse_settings(["--backup-every", "1h", "--backup-command", command], {})
 
     assert "s3cret" not in str(refused.value)

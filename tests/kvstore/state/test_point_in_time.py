@@ -220,10 +220,11 @@ def test_pasts_when_a_log_is_damaged_then_says_so_and_uses_the_others(tmp_path: 
     assert complaints == [f"{tmp_path / 'a'} is left out: not a segment of the log"]
 
 
-def test_replay_when_many_keys_were_deleted_then_reports_what_an_operator_looks_for(
-    tmp_path: Path,
+@pytest.mark.parametrize("count", [3, 50])
+def test_replay_when_keys_were_flushed_then_reports_what_an_operator_looks_for(
+    tmp_path: Path, count: int
 ) -> None:
-    lines = [f"MSET {' '.join(f'k{n} v' for n in range(50))}", "FLUSHALL", "PURGE", "SET a 1"]
+    lines = [f"MSET {' '.join(f'k{n} v' for n in range(count))}", "FLUSHALL", "PURGE", "SET a 1"]
     log = [*entries(1, 3), *(command(i, line, i) for i, line in enumerate(lines, start=4))]
     for name in "ab":
         write_member(tmp_path, name, log)
@@ -235,5 +236,5 @@ def test_replay_when_many_keys_were_deleted_then_reports_what_an_operator_looks_
 
     assert before.last_large_deletion is None
     assert before.first_excluded_write == (second(5), "FLUSHALL", 0, 0)
-    assert after.last_large_deletion == (second(5), "FLUSHALL", 50, 50)
+    assert after.last_large_deletion == (second(5), "FLUSHALL", count, count)
     assert after.first_excluded_write == (second(7), "SET", 0, 0)

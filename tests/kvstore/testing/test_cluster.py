@@ -95,7 +95,9 @@ def test_nodes_when_all_were_killed_then_restart_one_by_one_with_their_data(
 ) -> None:
     run(cluster.primary(), "SET", "k", 1)
     for node in cluster.nodes:
-        cluster.kill(node)
+        cluster.kill(node.name)
+    with pytest.raises(ClusterError, match="too many nodes are killed"):
+        cluster.primary()
 
     for node in cluster.nodes[:2]:
         cluster.restart(node)
