@@ -323,6 +323,11 @@ class Batch:
         self, writes: list[Request], acl_index: int, ack_before_apply: bool
     ) -> None:
         """Queue writes for the next proposal, and fail those whose clients have given up."""
+        # The proposal may be forwarded now. A client that only the primary serves must be redirected.
+        _return_to_client_threads(
+            [each for each in writes if not each.client.is_served_by_any_node]
+        )
+        writes = [each for each in writes if each.client.is_served_by_any_node]
         gave_up = [request.client.disconnected_while_waiting for request in writes]
         if waiting := [each for each, left in zip(writes, gave_up, strict=True) if not left]:
             self._writes[ack_before_apply], self._acl_indexes[ack_before_apply] = waiting, acl_index

@@ -16,6 +16,8 @@ from kvstore.server import batch
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import decode_payload
 from kvstore.version import PROGRAM
+from raft.core.errors import AskAgainError, NotLeaderError
+from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
 from tests.raft.support.waits import in_thread
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
@@ -310,3 +312,26 @@ def test_write_when_its_client_left_before_the_next_primary_came_then_it_is_not_
 
     assert clients[1].recv(100) == b"+OK\r\n"
     assert [node.store.keys.get(key) for key in (b"gone", b"here")] == [None, b"1"]
+
+
+def test_plain_text_write_when_the_leadership_is_lost_meanwhile_then_is_not_forwarded(
+    server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the primary serves the plain-text protocol."""
+    agree_on(node.store, PROGRAM.level)
+
+    def check_leading() -> None:
+        raise NotLeaderError(Member("n", "node2", "127.0.0.1", 6380, 16380, voter=True))
+
+    def lose_leadership(commands: object, on_done: Any, **options: object) -> None:
+        monkeypatch.undo()  # the next proposal would be forwarded, and succeed
+        node.is_leader, node.check_leading = False, check_leading
+        pending = PendingRequest(1, 0.0, on_done)
+        pending.error = AskAgainError()
+        pending.finish()
+
+    monkeypatch.setattr(node, "propose_later", lose_leadership)
+    with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as sock:
+        sock.sendall(b"SET owner late\n")
+
+        assert b'"NOT_PRIMARY"' in sock.recv(1000)
