@@ -930,7 +930,10 @@ class KeyValueStore:
         validate(argv)
         if argv[1].upper() != b"ACK":
             raise BadRequestError("only ONCE ACK is a write")
-        session, batch = int(argv[2]), int(argv[3])
+        return self._settle_pop(keys, int(argv[2]), int(argv[3]))
+
+    def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
+        """Drop the undo record of a batch's pop. Returns whether the pop stays in effect."""
         suffix = batch_suffix(session, batch)
         names = [name for name in self.deliveries if name.endswith(suffix)]
         if not names:
@@ -940,13 +943,14 @@ class KeyValueStore:
         return 1
 
     def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """UNACK: undo an acknowledged pop, and make 0 the kept reply to its ACK."""
+        """UNACK: undo a pop, whether or not its ACK was applied, and make 0 the ACK's kept reply."""
         session, batch, attempt, pop_batch = map(int, argv[1:5])
         batches, now_ms = self.sessions.batches, self.context.now_ms
         # It takes the position after the ACK. So it runs once, and not after a fence.
         if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
             return 0
-        if batches.is_pop_settled(session, pop_batch) and self._undo_pop(keys.number, argv[5:]):
+        # Not left to a later REQUEUE: a client that gets 0 pops again, and would pass this element.
+        if self._settle_pop(keys, session, pop_batch) and self._undo_pop(keys.number, argv[5:]):
             batches.set_settled_pop(session, 0)
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
         batches.keep(BatchTag(session, batch, attempt, 0, 0), (reply,), now_ms, count=2)

@@ -204,9 +204,9 @@ def _run(
 ) -> None:
     cluster, notes = stage.cluster, plain.notes
     before = resource_counts(cluster)
-    others = [
-        kind(cluster.full_addresses, notes, result.seed) for kind in (*WORKLOADS, ExactlyOnce)
-    ]
+    # A cluster with an older node has no batch sessions.
+    kinds = WORKLOADS if fault.first_server_script else (*WORKLOADS, ExactlyOnce)
+    others = [kind(cluster.full_addresses, notes, result.seed) for kind in kinds]
     load = Load(notes, [*others, plain, Workers(cluster, notes, result.seed)])
 
     def enough() -> bool:

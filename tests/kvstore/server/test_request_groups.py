@@ -54,6 +54,7 @@ def test_messages_of_scripts_and_of_requests_between_them_keep_their_order(
     publish = "return redis.call('PUBLISH', 'news', ARGV[1])"
     with client.pubsub() as listener:
         listener.subscribe("news")
+        assert listener.get_message(timeout=60)  # the confirmation
         together(
             client,
             ("SET", "a", "1"),
@@ -67,8 +68,8 @@ def test_messages_of_scripts_and_of_requests_between_them_keep_their_order(
             ],
         )
 
-        heard = [listener.get_message(timeout=60) for _ in range(11)]
-    assert [message and message["data"] for message in heard[1:]] == [*map(str, range(10))]
+        heard = [listener.get_message(timeout=60) for _ in range(10)]
+    assert [message and message["data"] for message in heard] == [*map(str, range(10))]
 
 
 def test_requests_beside_scripts_when_none_can_run_then_they_are_done(

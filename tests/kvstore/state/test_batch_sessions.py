@@ -161,6 +161,19 @@ def test_unack_requeues_once_and_not_after_the_client_has_resumed(has_resumed):
     assert node.replies()[0] == (b":%d\r\n" % has_resumed,)
 
 
+def test_unack_of_an_ack_that_was_never_applied_requeues_before_the_client_pops_again():
+    node = Node()
+    node.write(b"RPUSH q a b".split())
+    name = f"0:1:{FIRST}"
+    node.do(f"DELIVER {name} BLPOP q 0")
+
+    node.write([b"UNACK", *numbers(1, FIRST + 1, 0, FIRST), b"LPUSH", b"q", b"a"])
+
+    assert node.replies()[0] == (b":0\r\n",)
+    assert read_one(node.store, b"LRANGE q 0 -1".split(), NOW) == [b"a", b"b"]
+    assert node.write([b"REQUEUE", name.encode()]) == 0
+
+
 def test_restore_drops_the_sessions():
     node = Node()
     node.do("INCR n")

@@ -122,6 +122,7 @@ def test_long_write_lets_others_pass_and_goes_back_to_its_caller_when_the_leader
 
     assert isinstance(write.resume().error, AskAgainError)
     assert follower.holds("long") is None
+    trio.leader()  # the follower may not have heard from the new one yet
     assert follower.node.propose([LONG], forward_to_leader=True).results == ["OK"]
     assert follower.machine.parts.saved() == []
 
