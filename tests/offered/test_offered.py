@@ -119,7 +119,7 @@ def is_understood(command_line: str) -> bool:
             case "cluster_manager.py":
                 cluster_manager._parse_args(arguments)
             case "example_client.py":
-                example_client._build_parser().parse_args(arguments)
+                example_client._parse_args(arguments)
     except (SystemExit, ConfigError):
         return False
     return True
