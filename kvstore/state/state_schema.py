@@ -28,11 +28,13 @@ from kvstore import manual_links
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
 from kvstore.state.replica_stream import SavedStream, StreamOffsetChecksum
 from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
-from kvstore.version import BLOCKS_LEVEL, CHUNKS_LEVEL, PROGRAM
+from kvstore.version import BATCH_SESSIONS_LEVEL, BLOCKS_LEVEL, CHUNKS_LEVEL, PROGRAM
 from raft.core.chunks import CHUNK_KEY_BYTES
 from raft.core.errors import StateError
 
-FORMATS: Final = (1, 4, 5, 6)
+# Each format, and the cluster level from which it is written.
+_FIRST_LEVELS: Final = {1: 1, 4: 2, 5: BLOCKS_LEVEL, 6: CHUNKS_LEVEL, 7: BATCH_SESSIONS_LEVEL}
+FORMATS: Final = tuple(_FIRST_LEVELS)
 _APPLICATION_ID: Final = 0x4B565354  # "KVST", which file(1) can show
 FILE_HEADER_BYTES: Final = 72  # up to the end of the application id
 
@@ -108,6 +110,8 @@ CREATE TABLE stream(
     tail BLOB NOT NULL, digest BLOB NOT NULL)
 """,
     6: "CREATE TABLE part(name BLOB NOT NULL UNIQUE, digest BLOB NOT NULL, data BLOB NOT NULL)",
+    # No new table. But ``session`` has batch sessions too, which older versions take for damage.
+    7: "",
 }
 # In ``change``, the version of a deleted key. No write has it.
 _TOMBSTONE: Final = 0
@@ -138,7 +142,7 @@ class UnknownStateVersionError(StateDbError):
         super().__init__(
             path,
             f"format version {version}, and version {PROGRAM.version} of this program reads only "
-            "versions 1, 4, 5 and 6",
+            f"versions {', '.join(map(str, FORMATS))}",
             "Start the version of the program that wrote it.",
         )
 
@@ -256,7 +260,7 @@ def write_header(connection: sqlite3.Connection, header: StateHeader) -> None:
 def common_format_version(header: StateHeader) -> int:
     """The format that all members can read."""
     level = header.cluster_level.level
-    return 1 if level == 1 else 4 if level < BLOCKS_LEVEL else 5 if level < CHUNKS_LEVEL else 6
+    return max(version for version, first_level in _FIRST_LEVELS.items() if first_level <= level)
 
 
 def upgrade_format(connection: sqlite3.Connection, to: int) -> None:

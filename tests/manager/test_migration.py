@@ -7,6 +7,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, repeat
@@ -18,6 +19,7 @@ import pytest
 import redis
 from redis.exceptions import MovedError
 
+import kvstore.redis
 from kvstore.data.dump import encode_dump, with_trailer
 from kvstore.data.rdb.serialization import ExpiringHashValue, RdbError, SetValue
 from kvstore.errors import MovedAwayError
@@ -327,6 +329,29 @@ def test_migration_when_clients_write_all_the_time_then_each_write_is_done_once(
         counted = int(target.get(f"count {number}") or 0)
         assert counted - done in (0, 1), "the last round may have been cut short"
         assert target.llen(f"list {number}") - done in (0, 1)
+
+
+@pytest.mark.slow
+def test_migration_when_a_batch_session_writes_then_the_target_has_what_was_acknowledged(
+    nodes: Cluster, target: Any, here: Any
+) -> None:
+    """``kvstore.redis`` waits out the pause, and then reports MOVED like redis-py."""
+
+    def count() -> int:
+        done = 0
+        client = kvstore.redis.Redis("127.0.0.1", nodes.address("node2").port)
+        with client, suppress(MovedError):
+            while True:
+                assert client.incr("count") == done + 1
+                done += 1
+        return done
+
+    with ThreadPoolExecutor(1) as pool:
+        counted = pool.submit(count)
+        eventually(lambda: here.get("count"), "the client writes")
+        assert "Writes stopped for" in run(nodes, target)
+
+    assert int(target.get("count")) == counted.result()
 
 
 @pytest.mark.slow

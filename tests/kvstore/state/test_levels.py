@@ -401,7 +401,7 @@ def test_state_at_level_1_has_the_file_format_that_0_1_0_reads(tmp_path: Path) -
 
     # SQLite keeps user_version at byte 60; the seal has our version behind its magic.
     versions = [(data[60:64][-1], data[data.rindex(b"KVSS") + 4 :][3]) for data in (first, second)]
-    assert versions == [(1, 1), (6, 6)]
+    assert versions == [(1, 1), (7, 7)]
     assert LEVEL_1.hash == 0
 
 
@@ -411,9 +411,9 @@ def test_state_of_a_newer_release_is_refused_with_its_version(
     """To read it as far as possible would lose the rest."""
     with open_db(tmp_path) as db:
         flush(store, db)
-    monkeypatch.setattr(state_schema, "FORMATS", (1, 4, 5))
+    monkeypatch.setattr(state_schema, "FORMATS", (1, 4, 5, 6))
 
-    with pytest.raises(state_schema.StateDbError, match=r"format version 6.*Start the version"):
+    with pytest.raises(state_schema.StateDbError, match=r"format version 7.*Start the version"):
         load(tmp_path)
 
 

@@ -331,7 +331,7 @@ def tampered(path: Path, change: str) -> None:
         ("PRAGMA application_id = 1", "not a state of this program"),
         (
             "PRAGMA user_version = 3",
-            "format version 3, .* reads only versions 1, 4, 5 and 6",
+            "format version 3, .* reads only versions 1, 4, 5, 6, 7",
         ),
     ],
 )
@@ -358,8 +358,8 @@ def test_stream_when_a_row_is_in_no_database_then_refused(backup: Path, database
 def test_stream_when_sealed_by_another_version_then_refused(backup: Path) -> None:
     """A clear error instead of a wrong guess."""
     data = bytearray(backup.read_bytes())
-    data[-snapshots._TRAILER.size + 7] = 7
+    data[-snapshots._TRAILER.size + 7] = 99
     backup.write_bytes(data)
 
-    with pytest.raises(UnknownStateVersionError, match="format version 7"):
+    with pytest.raises(UnknownStateVersionError, match="format version 99"):
         verify_backup(backup)
