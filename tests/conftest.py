@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 import threading
@@ -85,6 +86,11 @@ def has_no_login() -> Iterator[None]:
     """The manager's functions remember their login for the whole process."""
     yield
     use_login(Login())
+
+
+def pytest_collection_finish() -> None:
+    """Keep the collected tests out of garbage collection, which would take a tenth of the time."""
+    gc.freeze()
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
