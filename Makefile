@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check tables test proofs sim bench growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
+.PHONY: help check tables test proofs exhaustive sim bench growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -24,8 +24,11 @@ test:  ## the fast tests, without server processes
 	$(PYTHON) -m pytest -m "not (slow or proof or cluster)"
 
 # Most proofs wait for server processes, so two modules at a time would leave a core idle.
-proofs:  ## all tests that the README's command leaves out: seeds, mutants, crashes, power loss, fuzzing, operations
-	$(PYTHON) -m pytest -v -n 3 -m "(slow or proof or cluster) and not acceptance"
+proofs:  ## the long tests that CI runs after the README's command: seeds, mutants, crashes, power loss, fuzzing, operations
+	$(PYTHON) -m pytest -v -n 3 -m "(slow or proof or cluster) and not acceptance and not exhaustive"
+
+exhaustive:  ## the rest of the sweeps that `make proofs` samples: mutants, seeds, damaged bytes
+	$(PYTHON) -m pytest -v -m "(slow or proof or cluster) and not acceptance and exhaustive"
 
 mutants:  ## do the tests notice stores that are broken on purpose?
 	$(PYTHON) -m tests.mutants

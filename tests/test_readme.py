@@ -148,16 +148,17 @@ def quickstart(port: int) -> str:
     return text
 
 
-def test_every_test_runs_with_the_readmes_command_or_with_make_proofs() -> None:
-    """Whatever its markers are. ``.ci/run`` runs both."""
+def test_every_test_runs_with_the_readmes_command_or_one_make_target() -> None:
+    """Whatever its markers are. ``.ci/run`` runs all but ``make exhaustive``."""
     assert block("test").endswith("&& .venv/bin/python -m pytest")
     settings = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["pytest"]["ini_options"]
     of_readme = settings["addopts"][settings["addopts"].index("-m") + 1]
-    (of_proofs,) = re.findall(r"^proofs:.*\n.* pytest .*-m \"(.+)\"$", MAKEFILE, re.MULTILINE)
+    of_make = re.findall(r'(?m)^(?:proofs|exhaustive):.*\n.* pytest .*-m "(.+)"$', MAKEFILE)
+    markers = [line.partition(":")[0] for line in settings["markers"]]
 
-    for marks in itertools.product([False, True], repeat=4):
-        has = dict(zip(("slow", "proof", "cluster", "acceptance"), marks, strict=True))
-        assert eval(of_readme, has) != eval(of_proofs, has), has
+    for marks in itertools.product([False, True], repeat=len(markers)):
+        has = dict(zip(markers, marks, strict=True))
+        assert sum(eval(selection, has) for selection in (of_readme, *of_make)) == 1, has
     for name in tracked_files():
         if Path(name).name.startswith("test_"):
             assert {name, name.partition("/")[0]} & {*settings["testpaths"]}, name

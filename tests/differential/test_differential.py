@@ -16,6 +16,7 @@ from tests.differential.histories import History, Request, chosen
 from tests.differential.runner import compare, random_histories, recorded
 from tests.differential.servers import Address, our_server, play, redis_server
 from tests.support.program import ROOT
+from tests.support.sampling import sample
 
 needs_redis = pytest.mark.skipif(
     not shutil.which("redis-server"), reason="redis-server is not installed: see the recording"
@@ -72,9 +73,10 @@ def test_recording_has_all_chosen_requests() -> None:
 
 @needs_redis
 @pytest.mark.proof
-def test_answers_are_those_of_redis(ours: Address, redis: Address) -> None:
+@pytest.mark.parametrize("first", sample(range(10_000, 10_505, 101), every=5))
+def test_answers_are_those_of_redis(ours: Address, redis: Address, first: int) -> None:
     """These requests follow from the command table as it is now."""
-    histories = (*chosen(), *random_histories(range(10_000, 10_505)))
+    histories = (*chosen(), *random_histories(range(first, first + 101)))
     differences = (compare(history, ours, redis) for history in histories)
 
     found = [difference for difference in differences if difference]

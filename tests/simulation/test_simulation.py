@@ -12,18 +12,22 @@ import os
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator
+from functools import cache
 from multiprocessing.pool import AsyncResult, Pool
 
 import pytest
 
 from tests.simulation.simulator import run
 from tests.support.program import ROOT
+from tests.support.sampling import sample
 
 SEEDS = range(200)
 SEEDS_PER_TEST = 10
 # A process that has not answered by then prints where it is. pytest's own limit comes later.
 STACK_S = 900
+
+Histories = Callable[[int], AsyncResult[Counter[str]]]
 
 # How often each thing has to happen in all histories together: what never happens is not tested.
 EXPECTED = {
@@ -171,27 +175,24 @@ def _history(seed: int) -> Counter[str]:
 
 
 @pytest.fixture(scope="module")
-def histories(processes: Pool) -> Sequence[AsyncResult[Counter[str]]]:
-    """All histories, by seed; a test waits for those that it needs."""
-    return [processes.apply_async(_history, (seed,)) for seed in SEEDS]
+def histories(processes: Pool) -> Histories:
+    """Starts the history of a seed, unless an earlier test has."""
+    return cache(lambda seed: processes.apply_async(_history, (seed,)))
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("first", SEEDS[::SEEDS_PER_TEST])
-def test_simulation_of_many_seeds_breaks_no_invariant(
-    histories: Sequence[AsyncResult[Counter[str]]], first: int
-) -> None:
+@pytest.mark.parametrize("first", sample(SEEDS[::SEEDS_PER_TEST], every=2))
+def test_simulation_of_many_seeds_breaks_no_invariant(histories: Histories, first: int) -> None:
     """Whatever fails, Raft's safety holds (figure 3 of the paper), and clients see one store."""
-    for history in histories[first : first + SEEDS_PER_TEST]:
+    for history in [histories(seed) for seed in SEEDS[first : first + SEEDS_PER_TEST]]:
         history.get()
 
 
 @pytest.mark.proof
-def test_simulation_of_many_seeds_brings_about_whatever_can_happen(
-    histories: Sequence[AsyncResult[Counter[str]]],
-) -> None:
+@pytest.mark.exhaustive
+def test_simulation_of_many_seeds_brings_about_whatever_can_happen(histories: Histories) -> None:
     happened: Counter[str] = Counter()
-    for history in histories:
+    for history in [histories(seed) for seed in SEEDS]:
         happened += history.get()
 
     assert {

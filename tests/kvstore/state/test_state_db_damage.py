@@ -14,6 +14,7 @@ from kvstore.state import snapshots, state_schema
 from kvstore.state.snapshots import verify_backup
 from kvstore.state.state_schema import StateDbError, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
+from tests.support.sampling import sample
 from tests.support.states import (
     State,
     copy_directory,
@@ -28,10 +29,12 @@ from tests.support.states import (
 
 FLIPS = (0x01, 0x80, 0xFF)
 PAGE_BYTES = 4096
+PARTS = 7
 
 
 # From level 4 on a state has a list of changes.
 at_each_level = pytest.mark.parametrize("store", [1, 3], indirect=True)
+in_parts = pytest.mark.parametrize("part", sample(range(PARTS), every=PARTS))
 
 
 @pytest.fixture
@@ -60,9 +63,10 @@ def save(directory: Path, store: KeyValueStore) -> bytes:
     return (directory / "state.db").read_bytes()
 
 
-def worth_a_flip(data: bytes) -> Iterable[int]:
-    """Every byte that says something, and some of those between, which are zeros."""
-    return (at for at in range(len(data)) if data[at] or any(data[at - 4 : at]) or at % 61 == 0)
+def worth_a_flip(data: bytes, part: int) -> Iterable[int]:
+    """Offsets in one of the interleaved parts: every byte that says something, and some zeros."""
+    offsets = [at for at in range(len(data)) if data[at] or any(data[at - 4 : at]) or at % 61 == 0]
+    return offsets[part::PARTS]
 
 
 def found_in(directory: Path) -> State | None:
@@ -82,14 +86,15 @@ def found_in(directory: Path) -> State | None:
 
 @pytest.mark.proof
 @at_each_level
+@in_parts
 def test_load_when_any_byte_is_flipped_then_refused_or_the_same(
-    tmp_path: Path, store: KeyValueStore
+    tmp_path: Path, store: KeyValueStore, part: int
 ) -> None:
     """Not one wrong byte passes; where nothing is stored, a flip does no harm, then or later."""
     data, intact = save(tmp_path, store), state(store)
     refused = 0
 
-    for at in worth_a_flip(data):
+    for at in worth_a_flip(data, part):
         damaged = bytearray(data)
         damaged[at] ^= FLIPS[at % 3]
         (tmp_path / "state.db").write_bytes(damaged)
@@ -101,7 +106,7 @@ def test_load_when_any_byte_is_flipped_then_refused_or_the_same(
             assert found_in(tmp_path) in (None, later), at
         (tmp_path / "state.db-wal").unlink(missing_ok=True)
 
-    assert refused > 2000
+    assert refused > 2000 / PARTS
 
 
 def go_on(directory: Path) -> State:
@@ -178,8 +183,9 @@ def killed(
 
 @pytest.mark.proof
 @at_each_level
+@in_parts
 def test_load_when_any_byte_of_the_wal_is_flipped_then_refused_or_old_or_new(
-    tmp_path: Path, killed: tuple[Path, State, State]
+    tmp_path: Path, killed: tuple[Path, State, State], part: int
 ) -> None:
     """A save that has not returned may be lost, but only as a whole; the log still has it."""
     directory, old, new = killed
@@ -187,14 +193,14 @@ def test_load_when_any_byte_of_the_wal_is_flipped_then_refused_or_old_or_new(
     assert found_in(copy_directory(directory, tmp_path / "copy")) == new
     found = []
 
-    for at in worth_a_flip(data):
+    for at in worth_a_flip(data, part):
         copy = copy_directory(directory, tmp_path / "copy")
         damaged = bytearray(data)
         damaged[at] ^= 0xFF
         (copy / "state.db-wal").write_bytes(damaged)
         found.append(found_in(copy))
         assert found[-1] in (None, old, new), at
-    assert found.count(old) > 1000
+    assert found.count(old) > 1000 / PARTS
 
 
 @pytest.mark.slow

@@ -779,7 +779,10 @@ print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize(("options", "megabytes_max"), [("", 450), ("EX 1000", 600)])
+@pytest.mark.parametrize(
+    ("options", "megabytes_max"),
+    [("", 450), pytest.param("EX 1000", 600, marks=pytest.mark.exhaustive)],
+)
 def test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated(
     options: str, megabytes_max: int
 ) -> None:
