@@ -55,7 +55,7 @@ WARM_UP_S = 3.0
 ALONE_S = 30.0
 SAVING_S = 40.0
 # A save is due when half of it is full. The open loop fills that in about eight seconds.
-SAVING_LOG = "4MiB"
+SAVING_LOG = "1MiB"
 FAILOVERS = 20
 STOPS = 5
 SETTLE_S = 1.0  # between two failovers

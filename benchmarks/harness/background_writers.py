@@ -38,7 +38,7 @@ from kvstore.errors import KVError
 
 KEY_PREFIX = "key:"  # 16 bytes with its digits
 VALUE_BYTES = 64
-RATE = 2000  # writes per second of the open loop
+RATE = 500  # writes per second of the open loop; near the limit, latency would measure the backlog
 CONNECTIONS = 8
 CLIENTS = 4  # of the closed loop
 RECEIVE_BYTES = 64 * 1024
@@ -108,7 +108,7 @@ class _WriterProcess:
 
 
 class OpenLoop(_WriterProcess):
-    """``with OpenLoop(port, keys) as load``: 2,000 SETs per second of ``keys`` keys."""
+    """``with OpenLoop(port, keys) as load``: ``RATE`` SETs per second of ``keys`` keys."""
 
     def __init__(self, port: int, keys: int) -> None:
         super().__init__("open-loop", f"--port={port}", f"--keys={keys}")
