@@ -71,16 +71,25 @@ def test_recording_has_all_chosen_requests() -> None:
     assert [history.title for history in chosen() if titles.get(history.title) != history] == []
 
 
+def assert_same_replies(histories: Iterable[History], ours: Address, redis: Address) -> None:
+    differences = (compare(history, ours, redis) for history in histories)
+
+    found = [difference for difference in differences if difference]
+    assert not found, show(found[:5])
+
+
+@needs_redis
+@pytest.mark.proof
+def test_replies_to_chosen_requests_are_those_of_redis(ours: Address, redis: Address) -> None:
+    assert_same_replies(chosen(), ours, redis)
+
+
 @needs_redis
 @pytest.mark.proof
 @pytest.mark.parametrize("first", sample(range(10_000, 10_505, 101), every=5))
 def test_answers_are_those_of_redis(ours: Address, redis: Address, first: int) -> None:
     """These requests follow from the command table as it is now."""
-    histories = (*chosen(), *random_histories(range(first, first + 101)))
-    differences = (compare(history, ours, redis) for history in histories)
-
-    found = [difference for difference in differences if difference]
-    assert not found, show(found[:5])
+    assert_same_replies(random_histories(range(first, first + 101)), ours, redis)
 
 
 @needs_redis

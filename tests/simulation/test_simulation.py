@@ -176,7 +176,7 @@ def _history(seed: int) -> Counter[str]:
 
 @pytest.fixture(scope="module")
 def histories(processes: Pool) -> Histories:
-    """Starts the history of a seed, unless an earlier test has."""
+    """A function that starts each seed's simulation once. Start all seeds before awaiting one."""
     return cache(lambda seed: processes.apply_async(_history, (seed,)))
 
 

@@ -8,7 +8,7 @@ import pytest
 
 
 def sample(cases: Iterable[object], every: int) -> list[object]:
-    """Parameters for a test: the first of ``every`` cases runs in CI, the others are exhaustive."""
+    """Return pytest parameters, all marked ``exhaustive`` except one case in ``every``."""
     return [
         pytest.param(case, marks=pytest.mark.exhaustive if number % every else ())
         for number, case in enumerate(cases)

@@ -64,7 +64,7 @@ def save(directory: Path, store: KeyValueStore) -> bytes:
 
 
 def worth_a_flip(data: bytes, part: int) -> Iterable[int]:
-    """Offsets in one of the interleaved parts: every byte that says something, and some zeros."""
+    """Offsets to corrupt, one in ``PARTS``: nonzero bytes, those just after them, and some zeros."""
     offsets = [at for at in range(len(data)) if data[at] or any(data[at - 4 : at]) or at % 61 == 0]
     return offsets[part::PARTS]
 
