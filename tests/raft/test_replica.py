@@ -24,7 +24,7 @@ from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import AddressError
 from tests.raft.support.certificates import make_certificates
 from tests.raft.support.ports import find_free_ports
-from tests.raft.support.trio import QUICK, Trio
+from tests.raft.support.trio import QUICK
 from tests.raft.support.waits import eventually
 
 SHORT_LOG = raft.NodeConfig(0.2, 0.8, 1.2, log_bytes_max=8000)
@@ -128,8 +128,8 @@ def test_errors_that_replica_names_are_public() -> None:
     assert named - {*raft.__all__, *dir(builtins)} == set()
 
 
-def test_members_that_a_node_had_in_earlier_versions_are_there(shared_trio: Trio) -> None:
-    node: Any = shared_trio.leader().node
+def test_members_that_a_node_had_in_earlier_versions_are_there(place: ReplicaFactory) -> None:
+    node: Any = place.bootstrapped()[0]._node
 
     assert all(hasattr(node, name) for name in raft.node._MOVED)
     assert (node.is_alive(node.identity.member_id), node.room_trouble()) == (True, "")

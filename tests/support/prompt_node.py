@@ -14,6 +14,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.handlers import replicated_config
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
@@ -242,13 +243,18 @@ def client_of(server: TCPServer) -> redis.Redis:
 
 
 def blocked(server: TCPServer) -> int:
-    """How many stand in queues, and not only on their way there."""
+    """The number of clients in the wait queues."""
+    return len(queued_clients(server))
+
+
+def queued_clients(server: TCPServer) -> set[BlockedClient]:
+    """The clients in the wait queues, without those whose keys have yet to be checked."""
     # Copies, as other threads change them meanwhile.
     databases = [*server.service.blocked_clients._queues.values()]
     queues = [
         queue for each in databases for key in [*each.by_key.values()] for queue in [*key.values()]
     ]
-    return len({waiter for queue in queues for waiter in [*queue]})
+    return {waiter for queue in queues for waiter in [*queue]}
 
 
 class RawClient:

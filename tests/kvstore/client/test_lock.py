@@ -155,9 +155,10 @@ def test_lock_when_its_time_is_over_without_a_renewal_then_stays_lost(
     assert not client.exists("report")
 
 
+@pytest.mark.usefixtures("pauses")
 def test_lock_when_no_node_answers_at_the_end_then_the_work_counts(cluster: FakeCluster) -> None:
     """The lock was held while the work was done. It expires later."""
-    with KVStoreClient(cluster.addresses, timeout_s=0.1) as client, client.lock("report"):
+    with KVStoreClient(cluster.addresses) as client, client.lock("report"):
         cluster.primary = None
 
     assert not renewing()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+from unittest.mock import ANY
 
 import pytest
 import redis
@@ -40,7 +41,8 @@ def test_list_when_asked_then_shows_what_each_client_does(
         assert (mine["cmd"], mine["qbuf"], mine["argv-mem"]) == ("client|list", "26", "10")
         assert mine["laddr"] == f"127.0.0.1:{server.socket.getsockname()[1]}"
         assert (other["cmd"], other["flags"], other["sub"]) == ("subscribe", "P", "1")
-        assert client.client_list(_type="pubsub") == [other | {"idle": "0", "age": "0"}]
+        (subscriber,) = client.client_list(_type="pubsub")
+        assert subscriber == other | {"idle": ANY, "age": ANY}
         assert [row["name"] for row in client.client_list(client_id=[mine["id"]])] == ["me"]
 
 

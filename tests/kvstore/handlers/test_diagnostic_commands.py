@@ -156,7 +156,8 @@ def test_slow_log_when_commands_touch_no_data_then_they_are_in_it_without_passwo
 
         commands = [entry["command"].decode() for entry in client.slowlog_get()]
     shown = ["ECHO a", f"{secret} (redacted)", "AUTH (redacted) (redacted)"]
-    assert commands[::-1][1:4] == shown
+    oldest_first = commands[::-1]  # a slow machine logs the client's handshake too
+    assert oldest_first[oldest_first.index("ECHO a") :][:3] == shown
     assert not any("WAIT" in each for each in commands)
 
 

@@ -69,8 +69,11 @@ def node() -> HoldingNode:
 
 
 @pytest.fixture
-def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket]]:
-    """Some that have said something before, and so are known to speak RESP."""
+def clients(
+    server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[list[socket.socket]]:
+    """RESP clients whose requests are batched behind a write and a read that stay in flight."""
+    monkeypatch.setattr(batch, "LATE_S", 3600.0)
     agree_on(node.store, PROGRAM.level)
     with ExitStack() as stack:
         made = [stack.enter_context(connect(server)) for _ in range(20)]
@@ -121,6 +124,20 @@ def test_requests_of_many_clients_then_each_gets_its_own_replies(
     for sock, numbers in zip(clients, asked, strict=True):
         wanted = b"".join(bulk(None if n % 2 else b"value %d" % n) for n in numbers)
         assert receive(sock, len(wanted)) == wanted
+
+
+@pytest.mark.parametrize("line", [b"SET a 1\n", b"GET a\n"])
+def test_batch_in_flight_when_it_is_late_then_the_next_one_does_not_wait_for_it(
+    node: HoldingNode,
+    clients: Sequence[socket.socket],
+    monkeypatch: pytest.MonkeyPatch,
+    line: bytes,
+) -> None:
+    monkeypatch.setattr(batch, "LATE_S", 0.01)
+
+    clients[0].sendall(encode_request(line.split()))
+
+    eventually(lambda: len(node.held) == 3, "it is in flight too")
 
 
 def test_sets_of_many_clients_then_they_share_an_entry(

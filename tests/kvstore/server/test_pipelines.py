@@ -342,7 +342,8 @@ def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_t
         assert replies.read(9 * 23) == b"+OK\r\n:1\r\n+PONG\r\n$1\r\n1\r\n" * 9
         assert replies.readline() == b":2\r\n"
 
-    assert found == [None] + [b"1"] * 9  # the first one confirms
+    # The first push confirms the subscription. The INCR may share the entry of the SETs.
+    assert [value is not None for value in found] == [False] + [True] * 9
     assert len(node.entries) - before <= 2
 
 

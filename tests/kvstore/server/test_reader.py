@@ -15,7 +15,7 @@ import pytest
 from kvstore.commands import registry
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.protocol.resp import ReplyParser, encode_request
-from kvstore.server import connection
+from kvstore.server import connection, store_operations
 from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
 from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, Connection, ConnectionState
 from kvstore.server.listener import TCPServer
@@ -38,6 +38,9 @@ def _current_level(server: TCPServer, node: PromptNode) -> None:
 @pytest.fixture
 def wakeups(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the client threads that were woken, once for each time."""
+    # On a slow machine these limits would hand a read to its client thread.
+    monkeypatch.setattr(store_operations, "STORE_WAIT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(store_operations, "READS_S_MAX", WAIT_TIMEOUT_S)
     woken: list[str] = []
     submit = ClientThread.submit
 

@@ -24,7 +24,14 @@ from kvstore.version import PROGRAM
 from raft.core.errors import AskAgainError, NoLeaderError
 from raft.requests.pending import PendingRequest
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
-from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
+from tests.support.prompt_node import (
+    PromptNode,
+    RawClient,
+    agree_on,
+    blocked,
+    client_of,
+    queued_clients,
+)
 from tests.support.states import write
 
 Wait = Callable[[str], RawClient]
@@ -539,12 +546,28 @@ def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> No
         assert waiting.result() == [b"q", b"1"]
 
 
+def in_next_iteration(server: TCPServer, call: Callable[[], object] = bool) -> object:
+    """Return the result of ``call``, which the event loop runs before it starts the next batch."""
+    result: SimpleQueue[object] = SimpleQueue()
+    server.reader._defer(lambda: result.put(call()))
+    return result.get(timeout=WAIT_TIMEOUT_S)
+
+
+def may_pop_early(server: TCPServer) -> bool:
+    """Whether all blocked clients are past their read barrier and the check that follows it."""
+    clients = server.service.blocked_clients
+    is_checking = clients._inbox or clients._unchecked or clients._ready_keys
+    return not is_checking and all(each.is_caught_up for each in queued_clients(server))
+
+
 def hold_write(server: TCPServer, line: str) -> RawClient:
     """Send a write, and keep it in flight until the write gate opens."""
+    eventually(lambda: in_next_iteration(server, partial(may_pop_early, server)), "all is checked")
     gate, talk = server.service.scripts.gate, RawClient(server)
     gate.close()
     talk.send_lines(line)
     eventually(lambda: gate._deferred, "the write is in flight")
+    in_next_iteration(server)
     return talk
 
 
@@ -595,9 +618,7 @@ def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_t
     hold_write(server, "SET other 1")
     server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
     for _ in range(2):  # the second comes after a whole iteration
-        iterated: SimpleQueue[None] = SimpleQueue()
-        server.service.blocked_clients._call_on_loop(partial(iterated.put, None))
-        iterated.get(timeout=WAIT_TIMEOUT_S)
+        in_next_iteration(server)
 
     come_from_elsewhere(node, "RPUSH q 1")
     eventually(lambda: len(server.service.scripts.gate._deferred) == 2, "the pop is proposed")
