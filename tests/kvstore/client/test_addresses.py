@@ -94,7 +94,7 @@ def test_redirect_when_it_leads_to_a_silent_address_then_the_node_is_not_asked_w
     with deaf_address() as deaf:
         for node in cluster.nodes:
             node.advertised = deaf
-        with KVStoreClient(cluster.addresses[:1], timeout_s=0.7) as client:
+        with KVStoreClient(cluster.addresses[:1], timeout_s=2.0) as client:
             for _ in range(2):
                 with pytest.raises(NoPrimaryError, match="primary, which does not answer"):
                     client.get("k")

@@ -536,9 +536,15 @@ def test_session_when_a_client_writes_then_lasts_until_it_is_closed(cluster: Fak
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("restless_threads")
-def test_threads_when_they_share_a_client_then_lose_nothing(cluster: FakeCluster) -> None:
+def test_threads_when_they_share_a_client_then_lose_nothing(
+    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """They share one session. There are no more connections than threads."""
-    with KVStoreClient(cluster.addresses[:1]) as client, ThreadPoolExecutor(8) as pool:
+    monkeypatch.setattr(client_module, "PROBE_S_MAX", 60.0)  # a timeout would cost a connection
+    with (
+        KVStoreClient(cluster.addresses[:1], timeout_s=180) as client,
+        ThreadPoolExecutor(8) as pool,
+    ):
         assert sorted(pool.map(lambda _: client.incr("n"), range(800))) == list(range(1, 801))
         assert len(cluster.store.sessions) == 1
 

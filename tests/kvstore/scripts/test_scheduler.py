@@ -307,11 +307,19 @@ def test_script_that_ends_while_it_is_killed_then_nothing_of_it_is_done(
 ) -> None:
     """Its results were already in flight when SCRIPT KILL replied OK."""
 
+    was_killed, on_long_batch = threading.Event(), server.service.scripts._on_long_batch
+
     def kill_too_late(process: script_process.ScriptWorker, why: str) -> None:
         process._kill_reason = why
+        was_killed.set()
+
+    def stay_busy(*args: Any) -> None:
+        on_long_batch(*args)
+        was_killed.wait(WAIT_TIMEOUT_S)
 
     client = connect()
     monkeypatch.setattr(script_process.ScriptWorker, "kill", kill_too_late)
+    monkeypatch.setattr(server.service.scripts, "_on_long_batch", stay_busy)
     with ThreadPoolExecutor(1) as threads:
         slow = threads.submit(connect().eval, "for i = 1, 4e7 do end " + INCREMENT, 1, "n")
         eventually(lambda: server.service.scripts._is_busy, "it takes long")

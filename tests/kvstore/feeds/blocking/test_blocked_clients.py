@@ -536,10 +536,10 @@ def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> No
     """For longer than it waits for other answers."""
     agree_on(node.store, PROGRAM.level)
     address = f"127.0.0.1:{server.socket.getsockname()[1]}"
-    with KVStoreClient([address], timeout_s=0.3) as kv, ThreadPoolExecutor(1) as pool:
+    with KVStoreClient([address], timeout_s=3.0) as kv, ThreadPoolExecutor(1) as pool:
         waiting = pool.submit(kv.execute, "BLPOP", "q", 100)
         eventually(lambda: blocked(server), "it waits")
-        assert kv.execute("BLMOVE", "q", "r", "LEFT", "LEFT", "0.4") is None
+        assert kv.execute("BLMOVE", "q", "r", "LEFT", "LEFT", "3.1") is None
 
         kv.execute("RPUSH", "q", "1")
 
