@@ -118,6 +118,8 @@ class StoreMachine(state_machine.StateMachine):
         self.users_index = self.store.applied_index
         # The last change that ``on_users`` was called for.
         self.notified_users_revision = self.store.users_revision
+        # The index of a partly applied entry that may have changed users, or None.
+        self._partial_users_index: int | None = None
         # Called when the system key SETTINGS has changed, before another entry is applied.
         self.on_settings: Callable[[], None] = lambda: None
         # Called when keys have changed that clients are blocked on.
@@ -147,8 +149,8 @@ class StoreMachine(state_machine.StateMachine):
             self.on_keys_ready()
         if self.store.settings_revision != settings_revision:
             self.on_settings()
-        if self.store.users_revision != users_revision and self.on_users is not None:
-            self.on_users()
+        if self.store.users_revision != users_revision or self._partial_users_index is not None:
+            self._notify_users(have_changed=self.store.users_revision != users_revision)
         self.notified_users_revision = self.store.users_revision
         self.users_index = self.store.applied_index
         if script_results is not None and self.on_script_requests is not None:
@@ -157,6 +159,21 @@ class StoreMachine(state_machine.StateMachine):
         if on_events is not None and events:
             on_events(events)
         return applied
+
+    def _notify_users(self, *, have_changed: bool) -> None:
+        """Call ``on_users`` for a change, and again when an entry that was partly applied has ended.
+
+        Only then does ``applied_index`` tell the writes admitted before the change from later ones.
+        """
+        has_ended = self._partial_users_index is not None and (
+            self._partial_users_index <= self.store.applied_index
+        )
+        if have_changed and self._in_progress is not None:
+            self._partial_users_index = self.store.applied_index + 1
+        elif has_ended:
+            self._partial_users_index = None
+        if (have_changed or has_ended) and self.on_users is not None:
+            self.on_users()
 
     def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
