@@ -6,7 +6,7 @@ PYTHON ?= $(if $(wildcard .venv/bin/python),.venv/bin/python,python3)
 endif
 
 .DEFAULT_GOAL := help
-.PHONY: help check tables test proofs exhaustive sim bench growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
+.PHONY: help check tables test proofs exhaustive races sim bench growth failover clients queues operations soak mutants fuzz chaos chaos-smoke crash-points power-loss
 
 help:  ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/  make \1\t\2/p' $(firstword $(MAKEFILE_LIST)) | expand -t 20
@@ -29,6 +29,10 @@ proofs:  ## the long tests that CI runs after the README's command: seeds, mutan
 
 exhaustive:  ## the rest of the sweeps that `make proofs` samples: mutants, seeds, damaged bytes
 	$(PYTHON) -m pytest -v -m "(slow or proof or cluster) and not acceptance and exhaustive"
+
+SEED ?= 1
+races:  ## the fast tests while threads stall at random lines; SEED=2 for others; needs Python 3.12
+	$(PYTHON) -m pytest -p tests.support.stalls --stall-seed $(SEED) -n 10 --dist worksteal -m "not (slow or proof or cluster)"
 
 mutants:  ## do the tests notice stores that are broken on purpose?
 	$(PYTHON) -m tests.mutants

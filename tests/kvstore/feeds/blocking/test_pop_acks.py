@@ -210,6 +210,7 @@ def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
     server: TCPServer, node: PromptNode, push: Callable[[], None]
 ) -> None:
     """The outcome of its request was unknown, or it is from before a restart."""
+    server.cron.stop()  # it would requeue while the test writes to the store
     write(node.store, b"RPUSH", b"q", b"a", b"b")
     own = f"m {node.boot_id} 77".encode()
     for name in (own, b"m former 1"):
@@ -245,6 +246,7 @@ def test_node_that_is_silent_again_then_it_has_as_much_time_as_the_first_time(
 ) -> None:
     """There may have been no delivery in between to show that the node was back."""
     agree_on(node.store, PROGRAM.level)
+    server.cron.stop()
     clock_s = 0.0
     monkeypatch.setattr(feeds_deliveries, "time", Mock(monotonic=lambda: clock_s))
     monkeypatch.setattr(node.peers, "is_process_running", lambda *_: None)

@@ -1,0 +1,84 @@
+"""A pytest plugin that exposes races by stalling threads at random lines, as a busy machine does.
+
+    make races SEED=2
+
+It needs Python 3.12 or newer. A failed test lists its stalls. The seed fixes the random numbers,
+but not the order in which threads draw them, so a failure may take several runs to repeat.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+from collections.abc import Generator
+from random import Random
+from time import sleep
+from types import CodeType
+
+import pytest
+
+from tests.support.program import ROOT
+
+TOOL_ID = 4  # of sys.monitoring: one that is not reserved
+STALLS_S = (0.015, 0.015, 0.03, 0.03, 0.06, 0.12)
+TOTAL_S_MAX = 2.5  # for each test
+TEST_LINE_CHANCE, OTHER_LINE_CHANCE = 0.15, 0.02
+
+
+class Staller:
+    """Stalls the threads of one test. Each line gets one chance, the first time that it runs."""
+
+    def __init__(self, seed: str) -> None:
+        self.stalls: list[str] = []
+        self._random = Random(seed)
+        self._left_s = TOTAL_S_MAX
+
+    def on_line(self, code: CodeType, line: int) -> object:
+        path = code.co_filename.removeprefix(f"{ROOT}{os.sep}")
+        is_ours = path != code.co_filename and not path.startswith(".venv")
+        if is_ours and self._left_s > 0 and _has_other_threads():
+            chance = TEST_LINE_CHANCE if "/test_" in path else OTHER_LINE_CHANCE
+            if self._random.random() < chance:
+                stall_s = self._random.choice(STALLS_S)
+                self._left_s -= stall_s
+                self.stalls.append(f"{threading.current_thread().name} {path}:{line} {stall_s} s")
+                sleep(stall_s)
+        return sys.monitoring.DISABLE
+
+
+_threads_before_test: set[threading.Thread] = set()
+
+
+def _has_other_threads() -> bool:
+    """Whether the test or its fixtures have started a thread. Without one there is no race."""
+    return not _threads_before_test.issuperset(threading.enumerate())
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--stall-seed", default="1", help="the seed of the stalls (default: 1)")
+
+
+def pytest_configure() -> None:
+    if not hasattr(sys, "monitoring"):
+        raise pytest.UsageError("Stalling threads needs Python 3.12 or newer: set PYTHON to one.")
+    sys.monitoring.use_tool_id(TOOL_ID, "stalls")
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup() -> None:
+    _threads_before_test.clear()
+    _threads_before_test.update(threading.enumerate())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
+    staller, line = Staller(item.config.option.stall_seed + item.nodeid), sys.monitoring.events.LINE
+    sys.monitoring.register_callback(TOOL_ID, line, staller.on_line)
+    sys.monitoring.set_events(TOOL_ID, line)
+    sys.monitoring.restart_events()
+    try:
+        return (yield)
+    finally:
+        sys.monitoring.set_events(TOOL_ID, 0)
+        item.add_report_section("call", "stalls", "\n".join(staller.stalls))
