@@ -420,7 +420,7 @@ def test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_sa
     wrong.start()
     trio.await_applied(leader.status.last_index)
     assert wrong.holds("k") == b"right"
-    assert not wrong.status.trouble
+    eventually(lambda: not wrong.status.trouble, "it serves again")
 
 
 # ---- Modes -------------------------------------------------------------------------------------

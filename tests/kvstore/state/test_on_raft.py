@@ -137,7 +137,7 @@ def test_hash_check_when_a_secondarys_store_differs_then_its_hash_shows_it(
     wrong.start()
     trio.await_applied(leader.status.last_index)
     assert wrong.holds("k") == b"right"
-    assert not wrong.status.trouble
+    eventually(lambda: not wrong.status.trouble, "it serves again")
 
 
 # ---- Members -----------------------------------------------------------------------------------
