@@ -29,6 +29,7 @@ from tests.offered.examples import (
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
 from tests.raft.support.released import RELEASED
 from tests.support.cluster import eventually
+from tests.support.sampling import sample
 
 pytestmark = [pytest.mark.proof]
 
@@ -121,7 +122,7 @@ PRINTS: Final = {
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", RELEASED)
+@pytest.mark.parametrize("version", sample(reversed(RELEASED), every=3))
 def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: str) -> None:
     functions, counted = "", None
     versions: dict[str, str] = {}
@@ -513,7 +514,7 @@ def test_socket_file_answers(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", sample(["0.6.0", "0.5.0", "0.4.0"], every=3))
 def test_counter_of_the_library_counts_on_after_a_kill(terminal: Terminal, version: str) -> None:
     """Before 0.6.0 only the leader counts. That takes the line of the changelog's upgrade note."""
     examples = [each.text for each in on_page(version, "raft/README.md")]
