@@ -162,8 +162,11 @@ def test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is
         assert saved[0].result(WAIT_TIMEOUT_S) is False
 
 
-def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished() -> None:
+def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """Otherwise the state could not be saved any more."""
+    monkeypatch.setattr("raft.apply.applier.APPLY_S_MAX", 3600.0)  # else it may not begin
     applying = ApplierHarness(3)
     begun, go_on = threading.Event(), threading.Event()
 

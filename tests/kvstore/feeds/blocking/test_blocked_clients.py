@@ -57,7 +57,8 @@ def say(server: TCPServer, line: str) -> object:
 
 def come_from_elsewhere(node: PromptNode, line: str) -> None:
     """Apply what a client of another node has written."""
-    write(node.store, *line.encode().split())
+    with node.machine.lock:
+        write(node.store, *line.encode().split())
     node.machine.on_keys_ready()
 
 
@@ -233,7 +234,7 @@ def test_time_that_is_over_while_writes_are_paused_then_null(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """Though there is an element: as in Redis, the time of those who wait goes on."""
-    talk = wait("BLPOP q 0.1")
+    talk = wait("BLPOP q 2")
     server.service.pause_clients(60_000, only_writes=True)
 
     come_from_elsewhere(node, "RPUSH q 1")

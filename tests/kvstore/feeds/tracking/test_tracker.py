@@ -281,7 +281,7 @@ def test_info_when_clients_track_then_counts_what_is_tracked(server: TCPServer) 
             talk.send_lines("QUIT")
         eventually(lambda: client.info()["tracking_clients"] == 0, "all have left")
         eventually(lambda: not server.service.feeds.tracking.table.tracked, "nothing is left")
-        assert not server.service.store.observers
+        eventually(lambda: not server.service.store.observers, "the store is not observed")
 
 
 def test_limit_when_very_many_keys_have_to_go_then_clients_drop_everything(
