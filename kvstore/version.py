@@ -17,6 +17,7 @@ level for each release is enough: those that are missing here were never release
 | 6 | 0.5.0 | envelopes around writes, expiries that stay in Unix time, partial updates of values, writes and scripts through any node |
 | 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, killing and tracing scripts from any node, script pipelines as one request, cluster queries, node numbers in client ids, settings for the whole cluster, loaded scripts in the state, key access gossip, chunked commands, a witness |
 | 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry, ACL rules that name commands of Redis 8 and Valkey 9, pings between nodes, batch sessions |
+| 9 | 0.8.0 | the ACL revision in log entries, CLIENT PAUSE in the state |
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ from typing import Final
 
 from raft.core.messages import PeerVersion
 
-VERSION: Final = "0.7.0"
-PROGRAM: Final = PeerVersion(level=8, version=VERSION)
+VERSION: Final = "0.8.0"
+PROGRAM: Final = PeerVersion(level=9, version=VERSION)
 
 USERS_LEVEL: Final = 4  # with all features of 0.4.0; earlier clusters are at level 1
 ENVELOPES_LEVEL: Final = 6

@@ -26,6 +26,7 @@ RELEASED: Final = {
     "0.4.0": Release("e7266ee", 4),
     "0.5.0": Release("de6a4be", 6),
     "0.6.0": Release("db8d712", 7),
+    "0.7.0": Release("71388c47", 8),
 }
 
 
