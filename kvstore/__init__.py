@@ -5,9 +5,17 @@ from kvstore import KVStoreClient
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from kvstore.startup import check_python, explain_import_error
 
 check_python()
+
+with suppress(ImportError):  # another package named raft: the import that needs ours explains it
+    from kvstore.aliases import MOVED_MODULES, RENAMED
+    from raft.util.aliases import OldModules
+
+    OldModules(MOVED_MODULES, RENAMED).install()
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:

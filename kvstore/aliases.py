@@ -1,7 +1,42 @@
-"""The alias table of this package: released names of class members, with their current names."""
+"""The alias tables of this package: released names, with their current names."""
 
 from typing import Final
 
+# Pickles of errors and values name these modules.
+MOVED_MODULES: Final = {
+    "kvstore.client_nodes": "kvstore.settings.address",
+    "kvstore.cluster_commands": "kvstore.handlers.admin_commands",
+    "kvstore.manager.nodes": "kvstore.manager.local_node_registry",
+    "kvstore.manager.reports": "kvstore.progress_reports",
+    "kvstore.service.cluster_commands": "kvstore.handlers.admin_commands",
+}
+# Names in those modules.
+RENAMED: Final = {"Node": "LocalNode", "counted": "pluralize"}
+
+STATUS_MEMBERS: Final = {
+    "full_voters": "data_voters",
+    "is_silent": "is_unreachable",
+    "is_waiting": "awaits_bootstrap",
+    "judged": "with_flaws",
+    "lags": "has_lagging_node",
+    "missing": "unready_reasons",
+    "row": "node",
+    "stranded": "stranded_reason",
+    "tolerance": "tolerance_text",
+    "with_data": "live_data_nodes",
+}
+NODE_REPORT_MEMBERS: Final = {
+    "is_away": "is_unreachable_learner",
+    "told": "with_status_reply",
+    "with_answer": "with_status_reply",
+}
+LOCAL_NODE_MEMBERS: Final = {
+    "bury": "clean_up",
+    "hides_data": "would_ignore_disk_data",
+    "reached_at": "local_address",
+    "set_aside": "move_aside",
+}
+LOCK_MEMBERS: Final = {"release": "_release", "renew": "_renew", "take": "_try_acquire"}
 OPERATOR_MEMBERS: Final = {
     "judged_status": "health",
     "put_back": "restore_keys",

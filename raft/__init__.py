@@ -9,7 +9,7 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING
 
-from raft.util.aliases import MOVED_MODULES, install_old_modules
+from raft.util.aliases import MOVED_MODULES, OLD_MODULES
 
 if TYPE_CHECKING:
     from raft.apply.file_state import State
@@ -74,7 +74,7 @@ _MODULES = (
     *("node", "replica"),
 )
 
-install_old_modules()
+OLD_MODULES.install()
 
 
 def __getattr__(name: str) -> object:

@@ -23,9 +23,11 @@ from contextlib import contextmanager, suppress
 from queue import Empty, SimpleQueue
 from typing import Final
 
+from kvstore.aliases import LOCK_MEMBERS
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from raft.apply.cluster_clock import steady_ms
+from raft.util.aliases import alias_members
 
 # One renewal may fail, and the next still comes in time.
 RENEWALS_PER_TTL: Final = 3
@@ -144,3 +146,6 @@ def _acquire(execute: Execute, name: str, ttl_ms: int, wait_s: float) -> Lock:
         if steady_ms() >= give_up_ms:
             raise LockTimeoutError(f"others held the lock {name!r} for {wait_s:g} s")
     return lock
+
+
+alias_members(Lock, LOCK_MEMBERS)

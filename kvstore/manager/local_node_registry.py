@@ -19,6 +19,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
+from kvstore.aliases import LOCAL_NODE_MEMBERS
 from kvstore.client.login import LOGIN_VARIABLES, Login
 from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import find_free_ports, is_port_free
@@ -31,6 +32,7 @@ from kvstore.settings.parsing import merged_flags, parse_settings
 from kvstore.settings.validation import check_files, check_socket_path
 from raft.core.membership import VOTERS_MAX
 from raft.storage.disk import sync, sync_directory
+from raft.util.aliases import alias_members
 
 NODES_DEFAULT: Final = 3
 NODES_WITH_WITNESS_MIN: Final = 3
@@ -604,3 +606,6 @@ class LocalNodes:
                 f"leave them out. To make it smaller use {cluster_command('remove')}; for another cluster use "
                 "another --data-dir"
             )
+
+
+alias_members(LocalNode, LOCAL_NODE_MEMBERS)

@@ -14,9 +14,11 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from kvstore import manual_links
+from kvstore.aliases import NODE_REPORT_MEMBERS, STATUS_MEMBERS
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node
 from kvstore.progress_reports import pluralize
 from kvstore.settings.address import Address
+from raft.util.aliases import alias_members
 
 PATIENT_TIMEOUT_S: Final = 3.0  # for an overloaded node, if no primary has answered
 _NO_PRIMARY: Final = "no primary is elected"
@@ -508,3 +510,8 @@ def _with_membership_problem(
     if members and all(member.member_id != node.member_id for member in members):
         return replace(node, removed=True, problem="was removed from the cluster")
     return node
+
+
+alias_members(ClusterStatus, STATUS_MEMBERS)
+alias_members(NodeReport, NODE_REPORT_MEMBERS)
+NodeRow, MemberRow = NodeReport, MemberReport  # as pickles of 0.5.0 and 0.6.0 name them

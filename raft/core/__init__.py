@@ -1,10 +1,10 @@
 """The Raft algorithm as a pure state machine, and its types. No I/O, threads or clocks."""
 
-from raft.util.aliases import old_attribute
+from raft.util.aliases import OLD_MODULES
 
 
 def __getattr__(name: str) -> object:
     """Up to 0.6.0 this package was the module that defined ``RaftCore``."""
     if name != "RaftCore":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return old_attribute(__name__, name)
+    return OLD_MODULES.attribute(__name__, name)

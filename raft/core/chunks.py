@@ -34,6 +34,7 @@ from itertools import takewhile
 from typing import Final
 
 from raft.core.entries import Entry, EntryChunk, EntryKind
+from raft.util.aliases import ASSEMBLER_KEYWORDS, ASSEMBLER_MEMBERS, alias_members, old_keywords
 
 # Total size of all incomplete writes. A write that would exceed it is refused. Part of the
 # protocol.
@@ -136,6 +137,7 @@ class ChunkAssembler:
         """How many bytes of each write have come, by its id."""
         return {each: write.received_bytes for each, write in self._incomplete.copy().items()}
 
+    @old_keywords(ASSEMBLER_KEYWORDS)
     def apply(
         self,
         entries: Sequence[Entry],
@@ -207,3 +209,6 @@ class ChunkAssembler:
 
 def _is_chunk_end_marker(entry: Entry) -> bool:
     return entry.kind is EntryKind.CHUNK and entry.data[0] == _END
+
+
+alias_members(ChunkAssembler, ASSEMBLER_MEMBERS, ASSEMBLER_KEYWORDS)

@@ -24,6 +24,7 @@ class EntryKind(IntEnum):
     MEMBERSHIP = 2  # Membership.encode()
     MARK = 3  # identifies the origin of the next commands (``raft/requests/forwarding.py``)
     CHUNK = 4  # of a long command (``raft/core/chunks.py``)
+    PART = CHUNK  # its name in 0.6.0
     PROTOCOL = 5  # in decimal digits: all members speak it (``raft/apply/file_state.py``)
 
 

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from raft.core.entries import Entry, HardState
 from raft.core.messages import Message
+from raft.util.aliases import CONFIG_FIELDS, alias_fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,3 +95,6 @@ class SnapshotDue:
     """
 
     needed_index: int
+
+
+alias_fields(RaftConfig, CONFIG_FIELDS)

@@ -18,6 +18,7 @@ from raft.core.log import WINDOW_BYTES_MAX, RaftLog
 from raft.core.membership import Member, MemberId, Membership, Snapshot
 from raft.storage.wal import RecoveredLog, ReplicationLog
 from raft.storage.wal_format import DataDirError
+from raft.util.aliases import BOOTSTRAP_KEYWORDS, old_keywords
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +49,7 @@ def open_log(
     )
 
 
+@old_keywords(BOOTSTRAP_KEYWORDS)
 def bootstrap_cluster(
     disk: ReplicationLog, first_member: Member, commands: Sequence[bytes] = ()
 ) -> None:

@@ -32,6 +32,7 @@ MOVED_MODULES: Final = {
     "raft.membership": "raft.core.membership",
     "raft.messages": "raft.core.messages",
     "raft.parts": "raft.core.chunks",
+    "raft.ready": "raft.core.ready",
     "raft.sockets": "raft.transport.sockets",
     "raft.state": "raft.apply.file_state",
     "raft.tls": "raft.transport.tls",
@@ -119,34 +120,53 @@ AUTH_MEMBERS: Final = {
     "trouble": "certificate_alarm",
 }
 AUTH_KEYWORDS: Final = {"must_prove": "require_auth"}
+BOOTSTRAP_KEYWORDS: Final = {"founder": "first_member"}
+# Of what RaftNode, NodeConfig and StateMachine return.
+CONFIG_FIELDS: Final = {
+    "ask_all_ticks": "startup_prevote_ticks",
+    "long_bytes": "chunk_threshold_bytes",
+    "part_bytes": "chunk_bytes",
+}
+MEMBERSHIP_MEMBERS: Final = {
+    "found_anew": "added_or_moved",
+    "objection_to": "reason_not_to_add",
+    "objection_to_leaving": "reason_not_to_remove",
+}
+ASSEMBLER_MEMBERS: Final = {"joined": "reassemble"}
+ASSEMBLER_KEYWORDS: Final = {"stamped": "set_timestamp"}
 
 
-def old_attribute(old_module: str, name: str) -> object:
-    """What ``old_module.name`` was in 0.6.0. Raises AttributeError."""
-    if name.startswith("__"):
-        raise AttributeError(f"module {old_module!r} has no attribute {name!r}")
-    module = import_module(MOVED_MODULES[old_module])
-    return getattr(module, name if hasattr(module, name) else RENAMED.get(name, name))
+class OldModules:
+    """A finder and loader for ``sys.meta_path`` that creates the modules of earlier releases."""
 
+    def __init__(self, moved: Mapping[str, str], renamed: Mapping[str, str]) -> None:
+        self._moved = moved  # the module that replaced each
+        self._renamed = renamed  # names in those modules
 
-class OldModuleImporter:
-    """A finder and loader for ``sys.meta_path`` that creates the modules of MOVED_MODULES."""
+    def install(self) -> None:
+        """Let the old import paths work."""
+        sys.meta_path.append(self)
+
+    def attribute(self, old_module: str, name: str) -> object:
+        """What ``old_module.name`` was. Raises AttributeError."""
+        if name.startswith("__"):
+            raise AttributeError(f"module {old_module!r} has no attribute {name!r}")
+        module = import_module(self._moved[old_module])
+        return getattr(module, name if hasattr(module, name) else self._renamed.get(name, name))
 
     def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
-        return ModuleSpec(name, self) if name in MOVED_MODULES else None  # type: ignore[arg-type]
+        return ModuleSpec(name, self) if name in self._moved else None  # type: ignore[arg-type]
 
     def create_module(self, spec: ModuleSpec) -> None:
         """Use the default module type."""
 
     def exec_module(self, module: ModuleType) -> None:
-        names = vars(import_module(MOVED_MODULES[module.__name__]))
+        names = vars(import_module(self._moved[module.__name__]))
         public = [name for name in names if not name.startswith("_")]  # for ``import *``
-        vars(module).update(__all__=public, __getattr__=partial(old_attribute, module.__name__))
+        vars(module).update(__all__=public, __getattr__=partial(self.attribute, module.__name__))
 
 
-def install_old_modules() -> None:
-    """Let ``import raft.errors`` and the other old paths work."""
-    sys.meta_path.append(OldModuleImporter())
+OLD_MODULES: Final = OldModules(MOVED_MODULES, RENAMED)
 
 
 def alias_members(
@@ -169,6 +189,7 @@ def _delegate(method: Callable[..., object], renamed: Mapping[str, str]) -> Call
     def call(self: object, *args: object, **keywords: object) -> object:
         return getattr(self, method.__name__)(*args, **_translate(keywords, renamed))
 
+    vars(call)["old_keywords"] = renamed
     return call
 
 
@@ -199,8 +220,16 @@ def old_keywords(renamed: Mapping[str, str]) -> Callable[[MethodT], MethodT]:
             for name, new in renamed.items()
             if new in signature.parameters
         ]
-        parameters = [*signature.parameters.values(), *old]
-        vars(call)["__signature__"] = signature.replace(parameters=parameters)
+        parameters, is_optional = [], False
+        for each in signature.parameters.values():
+            # A renamed argument may come by its old name, and no required one may follow it.
+            is_optional = is_optional or each.name in renamed.values()
+            lacks_default = each.default is each.empty and each.kind == each.POSITIONAL_OR_KEYWORD
+            parameters.append(each.replace(default=...) if is_optional and lacks_default else each)
+        parameters += old
+        vars(call).update(
+            __signature__=signature.replace(parameters=parameters), old_keywords=renamed
+        )
         return cast(MethodT, call)
 
     return decorate

@@ -8,6 +8,7 @@ import pytest
 
 from cluster_manager import ClusterManager
 from kv_store_server import KeyValueStore
+from kvstore import aliases
 from kvstore.aliases import STORE_FIELDS
 from kvstore.errors import NotPrimaryError
 from raft.requests.pending import PendingRequest
@@ -18,7 +19,7 @@ from tests.support.program import ROOT
 PACKAGES = {"raft.core": "RaftCore", "raft.driver": "Driver"}
 
 
-@pytest.mark.parametrize(("old", "new"), MOVED_MODULES.items())
+@pytest.mark.parametrize(("old", "new"), {**MOVED_MODULES, **aliases.MOVED_MODULES}.items())
 def test_old_module_path_has_the_objects_of_the_new_module(old, new):
     old_module, new_module = map(importlib.import_module, (old, new))
     names = [PACKAGES[old]] if old in PACKAGES else [n for n in vars(new_module) if n[0] != "_"]

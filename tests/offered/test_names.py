@@ -1,0 +1,144 @@
+"""Every Python name that a release offered is still there, and takes the same arguments.
+
+``make_names.py`` has derived ``names.txt`` from the releases. To rename something in it, add the old
+name to ``kvstore/aliases.py`` or ``raft/util/aliases.py``.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterator
+from inspect import Parameter
+from typing import Any, Final
+
+import pytest
+
+from kvstore.manager.status import ClusterStatus, NodeReport
+from tests.offered.make_names import (
+    NAMES,
+    all_rows,
+    given_by,
+    members,
+    parameters,
+    resolve,
+    returned,
+)
+from tests.raft.support.released import RELEASED
+
+ROWS: Final = NAMES.read_text().splitlines()[1:]
+NEEDS_LIBRARIES: Final = re.compile(r"kvstore\.(django|redis\.celery)")
+# What was gone before this list existed, and why it can't come back. No page named any of it.
+GONE: Final = {
+    r"0\.1\.0 pickle (cluster_nodes|kv_types|raft_status|raft_types)\.": "0.1.0 had no packages",
+    r"0\.[45]\.0 pickle kvstore\.(replies\.|protocol\.replies\.Repeated)": "these replies never leave a node",
+    r"0\.[145]\.0 kv_store_server\.KeyValueStore\.(adopt|expiring_count|read|read_stale|expect"
+    r"\(.*commands|read_run\(.*bytes_max)\b": "the store of 0.5.0 works differently",
+    r"0\.4\.0 kv_store_server\.ReplicationLog\.write_ahead": "chunks replaced it",
+    r"0\.[45]\.0 raft\.RaftNode(\(.*clock=|\.(agreed_level|bytes_free|disk_writes|is_alive|is_removed"
+    r"|leader_changes|log_bytes|meet|other_programs|phases|room_trouble|runs|taken_bytes"
+    r"|tell_others|unproved_members|who_listens)\b)": "its interface was fixed in 0.6.0",
+    r"0\.[56]\.0 raft\.NodeConfig\.program->(is_first|knows)": "renamed in 0.7.0",
+}
+_STARRED: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
+
+
+def accepts(function: Any, owner: type | None, arguments: str) -> bool:
+    """Whether all calls that these parameters allowed still bind: by position, and by name."""
+    if (signature := parameters(function, owner)) is None:
+        return False
+    current = signature.parameters
+    renamed = getattr(function, "old_keywords", {})
+    offered = inspect.signature(eval(f"lambda {arguments.replace('=', '=0')}: 0")).parameters
+    old = [
+        each.replace(name=new) if (new := renamed.get(each.name)) in current else each
+        for each in offered.values()
+        if renamed.get(each.name) not in offered  # it was an alias already
+    ]
+    if {each.kind for each in old} & {*_STARRED} - {each.kind for each in current.values()}:
+        return False
+    old = [each for each in old if each.kind not in _STARRED]
+    try:
+        for given in (old, [each for each in old if each.default is each.empty]):
+            for last_kind in (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD):
+                by_position = [each.name for each in given if each.kind <= last_kind]
+                by_name = {each.name: each.name for each in given if each.kind > last_kind}
+                bound = signature.bind(*by_position, **by_name).arguments
+                if any(bound.get(name, name) != name for name in by_position):
+                    return False
+    except TypeError:
+        return False
+    return True
+
+
+def targets(path: str) -> Iterator[tuple[Any, type | None]]:
+    """Each thing that the path can lead to, with its class. Raises AttributeError."""
+    first, *steps = path.split("->")
+    parent, _, name = first.rpartition(".")
+    if isinstance(owner := resolve(parent), type):
+        classes, steps = [owner], [name, *steps]
+    elif steps:
+        classes = returned(resolve(first))
+    else:
+        yield resolve(first), None
+        return
+    *steps, name = steps
+    for step in steps:
+        classes = [each for cls in classes for each in given_by(cls, step)]
+    for cls in classes:
+        if hasattr(cls, name) or name in members(cls):
+            yield getattr(cls, name, None), cls
+
+
+def holds(row: str) -> bool:
+    path, is_call, arguments = row.split(maxsplit=1)[1].removeprefix("pickle ").partition("(")
+    try:
+        return any(not is_call or accepts(*each, arguments[:-1]) for each in targets(path))
+    except AttributeError:
+        return False
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("needs_libraries", [False, True])
+def test_names_of_all_releases_are_there(needs_libraries: bool) -> None:
+    for library in ("django", "celery") if needs_libraries else ():
+        pytest.importorskip(library)
+    rows = [row for row in ROWS if bool(NEEDS_LIBRARIES.search(row)) == needs_libraries]
+
+    assert rows
+    assert [row for row in rows if holds(row) == any(re.match(each, row) for each in GONE)] == []
+
+
+@pytest.mark.parametrize(
+    ("cls", "name", "replacement"),
+    [
+        (ClusterStatus, "row", None),
+        (NodeReport, "address", None),
+        (ClusterStatus, "member", lambda self, name: None),
+        (ClusterStatus, "member", lambda self, node_id, more: None),
+        (ClusterStatus, "member", lambda self, *, node_id: None),
+        (ClusterStatus, "missing", lambda self, committed, node_ids: None),
+        (ClusterStatus, "missing", lambda self, node_ids=None, committed=0: None),
+    ],
+)
+def test_change_of_an_object_that_a_call_returns_is_noticed(
+    cls: type, name: str, replacement: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rows = [row for row in ROWS if re.search(rf"Manager\.await_ready->(nodes->)?{name}(\(|$)", row)]
+    assert all(map(holds, rows))
+
+    monkeypatch.delattr(cls, name)
+    if replacement:
+        monkeypatch.setattr(cls, name, replacement, raising=False)
+
+    assert not all(map(holds, rows))
+
+
+@pytest.mark.proof
+@pytest.mark.exhaustive
+def test_list_is_what_reflection_on_the_releases_gives() -> None:
+    assert NAMES.read_text() == all_rows()
+
+
+def test_list_has_the_latest_release() -> None:
+    assert [*RELEASED][-1] in {row.split()[0] for row in ROWS}
