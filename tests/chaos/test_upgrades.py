@@ -22,8 +22,8 @@ from tests.chaos.stage import ChaosCluster
 from tests.chaos.workloads import Load, Observations
 from tests.support.cluster import SHORT_TIMERS, Process, ask
 from tests.support.older_server import older_program
+from tests.support.sampling import sample
 
-RELEASE: Final = "0.4.0"
 SEED: Final = 7
 # A program with the client library of the release, as ``PlainClients`` wants it.
 OLDER_CLIENT: Final = """
@@ -61,11 +61,12 @@ def await_answers(cluster: ChaosCluster, plain: PlainClients, count: int = 20) -
 
 @pytest.mark.cluster
 @pytest.mark.proof
+@pytest.mark.parametrize("version", sample(["0.7.0", "0.4.0"], every=2))
 def test_upgrade_when_clients_write_then_nothing_is_lost_and_in_the_end_every_node_serves(
-    tmp_path: Path,
+    tmp_path: Path, version: str
 ) -> None:
     """Until all members support forwarding, secondaries redirect clients to the primary."""
-    older = older_program(tmp_path, RELEASE)
+    older = older_program(tmp_path, version)
     network = Network(SEED)
     cluster = ChaosCluster(network, nodes=3, server_script=older)
     notes = Observations()

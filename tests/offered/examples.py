@@ -15,10 +15,13 @@ from tests.support.program import ROOT
 
 _BLOCK: Final = re.compile(r"^( *)```(\w*)\n(.*?)^\1```", re.MULTILINE | re.DOTALL)
 _PAGE: Final = re.compile(r"(raft/|deploy/)?README\.md|docs/\w+\.md")
-# Today's examples that these tests leave out, with the reasons: see ``matches``.
+RECIPES: Final = r"^docs/REDIS_PY.md python\n# \w+\.py"
+# The releases whose shell commands only run in the order of their page, like today's.
+RUN_BY_PAGE: Final = [version for version, release in RELEASED.items() if release.level >= 8]
+# Examples of today and of those releases that these tests leave out, with the reasons: see ``matches``.
 NOT_RUN_TODAY: Final = {
     r"^(README|docs/QUICKSTART)": "tests/test_readme.py runs them",
-    r"^docs/REDIS_PY.md python\n# \w+\.py": "tests/libraries/recipes runs them",
+    RECIPES: "tests/libraries/recipes runs them",
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"\npip install ": "tests/test_packaging.py installs",
     r"rclone": "needs rclone and an S3 server",

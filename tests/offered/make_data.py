@@ -65,6 +65,15 @@ ACL SETUSER bob on >builder (%R~city +get)
 CONFIG SET maxmemory-policy volatile-ttl
 SET chunked {"chunk " * 200_000}
 """
+# These are refused before 71388c47.
+LEVEL_8: Final = """
+XADD jobs 1-1 field one
+XGROUP CREATE jobs group 0
+XREADGROUP GROUP group ada STREAMS jobs >
+XNACK jobs group FAIL IDS 1 1-1
+ACL SETUSER eve on nopass ~* +delifeq
+"""
+BATCH_SESSION: Final = b"68"
 SCRIPT: Final = b"return 'loaded'"
 # In Redis' protocol, as it has more than one line.
 LIBRARY: Final = b"#!lua name=lib\nredis.register_function('one', function() return 1 end)"
@@ -91,9 +100,10 @@ def main(program: str, commit: str) -> None:
 
         manage("--action=start", "--nodes=1", f"--base-port={PORT}")
         try:
-            session = send_lines(FIRST + NEWER + COLLECTIONS + LEVEL_7)
+            session = send_lines(FIRST + NEWER + COLLECTIONS + LEVEL_7 + LEVEL_8)
             send(b"FUNCTION", b"LOAD", LIBRARY)
             send(b"SCRIPT", b"LOAD", SCRIPT)
+            send_batch()
             time.sleep(SAVE_S)
             send_lines(LAST, session)
             manage("--action=backup", f"--to={data / BACKUP}")
@@ -114,11 +124,27 @@ def send_lines(lines: str, session: int = 0) -> int:
     return session
 
 
+def encoded(*argv: bytes) -> bytes:
+    return b"*%d\r\n" % len(argv) + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in argv)
+
+
 def send(*argv: bytes) -> None:
-    """Send a command of three arguments in RESP. An older node may refuse it."""
+    """Send a command in RESP. An older node may refuse it."""
     with socket.create_connection(("127.0.0.1", PORT)) as sock:
-        sock.sendall(b"*3\r\n" + b"".join(b"$%d\r\n%b\r\n" % (len(w), w) for w in argv))
+        sock.sendall(encoded(*argv))
         sock.recv(1000)
+
+
+def send_batch() -> None:
+    """Increment ``once`` in a batch session, if the node has those. The key ``batch`` has its number."""
+    with socket.create_connection(("127.0.0.1", PORT)) as sock, sock.makefile("rb") as replies:
+        sock.sendall(encoded(b"ONCE", b"HELLO"))
+        if (reply := replies.readline()).startswith(b":"):
+            batch = b"%d" % int(reply[1:])
+            sock.sendall(encoded(b"ONCE", b"BATCH", BATCH_SESSION, batch, b"1"))
+            sock.sendall(encoded(b"INCR", b"once"))
+            replies.readline()
+            send(b"SET", b"batch", batch)
 
 
 if __name__ == "__main__":

@@ -17,7 +17,6 @@ import struct
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from importlib import import_module
 from pathlib import Path
 from typing import Final
 
@@ -79,11 +78,16 @@ def growing(rng: random.Random) -> Iterator[Args]:
 def main(program: str, commit: str) -> None:
     """Everything below is that program's own."""
     sys.path.insert(0, program)
-    is_older = Path(program, "kvstore/data/functions.py").exists()
-    check = import_module(f"kvstore.{'data.functions' if is_older else 'commands.dispatch'}").check
+    from kvstore.commands.dispatch import validate
     from kvstore.errors import KVError
-    from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, encode_batch
-    from kvstore.state.store import KeyValueStore
+    from kvstore.state.entry_payload import (
+        IN_DATABASE,
+        NO_ENVELOPE,
+        BatchTag,
+        Envelope,
+        encode_batch,
+    )
+    from kvstore.state.store import USER, KeyValueStore
     from kvstore.state.transactions import encode_exec
     from kvstore.version import PROGRAM
     from tests.differential.histories import HistoryGenerator
@@ -96,7 +100,7 @@ def main(program: str, commit: str) -> None:
         while True:
             argv = writer.mutate(writer.random_args())
             with suppress(KVError):
-                row = check(argv)
+                row = validate(argv)
                 if "write" in row.flags and (row.name[:5] != "FLUSH" or rng.random() < 0.05):
                     yield argv
 
@@ -114,6 +118,17 @@ def main(program: str, commit: str) -> None:
     draw = [(NO_ENVELOPE, [b"SPOP", b"S"]), (NO_ENVELOPE, [b"SADD", b"S", b"back"])]
     apply(encode_batch(now_ms, [(NO_ENVELOPE, encode_exec(draw * 9)), *draw * 9], PROGRAM.level))
     requests = random_writes()
+    for number in range(100):  # batch sessions, some of them fenced, among changes of a user
+        now_ms += rng.randrange(50)
+        session, batch, name = 1 + number % 7, now_ms * 10**6 + number, USER + b"ada"
+        rules = b"on nopass ~%d +@all" % number if number % 5 else b""
+        change = [b"SYSTEM", name, b"%d" % store.system_version(name), rules]
+        fence = [b"FENCE", b"%d" % session, b"%d" % batch, b"1"]
+        writes = [(NO_ENVELOPE, change if number % 3 else fence)]
+        apply(encode_batch(now_ms, writes, PROGRAM.level))
+        tags = [BatchTag(session, batch, 0, position, 0) for position in range(3)]
+        writes = [(Envelope(batch_tag=tag), next(requests)) for tag in tags]
+        apply(encode_batch(now_ms, writes, PROGRAM.level))
     for _ in range(_ENTRIES):
         now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
         count = rng.choice((1, 1, 1, 3))

@@ -2,8 +2,8 @@
 
 ``GROUPS`` assigns each code block to the test that runs it, and ``NOT_RUN`` has the others with their
 reasons. All machines of an example share one network namespace (``terminal.py``), so
-``--host 0.0.0.0`` becomes the machine's own address. Today's examples join the groups, but for shell
-commands, which ``test_todays_examples.py`` runs in the order of their pages.
+``--host 0.0.0.0`` becomes the machine's own address. Examples from 0.7.0 on join the groups, but for
+shell commands, which ``test_todays_examples.py`` runs in the order of their pages.
 """
 
 from __future__ import annotations
@@ -20,6 +20,8 @@ import pytest
 from kvstore.settings.parsing import parse_settings
 from tests.offered.examples import (
     NOT_RUN_TODAY,
+    RECIPES,
+    RUN_BY_PAGE,
     Example,
     all_examples,
     matches,
@@ -36,7 +38,7 @@ pytestmark = [pytest.mark.proof]
 # The first pattern that matches decides: see ``matches``.
 NOT_RUN: Final = {
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
-    r"-m pytest|\npip install \.\n": "tests/test_readme.py and tests/test_packaging.py install",
+    r"-m pytest|pip install (-q )?\.\n": "tests/test_readme.py and tests/test_packaging.py install",
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
     r"^\S+ javascript": "needs npm; tests/libraries has ioredis",
     r"prometheus-redis-exporter": "another program; tests/kvstore/handlers/test_info.py has its fields",
@@ -70,8 +72,13 @@ STATUS: Final = "python cluster_manager.py --action status --wait"
 
 
 def examples_in_groups() -> list[Example]:
-    todays = (each for each in todays_examples() if not each.is_shell)
-    return [*all_examples(), *(e for e in todays if not any(matches(p, e) for p in NOT_RUN_TODAY))]
+    return [
+        each
+        for each in (*all_examples(), *todays_examples())
+        if each.version not in (*RUN_BY_PAGE, "today")
+        or each.page == "raft/README.md"
+        or not (each.is_shell or any(matches(pattern, each) for pattern in NOT_RUN_TODAY))
+    ]
 
 
 def group(name: str) -> list[str]:
@@ -90,6 +97,14 @@ def test_every_example_is_run_or_has_a_reason_why_not() -> None:
     patterns = *NOT_RUN, *GROUPS.values()
 
     assert [e for e in examples_in_groups() if not any(matches(p, e) for p in patterns)] == []
+
+
+def test_recipes_of_a_release_are_among_those_that_run_today() -> None:
+    """``tests/libraries/recipes`` runs today's. One that changes needs a test of its old form."""
+    recipes = [each for each in all_examples() if matches(RECIPES, each)]
+
+    assert recipes
+    assert {each.text for each in recipes} <= {each.text for each in todays_examples()}
 
 
 def start_machines(terminal: Terminal, command: str = "") -> None:
@@ -122,7 +137,7 @@ PRINTS: Final = {
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", sample(reversed(RELEASED), every=3))
+@pytest.mark.parametrize("version", sample(reversed(RELEASED), every=4))
 def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: str) -> None:
     functions, counted = "", None
     versions: dict[str, str] = {}
@@ -132,7 +147,9 @@ def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: st
             text = example.text.rpartition("-r requirements.txt && ")[2]
             if any(matches(pattern, example) for pattern in NOT_RUN) or "interactive" in text:
                 continue
-            if text.startswith("kv> "):
+            if text.startswith("kv> ") and version in RUN_BY_PAGE:
+                check_session_of_kv_client(terminal, text)
+            elif text.startswith("kv> "):
                 check_prompt(terminal, text, versions)
             elif "while True" in text:  # in a second terminal
                 _, counted = terminal.start(text)
@@ -180,6 +197,16 @@ def check_prompt(terminal: Terminal, transcript: str, versions: dict[str, str]) 
         if re.match(r"GETS|CAS .*Lovelace", line):
             versions[shown.split()[-1]] = re.findall(r"\d{16}", said)[-1]
         assert real(shown) in said, f"{line}\n{said}"
+
+
+def check_session_of_kv_client(terminal: Terminal, transcript: str) -> None:
+    """Type all lines at one prompt, on a terminal. The replies come as shown, in that order."""
+    prompt = r"(?m)^kv(?:\(TX\))?> (.*)\n"
+    typed = shlex.join([*re.findall(prompt, transcript), "QUIT"])
+    on_terminal = "python -c 'import pty; pty.spawn(\"kv-client\")'"
+    said = terminal.run(f"printf '%s\\n' {typed} | TERM=dumb {on_terminal}")
+    lines = iter(said.splitlines())
+    assert all(shown in lines for shown in re.sub(prompt, "", transcript).splitlines()), said
 
 
 # ---- Programs ------------------------------------------------------------------------------------
@@ -514,7 +541,7 @@ def test_socket_file_answers(terminal: Terminal) -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("version", sample(["0.6.0", "0.5.0", "0.4.0"], every=3))
+@pytest.mark.parametrize("version", sample(["0.7.0", "0.6.0", "0.5.0", "0.4.0"], every=4))
 def test_counter_of_the_library_counts_on_after_a_kill(terminal: Terminal, version: str) -> None:
     """Before 0.6.0 only the leader counts. That takes the line of the changelog's upgrade note."""
     examples = [each.text for each in on_page(version, "raft/README.md")]

@@ -19,6 +19,7 @@ import time
 from collections.abc import Callable, Iterator
 from functools import reduce
 from importlib.util import find_spec
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, cast
 from urllib.request import urlopen
@@ -34,13 +35,13 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
-from tests.offered.make_data import BACKUP, PORT, SCRIPT
+from tests.offered.make_data import BACKUP, BATCH_SESSION, PORT, SCRIPT
 from tests.support.clocked_server import CLOCKED_SERVER, clock_file
 from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespConnection, ask
 from tests.support.program import ROOT
 
 HERE: Final = Path(__file__).parent
-COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712")
+COMMITS: Final = ("4b0cb43", "e7266ee", "de6a4be", "db8d712", "71388c47")
 
 
 class Offer(NamedTuple):
@@ -273,6 +274,24 @@ def test_settings_scripts_and_selectors_of_an_earlier_version_are_there(
     with RespConnection(address) as connection:
         assert {line: connection.ask(*line.split()) for line in replies} == replies
         assert connection.ask("ACL", "DRYRUN", "bob", "GET", "umlaut") != "OK"
+
+
+@pytest.mark.cluster
+def test_batch_sessions_and_released_entries_of_an_earlier_version_are_there(
+    earlier: tuple[str, Address],
+) -> None:
+    """A write whose reply was lost in the upgrade is not repeated."""
+    commit, address = earlier
+    if commit in COMMITS[:4]:
+        pytest.skip("it had none")
+    with RespConnection(address) as connection:
+        assert connection.ask("XPENDING", "jobs", "group", "-", "+", "1") == [[b"1-1", b"", -1, 1]]
+        assert connection.ask("ACL", "DRYRUN", "eve", "DELIFEQ", "k", "v") == "OK"
+        batch = cast(bytes, connection.ask("GET", "batch")).decode()
+        connection.ask("ONCE", "HELLO")
+        connection.send("ONCE", "RESUME", BATCH_SESSION.decode(), batch, "1", "0", "1")
+        connection.send("INCR", "once")
+        assert [*islice(connection.replies(), 2)] == ["OK", 1]
 
 
 @pytest.mark.cluster

@@ -1,5 +1,6 @@
 """The shell commands of today's manual run as written, in the order of their page.
 
+So do those of a release from 0.7.0 on, on each page that has lost or changed one since.
 Every shell block runs, unless ``NOT_RUN`` has a reason. ``BEFORE`` does what the text around a block
 takes for granted. Python, TOML and transcripts join their groups in ``test_examples.py``.
 """
@@ -8,11 +9,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import closing
 from typing import Final
 
 import pytest
 
-from tests.offered.examples import NOT_RUN_TODAY, Example, matches, todays_examples
+from tests.offered.examples import (
+    NOT_RUN_TODAY,
+    RUN_BY_PAGE,
+    Example,
+    all_examples,
+    matches,
+    todays_examples,
+)
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
 
 pytestmark = [pytest.mark.proof]
@@ -141,10 +150,11 @@ TYPED: Final = {
 FAILURE: Final = re.compile(r"a node is missing|\b0 keys put back|(?m:^(ERR|NOAUTH|LOADING) )")
 
 
-def shell_blocks() -> dict[str, list[Example]]:
+def shell_blocks(version: str = "today") -> dict[str, list[Example]]:
     pages: dict[str, list[Example]] = {}
-    for each in todays_examples():
-        if each.is_shell and not any(matches(pattern, each) for pattern in NOT_RUN_TODAY):
+    for each in todays_examples() if version == "today" else all_examples():
+        is_run = each.is_shell and not any(matches(pattern, each) for pattern in NOT_RUN_TODAY)
+        if is_run and each.version == version and each.page != "raft/README.md":
             pages.setdefault(each.page, []).append(each)
     return pages
 
@@ -152,8 +162,25 @@ def shell_blocks() -> dict[str, list[Example]]:
 @pytest.mark.cluster
 @pytest.mark.parametrize("page", shell_blocks())
 def test_commands_of_a_page_succeed_from_top_to_bottom(terminal: Terminal, page: str) -> None:
-    for example in shell_blocks()[page]:
-        for pattern, steps in BEFORE.get(page, {}).items():
+    type_page(terminal, shell_blocks()[page])
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("version", RUN_BY_PAGE)
+def test_commands_of_a_released_page_that_has_changed_still_succeed(
+    tmp_path_factory: pytest.TempPathFactory, version: str
+) -> None:
+    assert shell_blocks(version)
+    for page, blocks in shell_blocks(version).items():
+        todays = (each.text for each in shell_blocks().get(page, ()))
+        if not all(each.text in todays for each in blocks):  # in the same order
+            with closing(Terminal(tmp_path_factory.mktemp("t"))) as terminal:
+                type_page(terminal, blocks)
+
+
+def type_page(terminal: Terminal, blocks: list[Example]) -> None:
+    for example in blocks:
+        for pattern, steps in BEFORE.get(example.page, {}).items():
             for step in steps if matches(pattern, example) else ():
                 types(terminal, step) if isinstance(step, str) else step(terminal)
         text = example.text

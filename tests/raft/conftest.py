@@ -17,6 +17,7 @@ MARKERS = (
     "slow: takes more than 0.25 s",
     "cluster: starts processes",
     "proof: takes more than two seconds",
+    "exhaustive: a proof that CI has no time for",
     "acceptance: shows a promise of the README",
 )
 

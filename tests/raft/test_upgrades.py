@@ -12,7 +12,7 @@ import pytest
 
 from raft.core.version import CHUNKS_PROTOCOL
 from tests.raft.support.ports import find_free_ports
-from tests.raft.support.released import RELEASED, older_tree
+from tests.raft.support.released import RELEASED, older_tree, sampled
 from tests.raft.support.root import ROOT
 from tests.raft.support.waits import eventually
 
@@ -104,7 +104,7 @@ def nodes(tmp_path: Path) -> Iterator[Nodes]:
         nodes.kill(number)
 
 
-@pytest.mark.parametrize("version", ["0.4.0", "0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", sampled(["0.4.0", "0.5.0", "0.6.0", "0.7.0"]))
 def test_cluster_of_a_released_version_is_upgraded_while_it_serves(
     nodes: Nodes, tmp_path: Path, version: str
 ) -> None:

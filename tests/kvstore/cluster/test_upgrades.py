@@ -18,7 +18,7 @@ from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
-from tests.raft.support.released import RELEASED
+from tests.raft.support.released import RELEASED, sampled
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.older_server import older_program
 from tests.support.program import copy_program
@@ -176,7 +176,7 @@ class Writers:
                 assert found >= value
 
 
-@pytest.mark.parametrize("version", OLDER)
+@pytest.mark.parametrize("version", sampled(OLDER))
 def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
     tmp_path: Path, version: str
 ) -> None:
@@ -220,7 +220,7 @@ def test_cluster_of_an_older_version_is_upgraded_one_node_after_the_other(
             )
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+@pytest.mark.parametrize("version", sampled(["0.5.0", "0.6.0", "0.7.0"]))
 def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_versions(
     tmp_path: Path, version: str
 ) -> None:
@@ -262,7 +262,7 @@ def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_version
         cluster.await_in_sync()
 
 
-@pytest.mark.parametrize("version", RELEASED)
+@pytest.mark.parametrize("version", sampled(RELEASED))
 def test_node_that_lost_its_data_votes_again_while_the_primary_is_of_an_older_version(
     tmp_path: Path, version: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

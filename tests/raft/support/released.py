@@ -6,6 +6,7 @@ import io
 import shutil
 import subprocess
 import tarfile
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -28,6 +29,16 @@ RELEASED: Final = {
     "0.6.0": Release("db8d712", 7),
     "0.7.0": Release("71388c47", 8),
 }
+# CI has no time for every release. This one is closest to its successor.
+_EXHAUSTIVE: Final = ("0.6.0",)
+
+
+def sampled(versions: Iterable[str]) -> list[object]:
+    """Return pytest parameters for these versions, some of them marked ``exhaustive``."""
+    return [
+        pytest.param(each, marks=pytest.mark.exhaustive if each in _EXHAUSTIVE else ())
+        for each in versions
+    ]
 
 
 def older_tree(directory: Path, version: str) -> Path:

@@ -34,18 +34,16 @@ FRAME_TYPES: Final = {1: range(3, 11), 4: (*range(11, 17), 19), 6: range(20, 23)
 
 # Reads a frame in each line; says for each what it has read, or nothing.
 READER: Final = f"""
-import sys
-try:
-    from raft.frames import FrameDecoder, FrameError
-except ImportError:
-    from raft_frames import FrameDecoder, FrameError
+import importlib, os, sys
+places = "raft/transport/frames.py", "raft/frames.py", "raft_frames.py"
+frames = importlib.import_module(next(filter(os.path.exists, places))[:-3].replace("/", "."))
 
 for line in sys.stdin:
-    decoder = FrameDecoder({CLUSTER!r}, sender={A!r}, to={B!r})
+    decoder = frames.FrameDecoder({CLUSTER!r}, sender={A!r}, to={B!r})
     decoder.feed(bytes.fromhex(line))
     try:
-        print(*decoder.take())
-    except FrameError:
+        print(*decoder.take() if hasattr(decoder, "take") else decoder.messages())
+    except frames.FrameError:
         print()
 """
 # Names of types, fields and values in the released versions, and what they are called now.
