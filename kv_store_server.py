@@ -82,6 +82,7 @@ from kvstore.settings.config import (
 from kvstore.settings.parsing import kubernetes_service_variables, parse_settings
 from kvstore.settings.passwords import PasswordFileError
 from kvstore.settings.validation import check_file, check_files
+from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
@@ -364,7 +365,7 @@ class Server:
         # The loaded objects stay, so the garbage collector need not scan them repeatedly. Since
         # Python 3.14 it would scan each key: 0.1 s for a million.
         gc.freeze()
-        self._service.machine.on_replaced = gc.freeze
+        self._service.machine.add_observer(SystemKeyObserver(gc.freeze))
         log.info(
             "serving clients=%s:%d peers=%d node=%s member=%s",
             self._settings.host,

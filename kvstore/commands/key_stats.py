@@ -82,9 +82,9 @@ def with_hit_counting(
         def read_and_write(keys: Keyspace, argv: Argv) -> Reply:
             reply = function(keys, argv)
             if reply is None:
-                keys.context.misses += 1
+                keys.context.local.misses += 1
             else:
-                keys.context.hits += 1
+                keys.context.local.hits += 1
             return reply
 
         return read_and_write
@@ -105,7 +105,7 @@ def with_hit_counting(
         def read_one(keys: Keyspace, argv: Argv) -> Reply:
             reply = function(keys, argv)
             if type(reply) is bytes and reply:  # only an existing key gives such a reply
-                keys.context.hits += 1
+                keys.context.local.hits += 1
             else:
                 keys.count_lookups(argv[1])
             return reply

@@ -165,10 +165,10 @@ def object_(keys: Keyspace, argv: Argv) -> Reply:
         case b"ENCODING":
             return encoding_of(keys.blocks, value)
         case b"FREQ":
-            return keys.context.key_access.frequency(keys.number, argv[2])
+            return keys.context.local.key_access.frequency(keys.number, argv[2])
         case b"IDLETIME":
             version, now_ms = keys.version(argv[2]), keys.context.now_ms
-            return keys.context.key_access.idle_s(keys.number, argv[2], version, now_ms)
+            return keys.context.local.key_access.idle_s(keys.number, argv[2], version, now_ms)
         case _:
             return 1
 

@@ -42,6 +42,7 @@ from kvstore.feeds.watcher_index import WatchIndex, literal_prefix
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.glob_patterns import compile_glob
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import StoreMachine
 
 log = logging.getLogger(__name__)
@@ -111,8 +112,8 @@ class Watcher:
             self.is_closed = True
 
 
-class ChangeFeed:
-    """This node's watchers and recent changes. It is an ``ApplyObserver`` of the store."""
+class ChangeFeed(ApplyObserver):
+    """This node's watchers and recent changes."""
 
     def __init__(self, machine: StoreMachine, recent_bytes_max: int) -> None:
         self._machine = machine
@@ -130,7 +131,7 @@ class ChangeFeed:
         self._final_progress: threading.Event | None = None
         self._wake = threading.Event()
         # ---- Thread that applies entries ----
-        self._depth = 0  # of nested transactions
+        self._keeps_changes = machine.store.keeps_changes
         self._touched: dict[tuple[int, bytes], None] = {}  # by the current write
         self._emptied: set[int] = set()
         self._has_overflowed = False  # too many keys were flushed to report them
@@ -140,8 +141,7 @@ class ChangeFeed:
         self._end = 0  # the revision that all other watchers have reached
         # When each watcher's next progress notification is due.
         self._progress_due: deque[tuple[float, Watcher]] = deque()
-        with machine.lock:
-            machine.store.set_change_keeper(self)
+        machine.add_observer(self)
 
     # ---- Any thread ----
 
@@ -217,6 +217,13 @@ class ChangeFeed:
 
     # ---- The apply thread: see ``ApplyObserver`` ----
 
+    def observes_writes(self) -> bool:
+        """Whether the state says that changes are kept: so all nodes start at one command."""
+        if self._machine.store.keeps_changes and not self._keeps_changes:
+            self._keeps_changes = True
+            self.on_state_replaced()
+        return self._keeps_changes
+
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         with self._lock:
             self._recent.add(revision, sets.data, len(sets.data) + CHANGE_OVERHEAD_BYTES // 2)
@@ -226,19 +233,21 @@ class ChangeFeed:
     def on_command(
         self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
-        if not (self._depth or touched.emptied):
-            self._record_changes(touched.keys)
-            return
         self._touched.update(touched.keys)
         for number, names in touched.emptied.items():
             self._record_database_flush(number, names)
-        if not self._depth:
-            self._record_finished_write()
 
-    def on_transaction(self, *, begins: bool) -> None:
-        self._depth += 1 if begins else -1
-        if not self._depth:
-            self._record_finished_write()
+    def on_write_end(self) -> None:
+        if not (self._touched or self._emptied):
+            return
+        for number in [*self._emptied]:  # they may have new keys by now
+            self._record_database_flush(number, self._machine.store.databases[number])
+        touched, emptied, has_overflowed = self._touched, self._emptied, self._has_overflowed
+        self._touched, self._emptied, self._has_overflowed = {}, set(), False
+        if has_overflowed:
+            self.on_state_replaced()
+        else:
+            self._record_changes(touched, emptied)
 
     def on_state_replaced(self) -> None:
         with self._lock:
@@ -246,7 +255,9 @@ class ChangeFeed:
             self._pending = None
         self._wake.set()
 
-    def on_applied(self, index: int) -> None:
+    def on_applied(self, changes: AppliedChanges) -> None:
+        if not self._keeps_changes:
+            return
         revision = self._machine.store.revision
         if revision > self._recent.end:  # advanced by a write that no watcher can see
             with self._lock:
@@ -262,18 +273,8 @@ class ChangeFeed:
         else:
             self._touched.update(((number, name), None) for name in names)
 
-    def _record_finished_write(self) -> None:
-        """Record the changes of a finished transaction, or of a command that emptied databases."""
-        for number in [*self._emptied]:  # they may have new keys by now
-            self._record_database_flush(number, self._machine.store.databases[number])
-        if self._has_overflowed:
-            self.on_state_replaced()
-        else:
-            self._record_changes(self._touched, self._emptied)
-        self._touched, self._emptied, self._has_overflowed = {}, set(), False
-
     def _record_changes(
-        self, touched: Iterable[tuple[int, bytes]], emptied: Container[int] = frozenset()
+        self, touched: Iterable[tuple[int, bytes]], emptied: Container[int]
     ) -> None:
         """Add the new values of these keys to the recent changes."""
         store, before, size_bytes = self._machine.store, self._recent.end, 0

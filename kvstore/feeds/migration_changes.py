@@ -15,6 +15,7 @@ from typing import Final, NamedTuple
 from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import StoreMachine
 
 IDLE_TIMEOUT_S: Final = 60.0  # without a poll, until tracking stops
@@ -29,30 +30,36 @@ class KeyChanges(NamedTuple):
     keys: list[bytes]
 
 
-class ChangedKeys:
-    """An ``ApplyObserver`` that records changed keys while a migration polls for them."""
+class ChangedKeys(ApplyObserver):
+    """Records changed keys while a migration polls for them."""
 
     def __init__(self, machine: StoreMachine) -> None:
         self._machine = machine
         # The store lock guards the fields below.
+        self._is_tracking = False
         self._last_poll_s = 0.0
         self._since = 0  # the revision after which all changes are here
         self._revisions = OrderedDict[bytes, int]()  # each key's last change, oldest first
+        machine.add_observer(self)
 
     def changed_after(self, revision: int) -> KeyChanges:
         """Return the keys changed or deleted after this revision."""
         self._last_poll_s = time.monotonic()
         with self._machine.lock:
             store = self._machine.store
-            if self not in store.observers:
-                store.add_observer(self)
-                self._reset()
+            if not self._is_tracking:
+                self._set_tracking(is_tracking=True)
             keys = []
             for key, changed in reversed(self._revisions.items()):
                 if changed <= revision:
                     break
                 keys.append(key)
             return KeyChanges(max(revision, self._since), store.revision, keys)
+
+    def _set_tracking(self, *, is_tracking: bool) -> None:
+        self._is_tracking = is_tracking
+        self._reset()
+        self._machine.store.update_observers()
 
     def _reset(self) -> None:
         self._since = self._machine.store.revision
@@ -68,6 +75,9 @@ class ChangedKeys:
 
     # ---- ``ApplyObserver`` ----
 
+    def observes_writes(self) -> bool:
+        return self._is_tracking
+
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         self._record(sets.keys, revision)
 
@@ -79,18 +89,14 @@ class ChangedKeys:
         if 0 in touched.emptied:  # it may now have another database's keys
             self._record(chain.from_iterable(touched.emptied.values()), revision)
 
-    def on_transaction(self, *, begins: bool) -> None:
-        pass
-
     def on_state_replaced(self) -> None:
         self._reset()
 
-    def on_applied(self, index: int) -> None:
-        if not self._is_polled():
+    def on_applied(self, changes: AppliedChanges) -> None:
+        if self._is_tracking and not self._is_polled():
             with self._machine.lock:
                 if not self._is_polled():  # check again under the lock
-                    self._machine.store.remove_observer(self)
-                    self._revisions.clear()
+                    self._set_tracking(is_tracking=False)
 
     def _is_polled(self) -> bool:
         return time.monotonic() - self._last_poll_s <= IDLE_TIMEOUT_S

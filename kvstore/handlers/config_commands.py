@@ -126,8 +126,8 @@ def _reset_local_stats(service: Service, args: Argv) -> Sequence[bytes]:
     replicas.full_count = replicas.partial_count = replicas.partial_error_count = 0
     with service.machine.lock:
         context = service.store.context
-        context.hits = context.misses = 0
-        context.removed_counts.update(expired=0, evicted=0)
+        context.local.hits = context.local.misses = 0
+        context.local.removed_counts.update(expired=0, evicted=0)
     return []
 
 

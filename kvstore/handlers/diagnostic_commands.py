@@ -22,7 +22,7 @@ from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
 from kvstore.service.stats import LatencyTracker
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
-from kvstore.state.slow_log import SlowLogEntry
+from kvstore.state.local.slow_log import SlowLogEntry
 
 
 def monitor(client: Client, argv: Argv) -> Reply:

@@ -24,6 +24,7 @@ from kvstore.handlers.config_parameters import (
 from kvstore.protocol.arguments import printable
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
+from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.store import SETTINGS
 from kvstore.version import SETTINGS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError
@@ -52,7 +53,8 @@ def start(service: Service) -> None:
     """Apply the cluster-wide settings, now and on every change. Called before the node starts."""
     names = FOR_ALL_NODES | FOR_THIS_NODE
     service.runtime_config.startup_values = {name: current_value(service, name) for name in names}
-    service.machine.on_settings = partial(apply_changes, service)
+    # It is added last, so the events of the entries before a change follow the old settings.
+    service.machine.add_observer(SystemKeyObserver(partial(apply_changes, service), SETTINGS))
     apply_changes(service)
     if (
         cluster_values := service.runtime_config.cluster_values

@@ -444,7 +444,7 @@ class ScriptScheduler:
             # Other nodes must know the script too, so code that came with EVAL is not enough.
             encoder.scripts, encoder.eval_scripts = dict.fromkeys(encoder.scripts), []
         # Resolve users only now: one who lost a permission must not see later writes.
-        is_blocked = self._machine.store.has_blocked_clients
+        is_blocked = self._machine.local.has_blocked_clients
         commands = [*encoder.encode_rows(self._find_user, has_blocked_clients=is_blocked)]
         forgets, codes = self._cache_sync.scripts_to_send(encoder.scripts)
         for code in encoder.eval_scripts:

@@ -28,7 +28,7 @@ from kvstore.state.entry_payload import (
     split_envelope,
     with_batch_tag,
 )
-from kvstore.state.slow_log import SlowLog
+from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.transactions import ReadVersion
 
 # The commands that name or include a script.

@@ -32,7 +32,7 @@ from kvstore.scripts.call_observer import ScriptObserver
 from kvstore.scripts.script_batch import ScriptBatch
 from kvstore.scripts.script_cache import ScriptCache, sha_of
 from kvstore.scripts.script_request import ScriptRequest
-from kvstore.state.slow_log import SlowLog
+from kvstore.state.local.slow_log import SlowLog
 from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest

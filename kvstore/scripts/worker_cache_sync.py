@@ -218,7 +218,7 @@ class SentRows:
 
     def _key_access_row(self, what: bytes, number: int, key: bytes, *numbers: int) -> Argv:
         """Return the answer for OBJECT IDLETIME or FREQ: a number, optionally followed by an error."""
-        key_access = self.store.context.key_access
+        key_access = self.store.context.local.key_access
         try:
             if what == b"FREQ":
                 return (b"USES", b"%d" % key_access.frequency(number, key))

@@ -430,7 +430,7 @@ class WorkerKeyspace(Keyspace):
         key, context = argv[1], self.context
         if key not in self._known or not self.is_alive(key):
             return
-        counters = context.hits, context.misses
+        counters = context.local.hits, context.local.misses
         with suppress(WrongTypeError):
             is_first = name in ("LPOP", "ZPOPMIN") or (
                 name == "LMOVE" and argv[3].upper() == b"LEFT"
@@ -440,7 +440,7 @@ class WorkerKeyspace(Keyspace):
             found = COMMAND_FUNCTIONS[name](self, [name.encode(), key, *bounds])
             assert isinstance(found, list)
             yield found if is_first else found[::-1]
-        context.hits, context.misses = counters
+        context.local.hits, context.local.misses = counters
 
     def _fetch_key_names(self) -> None:
         if self._has_names:

@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
-from kvstore.data.engine.execution_context import KeyspaceEvent
 from kvstore.feeds.change_feed import ChangeFeed
 from kvstore.feeds.monitor import Monitors
 from kvstore.feeds.pubsub import PubSub, SubscriptionKind
@@ -21,6 +20,7 @@ from kvstore.protocol.keyless_command_checks import CHANNEL_BYTES_MAX
 from kvstore.protocol.keyspace_events import event_messages
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import encode_payload
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import StoreMachine
 from raft.node import RaftNode
 
@@ -28,7 +28,7 @@ FLUSH_DELAY_S_MIN: Final = 0.0005  # the event loop can't sleep for much less
 FLUSH_DELAY_S_MAX: Final = 0.003
 
 
-class Feeds:
+class Feeds(ApplyObserver):
     """Holds a node's push feeds."""
 
     def __init__(
@@ -51,6 +51,8 @@ class Feeds:
         self.monitors = Monitors()
         self.tracking = Tracker(machine, node, find)
         self.changes = ChangeFeed(machine, recent_bytes_max)
+        self._event_classes = ""
+        machine.add_observer(self)
 
     def publish(self, argv: Argv, *, defer: bool = False) -> int:
         """Run PUBLISH or SPUBLISH cluster-wide. Returns the number of local receivers.
@@ -107,10 +109,12 @@ class Feeds:
 
     def set_keyspace_events(self, classes: str) -> None:
         """Publish events of these classes from now on: ``--notify-keyspace-events``."""
-        self._machine.on_events = partial(self._publish_events, classes) if classes else None
+        self._event_classes = classes
+        self._machine.local.collects_events = bool(classes)
 
-    def _publish_events(self, classes: str, events: Sequence[KeyspaceEvent]) -> None:
-        if self.pubsub.has_subscribers:
-            for channel, message in event_messages(events, classes):
+    def on_applied(self, changes: AppliedChanges) -> None:
+        """Publish the keyspace events."""
+        if changes.events and self.pubsub.has_subscribers:
+            for channel, message in event_messages(changes.events, self._event_classes):
                 if len(channel) <= CHANNEL_BYTES_MAX:
                     self.pubsub.publish(channel, message)

@@ -44,8 +44,7 @@ class MemoryLimit:
         self._machine.key_access.bytes_max = memory_budget.key_access_bytes_max(bytes_max)
         self._machine.set_cache_bytes(memory_budget.cache_bytes(bytes_max))
         self._machine.save_bytes_max = memory_budget.save_bytes_max(bytes_max)
-        batches = self._machine.store.sessions.batches
-        batches.replies_bytes_max = memory_budget.kept_replies_bytes_max(bytes_max)
+        self._machine.local.kept_replies_bytes_max = memory_budget.kept_replies_bytes_max(bytes_max)
         self._node.limit_log_cache(memory_budget.log_cache_bytes(bytes_max))
         if bytes_max:
             memory_budget.unmap_large_buffers_when_freed()

@@ -43,8 +43,8 @@ class ScriptStats:
         for code, count in calls.propagated:
             statistics.propagated_errors[code] += count
         store = self._machine.store
-        store.context.hits += calls.hits
-        store.context.misses += calls.misses
+        store.context.local.hits += calls.hits
+        store.context.local.misses += calls.misses
         for database, keys in calls.keys:
             self._machine.key_access.record(database, keys)
 

@@ -24,8 +24,8 @@ of the decision which session is dropped. Each node discards them by its own bud
 
 from __future__ import annotations
 
+import math
 import struct
-import sys
 from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
@@ -169,7 +169,6 @@ class BatchSessions:
         # Local to this node: the sessions that have kept replies, the oldest batch first.
         self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
         self._replies_bytes = 0
-        self.replies_bytes_max = sys.maxsize  # a lower budget, under --max-memory
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -212,8 +211,19 @@ class BatchSessions:
             raise refusal
         self._advance(session_id, batch, attempt, 0, now_ms)
 
-    def keep(self, tag: BatchTag, reply: KeptReply, now_ms: int, count: int = 1) -> None:
-        """Record ``count`` executed commands, from ``tag`` on, that all had this reply."""
+    def keep(
+        self,
+        tag: BatchTag,
+        reply: KeptReply,
+        now_ms: int,
+        count: int = 1,
+        *,
+        bytes_max: float = math.inf,
+    ) -> None:
+        """Record ``count`` executed commands, from ``tag`` on, that all had this reply.
+
+        ``bytes_max`` is this node's budget for the replies of all sessions, if it is a lower one.
+        """
         session_id, batch, attempt, position, _ = tag
         session = self._advance(session_id, batch, attempt, position + count, now_ms)
         if session.replies is None:
@@ -229,7 +239,7 @@ class BatchSessions:
         session.replies_bytes += size_bytes * count
         self._replies_bytes += size_bytes * count
         self._with_replies[session_id] = session
-        while self._replies_bytes > min(ALL_REPLIES_BYTES_MAX, self.replies_bytes_max):
+        while self._replies_bytes > min(ALL_REPLIES_BYTES_MAX, bytes_max):
             oldest = next(iter(self._with_replies.values()))
             self._dirty.touch(FLOOR_ROW + oldest.id)
             self._discard_replies(oldest)

@@ -11,21 +11,10 @@ CALLED precedes ANSWER in the same transaction. ``kvstore/scripts/forwarded.py``
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import Write
 from kvstore.state.transactions import encode_exec
-
-
-class ScriptResult(NamedTuple):
-    """The outcome of a forwarded script request."""
-
-    name: bytes
-    replies: Sequence[bytes]
-    entry_index: int  # of its ANSWER in the log
-    has_written: bool = False
-    calls: bytes = b""  # as ``kvstore/scripts/call_observer.py`` encodes them
 
 
 def encode_script_result(

@@ -15,27 +15,26 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
+from operator import methodcaller
 from pathlib import Path
 from typing import Final
 from weakref import finalize
 
 from kvstore.data.engine.dirty_rows import RowBatch
-from kvstore.data.engine.execution_context import KeyspaceEvent
-from kvstore.data.engine.keyspace import WatchedKeys
+from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.errors import from_raft
 from kvstore.protocol.replies import OK, Argv
-from kvstore.state.apply_observers import ApplyObserver, notify_observers
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
-from kvstore.state.forwarded_script_entries import ScriptResult
 from kvstore.state.internal_entries import purge_request
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
+from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.migration import MIGRATION_KEY, WritesPausedError
-from kvstore.state.slow_log import SlowLog
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
-from kvstore.state.store import Flush, KeyValueStore, Result
+from kvstore.state.store import SETTINGS, Flush, KeyValueStore, Result
 from kvstore.state.transactions import watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
 from raft.core import state_machine
@@ -100,85 +99,41 @@ class StoreMachine(state_machine.StateMachine):
         self.lock = threading.Lock()
         header, self.store = file.load()  # replaced when the state of another node is installed
         self.position = snapshot_position(header)
-        self.slow_log = SlowLog()
-        self.store.slow_log = self.slow_log
-        # LRU/LFU data, from the clients of all nodes.
-        self.key_access = self.store.context.key_access
+        self.local = self.store.local  # outlives the store
+        self.slow_log = self.local.slow_log
         self._in_progress: _EntryInProgress | None = None
         self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
         self.save_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
         self._flush: Flush | None = None  # of the save in progress
         self._batch_saved = threading.Condition()  # notified when that save has freed old values
-        # Called with the keyspace events, after they are applied and before the writes are
-        # answered. It must not block. None: nobody subscribes.
-        self.on_events: Callable[[Sequence[KeyspaceEvent]], None] | None = None
-        # Called in the same way when users have changed.
-        self.on_users: Callable[[], None] | None = None
         # ``on_users`` has been called for all changes up to here.
         self.users_index = self.store.applied_index
-        # The last change that ``on_users`` was called for.
         self.notified_users_revision = self.store.users_revision
-        # The index of a partly applied entry that may have changed users, or None.
-        self._partial_users_index: int | None = None
-        # Called when the system key SETTINGS has changed, before another entry is applied.
-        self.on_settings: Callable[[], None] = lambda: None
-        # Called when keys have changed that clients are blocked on.
-        self.on_keys_ready: Callable[[], None] = lambda: None
-        # Called with the results of forwarded script requests, or with none if only the pending
-        # ones changed.
-        self.on_script_requests: Callable[[Sequence[ScriptResult]], None] | None = None
-        # Called when a snapshot has replaced the store.
-        self.on_replaced: Callable[[], None] = lambda: None
 
     # ---- By one thread at a time ----
 
     def apply(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         """Implements ``StateMachine.apply``. Each entry's result is a list, one for each command."""
-        on_events = self.on_events
-        events: list[KeyspaceEvent] | None = None if on_events is None else []
+        local = self.local
         with self.lock:
-            self.store.context.events = events
-            users_revision = self.store.users_revision
-            settings_revision = self.store.settings_revision
+            self.store.context.events = local.changes.events if local.collects_events else None
             applied = self._apply_locked(entries)
-            script_results = self.store.take_script_results()
-        notify_observers(
-            self.store.observers, lambda each: each.on_applied(self.store.applied_index)
-        )
-        if self.store.databases[0].dirty.woken:  # all databases have the same
-            self.on_keys_ready()
-        if self.store.settings_revision != settings_revision:
-            self.on_settings()
-        if self.store.users_revision != users_revision or self._partial_users_index is not None:
-            self._notify_users(have_changed=self.store.users_revision != users_revision)
-        self.notified_users_revision = self.store.users_revision
-        self.users_index = self.store.applied_index
-        if script_results is not None and self.on_script_requests is not None:
-            # Continues in ``ScriptForwarder.on_answers``.
-            self.on_script_requests(script_results)
-        if on_events is not None and events:
-            on_events(events)
+        self._report(local.take_changes())
         return applied
 
-    def _notify_users(self, *, have_changed: bool) -> None:
-        """Call ``on_users`` for a change, and again when an entry that was partly applied has ended.
+    def _report(self, changes: AppliedChanges) -> None:
+        notify_observers(self.local.observers, methodcaller("on_applied", changes))
+        self.notified_users_revision = self.store.users_revision
+        self.users_index = self.store.applied_index
 
-        Only then does ``applied_index`` tell the writes admitted before the change from later ones.
-        """
-        has_ended = self._partial_users_index is not None and (
-            self._partial_users_index <= self.store.applied_index
-        )
-        if have_changed and self._in_progress is not None:
-            self._partial_users_index = self.store.applied_index + 1
-        elif has_ended:
-            self._partial_users_index = None
-        if (have_changed or has_ended) and self.on_users is not None:
-            self.on_users()
+    @property
+    def started_index(self) -> int:
+        """The index of the last entry that is applied, if only in part. For observers."""
+        return self.store.applied_index + (self._in_progress is not None)
 
     def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
         until_s = time.monotonic() + state_machine.APPLY_S_MAX
-        settings_revision = self.store.settings_revision
         for index, _, kind, data in entries:
             if kind is not EntryKind.COMMAND:
                 self.store.skip(index)
@@ -207,7 +162,7 @@ class StoreMachine(state_machine.StateMachine):
                 raise
             applied.append(self._in_progress.results)
             self._in_progress = None
-            if self.store.settings_revision != settings_revision:
+            if SETTINGS in self.local.changes.system_keys:
                 break  # the next entries may cause the first events that somebody subscribes to
         return applied
 
@@ -256,29 +211,18 @@ class StoreMachine(state_machine.StateMachine):
         # frozen at startup. So break the cycle when the last reader releases their store.
         finalize(self.store, self.store.databases.clear)
         with self.lock:
-            for keys in self.store.databases:
-                keys.touch_all_watches()
-            store.set_observers(self.store.observers)
-            store.on_stream = self.store.on_stream
-            store.slow_log = self.slow_log
-            store.sessions.batches.replies_bytes_max = self.store.sessions.batches.replies_bytes_max
-            store.context.key_access = self.key_access
-            if self.store.change_keeper is not None:
-                store.set_change_keeper(self.store.change_keeper)
+            store.attach(self.local)
             self.store = store
-            notify_observers(store.observers, lambda each: each.on_state_replaced())
-            store.on_stream()
-        self.on_settings()
-        self.on_keys_ready()
-        if self.on_users is not None:
-            self.on_users()
-        self.notified_users_revision = store.users_revision
-        self.users_index = store.applied_index
-        if self.on_script_requests is not None:
-            self.on_script_requests(())
-        self.on_replaced()
+            self.local.touch_all_watches()
+            store.restart_observers()
+        self._report(AppliedChanges(is_state_replaced=True))
 
     # ---- Any thread ----
+
+    @property
+    def key_access(self) -> KeyAccessTracker:
+        """LRU/LFU data, from the clients of all nodes."""
+        return self.local.key_access
 
     @property
     def last_stamp_ms(self) -> int:
@@ -331,20 +275,22 @@ class StoreMachine(state_machine.StateMachine):
             return self.store.hash_at(index)
 
     def add_observer(self, observer: ApplyObserver) -> None:
-        """Notify ``observer`` of what is applied from now on."""
+        """Notify ``observer`` of what is applied from now on, after those added before it."""
         with self.lock:
-            self.store.add_observer(observer)
+            self.local.observers = (*self.local.observers, observer)
+            self.store.update_observers()
 
     def remove_observer(self, observer: ApplyObserver) -> None:
         with self.lock:
-            self.store.remove_observer(observer)
+            self.local.observers = [each for each in self.local.observers if each is not observer]
+            self.store.update_observers()
 
     def watch_locked(self, watched: WatchedKeys, database: int, key: bytes, version: int) -> None:
         """Add a key to a client's WATCH, under the same hold of the lock that read its version."""
         if (database, key) not in watched.versions:
             watched.versions[database, key] = version
             watched.size_bytes += watched_key_size_bound(key)
-        self.store.databases[database].watches.setdefault(key, set()).add(watched)
+        self.local.watches[database].setdefault(key, set()).add(watched)
 
     def unwatch(self, watched: WatchedKeys) -> None:
         """Unregister a client's WATCH, now or once the lock is free. Never blocks."""
@@ -359,7 +305,7 @@ class StoreMachine(state_machine.StateMachine):
             while self._unwatched:
                 watched = self._unwatched.popleft()
                 for number, key in watched.versions:
-                    watches = self.store.databases[number].watches
+                    watches = self.local.watches[number]
                     watches.get(key, set()).discard(watched)
                     if not watches.get(key):
                         watches.pop(key, None)
@@ -370,10 +316,9 @@ class StoreMachine(state_machine.StateMachine):
         """Track key access frequency (LFU) if ``counts``, otherwise recency (LRU)."""
         with self.lock:
             if counts != self.key_access.is_lfu:
-                self.key_access = KeyAccessTracker(
+                self.local.key_access = KeyAccessTracker(
                     is_lfu=counts, revision_times=self.key_access.revision_times
                 )
-                self.store.context.key_access = self.key_access
 
     def sort_keys(self, database: int) -> None:
         """Build the key order that a scan needs, without holding the lock for long."""

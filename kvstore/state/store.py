@@ -10,6 +10,8 @@ randomness, float or set order. So equal logs make equal states on every node.
 Rule 2: time in ``apply`` is the entry's timestamp, and never goes back.
 Rule 3: a version that does not know a logged command halts there (``NewerProgramNeededError``).
 Skipping it, or treating it as an error, would make this node's state diverge from the primary's.
+Rule 4: a field is saved, or derived from what is saved. Whatever belongs to one node is in ``local``
+(``kvstore/state/local/local_state.py``).
 
 It has no lock. ``kvstore/state/state_machine.py`` holds one around every call: a reader that came
 in between the keys of an MSET would see half of it.
@@ -20,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from operator import methodcaller
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
@@ -36,7 +39,7 @@ from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
-from kvstore.data.engine.dirty_rows import KeyRow, ModifiedKeys, RowBatch, SessionRow, TableFlush
+from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, Keyspace, SystemKeyspace
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
@@ -54,8 +57,7 @@ from kvstore.protocol.replies import (
 from kvstore.protocol.resp import OK_LINE
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.slot_map import Shard
-from kvstore.state.apply_observers import ApplyObserver, notify_observers
-from kvstore.state.batch_sessions import encode_kept
+from kvstore.state.batch_sessions import KeptReply, encode_kept
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
     IS_BLOCKING,
@@ -68,7 +70,10 @@ from kvstore.state.entry_payload import (
     decode_payload,
     decode_set_commands,
 )
-from kvstore.state.forwarded_script_entries import ScriptResult, decode_script_result
+from kvstore.state.forwarded_script_entries import decode_script_result
+from kvstore.state.local.apply_observers import ScriptResult, notify_observers
+from kvstore.state.local.local_state import LocalState
+from kvstore.state.local.released_members import ReleasedMembers
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.replica_stream import (
     REPLICA_STREAM,
@@ -77,7 +82,6 @@ from kvstore.state.replica_stream import (
     StreamOffsetChecksum,
 )
 from kvstore.state.sessions import ClientSessions
-from kvstore.state.slow_log import SlowLog
 from kvstore.state.transactions import decode_exec
 from kvstore.state.unacked_pops import (
     batch_of_delivery,
@@ -111,6 +115,7 @@ FLUSH_ROWS_MAX: Final = 500
 FLUSH_SESSIONS_MAX: Final = 20
 
 _HASH_MASK: Final = 2**64 - 1
+_END_WRITE: Final = methodcaller("on_write_end")
 
 # Keys of each database that are examined to estimate the memory of expired keys.
 EXPIRED_KEYS_COUNTED: Final = 500
@@ -191,15 +196,15 @@ class Flush:
         yield from self.sessions.batches(lock, min(rows_max, FLUSH_SESSIONS_MAX))
 
 
-class KeyValueStore:
+class KeyValueStore(ReleasedMembers):
     """The replicated state: databases, system keys, client sessions and the cluster level."""
 
     def __init__(self) -> None:
         self.context = ExecutionContext()
         self.cluster_level = LEVEL_1
         self._cluster_level_hash = LEVEL_1.hash
-        self.observers: Sequence[ApplyObserver] = ()
-        self._touched = ModifiedKeys()  # by the current command, if there are observers
+        # All that is not replicated. A node gives each of its stores the same one: see ``attach``.
+        self.local = self.context.local = LocalState()
         self.databases = Databases(self._new_database)
         self._blocks = Blocks(BLOCK_TABLE)
         self._blocks.open_collections = {}
@@ -215,13 +220,10 @@ class KeyValueStore:
             _with_hash_weight(self._system),
         )
         self.users_revision = 0  # of the last change of what a user may do
-        self.settings_revision = 0  # of the last change of SETTINGS
         self.scripts: dict[bytes, int] = {}  # the size of each loaded script, the oldest first
         # Forwarded script requests that wait for the primary, by name.
         self.forwarded_scripts: dict[bytes, bytes] = {}
-        self.script_results: list[ScriptResult] = []  # since ``take_script_results``
         self._script_calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
-        self._has_new_script_requests = False
         self.deliveries: dict[bytes, None] = {}  # the names of the unacknowledged pops
         self.migration: MigrationState | None = None  # None: this cluster serves its keys
         self.sessions = ClientSessions()
@@ -234,18 +236,7 @@ class KeyValueStore:
         self._history_first = 0  # the first index whose hash is known
         self._flush: Flush | None = None
         self._flushed: Sequence[Keyspace | Blocks] = ()  # those that it saves
-        # The result of ``decode_payload`` for entries that this node has proposed.
-        self._decode_cache: dict[bytes, tuple[int, Sequence[Write]]] = {}
-        self._sets_cache: dict[
-            bytes, FastPathSets
-        ] = {}  # and ``decode_set_commands``, by their bytes
-        # The stream for Redis replicas, if any. The callback runs when a new one begins, or it
-        # ends.
-        self.stream: ReplicaStream | None = None
-        self.on_stream: Callable[[], None] = lambda: None
-        # Gets the times of the commands within transactions. No reply depends on them.
-        self.slow_log = SlowLog()
-        self.change_keeper: ApplyObserver | None = None  # see ``set_change_keeper``
+        self.stream: ReplicaStream | None = None  # for Redis replicas
 
     def _new_database(self, number: int) -> Keyspace:
         keys = Keyspace(self.context, number, self.databases, self._blocks)
@@ -253,7 +244,7 @@ class KeyValueStore:
             keys.enable_crc_hash()
         if self.cluster_level.level >= BLOCKS_LEVEL:
             keys.enable_string_blocks()
-        keys.dirty.modified = self._touched if self.observers else None
+        keys.attach_local_state(self.local.modified_keys)
         self._tables = (*self._tables, _with_hash_weight(keys))
         return keys
 
@@ -276,9 +267,14 @@ class KeyValueStore:
         return self.migration.error if self.migration and self.migration.is_done else None
 
     @property
-    def has_blocked_clients(self) -> bool:
-        """Whether a client of this node is blocked on a key. Any thread may ask."""
-        return any(keys.dirty.awaited for keys in self.databases)
+    def settings_revision(self) -> int:
+        """The revision that set SETTINGS; 0 if there are none."""
+        return self.system_version(SETTINGS)
+
+    @property
+    def keeps_changes(self) -> bool:
+        """Whether all nodes keep the recent changes, because clients have watched keys."""
+        return bool(self.system_value(CHANGES_KEPT))
 
     @property
     def memory_bytes(self) -> int:
@@ -298,11 +294,11 @@ class KeyValueStore:
 
         From any thread, without the store lock.
         """
-        _cache_decoded_payload(self._decode_cache, data, (now_ms, writes))
+        _cache_decoded_payload(self.local.decoded_writes, data, (now_ms, writes))
 
     def cache_decoded_sets(self, sets: FastPathSets) -> None:
         """Like ``cache_decoded`` for fast-path SETs, whatever timestamp the primary gives them."""
-        _cache_decoded_payload(self._sets_cache, sets.data, sets)
+        _cache_decoded_payload(self.local.decoded_sets, sets.data, sets)
 
     def apply(self, index: int, data: bytes) -> list[Result]:
         """Execute the commands in ``data``, the log entry ``index``, and return a result for each.
@@ -314,7 +310,7 @@ class KeyValueStore:
 
     def apply_fast_path_sets(self, index: int, data: bytes) -> list[Result]:
         """Apply an entry of fast-path SETs in one step. Returns no results for any other entry."""
-        found = decode_set_commands(data, self._sets_cache)
+        found = decode_set_commands(data, self.local.decoded_sets)
         if found is None:
             return []
         now_ms, sets, runs = found
@@ -322,9 +318,9 @@ class KeyValueStore:
         if self.migration is not None or (runs and not self._try_keep_sets(runs)):
             return []  # ``apply_steps`` refuses them one by one
         self.keys.put_all(sets.keys, sets.values)
-        if self.observers:
-            notify_observers(self.observers, lambda each: each.on_sets(index, sets, self.revision))
-            self._touched.clear()
+        if observers := self.local.write_observers:
+            notify_observers(observers, lambda each: each.on_sets(index, sets, self.revision))
+            self.local.touched.clear()
         self.skip(index)
         return [(OK, self.revision)] * len(sets)
 
@@ -336,8 +332,12 @@ class KeyValueStore:
         if any(batches.refusal(tag, now_ms) for tag, _ in runs):
             return False
         for tag, count in runs:
-            batches.keep(tag, (OK_LINE,), now_ms, count)
+            self._keep_reply(tag, (OK_LINE,), count)
         return True
+
+    def _keep_reply(self, tag: BatchTag, reply: KeptReply, count: int = 1) -> None:
+        bytes_max = self.local.kept_replies_bytes_max
+        self.sessions.batches.keep(tag, reply, self.context.now_ms, count, bytes_max=bytes_max)
 
     def apply_steps(self, index: int, data: bytes) -> Iterator[Result]:
         """``apply`` as a generator: executes one command for each result that is taken.
@@ -346,7 +346,7 @@ class KeyValueStore:
         """
         assert index == self.applied_index + 1, (index, self.applied_index)
         try:
-            expected = self._decode_cache.pop(data, None)
+            expected = self.local.decoded_writes.pop(data, None)
             now_ms, writes = expected or decode_payload(data)
             functions = [
                 find_handler(argv, NESTED_HANDLERS if envelope.batch_tag else ENTRY_HANDLERS)
@@ -358,7 +358,7 @@ class KeyValueStore:
                 f"({error!s:.80}): start the version that the primary runs"
             ) from None
         now_ms = self._advance_time(now_ms)
-        keys, context = self.keys, self.context
+        keys, context, local = self.keys, self.context, self.local
         # A command that changes the level is an entry of its own.
         is_level_1 = self.cluster_level.level == 1
         self._log_position = index if is_level_1 else index << _POSITION_BITS
@@ -376,42 +376,39 @@ class KeyValueStore:
             except KVError as error:
                 require_known_command(argv, error)
                 reply = error
-            if self.observers and self._touched:
-                self._notify_command(envelope.database, argv, reply)
+            if local.write_observers:
+                if local.touched:
+                    self._notify_command(envelope.database, argv, reply)
+                notify_observers(local.write_observers, _END_WRITE)
             yield reply, context.revision
             self._log_position += 1
         self._history[index % HISTORY_ENTRIES] = self.state_hash
         self.applied_index = index
 
-    def set_observers(self, observers: Sequence[ApplyObserver]) -> None:
-        """Replace the observers that are notified of applied commands."""
-        self.observers = observers
-        self._touched.clear()
+    def attach(self, local: LocalState) -> None:
+        """Use this local state from now on."""
+        self.local = self.context.local = local
         for keys in self.databases:
-            keys.dirty.modified = self._touched if observers else None
+            keys.attach_local_state(local.modified_keys)
 
-    def add_observer(self, observer: ApplyObserver) -> None:
-        self.set_observers([*self.observers, observer])
+    def update_observers(self) -> None:
+        """Ask the observers which of them want to hear of writes now."""
+        local = self.local
+        local.write_observers = [each for each in local.observers if each.observes_writes()]
+        self.attach(local)
 
-    def remove_observer(self, observer: ApplyObserver) -> None:
-        self.set_observers([each for each in self.observers if each is not observer])
-
-    def set_change_keeper(self, keeper: ApplyObserver) -> None:
-        """Make ``keeper`` an observer once CHANGES_KEPT is set, so all nodes start at one command."""
-        self.change_keeper = keeper
-        if self.system_value(CHANGES_KEPT) and keeper not in self.observers:
-            self.add_observer(keeper)
+    def restart_observers(self) -> None:
+        """Tell the observers that this state does not follow from what they have heard."""
+        notify_observers(self.local.observers, lambda each: each.on_state_replaced())
+        self.update_observers()
 
     def _notify_command(self, database: int, argv: Argv, reply: Reply) -> None:
-        index, touched = self.applied_index + 1, self._touched
+        index, touched = self.applied_index + 1, self.local.touched
         notify_observers(
-            self.observers, lambda each: each.on_command(index, database, argv, reply, touched)
+            self.local.write_observers,
+            lambda each: each.on_command(index, database, argv, reply, touched),
         )
-        self._touched.clear()
-
-    def _notify_transaction(self, *, begins: bool) -> None:
-        if self.observers:
-            notify_observers(self.observers, lambda each: each.on_transaction(begins=begins))
+        touched.clear()
 
     def _advance_time(self, timestamp_ms: int) -> int:
         """Advance to an entry's timestamp, expire sessions and a write pause, and return the time."""
@@ -458,8 +455,8 @@ class KeyValueStore:
             if version != (0 if database.get(key) is None else database.version(key)):
                 return None
         replies: list[Reply] = []
-        self._notify_transaction(begins=True)
-        clock = self.slow_log.clock
+        local = self.local
+        clock = local.slow_log.clock
         times_s = [clock()]
         for envelope, command in transaction.commands:
             try:
@@ -468,12 +465,11 @@ class KeyValueStore:
                 require_known_command(command, error)
                 replies.append(error)
             times_s.append(clock())
-            if self.observers and self._touched:
+            if local.write_observers and local.touched:
                 self._notify_command(envelope.database, command, replies[-1])
-        self._notify_transaction(begins=False)
         is_in_log = context.if_expired == "delete"
         index = self.applied_index + 1 if is_in_log else 0
-        self.slow_log.record_transaction(transaction.commands, times_s, index)
+        local.slow_log.record_transaction(transaction.commands, times_s, index)
         return replies
 
     def _execute_in_session(
@@ -513,7 +509,7 @@ class KeyValueStore:
             reply = error
         is_empty = reply is None or reply is NULL_ARRAY or isinstance(reply, KVError)
         if not (tag.flags & IS_BLOCKING and is_empty):
-            batches.keep(tag, encode_kept(tag, argv, reply), now_ms)
+            self._keep_reply(tag, encode_kept(tag, argv, reply))
         return reply
 
     def _has_refused_tag(self, writes: Iterable[Write]) -> bool:
@@ -631,29 +627,22 @@ class KeyValueStore:
     def _lazy_read(self, keys: Keyspace, argv: Argv, read: CommandFunction) -> Reply:
         """A lazy reply for a slow read, computed from frozen keys without the store lock."""
         frozen = keys.snapshot(dict.fromkeys(keys_of(lookup(argv), argv)))
-
-        def make() -> Reply:
-            try:
-                return read(frozen, argv)
-            finally:
-                self.context.hits += frozen.context.hits
-                self.context.misses += frozen.context.misses
-
-        return self._timed_lazy_reply(argv, make)
+        return self._timed_lazy_reply(argv, partial(read, frozen, argv))
 
     def _timed_lazy_reply(self, argv: Argv, make: Callable[[], Reply]) -> LazyReply:
         """A lazy reply that reports its time to the slow log, and returns any KVError as the reply."""
+        slow_log = self.local.slow_log
 
         def timed() -> Reply:
-            began_s = self.slow_log.busy_clock()  # that others are served meanwhile does not count
+            began_s = slow_log.busy_clock()  # that others are served meanwhile does not count
             try:
                 return make()
             except KVError as error:
                 return error
             finally:
-                busy_s = self.slow_log.busy_clock() - began_s
-                if busy_s >= self.slow_log.slower_than_s:
-                    self.slow_log.record(busy_s, [argv])
+                busy_s = slow_log.busy_clock() - began_s
+                if busy_s >= slow_log.slower_than_s:
+                    slow_log.record(busy_s, [argv])
 
         return LazyReply(timed)
 
@@ -812,19 +801,16 @@ class KeyValueStore:
             self.migration = MigrationState.decode(text)
         if name.startswith(USER) or name == MIGRATION_KEY:
             self.users_revision = self.context.revision
-        if name == SETTINGS:
-            self.settings_revision = self.context.revision
         if name.startswith(SCRIPT):
             self._index_script(name.removeprefix(SCRIPT), text)
         if name == DATABASE_COUNT:
             self._load_database_count()
         if name == REPLICA_STREAM:
             self._update_replica_stream(text)
-        if name == LIBRARIES and self.observers:  # replicas have them too
+        if name == LIBRARIES:  # replicas have them too
             self._notify_command(keys.number, argv, 1)
-        if name == CHANGES_KEPT and self.change_keeper is not None:
-            self.set_change_keeper(self.change_keeper)
-            notify_observers([self.change_keeper], lambda each: each.on_state_replaced())
+        self.local.changes.system_keys.append(name)
+        self.update_observers()
         return 1
 
     def _index_script(self, sha: bytes, text: bytes) -> None:
@@ -842,16 +828,8 @@ class KeyValueStore:
             self.stream.append_heartbeat(StreamOffsetChecksum(*map(int, mark)))
         elif not mark:  # a heartbeat begins none: this node does not know the offset
             self.stream = ReplicaStream(stream_id) if stream_id else None
-            self.on_stream()
 
     # ---- Forwarded script requests (``kvstore/state/forwarded_script_entries.py``) -------------------
-
-    def take_script_results(self) -> Sequence[ScriptResult] | None:
-        """The script results since the last call; None if there are no new results or requests."""
-        if not (self._has_new_script_requests or self.script_results):
-            return None
-        answers, self.script_results, self._has_new_script_requests = self.script_results, [], False
-        return answers
 
     def _apply_script_request(self, keys: Keyspace, argv: Argv) -> Reply:
         _, name, text = argv
@@ -863,7 +841,7 @@ class KeyValueStore:
         self._set_system_keeping_revision(SCRIPT_REQUEST + name, text)
         if text:
             self.forwarded_scripts[name] = text
-            self._has_new_script_requests = True
+            self.local.changes.has_script_requests = True
         else:
             del self.forwarded_scripts[name]
 
@@ -894,7 +872,7 @@ class KeyValueStore:
         calls = self._script_calls.pop(name, b"")
         self._set_script_request(name, b"")
         answer = ScriptResult(name, replies, self.applied_index + 1, bool(written), calls)
-        self.script_results.append(answer)
+        self.local.changes.script_results.append(answer)
         if written:
             self._execute_transaction(keys, written)
         return 1
@@ -953,7 +931,7 @@ class KeyValueStore:
         if self._settle_pop(keys, session, pop_batch) and self._undo_pop(keys.number, argv[5:]):
             batches.set_settled_pop(session, 0)
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
-        batches.keep(BatchTag(session, batch, attempt, 0, 0), (reply,), now_ms, count=2)
+        self._keep_reply(BatchTag(session, batch, attempt, 0, 0), (reply,), count=2)
         return 1
 
     def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
@@ -969,12 +947,10 @@ class KeyValueStore:
     def _undo_pop(self, database: int, undo: Argv) -> bool:
         """Put an element back. False if that is no longer possible, as when it was moved on."""
         is_undone = False
-        self._notify_transaction(begins=True)
         for command, reply in requeue(self.databases[database], undo):
             is_undone = True
-            if self._touched:
+            if self.local.touched:
                 self._notify_command(database, command, reply)
-        self._notify_transaction(begins=False)
         return is_undone
 
     # ---- Cluster level and clock - -------------------------------------------------------------
@@ -1033,7 +1009,8 @@ class KeyValueStore:
             self._system.delete(REPLICA_STREAM)
             self._update_replica_stream(b"")
         self.context.revision = max(self.context.revision, int(argv[1]))
-        notify_observers(self.observers, lambda each: each.on_state_replaced())
+        self.local.changes.is_state_replaced = True
+        self.restart_observers()
         return OK
 
     def _close_sessions(self) -> None:

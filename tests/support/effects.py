@@ -6,10 +6,11 @@ from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.feeds.psync.command_rewrite import CommandRewriter
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
+from kvstore.state.local.apply_observers import ApplyObserver
 from kvstore.state.store import KeyValueStore
 
 
-class RecordedEffects:
+class RecordedEffects(ApplyObserver):
     """Observes a store, and records the commands for replicas."""
 
     def __init__(self, store: KeyValueStore) -> None:
@@ -20,12 +21,16 @@ class RecordedEffects:
     def follow(self, store: KeyValueStore) -> None:
         """Go on with this store, which has the same state."""
         self._effects = CommandRewriter(store)
-        store.set_observers([self])
+        store.local.observers = [self]
+        store.update_observers()
 
     def take(self) -> list[Argv]:
         """The commands since the last call."""
         taken, self._heard = self._heard, []
         return taken
+
+    def observes_writes(self) -> bool:
+        return True
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         self._add(0, [*sets])
@@ -40,12 +45,3 @@ class RecordedEffects:
             self._heard.append([b"SELECT", b"%d" % database])
             self._parse_database_index = database
         self._heard += commands
-
-    def on_transaction(self, *, begins: bool) -> None:
-        """Commands are written down one after the other."""
-
-    def on_state_replaced(self) -> None:
-        """No state is replaced here."""
-
-    def on_applied(self, index: int) -> None:
-        """Whoever applies asks by ``take``."""

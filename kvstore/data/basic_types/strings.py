@@ -57,9 +57,9 @@ def get(keys: Keyspace, key: bytes) -> Reply:
     """Returns the value of a key, or null."""
     value = keys.get(key)
     if value is None:
-        keys.context.misses += 1
+        keys.context.local.misses += 1
         return None
-    keys.context.hits += 1
+    keys.context.local.hits += 1
     return value if type(value) is bytes else string_reply(keys, value)
 
 
@@ -82,8 +82,8 @@ def mget(keys: Keyspace, names: Argv) -> Reply:
             raise TooLargeError(f"the values of one MGET may have {VALUE_BYTES_MAX} bytes at most")
         values.append(reply)
     misses = values.count(None)
-    keys.context.misses += misses
-    keys.context.hits += len(values) - misses
+    keys.context.local.misses += misses
+    keys.context.local.hits += len(values) - misses
     return values
 
 

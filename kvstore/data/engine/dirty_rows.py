@@ -126,7 +126,7 @@ class DirtyTracker(Generic[_K]):
         self._flush: TableFlush[_K] | None = None
         self.cached_rows: ScriptWorkerRowTracker | None = None  # None: nobody has a copy
         # The keys that clients wait for, and which of them have changed, with the number of their
-        # database. Both belong to ``kvstore/feeds/blocking/blocked_clients.py``.
+        # database. Both belong to ``LocalKeyState``.
         self.awaited: Mapping[_K, object] = {}
         self.woken: dict[tuple[int, _K], None] = {}
         self.modified: ModifiedKeys | None = None  # None: there are no apply observers

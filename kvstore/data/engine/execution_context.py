@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple, NewType
 
-from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.data.engine.local_key_state import LocalKeyState
 from kvstore.version import IDLE_TIMES_LEVEL, UNIX_EXPIRY_LEVEL
 
 # When a key expires: in cluster time, or, if negative, minus the Unix time.
@@ -47,12 +47,9 @@ class ExecutionContext:
         self.revision = 0  # of the last write that changed something
         # The last revision in which SPOP removed members, and how many SPOPs did so in it.
         self.draws = 0, 0
-        # ---- For INFO: counted since this node has had this state ----
-        self.removed_counts = {"expired": 0, "evicted": 0}  # keys that no client has deleted
-        self.hits = 0  # keyspace_hits
-        self.misses = 0
+        # ---- Not replicated ----
         self.events: list[KeyspaceEvent] | None = None  # None: keyspace notifications are off
-        self.key_access = KeyAccessTracker()  # not replicated: each node has its own
+        self.local = LocalKeyState()
 
     def set_cluster_settings(self, level: int, clock_offset_ms: int) -> None:
         """Set the cluster level and the clock offset that the members have agreed on."""

@@ -45,9 +45,10 @@ from zlib import crc32
 from kvstore.data.engine.block_constants import STRING_BYTES_MAX
 from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection_pointer
 from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
-from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
+from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, ModifiedKeys, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
 from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
+from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX, ScanOrder
 from kvstore.data.engine.value_types import (
     EXPIRING_HASH,
@@ -94,18 +95,6 @@ _Collection = TypeVar("_Collection")
 _NO_BLOCKS: Final = 2**62  # as the largest size of an inline string
 
 
-class WatchedKeys:
-    """The keys that a client WATCHes, with the versions that it saw."""
-
-    def __init__(self) -> None:
-        # By database and key; 0: there was no such key.
-        self.versions: dict[tuple[int, bytes], int] = {}
-        self.size_bytes = 0  # an upper bound on what they add to an EXEC
-        # Whether something has happened that the versions may not show later: a key came, and may
-        # have gone again, or the databases were swapped.
-        self.is_touched = False
-
-
 class Keyspace:
     """One database: its keys and values, as the running command sees them."""
 
@@ -140,7 +129,7 @@ class Keyspace:
         # and stale pairs: at most as many again plus _HEAP_SLACK.
         self._heaps: tuple[Heap, Heap] = ([], [])
         self._scan_order: ScanOrder | None = None  # made when somebody scans
-        self.watches: dict[bytes, set[WatchedKeys]] = {}  # of this node's clients, by key
+        self.watches: dict[bytes, set[WatchedKeys]] = {}  # see ``attach_local_state``
 
     def __len__(self) -> int:
         return len(self._values)
@@ -220,8 +209,8 @@ class Keyspace:
         if str in types:
             return None
         misses = found.count(None) if NoneType in types else 0
-        self.context.misses += misses
-        self.context.hits += len(found) - misses
+        self.context.local.misses += misses
+        self.context.local.hits += len(found) - misses
         return found
 
     def _all_fields_expired(self, value: Value) -> bool:
@@ -298,9 +287,9 @@ class Keyspace:
         context, may_be_over = self.context, self._expiries or self._expiring_hashes
         for key in names:
             if key in self._values and (not may_be_over or self.is_alive(key)):
-                context.hits += 1
+                context.local.hits += 1
             else:
-                context.misses += 1
+                context.local.misses += 1
 
     def peek(self, key: bytes) -> Value:
         """The value of a key that ``is_alive``, without an expiry check."""
@@ -339,7 +328,6 @@ class Keyspace:
     def _make_snapshot(self, values: dict[bytes, Value], blocks: Blocks) -> Keyspace:
         context = copy(self.context)
         context.now_ms = context.log_timestamp_ms
-        context.hits = context.misses = 0
         keys = Keyspace(context, self.number, self.databases, blocks)
         keys._values = values
         return keys
@@ -547,8 +535,8 @@ class Keyspace:
             self._clear_expiry(key)
         if self._expiring_hashes:
             self._track_field_expiries(key, value, None)
-        if event in self.context.removed_counts:
-            self.context.removed_counts[event] += 1
+        if event in self.context.local.removed_counts:
+            self.context.local.removed_counts[event] += 1
         if self._scan_order is not None and not self._scan_order.touch(key):
             self._scan_order = None
         self.notify(event, key)
@@ -591,15 +579,18 @@ class Keyspace:
         self._heaps, other._heaps = other._heaps, self._heaps
         self.hash, other.hash = other.hash, self.hash
         self.memory_bytes, other.memory_bytes = other.memory_bytes, self.memory_bytes
-        self.context.key_access.invalidate()  # it knows keys by their database
+        self.context.local.key_access.invalidate()  # it knows keys by their database
         for keys, old in ((self, other), (other, self)):
             keys._scan_order = None
             keys.dirty.replace(old._values, keys._values)
         self.context.revision = self.context.next_revision
 
-    def touch_all_watches(self) -> None:
-        """Invalidate every WATCH, because another state is about to replace this one."""
-        self._touch_watches(self.watches)
+    def attach_local_state(self, modified: ModifiedKeys | None) -> None:
+        """Report changes to the node's watching and blocked clients, and to ``modified``."""
+        local, dirty = self.context.local, self.dirty
+        self.watches = local.watches[self.number]
+        dirty.awaited, dirty.woken = local.awaited[self.number], local.ready_keys
+        dirty.modified = modified
 
     def _touch_watches(self, keys: Iterable[bytes]) -> None:
         for key in keys:

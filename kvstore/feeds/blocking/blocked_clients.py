@@ -30,7 +30,7 @@ import itertools
 import math
 import threading
 import time
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from queue import SimpleQueue
@@ -45,6 +45,7 @@ from kvstore.commands.blocking_conditions import (
 )
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.local_key_state import LocalKeyState
 from kvstore.errors import KVError, from_raft
 from kvstore.feeds.blocking.pop_acks import Delivery, OnOutcome, PopAcks
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
@@ -52,6 +53,7 @@ from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache
 from kvstore.protocol.replies import NULL_ARRAY, Argv
 from kvstore.state.entry_payload import IN_DATABASE, IS_BLOCKING, BatchTag, Write, with_batch_tag
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.migration import WritesPausedError
 from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.state.store import Result
@@ -152,10 +154,21 @@ class InFlightPops:
         return False
 
 
-_EMPTY_QUEUES: Final = WaitQueues[BlockedClient]()
+_EMPTY_QUEUES: Final = WaitQueues[BlockedClient]({})
 
 
-class BlockedClients:
+class _QueuesByDatabase(dict[int, WaitQueues[BlockedClient]]):
+    """The wait queues of each database, whose keys the store knows as awaited."""
+
+    def __init__(self, local: LocalKeyState) -> None:
+        self._local = local
+
+    def __missing__(self, number: int) -> WaitQueues[BlockedClient]:
+        queues = self[number] = WaitQueues(self._local.awaited[number])
+        return queues
+
+
+class BlockedClients(ApplyObserver):
     """Manages this node's blocked clients."""
 
     def __init__(
@@ -185,11 +198,9 @@ class BlockedClients:
         self._tracking = tracking
         self._inbox: deque[Callable[[], None]] = deque()  # for the next iteration, from any thread
         self.count = 0  # unfinished blocking commands
-        # By database.
-        self._queues: defaultdict[int, WaitQueues[BlockedClient]] = defaultdict(WaitQueues)
-        self._queues[0] = WaitQueues()
+        self._queues = _QueuesByDatabase(machine.local)
         # The (database, key) pairs that have changed since the last check.
-        self._ready_keys: dict[tuple[int, bytes], None] = {}
+        self._ready_keys = machine.local.ready_keys
         # When to recheck a stream, because a pending entry will then be idle long enough for a
         # CLAIM.
         self._claim_timers: dict[tuple[int, bytes], float] = {}
@@ -209,9 +220,16 @@ class BlockedClients:
         self._done: list[InFlightPops] = []  # those of ``_in_flight`` whose outcome is known
         # Guards ``_in_flight`` and each item's deferred reads.
         self._in_flight_lock = threading.Lock()
-        machine.on_keys_ready = partial(node.call_soon, self.before_sleep)
+        machine.add_observer(self)
 
     # ---- Any thread ----
+
+    def on_applied(self, changes: AppliedChanges) -> None:
+        """Serve the clients whose keys have changed, before the writes are answered: see rule 2."""
+        if changes.is_state_replaced:
+            self._inbox.append(self._mark_all_keys_ready)
+        if self._ready_keys or changes.is_state_replaced:
+            self._node.call_soon(self.before_sleep)
 
     def block(self, client: BlockedClient) -> None:
         """Start a blocking command. Continues in ``before_sleep`` on raft-loop."""
@@ -302,7 +320,7 @@ class BlockedClients:
             self._start_delayed_barrier(now_s)
         if self._next_claim_s <= now_s:
             self._fire_claim_timers(now_s)
-        has_work = self._ready_keys or self._unchecked or not self._is_attached_to_store
+        has_work = self._ready_keys or self._unchecked
         if has_work and (
             now_s < self._retry_at_s or self._pause.pauses_all or not self._check_ready_keys()
         ):
@@ -371,12 +389,11 @@ class BlockedClients:
         """Recheck the keys that the client waits, or waited, on."""
         self._ready_keys.update(((client.database, key), None) for key in client.wait_entries)
 
-    # ---- Finding clients to serve ----
+    def _mark_all_keys_ready(self) -> None:
+        for number, queues in self._queues.items():
+            self._ready_keys.update(((number, key), None) for key in queues.by_key)
 
-    @property
-    def _is_attached_to_store(self) -> bool:
-        """Whether the store reports key changes to us. One installed from a snapshot does not yet."""
-        return self._machine.store.databases[0].dirty.woken is self._ready_keys
+    # ---- Finding clients to serve ----
 
     def _check_ready_keys(self) -> bool:
         """Find and serve the clients that can proceed. Returns False if the store is busy."""
@@ -385,10 +402,6 @@ class BlockedClients:
             return False
         try:
             databases = machine.store.databases
-            if not self._is_attached_to_store:
-                for number, queues in self._queues.items():
-                    self._attach_to_keyspace(databases[number])
-                    self._ready_keys.update(((number, key), None) for key in queues.by_key)
             clients = [each for each in self._unchecked[:CHECK_BATCH_MAX] if not each.has_ended]
             del self._unchecked[:CHECK_BATCH_MAX]
             ready_keys = [*self._ready_keys]
@@ -416,11 +429,6 @@ class BlockedClients:
         self._serve(found, read)
         return True
 
-    def _attach_to_keyspace(self, keys: Keyspace) -> None:
-        """Have the keyspace report changes to the keys that clients wait on."""
-        keys.dirty.awaited = self._queues[keys.number].by_key
-        keys.dirty.woken = self._ready_keys
-
     def _check_or_enqueue(self, client: BlockedClient, keys: Keyspace) -> Argv | KVError | None:
         """Return the client's command if it would succeed. Otherwise queue the client, if caught up."""
         if not would_block(keys, client.argv):
@@ -429,7 +437,6 @@ class BlockedClients:
         has_all = client.is_caught_up or (self._node.is_leader and self._node.has_caught_up)
         if has_all and not (client.is_cancelled or client.wait_entries):
             client.wait_entries = wait_targets(keys, client.argv)
-            self._attach_to_keyspace(keys)
             self._queues[client.database].enqueue(client, client.wait_entries)
         return None
 

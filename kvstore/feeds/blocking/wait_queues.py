@@ -34,9 +34,10 @@ _PUSHED_END: Final = {"LPUSH": b"LEFT", "RPUSH": b"RIGHT"}
 class WaitQueues(Generic[W]):
     """One database's wait queues, longest-waiting client first, with the command to run for each."""
 
-    def __init__(self) -> None:
+    def __init__(self, by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]]) -> None:
+        """``by_key`` is an empty dict for the queues, which others may read."""
         # Invariant: no queue is empty, and each key has at least one.
-        self.by_key: dict[bytes, dict[WaitCondition, dict[W, Argv]]] = {}
+        self.by_key = by_key
         # The key reserved for a client, until ``release_reservation``.
         self._reservations: dict[W, bytes] = {}
         self._reservation_counts = Counter[bytes]()

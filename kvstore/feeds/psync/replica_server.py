@@ -117,27 +117,23 @@ class ReplicaServer:
         *,
         propose: Callable[[Sequence[Write], Callable[[PendingRequest], None]], None],
         defer_if_closed: Callable[[Callable[[], None]], bool],
-        memory_bytes_max: int,
     ) -> None:
-        """``defer_if_closed`` is the ``WriteGate``'s, and ``memory_bytes_max`` is ``--max-memory``."""
+        """``defer_if_closed`` is the ``WriteGate``'s."""
         self._node = node
         self._machine = machine
         self._snapshots = snapshots
         self._propose = propose
         self._defer_if_closed = defer_if_closed
-        self._memory_bytes_max = memory_bytes_max
         self._backoff = SyncBackoff(time.monotonic)
         self.attached: tuple[RedisReplica, ...] = ()  # replaced when it changes
         self._attached_lock = threading.Lock()
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
-        self._writer: StreamWriter | None = None
+        self._writer = StreamWriter(machine, self._wake_replicas)
         # The last heartbeat and when it was seen, and the time of the last proposal.
         self._beat: tuple[StreamOffsetChecksum | None, float] = None, time.monotonic()
         self._proposed_s = 0.0
-        with machine.lock:
-            machine.store.on_stream = self._attach_writer
-            self._attach_writer()
+        machine.add_observer(self._writer)
 
     @property
     def stream(self) -> ReplicaStream | None:
@@ -146,22 +142,9 @@ class ReplicaServer:
 
     def set_memory_limit(self, memory_bytes_max: int) -> None:
         """Resize the stream's backlog for a new ``--max-memory``."""
-        self._memory_bytes_max = memory_bytes_max
-        if (stream := self.stream) is not None:
-            stream.limit_memory(memory_bytes_max)
+        self._writer.set_memory_limit(memory_bytes_max)
 
-    # ---- The thread that applies entries, with the store's lock ----
-
-    def _attach_writer(self) -> None:
-        """Attach a ``StreamWriter`` to the current store, if it has a stream."""
-        store = self._machine.store
-        observers = [each for each in store.observers if each is not self._writer]
-        self._writer = None
-        if store.stream is not None:
-            store.stream.limit_memory(self._memory_bytes_max)
-            self._writer = StreamWriter(store, store.stream, self._wake_replicas)
-            observers.append(self._writer)
-        store.set_observers(observers)
+    # ---- The thread that applies entries ----
 
     def _wake_replicas(self) -> None:
         for replica in self.attached:

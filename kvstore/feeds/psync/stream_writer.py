@@ -18,9 +18,9 @@ from kvstore.feeds.psync.command_rewrite import CommandRewriter
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_request
-from kvstore.state.apply_observers import ApplyObserver
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.replica_stream import ReplicaStream
-from kvstore.state.store import KeyValueStore
+from kvstore.state.state_machine import StoreMachine
 
 _MULTI: Final = encode_request([b"MULTI"])
 _EXEC: Final = encode_request([b"EXEC"])
@@ -31,46 +31,55 @@ def _encode_select(database: int) -> bytes:
 
 
 class StreamWriter(ApplyObserver):
-    """An ``ApplyObserver`` that writes a store's replication stream."""
+    """Writes the replication stream of a node's store, while that has one."""
 
-    def __init__(
-        self, store: KeyValueStore, stream: ReplicaStream, on_new_data: Callable[[], None]
-    ) -> None:
+    def __init__(self, machine: StoreMachine, on_new_data: Callable[[], None]) -> None:
         """``on_new_data`` is called, without the store lock, when the stream may have grown."""
-        self._rewriter = CommandRewriter(store)
-        self._stream = stream
+        self._machine = machine
         self._on_new_data = on_new_data
-        self._depth = 0  # of nested transactions
-        self._group: list[bytes] = []  # the commands of the current atomic change
+        self._rewriter = CommandRewriter(machine.store)
+        self._stream: ReplicaStream | None = None
+        self._memory_bytes_max = 0
+        self._group: list[bytes] = []  # the commands of the current write
+
+    def set_memory_limit(self, memory_bytes_max: int) -> None:
+        """Size the backlog of this stream and of later ones for ``--max-memory``. Any thread."""
+        self._memory_bytes_max = memory_bytes_max
+        if (stream := self._stream) is not None:
+            stream.limit_memory(memory_bytes_max)
+
+    def observes_writes(self) -> bool:
+        store = self._machine.store
+        self._rewriter, self._stream = CommandRewriter(store), store.stream
+        self.set_memory_limit(self._memory_bytes_max)
+        return self._stream is not None
 
     def on_state_replaced(self) -> None:
-        """Invalidate this stream: the new store has its own stream and writer."""
-        self._stream.is_invalid = True
+        """Invalidate the stream that was written so far. A new store has its own."""
+        if self._stream is not None:
+            self._stream.is_invalid = True
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
+        assert self._stream is not None
         self._stream.append(sets.data)
 
     def on_command(
         self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
     ) -> None:
+        assert self._stream is not None
         if self._stream.is_invalid:  # or every command might fail again
             return
         commands = [*map(encode_request, self._rewriter.rewrite(database, argv, reply, touched))]
         if database and commands:
             commands = [_encode_select(database), *commands, _encode_select(0)]
         self._group += commands
-        if not self._depth:
-            self._flush_group()
 
-    def on_transaction(self, *, begins: bool) -> None:
-        self._depth += 1 if begins else -1
-        if not self._depth:
-            self._flush_group()
-
-    def _flush_group(self) -> None:
-        group, self._group = self._group, []
-        if group:
+    def on_write_end(self) -> None:
+        if group := self._group:
+            assert self._stream is not None
+            self._group = []
             self._stream.append(b"".join(group if len(group) == 1 else (_MULTI, *group, _EXEC)))
 
-    def on_applied(self, index: int) -> None:
-        self._on_new_data()
+    def on_applied(self, changes: AppliedChanges) -> None:
+        if self._stream is not None:
+            self._on_new_data()

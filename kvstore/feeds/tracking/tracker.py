@@ -1,7 +1,7 @@
 """Client-side caching (CLIENT TRACKING): invalidates the keys that clients have read.
 
 This node records the keys that a tracking client reads. It observes the applied log
-(``kvstore/state/apply_observers.py``) and sends an invalidation for each change.
+(``kvstore/state/local/apply_observers.py``) and sends an invalidation for each change.
 
 Rule 1: a key is tracked before the client reads it.
 Rule 2: invalidations are then held until the reply is sent. So a client never keeps a value that
@@ -36,7 +36,7 @@ from kvstore.feeds.tracking.tracking_table import (
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_push
-from kvstore.state.apply_observers import ApplyObserver
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from raft.node import RaftNode
 
 KEYS_PER_LOCK_MAX: Final = 1000  # keys tracked or untracked per hold of the lock
@@ -60,7 +60,7 @@ class ObservableStore(Protocol):
     def remove_observer(self, observer: ApplyObserver) -> None: ...
 
 
-class Tracker:
+class Tracker(ApplyObserver):
     """Sends invalidations to this node's tracking clients."""
 
     def __init__(
@@ -218,6 +218,9 @@ class Tracker:
 
     # ---- The apply thread: see ``ApplyObserver`` ----
 
+    def observes_writes(self) -> bool:
+        return True  # it is an observer only while a client has tracking on
+
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         with self.lock:
             self._changed.update(dict.fromkeys(self.table.invalidate_keys(sets.keys, index)))
@@ -234,15 +237,12 @@ class Tracker:
             changed = self.table.invalidate_keys((key for _, key in touched.keys), entry)
             self._changed.update(dict.fromkeys(changed))
 
-    def on_transaction(self, *, begins: bool) -> None:
-        """Nothing to do: keys are invalidated individually."""
-
     def on_state_replaced(self) -> None:
         with self.lock:
             self._invalidate_all_locked()
             self._send_invalidations(self._clients)
 
-    def on_applied(self, index: int) -> None:
+    def on_applied(self, changes: AppliedChanges) -> None:
         self._is_all_invalidated = False
         if self._changed:
             with self.lock:

@@ -148,14 +148,14 @@ def _histogram(durations: LatencyHistogram) -> tuple[list[tuple[str, float]], fl
 
 
 def _counters(service: Service) -> Iterator[tuple[str, str, float]]:
-    statistics, lost = service.statistics, service.store.context.removed_counts
+    statistics, lost = service.statistics, service.store.context.local.removed_counts
     accepted, refused = statistics.connections_count, statistics.refusals_count
     yield "kv_connections", "Client connections accepted.", accepted
     yield "kv_rejected_connections", "Client connections refused.", refused
     yield "kv_expired_keys", "Keys that have expired.", lost["expired"]
     yield "kv_evicted_keys", "Keys evicted by the memory limit.", lost["evicted"]
-    yield "kv_keyspace_hits", "Keys that reads found.", service.store.context.hits
-    yield "kv_keyspace_misses", "Keys that reads missed.", service.store.context.misses
+    yield "kv_keyspace_hits", "Keys that reads found.", service.store.context.local.hits
+    yield "kv_keyspace_misses", "Keys that reads missed.", service.store.context.local.misses
     yield (
         "kv_leader_changes",
         "New primaries that this node has seen.",

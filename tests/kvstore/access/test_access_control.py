@@ -27,6 +27,7 @@ from kvstore.service.client import Client
 from kvstore.service.client_socket import ClientSocket
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import encode_payload
+from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.requests.pending import PendingRequest
@@ -266,14 +267,13 @@ def test_write_when_checked_by_old_rules_then_its_acl_index_shows_it(
     server: TCPServer, node: PromptNode
 ) -> None:
     """A change reaches the state briefly before it reaches all clients."""
-    machine, change = node.machine, server.service.on_acl_change
+    machine = node.machine
     indexes = []
 
     def users_changed() -> None:
         indexes.append((machine.users_index, machine.store.applied_index))
-        change()
 
-    machine.on_users = users_changed
+    machine.add_observer(SystemKeyObserver(users_changed, b"user "))
     with client_of(server) as client:
         client.set("k", "v")
         known = machine.users_index

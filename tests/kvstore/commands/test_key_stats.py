@@ -85,7 +85,7 @@ def store() -> KeyValueStore:
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
     write_lines(store, *SETUP)
-    store.context.hits = store.context.misses = 0
+    store.context.local.hits = store.context.local.misses = 0
     return store
 
 
@@ -94,7 +94,7 @@ def test_read_when_done_then_each_key_that_it_names_counts(
     store: KeyValueStore, request_text: str, hits: int, misses: int
 ) -> None:
     read_made(store, request_text.encode().split(), NOW)
-    assert (store.context.hits, store.context.misses) == (hits, misses)
+    assert (store.context.local.hits, store.context.local.misses) == (hits, misses)
 
 
 @pytest.mark.parametrize(("request_text", "hits", "misses"), rows(WRITES))
@@ -102,13 +102,13 @@ def test_write_when_it_answers_what_the_key_held_then_that_counts(
     store: KeyValueStore, request_text: str, hits: int, misses: int
 ) -> None:
     write(store, *request_text.encode().split())
-    assert (store.context.hits, store.context.misses) == (hits, misses)
+    assert (store.context.local.hits, store.context.local.misses) == (hits, misses)
 
 
 def test_read_when_it_is_done_later_then_it_counts_once(store: KeyValueStore) -> None:
     """So it is with all that takes long, and others are served meanwhile."""
     read_made(store, [b"HMGET", b"h", *[b"f"] * READ_ARGS_MAX], NOW)
-    assert (store.context.hits, store.context.misses) == (1, 0)
+    assert (store.context.local.hits, store.context.local.misses) == (1, 0)
 
 
 @pytest.mark.parametrize("name", [b"GET", b"STRLEN", b"EXISTS"])
@@ -117,8 +117,8 @@ def test_read_when_its_key_has_just_expired_then_it_counts_when_done_again(
 ) -> None:
     with pytest.raises(ExpiredKeysError):
         read_one(store, [name, b"t"], NOW + 1_000_001)
-    assert (store.context.hits, store.context.misses) == (0, 0)
+    assert (store.context.local.hits, store.context.local.misses) == (0, 0)
 
     write(store, b"PURGE", b"t", b"%d" % (NOW + 1_000_000), stamp_ms=NOW + 1_000_001)
     read_one(store, [name, b"t"], NOW + 1_000_001)
-    assert (store.context.hits, store.context.misses) == (0, 1)
+    assert (store.context.local.hits, store.context.local.misses) == (0, 1)

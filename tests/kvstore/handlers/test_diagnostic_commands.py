@@ -15,7 +15,7 @@ from kvstore.protocol.parser import quoted
 from kvstore.protocol.replies import Argv
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE
-from kvstore.state.slow_log import SlowLog
+from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread

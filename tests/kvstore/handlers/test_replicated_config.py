@@ -17,6 +17,7 @@ from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
 from kvstore.service.noop_redis_settings import SETTABLE
 from kvstore.state.entry_payload import encode_argvs, encode_payload
+from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.store import SETTINGS
 from kvstore.version import PROGRAM, SETTINGS_LEVEL
 from raft.core.entries import Entry, EntryKind
@@ -73,7 +74,7 @@ def test_events_when_their_letters_are_empty_then_there_are_none(
         with client_of(server) as client:
             client.config_set("notify-keyspace-events", "")
             assert value(client, "notify-keyspace-events") == ""
-            assert node.machine.on_events is None
+            assert not node.machine.local.collects_events
 
             client.config_set("notify-keyspace-events", "default")
             assert value(client, "notify-keyspace-events") == "AKE"
@@ -155,7 +156,6 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
 ) -> None:
     """ioBroker connects again while it waits for CONFIG SET, and misses a connection that is ready before."""
     live = server.service.runtime_config
-    follow = server.service.machine.on_settings
     threads: list[threading.Thread] = []
     were_answered: list[bool] = []
 
@@ -168,9 +168,8 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
 
         threads.append(threading.Thread(target=ready))
         threads[0].start()
-        follow()
 
-    server.service.machine.on_settings = connect_again
+    node.machine.add_observer(SystemKeyObserver(connect_again, SETTINGS))
     with patch("kvstore.service.runtime_config.CONFIG_SET_WAIT_S_MAX", 60):
         client.config_set("notify-keyspace-events", "Exe")
         threads[0].join()

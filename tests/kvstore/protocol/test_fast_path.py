@@ -19,7 +19,7 @@ from benchmarks.blocks import new_store
 from kvstore.commands.request_parser import RequestParser
 from kvstore.data.engine.dirty_rows import RowBatch, ScriptWorkerRowTracker
 from kvstore.data.engine.execution_context import ExpiredKeysError
-from kvstore.data.engine.keyspace import WatchedKeys
+from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.errors import KVError
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
@@ -182,7 +182,7 @@ def gets_of(names: Sequence[bytes], database: int = 0) -> Request:
 
 
 def counts(store: KeyValueStore) -> Counter[str]:
-    return Counter(hits=store.context.hits, misses=store.context.misses)
+    return Counter(hits=store.context.local.hits, misses=store.context.local.misses)
 
 
 @pytest.mark.parametrize("seed", range(16))

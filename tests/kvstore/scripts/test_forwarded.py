@@ -18,10 +18,10 @@ from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import NO_ENVELOPE, Write, encode_argvs
 from kvstore.state.forwarded_script_entries import (
-    ScriptResult,
     decode_script_result,
     encode_script_result,
 )
+from kvstore.state.local.apply_observers import ScriptResult
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM
@@ -130,7 +130,8 @@ def at_a_primary(
         SimpleNamespace(
             store=SimpleNamespace(
                 forwarded_scripts=jobs, cluster_level=agreement, system_value=lambda _: None
-            )
+            ),
+            add_observer=lambda _: None,
         ),
     )
     return ScriptForwarder(

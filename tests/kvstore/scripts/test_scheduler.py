@@ -875,7 +875,7 @@ def test_script_of_another_node_when_it_was_done_before_then_others_see_it_done_
 ) -> None:
     """A new primary finds it in its state before it has applied what the last one did."""
     monkeypatch.setattr(server.service.forwarded_scripts, "cron", lambda *_: None)
-    node.machine.on_script_requests = None
+    node.machine.remove_observer(server.service.forwarded_scripts)
     write(node.store, b"JOB", b"waits", b"text")
     ends: SimpleQueue[object] = SimpleQueue()
 

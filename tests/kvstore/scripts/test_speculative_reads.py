@@ -23,7 +23,7 @@ from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.scripts.speculative_reads import TRIES_MAX, SpeculativeRun, SpeculativeRunner
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import IN_DATABASE, Write
-from kvstore.state.slow_log import SlowLog
+from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion
 from kvstore.version import PROGRAM

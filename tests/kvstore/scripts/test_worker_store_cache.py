@@ -235,7 +235,7 @@ def test_keys_of_what_scripts_take_one_by_one_come_together(pop: str) -> None:
         turns.call(b"HGETALL", b"job:" + reply)
 
     assert turns.questions_count < 50
-    assert (turns._moment.hits, turns._moment.misses) == (0, len(ids))
+    assert (turns._moment.local.hits, turns._moment.local.misses) == (0, len(ids))
 
 
 def test_long_rows_do_not_come_ahead() -> None:

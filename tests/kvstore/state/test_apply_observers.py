@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.data.engine.dirty_rows import ModifiedKeys
+from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.fast_path import FastPathSets, parse_fast_path_sets
 from kvstore.protocol.replies import Argv, Reply
@@ -16,21 +17,27 @@ from kvstore.state.entry_payload import (
     encode_payload,
     encode_set_commands,
 )
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
+from kvstore.state.store import USER, KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.state.unacked_pops import DeliveryOwner, delivery_name
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
+from tests.support.states import write
 
 pytestmark = pytest.mark.usefixtures("whole_entries")
 
 
-class RecordingObserver:
+class RecordingObserver(ApplyObserver):
     """An apply observer that records its notifications."""
 
     def __init__(self) -> None:
         self.heard: list[object] = []
+
+    def observes_writes(self) -> bool:
+        return True
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         self.heard.append((index, [*sets.keys], revision))
@@ -42,14 +49,14 @@ class RecordingObserver:
         if touched.emptied:
             self.heard.append({number: [*names] for number, names in touched.emptied.items()})
 
-    def on_transaction(self, *, begins: bool) -> None:
-        self.heard.append("begins" if begins else "ends")
+    def on_write_end(self) -> None:
+        self.heard.append("end")
 
     def on_state_replaced(self) -> None:
         self.heard.append("other state")
 
-    def on_applied(self, index: int) -> None:
-        self.heard.append(index)
+    def on_applied(self, changes: AppliedChanges) -> None:
+        self.heard.append(changes.system_keys or "applied")
 
 
 class ObservedStore:
@@ -81,16 +88,21 @@ def followed(tmp_path: Path) -> ObservedStore:
 def test_command_is_observed_with_the_keys_that_it_has_changed(followed: ObservedStore) -> None:
     assert followed.apply(b"MSET", b"a", b"1", b"b", b"2") == [
         (2, b"MSET", [(0, b"a"), (0, b"b")], []),
-        2,
+        "end",
+        "applied",
     ]
-    assert followed.apply(b"IN", b"3", b"RPUSH", b"l", b"x") == [(3, b"RPUSH", [(3, b"l")], []), 3]
+    assert followed.apply(b"IN", b"3", b"RPUSH", b"l", b"x") == [
+        (3, b"RPUSH", [(3, b"l")], []),
+        "end",
+        "applied",
+    ]
 
 
-def test_command_that_changes_nothing_is_not_observed(followed: ObservedStore) -> None:
+def test_command_that_changes_nothing_has_only_an_end(followed: ObservedStore) -> None:
     followed.apply(b"SET", b"a", b"1")
 
-    assert followed.apply(b"SET", b"a", b"2", b"NX") == [3]
-    assert followed.apply(b"LPUSH", b"a", b"x") == [4]
+    assert followed.apply(b"SET", b"a", b"2", b"NX") == ["end", "applied"]
+    assert followed.apply(b"LPUSH", b"a", b"x") == ["end", "applied"]
 
 
 def test_fast_path_sets_are_observed_together(followed: ObservedStore) -> None:
@@ -100,7 +112,7 @@ def test_fast_path_sets_are_observed_together(followed: ObservedStore) -> None:
     entry = encode_set_commands(1, sets)
 
     before = followed.machine.store.revision
-    assert followed.apply_entry(entry) == [(2, [b"a", b"b"], before + 2), 2]
+    assert followed.apply_entry(entry) == [(2, [b"a", b"b"], before + 2), "applied"]
 
 
 def test_key_that_a_command_finds_expired_is_observed(followed: ObservedStore) -> None:
@@ -108,21 +120,21 @@ def test_key_that_a_command_finds_expired_is_observed(followed: ObservedStore) -
 
     assert followed.apply(b"INCR", b"n", now_ms=100) == [
         (3, b"INCR", [(0, b"n")], [(0, b"n")]),
-        3,
+        "end",
+        "applied",
     ]
 
 
-def test_commands_of_a_transaction_are_observed_between_its_begin_and_end(
+def test_commands_of_a_transaction_are_observed_with_one_end(
     followed: ObservedStore,
 ) -> None:
     args = encode_exec([(NO_ENVELOPE, [b"SET", b"a", b"1"]), (NO_ENVELOPE, [b"INCR", b"a"])])
 
     assert followed.apply_entry(encode_batch(1, [(NO_ENVELOPE, args)], PROGRAM.level)) == [
-        "begins",
         (2, b"SET", [(0, b"a")], []),
         (2, b"INCR", [(0, b"a")], []),
-        "ends",
-        2,
+        "end",
+        "applied",
     ]
 
 
@@ -133,18 +145,73 @@ def test_requeued_element_is_observed_as_one_write(followed: ObservedStore) -> N
     followed.apply(b"DELIVER", name, b"BLMOVE", b"a", b"b", b"LEFT", b"RIGHT", b"0")
 
     assert followed.apply(b"REQUEUE", name) == [
-        "begins",
         (4, b"LREM", [(0, b"b")], []),
         (4, b"LPUSH", [(0, b"a")], []),
-        "ends",
-        4,
+        "end",
+        "applied",
     ]
 
 
 def test_emptied_database_is_observed_with_the_names_that_it_had(followed: ObservedStore) -> None:
     followed.apply(b"SET", b"a", b"1")
 
-    assert followed.apply(b"FLUSHDB") == [(3, b"FLUSHDB", [], []), {0: [b"a"]}, 3]
+    assert followed.apply(b"FLUSHDB") == [(3, b"FLUSHDB", [], []), {0: [b"a"]}, "end", "applied"]
+
+
+def test_system_keys_that_have_changed_are_in_the_record(followed):
+    assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"on") == ["end", [USER + b"ann"]]
+    assert followed.apply(b"SYSTEM", USER + b"ann", b"0", b"off") == ["end", "applied"]
+
+
+def test_read_transaction_reaches_no_observer_however_it_ends(followed):
+    followed.apply(b"SET", b"expires", b"1", b"PX", b"10")
+    followed.apply(b"RPUSH", b"long", *[b"x"] * 20_000)
+    store, results = followed.machine.store, []
+
+    def read(line, **options):
+        transaction = encode_exec([(NO_ENVELOPE, line.split())])
+        store.read_commands([transaction], 100, results, **options)
+
+    read(b"LLEN long")
+    read(b"LRANGE long 0 -1", is_on_loop=True)
+    with pytest.raises(ExpiredKeysError):
+        read(b"GET expires")
+
+    assert results == [([20_000], 0)]  # the other two were abandoned
+    assert followed.listener.heard == []
+
+
+def test_observers_and_statistics_outlive_a_snapshot_install(followed):
+    machine = followed.machine
+    machine.store.read_commands([[b"GET", b"a"]], 1, [])
+
+    machine.replace_store(KeyValueStore())
+
+    assert followed.apply(b"SET", b"a", b"1") == [
+        *("other state", "applied"),
+        *((1, b"SET", [(0, b"a")], []), "end", "applied"),
+    ]
+    assert machine.store.context.local.misses == 1
+
+
+def test_observer_written_for_0_7_0_hears_the_begin_and_the_end_of_a_transaction():
+    store, heard = KeyValueStore(), []
+
+    class OldObserver:
+        def on_command(self, index, database, argv, reply, touched):
+            heard.append(argv[0])
+
+        def on_transaction(self, *, begins):
+            heard.append(begins)
+
+    store.add_observer(OldObserver())
+    store.on_stream = lambda: heard.append("stream")
+    write(
+        store, *encode_exec([(NO_ENVELOPE, [b"SET", b"a", b"1"]), (NO_ENVELOPE, [b"INCR", b"a"])])
+    )
+    write(store, b"SYSTEM", b"replica stream", b"0", b"id")
+
+    assert heard == [True, b"SET", b"INCR", False, "stream"]
 
 
 def test_removed_observer_is_not_notified(followed: ObservedStore) -> None:
@@ -164,10 +231,10 @@ class FailingObserver(RecordingObserver):
     ) -> None:
         raise BadRequestError("of a command")
 
-    def on_transaction(self, *, begins: bool) -> None:
-        raise BadRequestError("of a transaction")
+    def on_write_end(self) -> None:
+        raise BadRequestError("of the end")
 
-    def on_applied(self, index: int) -> None:
+    def on_applied(self, changes: AppliedChanges) -> None:
         raise AssertionError
 
 

@@ -139,7 +139,7 @@ def test_sessions_and_floor_survive_a_restart(tmp_path: Path, monkeypatch):
 def test_kept_replies_stay_within_their_share_of_max_memory():
     node = Node()
     batches = node.store.sessions.batches
-    batches.replies_bytes_max = memory_budget.kept_replies_bytes_max(128 << 20)
+    node.store.local.kept_replies_bytes_max = memory_budget.kept_replies_bytes_max(128 << 20)
     for session in range(1, 21):
         node.do("KEEP " + "x" * 900_000, session)
 

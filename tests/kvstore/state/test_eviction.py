@@ -31,8 +31,8 @@ def filled(*options: str) -> KeyValueStore:
 
 
 def evictor_of(store: KeyValueStore, policy: MemoryPolicy) -> Evictor:
-    store.context.key_access = KeyAccessTracker(is_lfu=policy.endswith("lfu"))
-    return Evictor(policy, Random(1), store.context.key_access)
+    store.context.local.key_access = KeyAccessTracker(is_lfu=policy.endswith("lfu"))
+    return Evictor(policy, Random(1), store.context.local.key_access)
 
 
 def evicted(store: KeyValueStore, evictor: Evictor, count: int) -> set[int]:
@@ -48,7 +48,7 @@ def test_lru_when_old_keys_are_read_then_others_go() -> None:
     """The last use counts, be it a read or a write."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
-    store.context.key_access.record(0, (b"%d" % number for number in range(100)))
+    store.context.local.key_access.record(0, (b"%d" % number for number in range(100)))
 
     gone = evicted(store, evictor, 300)
 
@@ -64,7 +64,7 @@ def test_keys_that_are_read_when_most_earlier_ones_are_gone_then_others_go() -> 
     evicted(store, evictor, 1)
     write_lines(store, "FLUSHALL", *(f"SET {number} v" for number in range(100)))
     write_lines(store, *(f"SET new{number} v" for number in range(KEYS)))
-    store.context.key_access.record(0, (b"%d" % number for number in range(100)))
+    store.context.local.key_access.record(0, (b"%d" % number for number in range(100)))
 
     wanted_bytes = 300 * store.keys.memory_usage(b"new99")
     gone = [argv[1] for _, argv in evictor.choose(store.databases, wanted_bytes)]
@@ -88,8 +88,8 @@ def test_lfu_when_some_keys_are_read_often_then_others_go() -> None:
     """Several reads keep a key longer than one that came later."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lfu")
-    store.context.key_access.record(0, [b"%d" % number for number in range(200)] * 3)
-    store.context.key_access.record(0, (b"%d" % number for number in range(200, KEYS)))
+    store.context.local.key_access.record(0, [b"%d" % number for number in range(200)] * 3)
+    store.context.local.key_access.record(0, (b"%d" % number for number in range(200, KEYS)))
 
     assert len([number for number in evicted(store, evictor, 300) if number < 200]) <= 3
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvstore.data.engine.keyspace import WatchedKeys
+from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply, SimpleString
 from kvstore.protocol.resp import ReplyParser, encode_request

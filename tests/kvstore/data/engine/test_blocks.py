@@ -355,14 +355,14 @@ def test_long_reads_are_in_the_slow_log_when_their_replies_are_made() -> None:
     """They leave the store to others, but keep the node busy all the same."""
     store = new_store()
     write(store, b"RPUSH", b"l", *(b"%d" % number for number in range(store_module.READ_MAX + 1)))
-    store.slow_log.slower_than_s = 0.0
+    store.local.slow_log.slower_than_s = 0.0
 
     reply = read_one(store, [b"SORT", b"l", b"LIMIT", b"0", b"1"], NOW)
     assert isinstance(reply, LazyReply)
-    assert not store.slow_log.entries
+    assert not store.local.slow_log.entries
     reply.make()
 
-    assert [entry.args[0] for entry in store.slow_log.entries] == [b"SORT"]
+    assert [entry.args[0] for entry in store.local.slow_log.entries] == [b"SORT"]
 
 
 @pytest.mark.parametrize("request_line", ["HRANDFIELD h 60", "HRANDFIELD h -60"])

@@ -59,7 +59,7 @@ def come_from_elsewhere(node: PromptNode, line: str) -> None:
     """Apply what a client of another node has written."""
     with node.machine.lock:
         write(node.store, *line.encode().split())
-    node.machine.on_keys_ready()
+    node.machine.apply([])  # notifies the observers
 
 
 def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, wait: Wait) -> None:

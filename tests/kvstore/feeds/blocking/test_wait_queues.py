@@ -24,7 +24,7 @@ def new_store() -> KeyValueStore:
 def serving_order(*lines: Line, woken: str, writes: tuple[Line, ...]) -> list[Line]:
     """Let clients wait with these requests, do ``writes``, and say what is asked for then."""
     store = new_store()
-    queues = WaitQueues[int]()
+    queues = WaitQueues[int]({})
     for number, line in enumerate(lines):
         queues.enqueue(number, wait_targets(store.databases[0], line.encode().split()))
     for line in writes:
@@ -95,7 +95,7 @@ def test_key_that_holds_something_else_then_nobody_is_to_get_what_can_not_come()
 
 
 def test_round_in_flight_then_only_new_elements_go_to_the_next_client() -> None:
-    store, queues = new_store(), WaitQueues[int]()
+    store, queues = new_store(), WaitQueues[int]({})
     for number in range(3):
         queues.enqueue(number, wait_targets(store.databases[0], [b"BLPOP", b"a", b"0"]))
     write(store, b"RPUSH", b"a", b"x")
@@ -121,7 +121,7 @@ def test_round_in_flight_then_only_new_elements_go_to_the_next_client() -> None:
 def test_requests_sent_together_then_a_client_that_waits_comes_before_those_that_could_see_it(
     line: Line, is_cut: bool
 ) -> None:
-    queues = WaitQueues[int]()
+    queues = WaitQueues[int]({})
     queues.enqueue(0, wait_targets(new_store().databases[0], b"BLMOVE a b LEFT LEFT 0".split()))
     pipeline = PipelineSplitter(queues)
 
@@ -135,7 +135,7 @@ def test_script_that_names_no_keys_then_clients_that_wait_come_before_what_follo
     line: Line, is_cut: bool
 ) -> None:
     """It may have written anything."""
-    queues = WaitQueues[int]()
+    queues = WaitQueues[int]({})
     queues.enqueue(0, wait_targets(new_store().databases[0], b"BLPOP a 0".split()))
     pipeline = PipelineSplitter(queues)
 

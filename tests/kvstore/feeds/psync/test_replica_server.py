@@ -337,12 +337,12 @@ def test_stream_ends_when_no_replica_has_come_for_long(
 ) -> None:
     with closing(FakeReplica(server)):
         pass
-    assert node.store.observers
+    assert node.machine.local.write_observers
 
     monkeypatch.setattr(replica_server, "IDLE_S_MAX", 0.0)
 
     eventually(lambda: node.store.stream is None, "the stream has ended")
-    assert not node.store.observers
+    assert not node.machine.local.write_observers
 
 
 def test_replicas_get_another_full_sync_when_the_streams_of_two_nodes_differ(

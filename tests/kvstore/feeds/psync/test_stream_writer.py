@@ -44,14 +44,7 @@ class Written:
         self.directory = directory
         self.db = StateDb(directory, fsync=False)
         self.machine = StoreMachine(self.db)
-        self.machine.store.on_stream = self._follow
-        self._follow()
-
-    def _follow(self) -> None:
-        store = self.machine.store
-        store.set_observers(
-            [] if store.stream is None else [StreamWriter(store, store.stream, lambda: None)]
-        )
+        self.machine.add_observer(StreamWriter(self.machine, lambda: None))
 
     def apply(self, *writes: Write) -> None:
         self.apply_entry(encode_batch(1, writes, PROGRAM.level))

@@ -12,7 +12,7 @@ from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache, TrackingMode
 from kvstore.protocol.replies import OK
 from kvstore.server.listener import TCPServer
-from kvstore.state.apply_observers import ApplyObserver
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.version import PROGRAM
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
@@ -213,7 +213,7 @@ def test_noloop_when_another_node_takes_the_element_then_the_client_still_gets_i
 
     monkeypatch.setattr(node, "propose_later", take_first)
     write(node.store, b"RPUSH", b"a", b"x")
-    node.machine.on_keys_ready()
+    node.machine.apply([])  # notifies the observers
     eventually(lambda: taken == [b"x"], "another node was faster")
 
     with client_of(server) as client:
@@ -281,7 +281,9 @@ def test_info_when_clients_track_then_counts_what_is_tracked(server: TCPServer) 
             talk.send_lines("QUIT")
         eventually(lambda: client.info()["tracking_clients"] == 0, "all have left")
         eventually(lambda: not server.service.feeds.tracking.table.tracked, "nothing is left")
-        eventually(lambda: not server.service.store.observers, "the store is not observed")
+        eventually(
+            lambda: not server.service.machine.local.write_observers, "the store is not observed"
+        )
 
 
 def test_limit_when_very_many_keys_have_to_go_then_clients_drop_everything(
@@ -390,7 +392,7 @@ def test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it() -> 
 
     tracking.begin_reply(cache, [b"a"])
     tracking.on_command(1, 0, [b"SET", b"a", b"1"], OK, touched)
-    tracking.on_applied(1)
+    tracking.on_applied(AppliedChanges())
 
     assert not reader.heard
     tracking.stop_holding_invalidations(cache)

@@ -17,7 +17,6 @@ from typing import Final
 
 from kvstore.commands.registry import unwrap_session
 from kvstore.protocol.replies import Argv
-from kvstore.state.entry_payload import Write
 
 SLOW_ARGS_MAX: Final = 32  # of a command in the slow log; the last one then counts the rest
 SLOW_ARG_BYTES_MAX: Final = 128
@@ -135,7 +134,7 @@ class SlowLog:
                         entry.address, entry.client_name = address, client_name
 
     def record_transaction(
-        self, writes: Iterable[Write], times_s: Sequence[float], index: int = 0
+        self, writes: Iterable[tuple[object, Argv]], times_s: Sequence[float], index: int = 0
     ) -> None:
         """Record the slow ones of ``writes``. ``times_s`` has the start time, then each end time."""
         if times_s[-1] - times_s[0] >= self.slower_than_s:

@@ -1,0 +1,136 @@
+"""Every field of a store survives saving and loading, or is listed here with the reason why not.
+
+The fields are found by reflection. So a new one fails these tests until it is saved, derived from
+what is saved, or moved to ``LocalState``.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from contextlib import closing
+
+import pytest
+
+from kvstore.state.entry_payload import BatchTag, Envelope, encode_batch
+from kvstore.state.local.local_state import LocalState
+from kvstore.state.state_db import StateDb
+from kvstore.state.state_machine import StoreMachine
+from kvstore.state.store import KeyValueStore
+from kvstore.state.unacked_pops import DeliveryOwner, delivery_name
+from kvstore.version import PROGRAM
+from raft.core.membership import Membership, Snapshot
+from tests.support.states import NOW, apply_one, write, write_lines
+
+NOT_SAVED = {
+    "the node's own": "KeyValueStore.local ExecutionContext.local ExecutionContext.events",
+    "set anew for each command": """
+        ExecutionContext.now_ms ExecutionContext.next_revision ExecutionContext.log_timestamp_ms
+        ExecutionContext.draws KeyValueStore._log_position KeyValueStore._script_calls""",
+    "what the next save must write": """
+        KeyValueStore._flush KeyValueStore._flushed Keyspace._flushed_revision""",
+    "not saved yet": "KeyValueStore.users_revision",
+    "the hashes of earlier entries": "KeyValueStore._history KeyValueStore._history_first",
+}
+SKIPPED = {name for names in NOT_SAVED.values() for name in names.split()}
+
+
+def fields_of(thing):
+    slots = [name for cls in type(thing).__mro__ for name in getattr(cls, "__slots__", ())]
+    return {name: getattr(thing, name) for name in (*getattr(thing, "__dict__", ()), *slots)}
+
+
+def differences(one, other, path, seen):
+    """Yield the path of each field in which two objects differ, however deep it is."""
+    if isinstance(one, list | tuple) and isinstance(other, list | tuple) and len(one) == len(other):
+        for at, pair in enumerate(zip(one, other, strict=True)):
+            yield from differences(*pair, f"{path}[{at}]", seen)
+    elif type(one) is not type(other):
+        yield path
+    elif isinstance(one, dict):
+        is_ordered = isinstance(one, OrderedDict)
+        if one.keys() != other.keys() or (is_ordered and [*one] != [*other]):
+            yield path
+        for key in one.keys() & other.keys():
+            yield from differences(one[key], other[key], f"{path}[{key!r}]", seen)
+    elif type(one).__module__.startswith(("kvstore.", "raft.")) and fields_of(one):
+        if id(one) not in seen:
+            seen.add(id(one))
+            owners, others = [cls.__name__ for cls in type(one).__mro__], fields_of(other)
+            for name, value in fields_of(one).items():
+                if SKIPPED.isdisjoint(f"{owner}.{name}" for owner in owners):
+                    yield from differences(value, others.get(name), f"{path}.{name}", seen)
+    elif not callable(one) and type(one).__name__ != "lock" and one != other:
+        yield path
+
+
+def fill(store):
+    """Give every field of the store a value that a new one does not have."""
+    write_lines(store, f"LEVEL {PROGRAM.level} x", "RENEW 1000", "CLOCK 7")
+    write_lines(store, "SET s v", "SET e v PX 9000", f"SET u v PXAT {2 * NOW}", "IN 3 SET s v")
+    write_lines(store, "HSET h f v g w", "HPEXPIRE h 9000 FIELDS 1 f", "SADD set a b", "SPOP set")
+    write_lines(store, "ZADD z 1 m", "XADD x 1-1 f v", "XGROUP CREATE x g 0", "RPUSH q a b")
+    write_lines(store, "XREADGROUP GROUP g c STREAMS x >", "SETRANGE long 200000 x")
+    write(store, b"RPUSH", b"blocks", *[b"%d" % n for n in range(5000)])
+    write(store, b"DELIVER", delivery_name(DeliveryOwner("m", "b"), 1), b"BLPOP", b"q", b"0")
+    write_lines(store, "SESSION OPEN 7", "SESSION DO 7 1 1 INCR n", "JOB name text")
+    tagged = Envelope(batch_tag=BatchTag(9, 1, 0, 0, 0)), [b"INCR", b"n"]
+    apply_one(store, encode_batch(NOW, [tagged], PROGRAM.level))
+    for name, text in {
+        b"user ann": b"on",
+        b"user bob": b"on",
+        b"script 1": b"return 1",
+        b"settings": b"text",
+        b"databases": b"20",
+        b"changes kept": b"yes",
+        b"replica stream": b"id",
+        b"handover": b"%d" % (2 * NOW),
+    }.items():
+        write(store, b"SYSTEM", name, b"0", text)
+    write(store, b"SYSTEM", b"user bob", b"%d" % store.system_version(b"user bob"), b"")
+
+
+@pytest.fixture
+def stores(tmp_path):
+    """A store that was saved, and its loaded copy."""
+    with closing(StateDb(tmp_path, fsync=False)) as file:
+        machine = StoreMachine(file)
+        fill(machine.store)
+        machine.begin_save(Snapshot(machine.store.applied_index, 1, Membership(), 0))()
+    with closing(StateDb(tmp_path, fsync=False)) as file:
+        return machine.store, file.load()[1]
+
+
+def test_loaded_store_equals_the_saved_one_in_every_field(stores):
+    assert [*differences(*stores, "store", set())] == []
+
+
+def test_every_field_of_the_store_takes_part_in_the_comparison(stores):
+    """A field that keeps its initial value in ``fill`` would be equal even if it were lost."""
+    saved, new = fields_of(stores[0]), fields_of(KeyValueStore())
+
+    unchanged = [
+        name
+        for name in saved
+        if f"KeyValueStore.{name}" not in SKIPPED
+        and not any(differences(saved[name], new[name], name, set()))
+    ]
+
+    assert unchanged == ["parts"]  # Raft fills it: see test_chunks.py
+
+
+def test_lost_field_is_found(stores):
+    stores[0].sessions.batches.new_field = 1
+
+    assert [*differences(*stores, "store", set())] == ["store.sessions.batches.new_field"]
+
+
+def test_attached_store_refers_to_nothing_of_its_former_local_state(stores):
+    store, local = stores[1], LocalState()
+
+    store.attach(local)
+
+    assert store.local is store.context.local is local
+    for keys in store.databases:
+        assert keys.watches is local.watches[keys.number]
+        assert keys.dirty.awaited is local.awaited[keys.number]
+        assert keys.dirty.woken is local.ready_keys
