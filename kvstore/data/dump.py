@@ -12,17 +12,23 @@ from typing import Final, NamedTuple
 from kvstore.data.engine.blocks import string_length
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.memory_guard import read_bytes
 from kvstore.data.engine.value_types import LONG_STRING, type_of, unpack
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import (
+    ExpiringHashValue,
+    HashValue,
     RdbError,
     RdbReader,
     RdbValue,
+    SortedSetValue,
+    StreamValue,
     UnsupportedTypeError,
     read_value,
     write_value,
 )
 from kvstore.data.rdb_value_conversion import export_value, import_value
+from kvstore.data.zset.sorted_set import require_sorted_set
 from kvstore.errors import BadRequestError, TooLargeError
 from kvstore.protocol.arguments import INT64_MAX, Expiry, parse_expiry, parse_int, syntax_error
 from kvstore.protocol.replies import OK, Argv, Reply
@@ -69,12 +75,41 @@ def check_dump(data: bytes) -> None:
     if len(data) > DUMP_BYTES_MAX:
         raise _too_large("RESTORE")
     without_trailer(data)
-    decode_dump(data)
+    reader = _reader_of(data)
+    reader.keeps_elements = False
+    _read_dump(reader)
 
 
 def decode_dump(data: bytes) -> RdbValue:
     """The value in a dump whose checksum was right. Raises BadRequestError."""
-    reader = RdbReader(data[:-_TRAILER_BYTES], decompress_budget=DUMP_BYTES_MAX)
+    return _read_dump(_reader_of(data))
+
+
+def _reader_of(data: bytes) -> RdbReader:
+    return RdbReader(data[:-_TRAILER_BYTES], decompress_budget=DUMP_BYTES_MAX)
+
+
+def _decode_if_it_fits(keys: Keyspace, data: bytes) -> RdbValue:
+    """``decode_dump`` for a value to store. Raises OutOfMemoryError as soon as it is too large."""
+    reader = _reader_of(data)
+    reader.on_unpacked = lambda count, size_bytes: keys.require_memory(
+        0, read_bytes(count, 2 * size_bytes)
+    )
+    content = _read_dump(reader)
+    size_bytes = len(data) + DUMP_BYTES_MAX - reader.decompress_budget
+    if isinstance(content, bytes):
+        keys.require_memory(size_bytes, size_bytes)
+    elif isinstance(content, SortedSetValue):
+        require_sorted_set(keys, len(content), size_bytes)
+    elif isinstance(content, StreamValue):
+        keys.require_collection(sum(1 + len(items) for _, items in content.entries), size_bytes)
+    else:
+        is_hash = isinstance(content, HashValue | ExpiringHashValue)
+        keys.require_collection((1 + is_hash) * len(content), size_bytes)
+    return content
+
+
+def _read_dump(reader: RdbReader) -> RdbValue:
     try:
         content = read_value(reader)
     except UnsupportedTypeError as error:
@@ -207,7 +242,7 @@ def restore(keys: Keyspace, key: bytes, dump: bytes, options: RestoreOptions) ->
     expiry = options.expiry
     expires_at = keys.resolve_expiry(expiry) if expiry else None
     if expires_at is None or not keys.context.has_passed(expires_at):
-        keys.put(key, import_value(keys, decode_dump(dump)), expires_at, "restore")
+        keys.put(key, import_value(keys, _decode_if_it_fits(keys, dump)), expires_at, "restore")
     elif is_there:  # otherwise nothing happens, not even for clients that watch the key
         keys.put(key, b"", expires_at)
     return OK

@@ -308,6 +308,9 @@ def _copy(
     if value is None or (target.get(new_key) is not None and not replace):
         return 0
     if event == "copy_to":
+        # Both keys share the bytes of their blocks, so a replaced value needs no room beside them.
+        replaced_bytes = target.memory_usage(new_key) if new_key in target else 0
+        keys.require_memory(keys.memory_usage(key) - replaced_bytes)
         value = keys.copy_value(value)
     target.put(new_key, value, expires_at, event)
     return 1

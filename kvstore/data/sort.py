@@ -5,16 +5,18 @@ There is no locale: ALPHA compares bytes, on every node alike.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.hashes import open_hash
+from kvstore.data.engine.block_constants import SMALL_TEMPORARY_BYTES_MAX
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import NO_LIMIT
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.memory_guard import read_bytes
 from kvstore.data.engine.value_types import LIST, SET, WrongTypeError, type_of
 from kvstore.data.zset import sorted_set
 from kvstore.data.zset.sorted_set import SortedSet
@@ -25,6 +27,7 @@ commands: Final = CommandGroup("generic", level=6)
 
 _LOOK_UP_COST: Final = 4  # elements that are read in the time that a pattern takes to find one key
 _COPIED_PER_LOOK_UP: Final = 20  # keys of a database that are copied in that time
+_REFERENCE_BYTES: Final = 8  # of an item in a list
 
 
 class SortOptions(NamedTuple):
@@ -117,6 +120,8 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
 
     SORT_RO: Like SORT, but can only read.
     """
+    if options.destination is not None:
+        _require_memory_to_sort(keys, key, options)
     if options.reads_other_keys:  # which the store's snapshot would lack
         length = len(_open_collection(keys, key))
         count = length if options.is_sorting else len(range(length)[options.limit_slice(length)])
@@ -128,6 +133,34 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
                 partial(_sort, _snapshot_for_patterns(keys, key, options, look_ups), key, options)
             )
     return _sort(keys, key, options)
+
+
+def _require_memory_to_sort(keys: Keyspace, key: bytes, options: SortOptions) -> None:
+    """Raises OutOfMemoryError unless a write has room for the elements and their sort keys."""
+    elements = _open_collection(keys, key)
+    length = len(elements)
+    size_bytes = (elements.members if isinstance(elements, SortedSet) else elements).size_bytes
+    limited = len(range(length)[options.limit_slice(length)])
+    count = 2 * length if options.is_sorting else limited
+    held_bytes = read_bytes(count, size_bytes * count // max(length, 1))
+    keys.require_memory(0, held_bytes + _REFERENCE_BYTES * limited * len(options.gets))
+
+
+def _while_they_fit(keys: Keyspace, values: Iterable[bytes | None]) -> Iterator[bytes | None]:
+    """Yield the values that a write has looked up. Raises OutOfMemoryError if they are too long."""
+    size_bytes, checked_bytes = 0, 0
+    for value in values:
+        size_bytes += len(value or b"")
+        if size_bytes > checked_bytes:
+            checked_bytes = size_bytes + SMALL_TEMPORARY_BYTES_MAX
+            keys.require_memory(0, size_bytes)
+        yield value
+
+
+def _collect(
+    keys: Keyspace, values: Iterable[bytes | None], options: SortOptions
+) -> list[bytes | None]:
+    return [*(values if options.destination is None else _while_they_fit(keys, values))]
 
 
 def _snapshot_for_patterns(
@@ -149,9 +182,10 @@ def _sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     found: Sequence[bytes | None] = elements
     if options.gets:
         readers = [_pattern_lookup(keys, pattern) for pattern in options.gets]
-        found = [read(element) for element in elements for read in readers]
+        found = _collect(keys, (read(each) for each in elements for read in readers), options)
     if options.destination is None:
         return found
+    keys.require_collection(len(found), sum(map(len, filter(None, found))))
     result = BlockList(keys.blocks)
     result.fill(each or b"" for each in found)
     keys.replace(options.destination, LIST, (result.part,), "sortstore")
@@ -190,7 +224,7 @@ def _sort_elements(keys: Keyspace, elements: list[bytes], options: SortOptions) 
     in_order = partial(keys.blocks.sort_items, is_reversed=options.is_descending, limit=part.stop)
     weights: Sequence[bytes | None] = elements
     if options.by is not None:
-        weights = [*map(_pattern_lookup(keys, options.by), elements)]
+        weights = _collect(keys, map(_pattern_lookup(keys, options.by), elements), options)
     # No tuples as sort keys: they compare three times as slowly, and keep the garbage collector busy.
     if options.is_alpha:
         texts = [b"" if weight is None else b"+" + weight for weight in weights]

@@ -19,6 +19,8 @@ from raft.node import RaftNode
 
 EVICTED_BYTES_MIN: Final = 1024 * 1024  # takes about 10 ms if the values are small
 EVICT_WAIT_S: Final = 0.05  # for the store lock: all clients may be waiting meanwhile
+MEMORY_GUARD_LEVEL: Final = 9
+RETRY_WAIT_MS: Final = 10_000  # so long eviction makes and keeps room for a refused command
 
 
 class MemoryLimit:
@@ -33,11 +35,13 @@ class MemoryLimit:
         self._bytes_max = 0
         self._has_caught_up = has_caught_up
         self._forwarded_bytes = 0  # forwarded write bytes that eviction has already covered
+        self._left_bytes = 0  # of the data from before the limit was lowered, until it is evicted
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
 
     def configure(self, bytes_max: int, policy: MemoryPolicy) -> None:
         """Set the limit and the eviction policy, and size the caches to fit."""
-        self._bytes_max = bytes_max
+        if bytes_max != self._bytes_max:
+            self._bytes_max, self._left_bytes = bytes_max, self._machine.store.memory_bytes
         if policy != self.evictor.policy:
             self._machine.set_access_tracking(counts=policy.endswith("lfu"))
             self.evictor = Evictor(policy, Random(), self._machine.key_access)
@@ -61,6 +65,37 @@ class MemoryLimit:
         return excess_bytes if excess_bytes <= 0 or self._has_caught_up() else 0
 
     @property
+    def command_bytes_max(self) -> int:
+        """The limit that this node's entries carry: see ``kvstore/data/engine/memory_guard.py``. 0: none."""
+        limit, store = self._bytes_max, self._machine.store
+        if not limit or store.cluster_level.level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
+            return 0
+        data_bytes = data_bytes_max(limit)
+        if self._left_bytes > data_bytes:
+            self._left_bytes = min(self._left_bytes, store.memory_bytes)
+        return max(data_bytes, self._left_bytes) + memory_budget.command_margin_bytes(limit)
+
+    def headroom_bytes(self) -> int | None:
+        """How much more scripts may create now; None without a limit."""
+        bytes_max = self.command_bytes_max
+        return bytes_max - self._machine.store.keys.data_bytes if bytes_max else None
+
+    @property
+    def _bytes_to_evict(self) -> int:
+        """The excess, plus the room that a command needs which was refused lately."""
+        guard = self._machine.store.keys.blocks.memory_guard
+        if (
+            guard.wanted_bytes
+            and self._bytes_max
+            and self._has_caught_up()
+            and self._node.cluster_clock.now_ms() < guard.wanted_ms + RETRY_WAIT_MS
+        ):
+            # Half of the margin is left for what others write meanwhile.
+            spare_bytes = memory_budget.command_margin_bytes(self._bytes_max) // 2
+            return self.excess_bytes + max(0, guard.wanted_bytes - spare_bytes)
+        return self.excess_bytes
+
+    @property
     def used_bytes(self) -> int:
         """The memory that counts toward the limit: the data, plus the reserved overhead if a limit
         is set.
@@ -80,7 +115,7 @@ class MemoryLimit:
         """Whether the limit is exceeded and the policy has keys to evict."""
         store = self._machine.store
         return (
-            self.excess_bytes > 0
+            self._bytes_to_evict > 0
             and store.cluster_level.level > 1
             and has_candidates(self.evictor.policy, store.databases)
         )
@@ -100,7 +135,7 @@ class MemoryLimit:
 
     def with_evictions(self, writes: Sequence[Write], others_bytes: int = 0) -> Sequence[Write]:
         """Return ``writes`` plus the evictions that they and ``others_bytes`` need, if over the limit."""
-        if self.excess_bytes <= 0 or not self._node.is_leader:
+        if self._bytes_to_evict <= 0 or not self._node.is_leader:
             return writes
         added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
         if not self._machine.lock.acquire(timeout=EVICT_WAIT_S):
@@ -125,11 +160,14 @@ class MemoryLimit:
         """Return commands that bring the data toward the limit, if the policy allows any.
 
         They free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers ask for twice
-        what they add, so none can outrun eviction and none waits long. Nothing is evicted during a
-        migration. The caller holds the store lock.
+        what they add, so none can outrun eviction and none waits long. What commands such as COPY
+        have created since the last call counts likewise. Nothing is evicted during a migration. The
+        caller holds the store lock.
         """
         store = self._machine.store
-        wanted_bytes = min(self.excess_bytes, max(bytes_max, EVICTED_BYTES_MIN))
+        guard = store.keys.blocks.memory_guard
+        bytes_max, guard.granted_bytes = bytes_max + 2 * guard.granted_bytes, 0
+        wanted_bytes = min(self._bytes_to_evict, max(bytes_max, EVICTED_BYTES_MIN))
         if store.migration is not None or not self.may_evict:
             return []
         return list(self.evictor.choose(store.databases, wanted_bytes))

@@ -37,6 +37,8 @@ _LOG_SHARE: Final = 64  # a node that is slow to apply keeps UNAPPLIED_FACTOR ti
 _REQUESTS_SHARE: Final = 64  # a request is in memory several times until it is applied
 _SAVE_SHARE: Final = 32
 _KEY_ACCESS_SHARE: Final = 8
+_COMMAND_SHARE: Final = 8
+_COMMAND_BYTES_MIN: Final = 16 << 20
 _BUFFER_BYTES_MIN: Final = 2 << 20  # smaller buffers would cost speed, and save next to nothing
 
 # The parameters of glibc's mallopt.
@@ -93,6 +95,11 @@ def data_bytes_max(memory_bytes_max: int) -> int:
     """What ``--max-memory`` leaves for the data; all of it if it is too small for a node."""
     left_bytes = memory_bytes_max - _overhead_bytes(memory_bytes_max)
     return left_bytes if left_bytes >= memory_bytes_max // _DATA_SHARE_MIN else memory_bytes_max
+
+
+def command_margin_bytes(memory_bytes_max: int) -> int:
+    """How far one command, or a batch of them, may take the data and its copies beyond their share."""
+    return max(memory_bytes_max // _COMMAND_SHARE, _COMMAND_BYTES_MIN)
 
 
 def peak_bytes(memory_bytes_max: int) -> int:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import reduce
+from functools import partial, reduce
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.block_strings import (
     VALUE_BYTES_MAX,
     LongString,
-    check_string_size_limit,
+    build_string,
     edit_string,
     find_string,
     save_string,
@@ -64,7 +64,7 @@ def parse_setbit(argv: Argv) -> tuple[int, int]:
 def setbit(keys: Keyspace, key: bytes, parsed: tuple[int, int]) -> Reply:
     """Sets one bit of a value. Returns the old bit."""
     offset, bit = parsed
-    value = edit_string(keys, key)
+    value = edit_string(keys, key, offset // 8 + 1)
     old_bit = _read_bitfield(value, offset, 1)
     _set_field(value, offset, 1, bit)
     _put_if_changed(keys, key, value)
@@ -181,13 +181,17 @@ def bitop(keys: Keyspace, key: bytes, sources: Argv, name: bytes) -> Reply:
         if keys.get(key) is not None:
             keys.delete(key)
         return 0
-    numbers = (int.from_bytes(value[:].ljust(length, b"\0")) for value in values)
-    if name == b"NOT":
-        result = next(numbers) ^ ((1 << 8 * length) - 1)
-    else:
-        result = reduce(_OPERATIONS[name], numbers)
-    keys.put(key, result.to_bytes(length))
+    build_string(keys, key, length, partial(_combine_chunk, name, values))
     return length
+
+
+def _combine_chunk(
+    name: bytes, values: Sequence[bytes | LongString], start: int, size_bytes: int
+) -> bytes:
+    numbers = (_read_bitfield(value, 8 * start, 8 * size_bytes) for value in values)
+    if name == b"NOT":
+        return (next(numbers) ^ ((1 << 8 * size_bytes) - 1)).to_bytes(size_bytes)
+    return reduce(_OPERATIONS[name], numbers).to_bytes(size_bytes)
 
 
 # ---- Fields of several bits --------------------------------------------------------------------
@@ -279,9 +283,8 @@ def bitfield(keys: Keyspace, key: bytes, operations: Sequence[_BitfieldOperation
 
     The value grows even if nothing is written there.
     """
-    value = edit_string(keys, key)
     ends = [(each.offset + each.bits + 7) // 8 for each in operations if each.name != b"GET"]
-    value.extend(bytes(max(0, max(ends, default=0) - len(value))))
+    value = edit_string(keys, key, max(ends, default=0))
     replies: list[Reply] = []
     for each in operations:
         number = _read_bitfield(value, each.offset, each.bits)
@@ -314,10 +317,8 @@ def _read_bitfield(value: bytes | bytearray | LongString, offset: int, bits: int
 
 
 def _set_field(value: bytearray | LongString, offset: int, bits: int, number: int) -> None:
-    """Put a number into some bits. The string grows if it has to."""
+    """Put a number into some bits of a string that is long enough."""
     first, end = offset // 8, (offset + bits + 7) // 8
-    check_string_size_limit(end)
-    value.extend(bytes(max(0, end - len(value))))
     shift = 8 * end - offset - bits
     mask = ((1 << bits) - 1) << shift
     whole = int.from_bytes(value[first:end]) & ~mask | number << shift

@@ -447,7 +447,9 @@ def pfmerge(keys: Keyspace, argv: Argv) -> Reply:
         counter.fill(registers)
     else:
         counter.merge(registers)
-    keys.put(argv[1], counter.to_bytes(), keys.expiry_of(argv[1]), "pfadd")
+    merged = counter.to_bytes()
+    keys.require_memory(len(merged) - len(own or b""))
+    keys.put(argv[1], merged, keys.expiry_of(argv[1]), "pfadd")
     return OK
 
 

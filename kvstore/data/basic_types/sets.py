@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence, Sized
 from functools import reduce
-from itertools import zip_longest
+from itertools import repeat, zip_longest
 from typing import Final
 
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import SINGLE_READ_COST
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.memory_guard import read_bytes
 from kvstore.data.engine.rng import DeterministicRng, random_ranks_for_read
 from kvstore.data.engine.scan_options import check_cursor, scan_collection
 from kvstore.data.engine.value_types import SET
@@ -174,7 +175,7 @@ def _open_sets(keys: Keyspace, names: Sequence[bytes]) -> list[BlockMap]:
 def _filter_members(names: Collection[bytes], members: BlockMap) -> list[bytes]:
     """The names that are members of the set."""
     if len(members) < SINGLE_READ_COST * len(names):
-        held: Collection[bytes] = {*members.names()}
+        held: Collection[bytes] = {*names}.intersection(members.iter_names())
     else:
         held = members.get_all(names)
     return [name for name in names if name in held]
@@ -208,16 +209,33 @@ def _union(sets: Sequence[BlockMap]) -> list[bytes]:
 def _diff(sets: Sequence[BlockMap]) -> list[bytes]:
     names = dict.fromkeys(sets[0].names())
     for members in sets[1:]:
-        gone = members.names() if len(members) < len(names) else _filter_members(names, members)
+        is_smaller = len(members) < len(names)
+        gone = members.iter_names() if is_smaller else _filter_members(names, members)
         for name in gone:
             names.pop(name, None)
     return [*names]
 
 
+def require_memory_to_read(keys: Keyspace, members: BlockMap, copies: int = 2) -> None:
+    """Raises OutOfMemoryError unless a write has room to hold all of these members so many times."""
+    keys.require_memory(0, copies * read_bytes(len(members), members.size_bytes))
+
+
+def each_that_fits(keys: Keyspace, sets: Iterable[BlockMap], union: Sized) -> Iterator[BlockMap]:
+    """Yield sets for the caller to add to ``union``. Raises OutOfMemoryError before one too many."""
+    union_bytes = 0
+    for members in sets:
+        count, size_bytes = len(union), members.size_bytes
+        keys.require_memory(0, read_bytes(count + len(members), union_bytes + size_bytes))
+        yield members
+        union_bytes += size_bytes * (len(union) - count) // max(len(members), 1)
+
+
 def _store(keys: Keyspace, key: bytes, event: str, names: list[bytes]) -> Reply:
     """Set a key to these members."""
+    keys.require_collection(len(names), sum(map(len, names)))
     members = BlockMap(keys.blocks)
-    members.fill(dict.fromkeys(names, b"").items())
+    members.fill(zip(names, repeat(b"")))
     keys.replace(key, SET, (members.part,), event)
     return len(names)
 
@@ -231,7 +249,9 @@ def sinter(keys: Keyspace, names: Argv) -> Reply:
 @commands.write("SINTERSTORE destination key [key ...]", "1.0.0: RW update, RO access")
 def sinterstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SINTER in a key. Returns its size."""
-    return _store(keys, destination, "sinterstore", _intersect(_open_sets(keys, names)))
+    sets = _open_sets(keys, names)
+    require_memory_to_read(keys, min(sets, key=len))
+    return _store(keys, destination, "sinterstore", _intersect(sets))
 
 
 @commands.read("SUNION key [key ...]", "1.0.0")
@@ -243,7 +263,12 @@ def sunion(keys: Keyspace, names: Argv) -> Reply:
 @commands.write("SUNIONSTORE destination key [key ...]", "1.0.0: OW update, RO access")
 def sunionstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SUNION in a key. Returns its size."""
-    return _store(keys, destination, "sunionstore", _union(_open_sets(keys, names)))
+    found: dict[bytes, None] = {}
+    for members in each_that_fits(keys, _open_sets(keys, names), found):
+        found.update(zip(members.iter_names(), repeat(None)))
+    union = [*found]
+    found.clear()
+    return _store(keys, destination, "sunionstore", union)
 
 
 @commands.read("SDIFF key [key ...]", "1.0.0")
@@ -255,7 +280,9 @@ def sdiff(keys: Keyspace, names: Argv) -> Reply:
 @commands.write("SDIFFSTORE destination key [key ...]", "1.0.0: OW update, RO access")
 def sdiffstore(keys: Keyspace, destination: bytes, names: Argv) -> Reply:
     """Stores the result of SDIFF in a key. Returns its size."""
-    return _store(keys, destination, "sdiffstore", _diff(_open_sets(keys, names)))
+    sets = _open_sets(keys, names)
+    require_memory_to_read(keys, sets[0])
+    return _store(keys, destination, "sdiffstore", _diff(sets))
 
 
 def parse_sintercard(argv: Argv) -> tuple[Sequence[bytes], int | None]:

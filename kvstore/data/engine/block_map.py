@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import pairwise
+from itertools import chain, pairwise
 from operator import itemgetter
 from typing import Final
 
@@ -40,6 +40,7 @@ _RANK_COST: Final = 50  # elements that are read in the time that one ``rank`` t
 _SCANNED_BYTES_MAX: Final = 256 * 1024  # in one step, whatever a client asks for
 Pair = tuple[bytes, bytes]
 _FIRST: Final = itemgetter(0)  # names alone compare in a third of the time of pairs
+_FILL_SLICE: Final = 1000  # elements that ``fill`` encodes at once
 
 
 class BlockMap(BlockCollection):
@@ -118,15 +119,19 @@ class BlockMap(BlockCollection):
         """Replace the contents with ``pairs``. Faster than ``put`` for each."""
         # No list of pairs here and below: the garbage collector would look at each of them.
         raw = dict(pairs)
-        names, values = escape_all([*raw]), escape_all([*raw.values()])
-        encoded = dict(zip(names, values, strict=True))
         self.clear()
-        if sum(map(len, names)) + sum(map(len, values)) + 2 * len(names) <= INLINE_BYTES_MAX:
-            self.part = b"".join([b"\xff%b\xfe%b" % pair for pair in encoded.items()])
-        else:
-            names = sorted(names)
-            ordered = zip(names, map(encoded.__getitem__, names), strict=True)
-            self._rebuild_in_blocks([*map(VALUE_MARK.join, ordered)])
+        if len(raw) <= INLINE_BYTES_MAX:
+            elements = _encode_elements([*raw], raw)
+            if sum(map(len, elements)) + len(elements) <= INLINE_BYTES_MAX:
+                self.part = encode_block(b"", elements)
+                return
+        # Escaping keeps the order. Each slice is replaced, so that only one of them is there twice.
+        elements = sorted(raw)
+        for start in range(0, len(elements), _FILL_SLICE):
+            part = slice(start, start + _FILL_SLICE)
+            elements[part] = _encode_elements(elements[part], raw)
+        del raw
+        self._rebuild_in_blocks(elements)
 
     # ---- Many names, block by block ----
 
@@ -257,15 +262,26 @@ class BlockMap(BlockCollection):
         if self._directory is None:
             yield _flat_items(self.part)
             return
-        self._blocks.charge_read(len(self))
-        # Block by block: splitting one long string would hold the GIL throughout.
         found: list[bytes] = []
-        for at in range(len(self._directory.keys)):
-            found += _flat_items(self._block(at))
+        for flat in self.flat_items_by_block():
+            found += flat
             if len(found) > 2 * self._blocks.reply_chunk_max:
                 yield found
                 found = []
         yield found
+
+    def flat_items_by_block(self) -> Iterator[list[bytes]]:
+        """Like ``flat_items``, in one list per block, which takes little memory and frees the GIL."""
+        if self._directory is None:
+            yield _flat_items(self.part)
+            return
+        self._blocks.charge_read(len(self))
+        for at in range(len(self._directory.keys)):
+            yield _flat_items(self._block(at))
+
+    def iter_names(self) -> Iterator[bytes]:
+        """Like ``names``, without holding all of them."""
+        return chain.from_iterable(flat[::2] for flat in self.flat_items_by_block())
 
     def name_batches(self) -> Iterator[list[bytes]]:
         """All names, in batches that double in size. Only the batches that are taken cost anything."""
@@ -512,3 +528,9 @@ def _sorted_names(block: bytes) -> list[bytes]:
 def _flat_items(block: bytes) -> list[bytes]:
     flat = block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)[1:]
     return [*map(unescape, flat)] if ESCAPE in block else flat
+
+
+def _encode_elements(names: Sequence[bytes], values: Mapping[bytes, bytes]) -> list[bytes]:
+    """The elements for these names, as blocks hold them."""
+    pairs = zip(escape_all(names), escape_all([*map(values.__getitem__, names)]), strict=True)
+    return [*map(VALUE_MARK.join, pairs)]

@@ -5,10 +5,17 @@ A command on a range of a long string reads and writes only the blocks of that r
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
-from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
-from kvstore.data.engine.blocks import Blocks, chunk_key, pointer_with_length, string_length
+from kvstore.data.engine.block_constants import STRING_BYTES_MAX, STRING_CHUNK_BYTES
+from kvstore.data.engine.blocks import (
+    Blocks,
+    chunk_key,
+    pointer_with_length,
+    split_into_chunks,
+    string_length,
+)
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import LONG_STRING, Value
 from kvstore.errors import BadRequestError
@@ -16,6 +23,7 @@ from kvstore.protocol.replies import ChunkedBytes, Reply
 
 # Redis' own limit for a string (proto-max-bulk-len).
 VALUE_BYTES_MAX: Final = 512 * 1024 * 1024
+_ZEROS: Final = bytes(STRING_CHUNK_BYTES)  # all chunks of padding are this one object
 
 
 class LongString:
@@ -49,6 +57,15 @@ class LongString:
     def extend(self, data: bytes) -> None:
         self[self._size :] = data
 
+    def pad(self, length: int) -> None:
+        """Append zeros up to this length."""
+        while self._size < length:
+            self.extend(
+                _ZEROS[
+                    : min(length - self._size, STRING_CHUNK_BYTES - self._size % STRING_CHUNK_BYTES)
+                ]
+            )
+
     @property
     def is_changed(self) -> bool:
         """Whether there is something to save."""
@@ -67,6 +84,21 @@ class LongString:
 
     def _saved_chunk(self, number: int) -> bytes:
         return self._blocks.get(chunk_key(self._pointer, number)) or b""
+
+
+class _NewLongString(LongString):
+    """An inline string, or a missing one, that grows long. It has no blocks yet."""
+
+    def __init__(self, value: bytes) -> None:
+        self._size = len(value)
+        self._changed = dict(enumerate(split_into_chunks(value)))
+
+    @property
+    def chunks(self) -> list[bytes]:
+        return [*self._changed.values()]
+
+    def _saved_chunk(self, number: int) -> bytes:
+        return b""
 
 
 def find_string(keys: Keyspace, key: bytes) -> bytes | LongString | None:
@@ -88,18 +120,42 @@ def string_reply(keys: Keyspace, value: Value | None) -> Reply:
 # ---- Strings that change in part ---------------------------------------------------------------
 
 
-def edit_string(keys: Keyspace, key: bytes) -> bytearray | LongString:
-    """A key's string, or an empty one, for editing. ``save_string`` stores it."""
-    value = find_string(keys, key)
-    return value if isinstance(value, LongString) else bytearray(value or b"")
+def edit_string(keys: Keyspace, key: bytes, length_min: int = 0) -> bytearray | LongString:
+    """A key's string, or an empty one, for editing. ``save_string`` stores it.
+
+    It is padded with zeros to ``length_min``. Raises OutOfMemoryError if these do not fit.
+    """
+    value = find_string(keys, key) or b""
+    keys.require_memory(length_min - len(value))
+    if isinstance(value, bytes):
+        if length_min <= max(STRING_BYTES_MAX, len(value)):
+            return bytearray(value.ljust(length_min, b"\0"))
+        value = _NewLongString(value)
+    value.pad(length_min)
+    return value
 
 
 def save_string(keys: Keyspace, key: bytes, value: bytearray | LongString, event: str) -> None:
     """Store an edited string, and keep the key's expiry."""
-    if isinstance(value, LongString):
+    if isinstance(value, _NewLongString):
+        keys.put_string(key, value.chunks, keys.expiry_of(key), event)
+    elif isinstance(value, LongString):
         keys.update(key, LONG_STRING, (value.save(),), event)
     else:
         keys.put(key, bytes(value), keys.expiry_of(key), event)
+
+
+def build_string(
+    keys: Keyspace, key: bytes, length: int, chunk_at: Callable[[int, int], bytes]
+) -> None:
+    """Set a key to a new string, of which ``chunk_at(start, size)`` makes one chunk at a time.
+
+    Raises OutOfMemoryError if it does not fit.
+    """
+    keys.require_memory(length)
+    starts = range(0, length, STRING_CHUNK_BYTES)
+    chunks = [chunk_at(start, min(STRING_CHUNK_BYTES, length - start)) for start in starts]
+    keys.put_string(key, chunks, None, "set")
 
 
 def check_string_size_limit(length_bytes: int) -> None:

@@ -27,14 +27,14 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
+from kvstore.data.engine.block_constants import BLOCK_OVERHEAD_BYTES, STRING_CHUNK_BYTES
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
+from kvstore.data.engine.memory_guard import MemoryGuard
 from kvstore.protocol.replies import ChunkedList, Reply
 
-_T = TypeVar("_T")
+__all__ = ["BLOCK_OVERHEAD_BYTES"]
 
-# The memory that a block takes beside its bytes. Calibrated against the resident memory.
-BLOCK_OVERHEAD_BYTES: Final = 220
+_T = TypeVar("_T")
 
 # A pointer's first byte. An inline collection begins with ELEMENT_MARK instead.
 _COLLECTION: Final = b"\0"
@@ -244,6 +244,7 @@ class Blocks:
         self.dirty: DirtyTracker[bytes] = DirtyTracker(Table.KEY, number)
         # How many elements a command may yet read. To read more raises LongReadError.
         self.read_budget = NO_LIMIT
+        self.memory_guard = MemoryGuard()  # how much a command may create
         # How many elements go into one chunk of a reply: see ``ChunkedList``.
         self.reply_chunk_max = _ALL
         # A cache of open collections, by value: see ``Keyspace.open``. Invariant: their directories
@@ -304,7 +305,7 @@ class Blocks:
     def copy(self, part: bytes) -> bytes:
         """Copy a value's part, with its blocks, for another key."""
         if part.startswith(_STRING):
-            return self.new_string(b"".join(self.string_chunks(part)))
+            return self.new_chunked_string([*self.string_chunks(part)])
         if not part.startswith(_COLLECTION):
             return part
         old = self.directory(part)
@@ -402,11 +403,15 @@ class Blocks:
 
     def new_string(self, data: bytes) -> bytes:
         """Store a string in blocks; returns its pointer."""
+        return self.new_chunked_string(split_into_chunks(data))
+
+    def new_chunked_string(self, chunks: Sequence[bytes]) -> bytes:
+        """Like ``new_string``, for chunks as ``split_into_chunks`` makes them. They are not copied."""
         number = self._new_id()
-        pointer = _STRING_POINTER.pack(_STRING, number, len(data))
+        pointer = _STRING_POINTER.pack(_STRING, number, sum(map(len, chunks)))
         self._rows[number] = rows = ValueBlocks(number)
-        for at, key in enumerate(self.chunk_keys(pointer)):
-            self.write(rows, key, data[at * STRING_CHUNK_BYTES : (at + 1) * STRING_CHUNK_BYTES])
+        for key, chunk in zip(self.chunk_keys(pointer), chunks, strict=True):
+            self.write(rows, key, chunk)
         return pointer
 
     def string_chunks(self, pointer: bytes) -> Iterator[bytes]:
@@ -494,6 +499,11 @@ class Blocks:
 
 
 # ---- Pointers to strings -------------------------------------------------------------------------
+
+
+def split_into_chunks(data: bytes) -> list[bytes]:
+    """The chunks in which a long string is stored."""
+    return [data[at : at + STRING_CHUNK_BYTES] for at in range(0, len(data), STRING_CHUNK_BYTES)]
 
 
 def string_length(pointer: bytes) -> int:

@@ -7,6 +7,7 @@ C. Escaping preserves the order of names.
 
 from __future__ import annotations
 
+from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, repeat
@@ -97,6 +98,11 @@ class BlockCollection:
     def is_inline(self) -> bool:
         """Whether the elements are in the value itself, rather than in blocks."""
         return self._directory is None
+
+    @property
+    def size_bytes(self) -> int:
+        """The memory that the elements take as they are stored."""
+        return len(self.part) if self.is_inline else self._blocks.size_bytes(self.part)
 
     def clear(self) -> None:
         """Remove all elements."""
@@ -326,7 +332,7 @@ def encode_blocks(
 
 def group_by_size(elements: Sequence[bytes], bytes_max: float) -> Iterator[Sequence[bytes]]:
     """Split the elements into consecutive groups of up to ``bytes_max`` bytes."""
-    ends = [*map(add, accumulate(map(len, elements)), numbers_from(1))]  # with a mark for each
+    ends = array("q", map(add, accumulate(map(len, elements)), numbers_from(1)))  # with the marks
     start = size_bytes = 0
     while start < len(elements):
         end = max(bisect_right(ends, size_bytes + bytes_max), start + 1)

@@ -42,13 +42,21 @@ from types import NoneType
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_constants import STRING_BYTES_MAX
+from kvstore.data.engine.block_constants import (
+    EXPIRY_OVERHEAD_BYTES,
+    RECORD_OVERHEAD_BYTES,
+    SMALL_KEPT_BYTES_MAX,
+    SMALL_TEMPORARY_BYTES_MAX,
+    STRING_BYTES_MAX,
+    TEXT_OVERHEAD_BYTES,
+)
 from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection_pointer
 from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, ModifiedKeys, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
 from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
 from kvstore.data.engine.local_key_state import WatchedKeys
+from kvstore.data.engine.memory_guard import build_bytes
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX, ScanOrder
 from kvstore.data.engine.value_types import (
     EXPIRING_HASH,
@@ -63,6 +71,8 @@ from kvstore.data.engine.value_types import (
 from kvstore.protocol.arguments import Expiry
 from kvstore.protocol.would_block import WouldBlockError
 
+__all__ = ["RECORD_OVERHEAD_BYTES"]
+
 Heap = list[tuple[int, bytes]]
 # In rows and hashes. A real expiry is later than some entry's timestamp, so it is never 0.
 _NO_EXPIRY: Final = 0
@@ -70,15 +80,6 @@ _NO_EXPIRY: Final = 0
 # The most that one PURGE deletes. Keys may be long, and an entry of the log has to fit into a frame.
 # One key always does: it came in a request.
 EXPIRED_KEYS_BYTES_MAX: Final = 1024 * 1024
-
-# The memory that a key takes beside the bytes of key and value: two bytes objects, an int, and its
-# share of two dicts, which are between half and three quarters full. Calibrated against the
-# resident memory.
-RECORD_OVERHEAD_BYTES: Final = 240
-# The extra memory of a str over bytes of the same length.
-TEXT_OVERHEAD_BYTES: Final = 40
-# The memory that an expiry takes: an int, its share of a third dict, and a tuple in the heap.
-EXPIRY_OVERHEAD_BYTES: Final = 165
 
 _HEAP_SLACK: Final = 1000
 _TTL_SAMPLES: Final = 50
@@ -173,6 +174,22 @@ class Keyspace:
             size_bytes += sum(map(self.blocks.size_bytes, unpack(value)))
         expiries = (key in self._expiries) + (key in self._expiring_hashes)
         return size_bytes + expiries * EXPIRY_OVERHEAD_BYTES
+
+    @property
+    def data_bytes(self) -> int:
+        """The memory of the keys and values in all databases. It is the same on every node."""
+        return self.blocks.memory_bytes + sum(keys.memory_bytes for keys in self.databases)
+
+    def require_memory(self, kept_bytes: int, temporary_bytes: int = 0) -> None:
+        """Raises OutOfMemoryError unless a write has room for this much. Call it before any change."""
+        if kept_bytes > SMALL_KEPT_BYTES_MAX or temporary_bytes > SMALL_TEMPORARY_BYTES_MAX:
+            self.blocks.memory_guard.require(
+                self.data_bytes, kept_bytes, temporary_bytes, self.context.now_ms
+            )
+
+    def require_collection(self, count: int, size_bytes: int) -> None:
+        """``require_memory`` to build a collection of ``count`` elements and ``size_bytes``."""
+        self.require_memory(size_bytes, build_bytes(count, size_bytes))
 
     # ---- What commands see ----
 
@@ -655,6 +672,17 @@ class Keyspace:
             self.memory_bytes += _size_bytes(short) - len(value)
             self.hash += self._record_hash(key, short, version, expires_at)
             self.hash -= self._record_hash(key, value, version, expires_at)
+
+    def put_string(
+        self, key: bytes, chunks: Sequence[bytes], expires_at: ExpiryTime | None, event: str
+    ) -> None:
+        """``put`` the string that is made of these chunks, without joining a long one."""
+        value: Value
+        if sum(map(len, chunks)) > self._inline_bytes_max:
+            value = pack(LONG_STRING, (self.blocks.new_chunked_string(chunks),))
+        else:
+            value = b"".join(chunks)
+        self.put(key, value, expires_at, event)
 
     def string_bytes(self, value: Value) -> bytes:
         """All bytes of a string. Raises WrongTypeError."""

@@ -156,6 +156,11 @@ class RdbReader:
         self.decompress_budget = decompress_budget  # in bytes
         self.templates: dict[int, list[bytes]] = {}  # names of fields that many hashes share
         self.dropped: set[str] = set()  # warnings about data that this store drops
+        # False: lists and streams, which compress best, are only checked, and lose their elements.
+        self.keeps_elements = True
+        # Called with the elements and bytes that were unpacked so far. It may raise.
+        self.on_unpacked: Callable[[int, int], None] = lambda count, size_bytes: None
+        self._unpacked_count = self._unpacked_bytes = 0
 
     @property
     def is_at_end(self) -> bool:
@@ -198,7 +203,23 @@ class RdbReader:
         self.decompress_budget -= size_bytes
         if self.decompress_budget < 0:
             raise ValueError
+        self._count_unpacked(0, size_bytes)
         return lzf_decompress(self.take(compressed_bytes), size_bytes)
+
+    def read_packed(self, parse: Callable[[bytes], list[bytes]]) -> list[bytes]:
+        """Read a string that holds elements, such as a listpack."""
+        return self.unpack(parse, self.read_string())
+
+    def unpack(self, parse: Callable[[bytes], list[bytes]], packed: bytes) -> list[bytes]:
+        """The elements in a string that was read."""
+        elements = parse(packed)
+        self._count_unpacked(len(elements), 0)
+        return elements
+
+    def _count_unpacked(self, count: int, size_bytes: int) -> None:
+        self._unpacked_count += count
+        self._unpacked_bytes += size_bytes
+        self.on_unpacked(self._unpacked_count, self._unpacked_bytes)
 
     def read_strings(self, count: int, tail_bytes: int = 0) -> list[bytes]:
         """Read ``count`` strings, each with the ``tail_bytes`` bytes that follow it.
@@ -394,7 +415,7 @@ def _read_expiring_hash(reader: RdbReader) -> ExpiringHashValue:
 
 def _read_expiring_hash_listpack(reader: RdbReader) -> ExpiringHashValue:
     reader.read_uint(8)  # the earliest expiry
-    items = read_listpack(reader.read_string())
+    items = reader.read_packed(read_listpack)
     return _make_expiring_hash(zip(items[::3], items[1::3], map(int, items[2::3]), strict=True))
 
 
@@ -405,7 +426,7 @@ _PACKED_NAMES, _SINGLE_NAMES = 0, 1
 def _read_inline_template(reader: RdbReader) -> list[bytes]:
     form = reader.read_length()
     if form == _PACKED_NAMES:
-        return read_listpack(reader.read_string())
+        return reader.read_packed(read_listpack)
     if form == _SINGLE_NAMES:
         return reader.read_strings(reader.read_length())
     raise ValueError
@@ -418,7 +439,7 @@ def _hash_from_template(names: Sequence[bytes], values: Sequence[bytes]) -> Hash
 def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     names = _read_inline_template(reader)
     if is_packed:
-        _, *values = read_listpack(reader.read_string())  # the template has a number in Redis
+        _, *values = reader.read_packed(read_listpack)  # the template has a number in Redis
         return _hash_from_template(names, values)
     return _hash_from_template(names, reader.read_strings(len(names)))
 
@@ -426,7 +447,7 @@ def _read_inline_template_hash(reader: RdbReader, *, is_packed: bool) -> HashVal
 def _read_shared_template_hash(reader: RdbReader, *, is_packed: bool) -> HashValue:
     """Read a hash that uses a shared template. Only files have these: ``RdbReader.templates``."""
     if is_packed:
-        number, *values = read_listpack(reader.read_string())
+        number, *values = reader.read_packed(read_listpack)
         return _hash_from_template(reader.templates[int(number)], values)
     names = reader.templates[reader.read_length()]
     return _hash_from_template(names, reader.read_strings(len(names)))
@@ -463,8 +484,12 @@ def _read_sorted_set_v2(reader: RdbReader) -> SortedSetValue:
 
 
 def _read_quicklist(reader: RdbReader) -> ListValue:
-    nodes = (read_ziplist(reader.read_string()) for _ in range(reader.read_length()))
-    return _make_list(chain.from_iterable(nodes))
+    value = ListValue()
+    for _ in range(reader.read_length()):
+        value += reader.read_packed(read_ziplist)
+        if not reader.keeps_elements:
+            del value[1:]
+    return value
 
 
 _PLAIN, _PACKED = 1, 2
@@ -476,7 +501,9 @@ def _read_quicklist_v2(reader: RdbReader) -> ListValue:
         kind, node = reader.read_length(), reader.read_string()
         if kind not in (_PLAIN, _PACKED):
             raise ValueError
-        value += [node] if kind == _PLAIN else read_listpack(node)
+        value += [node] if kind == _PLAIN else reader.unpack(read_listpack, node)
+        if not reader.keeps_elements:
+            del value[1:]
     return value
 
 
@@ -490,7 +517,8 @@ def _read_stream(reader: RdbReader, version: int) -> StreamValue:
     entries: list[StreamEntry] = []
     for _ in range(reader.read_length()):
         first_id = int.from_bytes(reader.read_string(), "big")
-        entries += _stream_entries(first_id, iter(read_listpack(reader.read_string())))
+        found = _stream_entries(first_id, iter(reader.read_packed(read_listpack)))
+        entries += found if reader.keeps_elements else ((entry_id, []) for entry_id, _ in found)
     count, last_id = reader.read_length(), reader.read_stream_id()
     ids = [entry_id for entry_id, _ in entries]
     # They grow, from more than 0 to the last one that there ever was.
@@ -629,17 +657,17 @@ _READERS: Final[dict[int, Callable[[RdbReader], RdbValue]]] = {
     5: _read_sorted_set_v2,
     7: _reject_module_value,
     9: lambda reader: _make_hash(read_zipmap(reader.read_string())),
-    10: lambda reader: _make_list(read_ziplist(reader.read_string())),
+    10: lambda reader: _make_list(reader.read_packed(read_ziplist)),
     11: lambda reader: _make_set(read_intset(reader.read_string())),
-    12: lambda reader: _sorted_set_from_flat(read_ziplist(reader.read_string())),
-    13: lambda reader: _make_hash(read_ziplist(reader.read_string())),
+    12: lambda reader: _sorted_set_from_flat(reader.read_packed(read_ziplist)),
+    13: lambda reader: _make_hash(reader.read_packed(read_ziplist)),
     14: _read_quicklist,
     15: lambda reader: _read_stream(reader, 1),
-    16: lambda reader: _make_hash(read_listpack(reader.read_string())),
-    17: lambda reader: _sorted_set_from_flat(read_listpack(reader.read_string())),
+    16: lambda reader: _make_hash(reader.read_packed(read_listpack)),
+    17: lambda reader: _sorted_set_from_flat(reader.read_packed(read_listpack)),
     18: _read_quicklist_v2,
     19: lambda reader: _read_stream(reader, 2),
-    20: lambda reader: _make_set(read_listpack(reader.read_string())),
+    20: lambda reader: _make_set(reader.read_packed(read_listpack)),
     21: lambda reader: _read_stream(reader, 3),
     22: _read_valkey_expiring_hash,
     24: _read_expiring_hash,

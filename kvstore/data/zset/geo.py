@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final, NamedTuple
 
 from kvstore.data.engine.blocks import SINGLE_READ_COST, Blocks
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.memory_guard import read_bytes
 from kvstore.data.zset import geohash
 from kvstore.data.zset.geohash import (
     LATITUDE_MAX,
@@ -291,6 +292,7 @@ def geodist(keys: Keyspace, key: bytes, names: Argv, unit_m: float) -> Reply:
 # Points are read in pages of this size, because with ANY a few may do. A cell that has more is
 # subdivided first, as most of them may lie outside.
 _PAGE_POINTS: Final = 200
+_ELEMENTS_PER_MATCH: Final = 3  # that take as much memory: part of the peer protocol
 
 
 class _GeoMatch(NamedTuple):
@@ -329,18 +331,30 @@ def _points_within(
                     yield _GeoMatch(distance_m, member, score, point)
 
 
-def _search_points(blocks: Blocks, members: SortedSet, search: GeoSearchOptions) -> list[_GeoMatch]:
+def _while_they_fit(keys: Keyspace, points: Iterable[_GeoMatch]) -> Iterator[_GeoMatch]:
+    """Yield the points that a write has found. Raises OutOfMemoryError if they are too many."""
+    names_bytes = 0
+    for count, point in enumerate(points, 1):
+        names_bytes += len(point.member)
+        if count % _PAGE_POINTS == 0:
+            keys.require_memory(0, read_bytes(_ELEMENTS_PER_MATCH * count, names_bytes))
+        yield point
+
+
+def _search_points(keys: Keyspace, members: SortedSet, search: GeoSearchOptions) -> list[_GeoMatch]:
     center, area = search.center, search.area
     if isinstance(center, bytes):
         center = _point_of(members, center)
     if center is None:
         raise BadRequestError("could not decode requested zset member")
     assert area is not None
-    points = _points_within(blocks, members, center, area)
+    points = _points_within(keys.blocks, members, center, area)
+    if search.target is not None:
+        points = _while_they_fit(keys, points)
     found = [*islice(points, search.limit if search.is_any else None)]
     if search.order or (search.limit is not None and not search.is_any):
         is_reversed = search.order == b"DESC"
-        return blocks.sort_items(
+        return keys.blocks.sort_items(
             found, lambda each: each.distance_m, is_reversed=is_reversed, limit=search.limit
         )
     return found
@@ -396,11 +410,12 @@ def geosearch(keys: Keyspace, search: GeoSearchOptions) -> Reply:
     GEORADIUSBYMEMBER_RO: Like GEORADIUSBYMEMBER, but can only read.
     """
     members = open_sorted_set(keys, search.source)
-    found = _search_points(keys.blocks, members, search) if len(members) else []
+    found = _search_points(keys, members, search) if len(members) else []
     unit_m, fields = search.unit_m, search.fields
     if search.target is not None:
         by_distance = search.stores_distances
         pairs = [(f.member, f.distance_m / unit_m if by_distance else f.score) for f in found]
+        del found
         return store_members(keys, search.target, search.event, pairs)
     if not fields:
         return [each.member for each in found]

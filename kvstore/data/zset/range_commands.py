@@ -16,6 +16,7 @@ from kvstore.data.zset.sorted_set import (
     ScoredMember,
     SortedSet,
     open_sorted_set,
+    require_sorted_set,
     save_sorted_set,
     store_sorted_set,
     with_scores,
@@ -197,6 +198,8 @@ def zrangestore(keys: Keyspace, destination: bytes, source: bytes, query: RangeQ
     """Stores the result of ZRANGE in a key. Returns its size."""
     members, stored = open_sorted_set(keys, source), SortedSet(keys.blocks)
     if ranks := query.ranks(members):
+        names_bytes = members.members.size_bytes * len(ranks) // len(members)
+        require_sorted_set(keys, len(ranks), names_bytes)
         stored.fill_from(members, min(ranks[0], ranks[-1]), max(ranks[0], ranks[-1]) + 1)
     return store_sorted_set(keys, destination, "zrangestore", stored)
 

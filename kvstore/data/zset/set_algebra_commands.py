@@ -6,12 +6,12 @@ Sets may be among them. There each score is 1.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from itertools import islice
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice, repeat
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from kvstore.data.basic_types.sets import intersection_size
+from kvstore.data.basic_types.sets import each_that_fits, intersection_size, require_memory_to_read
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import SINGLE_READ_COST
 from kvstore.data.engine.command_declaration import CommandGroup
@@ -56,6 +56,10 @@ class CombineArgs(NamedTuple):
     aggregate: Aggregate = _AGGREGATES[b"SUM"]
     has_scores: bool = False
     limit: int | None = None  # ZINTERCARD counts no further
+
+    @property
+    def does_store(self) -> bool:
+        return self.name.endswith("store")
 
 
 def parse_combine_args(argv: Argv) -> CombineArgs:
@@ -104,8 +108,8 @@ class _UnitScoreSet:
     def scores(self, members: Iterable[bytes]) -> dict[bytes, float]:
         return dict.fromkeys(self.members.get_all(members), 1.0)
 
-    def pairs(self) -> list[ScoredMember]:
-        return [(member, 1.0) for member in self.members.names()]
+    def pairs(self) -> Iterator[ScoredMember]:
+        return zip(self.members.iter_names(), repeat(1.0))
 
 
 _Members = SortedSet | _UnitScoreSet
@@ -119,18 +123,25 @@ def _open_source(keys: Keyspace, key: bytes) -> _Members:
 
 
 def _scores_of(members: _Members, names: Collection[bytes]) -> Mapping[bytes, float]:
-    """The scores of the names that exist, and maybe of other members."""
+    """The scores of the names that exist."""
     if len(members) < SINGLE_READ_COST * len(names):
-        return dict(members.pairs())
+        wanted = {*names}
+        return {member: score for member, score in members.pairs() if member in wanted}
     return members.scores(names)
 
 
 # ---- Union, intersection, difference -------------------------------------------------------------------
 
 
-def _union(sources: Sequence[_Members], operation: CombineArgs) -> Iterable[ScoredMember]:
+def _union(
+    keys: Keyspace, sources: Sequence[_Members], operation: CombineArgs
+) -> Collection[ScoredMember]:
     found: dict[bytes, float] = {}
-    for members, weight in _smallest_first(sources, operation):
+    weighted = _smallest_first(sources, operation)
+    sets: Iterable[BlockMap] = [source.members for source, _ in weighted]
+    if operation.does_store:
+        sets = each_that_fits(keys, sets, found)
+    for _, (members, weight) in zip(sets, weighted, strict=True):
         for member, score in members.pairs():
             score = _nan_to_zero(weight * score)
             old_score = found.get(member)
@@ -138,8 +149,12 @@ def _union(sources: Sequence[_Members], operation: CombineArgs) -> Iterable[Scor
     return found.items()
 
 
-def _intersect(sources: Sequence[_Members], operation: CombineArgs) -> Sequence[ScoredMember]:
+def _intersect(
+    keys: Keyspace, sources: Sequence[_Members], operation: CombineArgs
+) -> Collection[ScoredMember]:
     (smallest, weight), *others = _smallest_first(sources, operation)
+    if operation.does_store:
+        require_memory_to_read(keys, smallest.members, copies=3)
     pairs = [(member, _nan_to_zero(weight * score)) for member, score in smallest.pairs()]
     for members, weight in others:  # one after the other: all at once may not fit into the memory
         others_scores = _scores_of(members, [member for member, _ in pairs])
@@ -151,7 +166,11 @@ def _intersect(sources: Sequence[_Members], operation: CombineArgs) -> Sequence[
     return pairs
 
 
-def _diff(sources: Sequence[_Members], operation: CombineArgs) -> Iterable[ScoredMember]:
+def _diff(
+    keys: Keyspace, sources: Sequence[_Members], operation: CombineArgs
+) -> Collection[ScoredMember]:
+    if operation.does_store:
+        require_memory_to_read(keys, sources[0].members)
     found = dict(sources[0].pairs())
     for members in sources[1:]:
         if len(members) < len(found):
@@ -173,11 +192,11 @@ def _smallest_first(
 _FUNCTIONS: Final = {"zunion": _union, "zinter": _intersect, "zdiff": _diff}
 
 
-def _combine(keys: Keyspace, operation: CombineArgs) -> Iterable[ScoredMember]:
+def _combine(keys: Keyspace, operation: CombineArgs) -> Collection[ScoredMember]:
     """The members of the result, in no order."""
     found_by_key = {key: _open_source(keys, key) for key in operation.keys}
     sources = [found_by_key[key] for key in operation.keys]
-    return _FUNCTIONS[operation.name.removesuffix("store")](sources, operation)
+    return _FUNCTIONS[operation.name.removesuffix("store")](keys, sources, operation)
 
 
 @commands.read(

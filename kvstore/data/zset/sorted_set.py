@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import struct
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping, Sequence
-from itertools import repeat
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain, repeat
 from operator import add
 from typing import Final
 
@@ -100,10 +100,12 @@ class SortedSet:
         self._order.remove_all([code + member for member, code in codes.items()])
         return len(codes)
 
-    def pairs(self) -> list[ScoredMember]:
+    def pairs(self) -> Iterator[ScoredMember]:
         """All members, in no order."""
-        flat = self._scores.flat_items()
-        return [*zip(flat[::2], map(_decode_score, flat[1::2]), strict=True)]
+        return chain.from_iterable(
+            zip(flat[::2], map(_decode_score, flat[1::2]), strict=True)
+            for flat in self._scores.flat_items_by_block()
+        )
 
     def fill(self, pairs: Iterable[ScoredMember]) -> None:
         """Replace the contents with ``pairs``, each member once. Faster than ``put`` for each."""
@@ -115,10 +117,8 @@ class SortedSet:
     def fill_from(self, other: SortedSet, start: int, stop: int) -> None:
         """Replace the contents with the members of ``other`` that have ranks in [start, stop)."""
         names = other._order.names_between(start, stop)
-        members = [name[_SCORE_BYTES:] for name in names]
-        codes = [name[:_SCORE_BYTES] for name in names]
-        self._scores.fill(zip(members, codes, strict=True))
-        self._order.fill(dict.fromkeys(names, b"").items())
+        self._scores.fill((name[_SCORE_BYTES:], name[:_SCORE_BYTES]) for name in names)
+        self._order.fill(zip(names, repeat(b"")))
 
     # ---- By rank ----
 
@@ -195,8 +195,14 @@ def save_sorted_set(keys: Keyspace, key: bytes, members: SortedSet, event: str) 
     keys.update(key, SORTED_SET, members.parts, event)
 
 
-def store_members(keys: Keyspace, key: bytes, event: str, pairs: Iterable[ScoredMember]) -> int:
-    """Replace a key with these members, as ZUNIONSTORE does; returns their count."""
+def require_sorted_set(keys: Keyspace, count: int, names_bytes: int) -> None:
+    """Raises OutOfMemoryError unless a write has room to build a sorted set of this size."""
+    keys.require_collection(2 * count, 2 * (names_bytes + count * _SCORE_BYTES))
+
+
+def store_members(keys: Keyspace, key: bytes, event: str, pairs: Collection[ScoredMember]) -> int:
+    """Replace a key with these members, and return their count. Raises OutOfMemoryError."""
+    require_sorted_set(keys, len(pairs), sum(len(member) for member, _ in pairs))
     members = SortedSet(keys.blocks)
     members.fill(pairs)
     return store_sorted_set(keys, key, event, members)
