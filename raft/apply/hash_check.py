@@ -6,6 +6,9 @@ one index; each replies once it has applied that index. If a majority of the vot
 that differs stops serving, even the leader. If no majority agrees, no state can be trusted, so the
 leader stops serving. A witness has no state and does not count.
 
+A halt outlasts a restart (``raft/apply/halt_file.py``). But a restart rebuilds the state from the
+disk, which may never have had the fault. So that halt ends once the state equals a leader's.
+
 No I/O, no clock. ``raft/driver/cron.py`` starts each check, and the caller holds the node's lock.
 """
 
@@ -22,12 +25,17 @@ class HashCheck:
 
     def __init__(self, me: MemberId) -> None:
         self._me = me
-        self.halt_reason = ""  # why this node must not serve; set once
+        self.halt_reason = ""  # why this node must not serve
+        self._is_halt_resumed = False  # it is about the state of an earlier process
         self.mismatch = ""  # on the leader: whose states differ
         self.request: HashReport | None = None  # the leader's latest, not answered yet
         self._own = (0, 0)  # (index, hash) of this node's last request or reply
         # On the leader: hashes received for its last request.
         self._answers: dict[MemberId, int] = {}
+
+    def resume_halt(self, reason: str) -> None:
+        """Halt at the start, because an earlier process had halted."""
+        self.halt_reason, self._is_halt_resumed = reason, True
 
     def start_check(
         self, term: int, peers: Iterable[MemberId], index: int, state_hash: int
@@ -51,6 +59,8 @@ class HashCheck:
             return []
         index = request.applied_index
         self._own = (index, hash_there)
+        if self._is_halt_resumed and hash_there == request.state_hash:
+            self.halt_reason, self._is_halt_resumed = "", False
         return [HashReport(self._me, request.sender, request.term, index, hash_there, False)]
 
     def on_report(

@@ -29,6 +29,7 @@ from typing import Final
 
 from raft.apply.applier import Applier
 from raft.apply.cluster_clock import ClusterClock, steady_ms
+from raft.apply.halt_file import HaltFile
 from raft.apply.hash_check import HashCheck
 from raft.apply.witness import WitnessMachine
 from raft.core.config import NodeConfig
@@ -119,6 +120,8 @@ class Driver:
             config.lease_reads, config.election_timeout_min_s, lambda: steady_ms() / 1000
         )
         self.hash_check = HashCheck(identity.member_id)
+        self.halt_file = HaltFile(disk.directory, self.hash_check)
+        core.may_campaign = not self.hash_check.halt_reason
         self.legacy_chunks = LegacyChunkBuffer()
         self.cluster_clock = ClusterClock(
             identity.member_id, machine.last_stamp_ms, machine.clock_offset_ms

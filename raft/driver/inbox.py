@@ -178,6 +178,7 @@ class Inbox:
         leads = core.role is Role.LEADER
         self._links.put(hash_check.on_report(report, core.membership, leads=leads))
         if hash_check.halt_reason and was_well:
+            callbacks.append(self._driver.halt_file.update)  # before any client hears of it
             core.step_down_permanently()
             self._driver.tracker.fail_all(hash_check.halt_reason)
             callbacks.append(partial(log.critical, "%s", hash_check.halt_reason))

@@ -15,6 +15,7 @@ A data directory, and what is in its files (integers big-endian, numbers in name
 
     identity.json                       whose directory it is, and whether that is a witness
     lock                                flock'ed by the process that uses it, and holds its pid
+    halted                              if the hash check has stopped the node: why
     log-<sequence>-<first index>.seg    a segment: file header, record, record, ..., zeros
     log-....seg.torn                    the last torn tail that was cut from this segment
     log-<sequence>-<first>-<end>.kept   an archived segment: its valid
@@ -211,6 +212,11 @@ class ReplicationLog:
         return tuple(entries)
 
     # ---- One thread at a time: entries ---------------------------------------------------------
+
+    @property
+    def directory(self) -> Path:
+        """The data directory."""
+        return self._directory
 
     @property
     def hard_state(self) -> HardState:

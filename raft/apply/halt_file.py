@@ -1,0 +1,61 @@
+"""The file ``halted`` in a data directory: the hash check has stopped this node.
+
+It holds the reason, for the operator. Only its existence counts, so a full disk that takes the name
+but not the text still records the halt. Versions before 0.8.0 ignore it.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from pathlib import Path
+from typing import Final
+
+from raft.apply.hash_check import HashCheck
+from raft.storage.disk import sync_directory, write_new_file
+
+log = logging.getLogger(__name__)
+
+NAME: Final = "halted"
+REASON_BYTES_MAX: Final = 1024
+
+
+class HaltFile:
+    """Keeps a halt of the hash check across restarts."""
+
+    def __init__(self, directory: Path, hash_check: HashCheck) -> None:
+        """Halt ``hash_check`` if the directory has the file. Raises OSError."""
+        self._path = directory / NAME
+        self._hash_check = hash_check
+        self._lock = threading.Lock()  # held while the file changes; guards the next two
+        self._exists = self._path.exists()
+        self._has_failed = False  # the last attempt to change it
+        if self._exists:
+            with self._path.open("rb") as file:
+                reason = " ".join(file.read(REASON_BYTES_MAX).decode(errors="replace").split())
+            hash_check.resume_halt(
+                f"{reason or 'the state of this node differed from the others'}. That was before this "
+                f"start ({self._path}): it serves again if its state turns out to equal a leader's"
+            )
+            log.critical("%s", hash_check.halt_reason)
+
+    def update(self) -> None:
+        """Create or remove the file, if the halt has begun or ended. Call it again after a failure."""
+        with self._lock:
+            reason = self._hash_check.halt_reason
+            if bool(reason) == self._exists:
+                return
+            try:
+                if reason:
+                    write_new_file(self._path, [reason.encode(), b"\n"])
+                else:
+                    self._path.unlink(missing_ok=True)
+                sync_directory(self._path.parent)
+            except OSError as error:
+                if not self._has_failed:
+                    log.error("a restart may not know whether this node has halted: %s", error)
+                self._has_failed = True
+                return
+            self._exists, self._has_failed = bool(reason), False
+            if not reason:
+                log.warning("the state of this node equals the leader's, so it serves again")

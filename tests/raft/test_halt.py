@@ -1,0 +1,131 @@
+"""A halt by the hash check outlasts a restart. ``test_node.py`` has the restart that heals a node."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from raft.apply import halt_file
+from raft.apply.halt_file import HaltFile
+from raft.apply.hash_check import HashCheck
+from raft.core.errors import NoLeaderError
+from raft.core.messages import HashReport
+from raft.driver.cron import Cron
+from tests.raft.support.keys import command
+from tests.raft.support.trio import Server, Trio
+from tests.raft.support.waits import eventually
+
+
+def started(directory: Path) -> tuple[HashCheck, HaltFile]:
+    check = HashCheck("a")
+    return check, HaltFile(directory, check)
+
+
+def compare(check: HashCheck, own_hash: int, leaders_hash: int) -> None:
+    check.request = HashReport("leader", "a", 1, 7, leaders_hash, False)
+    check.answer(7, own_hash)
+
+
+def test_halt_after_a_restart_lasts_until_the_state_equals_a_leaders(tmp_path: Path) -> None:
+    check, file = started(tmp_path)
+    check.halt_reason = "it differs: do this"
+    file.update()
+
+    check, file = started(tmp_path)
+    compare(check, 1, 2)
+    file.update()
+    assert check.halt_reason.startswith("it differs: do this")
+    assert str(tmp_path / "halted") in check.halt_reason
+    assert (tmp_path / "halted").read_text() == "it differs: do this\n"
+
+    compare(check, 2, 2)
+    file.update()
+    assert not check.halt_reason
+    assert not started(tmp_path)[0].halt_reason
+
+
+def test_halt_without_a_restart_does_not_end() -> None:
+    """Whatever has damaged the state is still in this process."""
+    check = HashCheck("a")
+    check.halt_reason = "it differs"
+
+    compare(check, 2, 2)
+
+    assert check.halt_reason
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff\0\r\n" * 10_000], ids=["empty", "damaged"])
+def test_file_without_a_reason_halts_too(tmp_path: Path, content: bytes) -> None:
+    (tmp_path / "halted").write_bytes(content)
+
+    reason = started(tmp_path)[0].halt_reason
+
+    assert 0 < len(reason) < 2000
+    assert "\n" not in reason
+
+
+def test_file_when_the_disk_is_full_is_written_later(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    check, file = started(tmp_path)
+    check.halt_reason = "it differs"
+    with patch.object(halt_file, "write_new_file", side_effect=OSError(errno.ENOSPC, "full")):
+        file.update()
+        file.update()
+
+    file.update()
+
+    assert caplog.text.count("a restart may not know") == 1
+    assert started(tmp_path)[0].halt_reason
+
+
+def restart(*servers: Server) -> None:
+    for server in servers:
+        server.stop()
+    for server in servers:
+        server.start()
+
+
+@pytest.mark.slow
+def test_node_that_has_saved_a_wrong_state_serves_nothing_after_a_restart(
+    make_trio: Callable[..., Trio],
+) -> None:
+    trio = make_trio()
+    leader = trio.leader()
+    wrong = trio.others(leader)[0]
+    with patch.object(Cron, "_run_hash_check"):
+        wrong.machine.is_wrong = True
+        trio.await_applied(leader.set("k", "right"))
+        wrong.node.save_state()
+    eventually(lambda: wrong.node.halt_reason, "the difference is found")
+
+    with patch.object(Cron, "_run_hash_check"):
+        restart(wrong)
+
+        with pytest.raises(NoLeaderError, match="start it with an empty one"):
+            wrong.node.propose([command("SET", "k", "v")])
+        assert not wrong.status.is_serving
+
+
+@pytest.mark.proof
+def test_nodes_without_a_majority_that_agrees_wait_until_the_operator_trusts_one(
+    make_trio: Callable[..., Trio],
+) -> None:
+    trio = make_trio(count=2)
+    leader = trio.leader()
+    (wrong,) = trio.others(leader)
+    wrong.machine.is_wrong = True
+    leader.set("k", "right")
+    eventually(lambda: leader.node.halt_reason and wrong.node.halt_reason, "both halt")
+
+    restart(leader, wrong)
+    assert all("no majority agrees" in each.node.halt_reason for each in (leader, wrong))
+
+    (leader.disk.directory / "halted").unlink()
+    restart(leader, wrong)
+    eventually(lambda: wrong.status.is_serving, "the other serves too")
+    assert wrong.holds("k") == b"right"
