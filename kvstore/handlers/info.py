@@ -297,7 +297,7 @@ _CLOCK_TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
 def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
     if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon
-        client.service.runtime_config.wait_for_config_sets(client.id)
+        client.service.runtime_config.wait_for_config_sets()
     wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
     parts = []
     for title, make in _SECTIONS.items():

@@ -46,6 +46,7 @@ from functools import partial
 from typing import Final, Protocol, cast
 
 from kvstore.client_sockets import half_close_and_detect_unread, receive_some, wait_readable
+from kvstore.commands import registry
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.feeds.blocking.pop_acks import Delivery
@@ -60,7 +61,7 @@ from kvstore.protocol.replies import (
     join_encoded,
     reply_size_bytes,
 )
-from kvstore.server import request_stats, store_operations
+from kvstore.server import admission, request_stats, store_operations
 from kvstore.server.client_threads import ClientThread
 from kvstore.server.connection_limit import log_connection_error
 from kvstore.server.executor import Executor
@@ -68,6 +69,7 @@ from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, unfinished_multi_lengt
 from kvstore.server.request import Request
 from kvstore.server.request_stats import record_arrival
 from kvstore.service.client import Client
+from kvstore.service.runtime_config import PendingConfigSet
 from kvstore.service.service import Service
 from kvstore.state.store import Result
 from raft.transport.sockets import SocketReader, configure_socket, send_nonblocking, shutdown_socket
@@ -158,7 +160,6 @@ class Connection:
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
         self._failure: Exception | None = None  # a bug on the event loop, for the client thread
-        self._has_reservation = False  # the event loop has reserved memory for the current request
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
@@ -210,9 +211,8 @@ class Connection:
         try:
             was_reset = self._was_reset or isinstance(error, ConnectionError)
             client.unacked_pops.on_disconnect(was_reset=was_reset)
-            service.request_budget.release(self)
+            service.request_budget.release(client)
             del service.clients[client.id]
-            service.runtime_config.end_config_set(client.id)
             service.blocked.pop(client.id, None)
             client.unwatch()
             client.wake_for_pushes = lambda: None  # break the reference cycle
@@ -236,9 +236,12 @@ class Connection:
 
     # ---- The client thread ----
 
-    def _serve(self) -> None:
+    def _serve(self, config_set: PendingConfigSet | None = None) -> None:
         """Do the work that this thread was woken for. Then sleep again, or close the connection."""
         try:
+            if config_set is not None:
+                with config_set:
+                    self._answer([self.items.pop(0)])
             if self.state is ConnectionState.RETURNED:
                 self._loop.unregister(self.fd)
                 self.items[:0] = self.as_items(self._returned)
@@ -286,11 +289,13 @@ class Connection:
             # An open transaction can wait for its EXEC, and run together with what follows.
             end = len(items) - unfinished_multi_length(items)
             items, self.items = items[:end], items[end:]
+        self._answer(items)
+
+    def _answer(self, items: Sequence[ParsedRequest]) -> None:
         for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
-        if items and self.client.queue is None:
-            self._service.request_budget.release(self)
-        self._service.runtime_config.end_config_set(self.client.id)
+        if items:
+            self._service.request_budget.on_idle(self.client, keeps=self.client.queue is not None)
 
     def _drain_partial_requests(self) -> None:
         """Keep reading and answering until no partial request remains."""
@@ -314,14 +319,17 @@ class Connection:
         budget = self._service.request_budget
         if not budget.is_limited:
             return receive_some(self._sock, PIPELINE_BYTES)
-        lane = budget.lane(self, self._parser.bytes_needed)
+        client = self.client
+        if client.user is None:  # its requests are short, and must not hold up a long one
+            return receive_some(self._sock, RECEIVE_BYTES)
+        lane = budget.lane(client, self._parser.bytes_needed)
         if not wait_readable(self._sock, 0):
-            lane.await_client(self)
+            lane.await_client(client)
             if not wait_readable(self._sock, STALL_S):
                 raise BlockingIOError(errno.EAGAIN, "the client has stalled in mid-request")
-        lane.reserve(self, BUDGETED_READ_BYTES)
+        lane.reserve(client, BUDGETED_READ_BYTES)
         data = receive_some(self._sock, BUDGETED_READ_BYTES)
-        lane.adjust(self, len(data) - BUDGETED_READ_BYTES)
+        lane.adjust(client, len(data) - BUDGETED_READ_BYTES)
         return data
 
     def _send(self, replies: Encoded) -> None:
@@ -431,9 +439,8 @@ class Connection:
 
     def _try_reserve(self, size_bytes: int) -> bool:
         """Count part of a request against ``--max-memory``. False: its thread must wait for that."""
-        budget = self._service.request_budget
-        self._has_reservation = budget.is_limited
-        return budget.lane(self, self._parser.bytes_needed).try_reserve(self, size_bytes)
+        lane = self._service.request_budget.lane(self.client, self._parser.bytes_needed)
+        return lane.try_reserve(self.client, size_bytes)
 
     def execute_on_loop(self) -> bytes:
         """Execute the leading ``items`` that can't block, and return their replies, if any.
@@ -467,8 +474,6 @@ class Connection:
         if self.state is _IDLE and failure is None and self._can_close_on_loop:
             self._close()
             return
-        if self.client.last_request.command == "CONFIG|SET":
-            self._service.runtime_config.begin_config_set(self.client.id)
         blocked = None
         with self._lock:
             self._failure = failure
@@ -491,7 +496,21 @@ class Connection:
 
     def _wake_thread(self) -> None:
         self.state = ConnectionState.AWAKE
-        self._thread.submit(self._serve)
+        # Here, and not on the thread: an INFO that arrives later must find it.
+        pending = self._service.runtime_config.pending_config_sets
+        config_set = PendingConfigSet(pending) if self._executes_config_set_next else None
+        self._thread.submit(partial(self._serve, config_set))
+
+    @property
+    def _executes_config_set_next(self) -> bool:
+        """Whether the next request is a CONFIG SET that is neither refused, queued nor paused."""
+        client, item = self.client, self.items[0] if self.items else None
+        if not isinstance(item, list) or registry.full_command_name(item) != "CONFIG|SET":
+            return False
+        if self._failure is not None or client.queue is not None:
+            return False
+        is_refused = isinstance(admission.admit(client, item), KVError)
+        return not (is_refused or admission.is_paused(client, item))
 
     def _wake_for_pushes(self) -> None:
         """Wake the client thread so that it sets up for push messages."""
@@ -598,9 +617,8 @@ class Connection:
         if self._delivery is not None:
             self.client.unacked_pops.on_sent(self._delivery)
             self._delivery = None
-        if self._has_reservation and self.client.queue is None:
-            self._has_reservation = False
-            self._service.request_budget.release(self)
+        if (budget := self._service.request_budget).is_limited:
+            budget.on_idle(self.client, keeps=self.client.queue is not None)
 
     def _finish_batch(self) -> None:
         """Go on with the client's next requests, if any."""

@@ -124,8 +124,12 @@ class Client:
         return bool(self.blocked_by or self.blocked)
 
     def update_blocked_index(self) -> None:
-        """Update ``Service.blocked``, which lets INFO count blocked clients without a scan."""
+        """Update ``Service.blocked``, which lets INFO count blocked clients without a scan.
+
+        Other clients must not wait for the memory that a blocked client has reserved.
+        """
         if self.is_blocked:
+            self.service.request_budget.on_idle(self, keeps=self.blocked_by == "PAUSE")
             self.service.blocked[self.id] = self
         else:
             self.service.blocked.pop(self.id, None)

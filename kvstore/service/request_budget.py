@@ -7,8 +7,9 @@ that arrives in one read needs no reservation, and never waits.
 Rule 1: the oldest reservation may always grow. So incomplete requests can't deadlock, a request of
 any size gets through, and a lane holds at most its limit plus one request.
 Rule 2: connections are served in the order of their first call, so none starves.
-Rule 3: a reservation is a lease. It expires if its client is slow to send or to read, or if its
-command blocks. Its bytes then no longer count, so nobody waits long for another client.
+Rule 3: a reservation is a lease. It expires if its client is slow to send or to read, is paused, or
+leaves a transaction open, and ends if its command blocks. Its bytes then no longer count, so nobody
+waits long for another client.
 Rule 4: long values have a lane of their own, so that other requests don't wait seconds for them.
 So have long replies that are copies of the data: a connection reserves before it builds one.
 
@@ -74,11 +75,18 @@ class RequestBudget:
         self.replies.await_client(owner)
         return reply
 
-    def release(self, owner: Hashable) -> None:
-        """End ``owner``'s reservations, if it has any."""
+    def on_idle(self, owner: Hashable, *, keeps: bool) -> None:
+        """Record that ``owner`` waits: for its client, for a key, or for a pause to end.
+
+        If it ``keeps`` requests for later, their lease expires within LEASE_S. Otherwise it ends.
+        """
         for lane in self._lanes:
             if owner in lane:
-                lane.release(owner)
+                (lane.await_client if keeps else lane.release)(owner)
+
+    def release(self, owner: Hashable) -> None:
+        """End ``owner``'s reservations, if it has any."""
+        self.on_idle(owner, keeps=False)
 
     def cron(self) -> None:
         """End the reservations whose lease has expired. Called several times a second."""

@@ -16,6 +16,27 @@ SILENCE_S_MAX: Final = 12 * 3600
 CONFIG_SET_WAIT_S_MAX: Final = 5.0  # in case the primary has just died
 
 
+class PendingConfigSet:
+    """A CONFIG SET that other clients' INFO waits for, until its ``with`` block ends."""
+
+    def __init__(self, pending: set[PendingConfigSet]) -> None:
+        self._pending = pending
+        self._until_s = time.monotonic() + CONFIG_SET_WAIT_S_MAX
+        self.answered = threading.Event()
+        pending.add(self)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, *error: object) -> None:
+        self._pending.remove(self)
+        self.answered.set()
+
+    def wait(self) -> None:
+        """Wait until it is answered, or is CONFIG_SET_WAIT_S_MAX old."""
+        self.answered.wait(max(0.0, self._until_s - time.monotonic()))
+
+
 @dataclass
 class RuntimeConfig:
     """A running node's CONFIG SET values."""
@@ -30,8 +51,8 @@ class RuntimeConfig:
     # This node's startup values, and the cluster-wide values that override them.
     startup_values: Mapping[str, bytes] = field(default_factory=dict)
     cluster_values: Mapping[str, bytes] = field(default_factory=dict)
-    # By client id: set when that client's CONFIG SET has been answered.
-    pending_config_sets: dict[int, threading.Event] = field(default_factory=dict)
+    # The CONFIG SETs that are executing now.
+    pending_config_sets: set[PendingConfigSet] = field(default_factory=set)
 
     @property
     def dead_peer_timeout_s(self) -> int:
@@ -46,23 +67,12 @@ class RuntimeConfig:
             if name not in SETTABLE
         }
 
-    def begin_config_set(self, client_id: int) -> None:
-        """Record that the client's thread is about to execute a CONFIG SET."""
-        self.pending_config_sets[client_id] = threading.Event()
-
-    def end_config_set(self, client_id: int) -> None:
-        """Record that the client has received all its replies, or has disconnected."""
-        if self.pending_config_sets and (done := self.pending_config_sets.pop(client_id, None)):
-            done.set()
-
-    def wait_for_config_sets(self, client_id: int) -> None:
-        """Wait until other clients' earlier CONFIG SETs are answered, up to CONFIG_SET_WAIT_S_MAX.
+    def wait_for_config_sets(self) -> None:
+        """Wait until the CONFIG SETs that are executing now are answered.
 
         Redis answers in this order, and ioBroker needs it: it sends CONFIG SET, connects a second
         time, and listens for "ready" only after the first answer. If INFO, which ioredis sends to
         each new connection, were faster than the log, ioBroker would wait for ever.
         """
-        end_s = time.monotonic() + CONFIG_SET_WAIT_S_MAX
-        for each, done in self.pending_config_sets.copy().items():
-            if each != client_id:
-                done.wait(max(0.0, end_s - time.monotonic()))
+        for each in self.pending_config_sets.copy():
+            each.wait()

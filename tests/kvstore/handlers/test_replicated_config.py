@@ -160,11 +160,11 @@ def test_info_when_config_set_is_not_answered_yet_then_it_waits(
     were_answered: list[bool] = []
 
     def connect_again() -> None:
-        (answered,) = live.pending_config_sets.values()
+        (pending,) = live.pending_config_sets
 
         def ready() -> None:
-            live.wait_for_config_sets(0)
-            were_answered.append(answered.is_set())
+            live.wait_for_config_sets()
+            were_answered.append(pending.answered.is_set())
 
         threads.append(threading.Thread(target=ready))
         threads[0].start()
