@@ -177,6 +177,7 @@ def _status_fields(
     backup: BackupState | None = None,
 ) -> dict[str, object]:
     primary, unready = status.leader, unready_reason(status)
+    applied_index, state_hash = applied_index_and_hash(store)
     behind = [f"{n} can't keep up with the log: raise --max-log" for n in status.left_behind]
     moved_to = str(other_shards[0].master) if other_shards else None
     if moved_to:
@@ -201,11 +202,11 @@ def _status_fields(
         "term": status.term,
         "primary": None if primary is None else address_fields(primary),
         "commit_index": status.commit_index,
-        "applied_index": status.applied_index if status.is_witness else store.applied_index,
+        "applied_index": status.applied_index if status.is_witness else applied_index,
         "first_index": status.first_index,
         "last_index": status.last_index,
         "last_term": status.last_term,
-        "state_hash": None if status.is_witness else f"{store.state_hash:016x}",
+        "state_hash": None if status.is_witness else f"{state_hash:016x}",
         "keys": len(store),
         "databases": store.databases.count,
         "moved_to": moved_to,  # the store that has them now
@@ -229,6 +230,16 @@ def _status_fields(
         "uptime_seconds": round(time.monotonic() - started_s, 1),
         "version": PROGRAM.version,
     }
+
+
+def applied_index_and_hash(store: KeyValueStore) -> tuple[int, int]:
+    """Return the last entry that is wholly applied, and the state hash after it.
+
+    The store's own hash may include half of the next entry. The caller holds the store lock.
+    """
+    state_hash = store.hash_at(store.applied_index)
+    assert state_hash is not None
+    return store.applied_index, state_hash
 
 
 def _member_fields(status: MemberStatus) -> dict[str, object]:

@@ -32,7 +32,7 @@ from typing import Final
 
 from kvstore.commands.registry import COMMANDS
 from kvstore.feeds.pubsub import SubscriptionKind
-from kvstore.handlers.admin_commands import NodeRole
+from kvstore.handlers.admin_commands import NodeRole, applied_index_and_hash
 from kvstore.handlers.advertised_master import advertised_status
 from kvstore.handlers.discovery_commands import (
     connected_secondaries,
@@ -349,11 +349,19 @@ def _clients_section(service: Service) -> Section:
     }
 
 
+def _is_loading(service: Service) -> bool:
+    """Whether reads get LOADING here. Some clients send nothing until that is over."""
+    settings, node = service.settings, service.node
+    if settings.witness or (settings.replica_reads == "stale" and not node.halt_reason):
+        return False  # its clients have nothing to wait for
+    return not (node.status().is_serving and service.has_caught_up)
+
+
 def _persistence_section(service: Service) -> Section:
     """The ``rdb_*`` fields describe ``dump.rdb``, and the ``aof_*`` fields the Raft log."""
     saves = service.rdb_saver
     fields = {
-        "loading": 0,
+        "loading": int(_is_loading(service)),
         "async_loading": 0,
         "current_cow_peak": 0,
         "current_cow_size": 0,
@@ -469,8 +477,7 @@ def _main_thread_cpu(thread_id: int | None) -> Section:
 def _raft_section(service: Service) -> Section:
     status = service.node.status()
     with service.machine.lock:
-        store = service.store
-        applied_index, state_hash = store.applied_index, store.state_hash
+        applied_index, state_hash = applied_index_and_hash(service.store)
     return {
         "raft_role": NodeRole.of(status),
         "raft_term": status.term,
