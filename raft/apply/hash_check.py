@@ -28,6 +28,7 @@ class HashCheck:
         self.halt_reason = ""  # why this node must not serve
         self._is_halt_resumed = False  # it is about the state of an earlier process
         self.mismatch = ""  # on the leader: whose states differ
+        self.differing: set[MemberId] = set()  # the same by their ids; they have halted
         self.request: HashReport | None = None  # the leader's latest, not answered yet
         self._own = (0, 0)  # (index, hash) of this node's last request or reply
         # On the leader: hashes received for its last request.
@@ -80,6 +81,8 @@ class HashCheck:
         if report.applied_index != index:
             return []  # a reply to an older request
         self._answers[report.sender] = report.state_hash
+        if report.state_hash == self._own[1]:
+            self.differing.discard(report.sender)
         if len(set(self._answers.values())) == 1:
             if len(self._answers) == len(membership.members):
                 self.mismatch = ""
@@ -87,6 +90,7 @@ class HashCheck:
         for value in set(self._answers.values()):
             if membership.has_quorum(m for m, answer in self._answers.items() if answer == value):
                 self._check_against_majority(index, value)
+                self.differing |= {m for m, answer in self._answers.items() if answer != value}
                 names = ", ".join(
                     member.node_id
                     for member in membership.members

@@ -49,7 +49,6 @@ class Cron:
         if not self._has_batch_in_flight():
             self._propose_batch()
         self._run_hash_check()
-        self._driver.halt_file.update()
         return INTERVAL_S if self._batches is None else BATCH_POLL_INTERVAL_S
 
     def _has_batch_in_flight(self) -> bool:
@@ -97,3 +96,4 @@ class Cron:
             driver.links.put(reports)
         if reports:
             driver.loop.wake()
+        driver.halt_file.update()

@@ -325,10 +325,11 @@ class Driver:
     # ---- Peer versions and cluster time --------------------------- ----------------------------
 
     def outdated_voters_locked(self) -> set[MemberId]:
-        """The voters that can't lead, because their version is below the cluster level."""
+        """The voters that can't lead: their version is below the cluster level, or their state differs."""
         level = self.machine.level
         voters = self.core.membership.voters
-        return {voter for voter in voters if self.links.version_of(voter).level < level}
+        outdated = {voter for voter in voters if self.links.version_of(voter).level < level}
+        return outdated | self.hash_check.differing
 
     @property
     def has_caught_up(self) -> bool:

@@ -12,11 +12,11 @@ import pytest
 from raft.apply import halt_file
 from raft.apply.halt_file import HaltFile
 from raft.apply.hash_check import HashCheck
-from raft.core.errors import NoLeaderError
+from raft.core.errors import BusyError, NoLeaderError
 from raft.core.messages import HashReport
 from raft.driver.cron import Cron
 from tests.raft.support.keys import command
-from tests.raft.support.trio import Server, Trio
+from tests.raft.support.trio import ENDLESS, Server, Trio
 from tests.raft.support.waits import eventually
 
 
@@ -129,3 +129,20 @@ def test_nodes_without_a_majority_that_agrees_wait_until_the_operator_trusts_one
     restart(leader, wrong)
     eventually(lambda: wrong.status.is_serving, "the other serves too")
     assert wrong.holds("k") == b"right"
+
+
+@pytest.mark.slow
+def test_leadership_is_not_offered_to_a_node_that_has_halted(
+    make_trio: Callable[..., Trio],
+) -> None:
+    """It would not stand, and writes would wait for an election timeout."""
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    wrong, right = trio.others(leader)
+    wrong.machine.is_wrong = True
+    leader.set("k", "right")
+    eventually(lambda: "differs" in leader.status.trouble, "the leader knows it")
+
+    with pytest.raises(BusyError):
+        leader.node.transfer_leadership(wrong.member.member_id)
+    assert leader.node.transfer_leadership().member_id == right.member.member_id

@@ -39,7 +39,7 @@ from tests.support.cluster import ANSWER_S, RespConnection, eventually
 T = TypeVar("T")
 
 NODES_MAX: Final = 4
-ELECTION_S: Final = 0.5  # then the timeouts pass once more, in case the votes were split
+ELECTION_S: Final = 0.5  # then the timeouts pass once more
 _FLAGS: Final = (
     *("--fsync=no", "--early-failover=no"),
     *("--heartbeat-interval=0.1", "--election-timeout=200-201"),
@@ -225,10 +225,11 @@ class Node:
         rows = (line.partition(":") for line in self.call("INFO", section).decode().splitlines())
         return {name: value for name, colon, value in rows if colon}
 
-    def time_out(self) -> None:
-        """Let an election timeout pass: a follower campaigns, a leader without a majority resigns."""
+    def time_out(self, *, campaigns: bool = True) -> None:
+        """Let an election timeout pass: a follower forgets its leader, and a lone leader resigns."""
         driver = self.raft.driver
         with driver.core_lock:
+            driver.core.may_campaign &= campaigns  # until the next tick of its own timer
             was_leader = driver.core.role is Role.LEADER
             for _ in range(driver.core.config.election_ticks_max * (1 + was_leader)):
                 driver.core.tick()
@@ -299,15 +300,17 @@ class LocalCluster:
 
     def settle(self) -> Node:
         """Wait until the serving nodes are ready and follow one primary, and return that."""
-        election_s = time.monotonic() + ELECTION_S / 5
+        election_s = time.monotonic() + ELECTION_S / 10
 
         def primary() -> Node | None:
             nonlocal election_s
             leader = next((node for node in self.serving if node.raft.is_leader), None)
             if leader is None:
                 if time.monotonic() > election_s:
+                    candidate = max(self.serving, key=lambda node: node.raft.disk.last_index)
                     for node in self.reachable:
-                        node.time_out()
+                        node.time_out(campaigns=False)
+                    candidate.time_out()
                     election_s = time.monotonic() + ELECTION_S
                 return None
             is_settled = all(self._follows(node, leader) for node in self.serving)
