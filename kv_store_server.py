@@ -41,6 +41,8 @@ from typing import Final, TypeVar
 sys.path.append(str(Path(__file__).resolve().parent))  # PYTHONSAFEPATH leaves it out
 
 from kvstore import manual_links
+from kvstore.access.acl_file import read_first_users
+from kvstore.access.users import User
 from kvstore.handlers import replicated_config
 from kvstore.handlers.admin_commands import NodeRole
 from kvstore.handlers.advertised_master import MasterAdvertiser
@@ -87,7 +89,7 @@ from kvstore.state.memory_budget import cache_bytes, use_one_malloc_arena
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import StateDbError
-from kvstore.state.store import KeyValueStore
+from kvstore.state.store import PEER_AUTH_REQUIRED, KeyValueStore
 from kvstore.version import PROGRAM
 from raft.apply.witness import WitnessMachine
 from raft.core.config import NodeConfig
@@ -122,6 +124,7 @@ STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 # Sent when a terminal is closed or a log was rotated. By default they would kill the process.
 OTHER_SIGNALS: Final = (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 PAUSE_S: Final = 0.5
+CATCH_UP_POLL_S: Final = 0.02
 IN_USE_TIMEOUT_S: Final = 10.0  # how long to wait for a process that is about to exit
 
 # The GIL switch interval. Python's default of 5 ms is as long as ten writes take: next to a client
@@ -240,17 +243,8 @@ class Server:
         identity = load_or_create_identity(
             self._disk, settings.node_id, may_be_renamed=settings.may_be_renamed
         )
-        if identity.cluster_id or settings.restore_from is None:
-            check_no_restore_in_progress(settings.data_dir)
-        if settings.restore_from is not None:
-            if identity.cluster_id:
-                log.warning(
-                    "--restore-from has no effect: %s already has the data of cluster %s",
-                    settings.data_dir,
-                    identity.cluster_id,
-                )
-            else:
-                check_file("--restore-from", settings.restore_from)
+        _check_restore(settings, identity)
+        self._first_users = _first_users(settings, identity)
         self._admin_client = AdminClient(identity, self._boot_id, self._auth)
         # A witness never learns from the log that peer authentication is required.
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
@@ -269,6 +263,7 @@ class Server:
             identity = self._enter_cluster(identity)
             self._reopen_log()
         machine = StoreMachine(self._state)  # that of a witness stays empty
+        self._had_saved_users = bool(machine.store.system_value(PEER_AUTH_REQUIRED))
         replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
         if reconcile_log(self._disk, replicated.position):
             self._reopen_log()
@@ -346,7 +341,9 @@ class Server:
         self._peers.start_accepting(identity)
         bootstrap_listener.open(*self._clients.sockets)
         try:
-            return enter_cluster(self._disk, self._state, bootstrap_listener, _pause)
+            return enter_cluster(
+                self._disk, self._state, bootstrap_listener, _pause, self._first_users
+            )
         except BaseException:  # also SystemExit, if this node is stopped while it waits
             self._clients.remove_unix_socket()
             raise
@@ -356,11 +353,16 @@ class Server:
     def run(self) -> int:
         """Serve until SIGTERM or SIGINT; returns the exit status."""
         self._clients.service = self._service
+        self._node.start()
+        threading.Thread(target=self._run_health_checks, name="node-watch", daemon=True).start()
+        if not self._await_users():
+            self._clients.remove_unix_socket()
+            self._health_checks.stop()
+            self._close()
+            return self._exit_status
         if self._http is not None:
             self._http.service = self._service
-        self._node.start()
         self._clients.serve(self._service, self._crash)
-        threading.Thread(target=self._run_health_checks, name="node-watch", daemon=True).start()
         self._backups.start()
         # The loaded objects stay, so the garbage collector need not scan them repeatedly. Since
         # Python 3.14 it would scan each key: 0.1 s for a million.
@@ -382,6 +384,40 @@ class Server:
             )
         self._stop()
         return self._exit_status
+
+    def _await_users(self) -> bool:
+        """With --acl-file, admit no client while the state is empty. False if stopped meanwhile.
+
+        An empty state has only the user ``default``, who needs no password. A client that connected
+        now would stay logged in.
+        """
+        settings = self._settings
+        if settings.acl_file is None or settings.witness or self._had_saved_users:
+            return True
+        me = joining_member(self._node.identity, settings)
+        listener = UnjoinedNodeListener(me, self._admin_client, settings)
+        listener.waits_for = "this node is waiting for the cluster's log, which has the users"
+        if self._http is not None:
+            self._http.startup_status = lambda: listener.waits_for
+        listener.open(*self._clients.sockets)
+        try:
+            while not self._service.has_caught_up:
+                time.sleep(CATCH_UP_POLL_S)
+                listener.set_waiting_reason(listener.waits_for)
+                if signal.sigpending() & set(STOP_SIGNALS):
+                    return False
+        finally:
+            listener.close()
+        if missing := [
+            u.name for u in self._first_users if not self._service.access.find_user(u.name)
+        ]:
+            log.warning(
+                "--acl-file has no effect on a cluster that exists, and this one lacks users=%s. "
+                "To add them: %s",
+                ",".join(missing),
+                manual_links.cluster_command("import", str(settings.acl_file), "--from"),
+            )
+        return True
 
     def _run_health_checks(self) -> None:
         try:
@@ -405,6 +441,9 @@ class Server:
         self._clients.close_clients()
         self._clients.await_clients()
         self._clients.service.pop_acks.drain()
+        self._close()
+
+    def _close(self) -> None:
         self._node.stop()
         self._state.close()
         self._disk.close()
@@ -427,6 +466,34 @@ class Server:
             log.critical("the process exits: a thread died of %r", error, exc_info=error)
         logging.shutdown()
         os._exit(EXIT_FAULT)
+
+
+def _check_restore(settings: Settings, identity: Identity) -> None:
+    """Raises JoinError during another restore, and ConfigError if the backup can't be read."""
+    if identity.cluster_id or settings.restore_from is None:
+        check_no_restore_in_progress(settings.data_dir)
+    if settings.restore_from is not None:
+        if identity.cluster_id:
+            log.warning(
+                "--restore-from has no effect: %s already has the data of cluster %s",
+                settings.data_dir,
+                identity.cluster_id,
+            )
+        else:
+            check_file("--restore-from", settings.restore_from)
+
+
+def _first_users(settings: Settings, identity: Identity) -> list[User]:
+    """The users of --acl-file, if this node may still bootstrap an empty cluster. Raises ConfigError."""
+    if settings.acl_file is None or settings.witness:
+        return []
+    if identity.cluster_id:
+        log.info("--acl-file is not read: the cluster exists, and has its users")
+    elif settings.restore_from is not None:
+        log.warning("--acl-file has no effect: the cluster gets the users of the backup")
+    else:
+        return [line.user for line in read_first_users(settings)]
+    return []
 
 
 def node_config(settings: Settings) -> NodeConfig:

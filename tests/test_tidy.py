@@ -47,6 +47,7 @@ TOOLS: Final = (
     *("cluster_manager", "example_client"),
 )
 SHARED: Final = (
+    *("kvstore.access.acl_file", "kvstore.access.users"),  # for ACL files
     *("kvstore.client", "kvstore.settings", "kvstore.commands", "kvstore.protocol"),
     *(
         "kvstore.aliases",

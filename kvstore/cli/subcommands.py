@@ -256,10 +256,10 @@ SUBCOMMANDS: Final[Mapping[str, Subcommand]] = {
         "--to",
     ),
     "import": Subcommand(
-        "Copy keys from an export, a dump.rdb or a live Redis",
-        "Keys of a file replace existing ones. For a Redis with a password, set REDISCLI_AUTH. Repeat "
+        "Copy keys or users from a file, or keys from Redis",
+        "The file is an export, a dump.rdb or a users.acl. Its keys or users replace existing ones. For a Redis with a password, set REDISCLI_AUTH. Repeat "
         "an import from Redis in the same directory to copy only what has changed since.",
-        ("import all.jsonl", "import dump.rdb", "import redis://10.0.0.9:6379"),
+        ("import all.jsonl", "import dump.rdb", "import users.acl", "import redis://10.0.0.9:6379"),
         {
             "--force": "From a running Redis: copy even if some keys exist here. These keep their "
             "values. From a dump.rdb: read it although Redis has written to the log next to it since.",

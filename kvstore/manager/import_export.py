@@ -21,6 +21,7 @@ from collections.abc import Iterator, Sequence
 from io import TextIOWrapper
 from pathlib import Path
 
+from kvstore.access.acl_file import is_acl_file
 from kvstore.client import KVStoreClient, rdb_file_reader
 from kvstore.client.aof_detection import find_aof
 from kvstore.client.json_collections import to_json
@@ -28,11 +29,12 @@ from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
 from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
-from kvstore.manager import backups
+from kvstore.manager import acl_users, backups
 from kvstore.manager.migration import redis_import
 from kvstore.progress_reports import ManagerError, Report, pluralize
 from kvstore.protocol.json_values import read_json
 from kvstore.settings.address import Address
+from kvstore.settings.passwords import DEFAULT_USER
 from kvstore.state.snapshots import load_state_from_db_file
 from raft.storage.disk import create_owner_only_file, sync, sync_directory
 
@@ -112,7 +114,7 @@ def _parse_single_line_json(value: bytes) -> str | None:
 def import_data(
     source: str, nodes: Sequence[Address], login: Login, report: Report, *, force: bool = False
 ) -> None:
-    """Import from a running Redis that a URL names, from a ``dump.rdb``, or from JSON lines.
+    """Import from a running Redis that a URL names, or from a ``dump.rdb``, JSON lines or an ACL file.
 
     See ``kvstore/manager/migration/redis_import.py`` for ``force``. It also accepts a dump that is
     older than the append-only file beside it. Raises ManagerError, also if something was left out.
@@ -123,11 +125,15 @@ def import_data(
             f"{path} is a directory: name a file in it, such as dump.rdb. For an append-only file, "
             f"{rdb_file_reader.AOF_IMPORT_ADVICE}"
         )
-    if "://" in source or not path.is_file():
+    if "://" in source or not (path.is_file() or is_acl_file(path)):
         redis_import.import_keys(source, nodes, login, report, force=force)
         return
     addresses = [str(node) for node in nodes]
     try:
+        if is_acl_file(path):
+            with KVStoreClient(addresses, login=login) as client:
+                acl_users.import_users(path, client, login.user or DEFAULT_USER, report)
+            return
         if not force:
             _check_dump_is_current(path)
         with KVStoreClient(addresses, timeout_s=LARGE_VALUE_TIMEOUT_S, login=login) as client:

@@ -21,6 +21,7 @@ from typing import Final, NamedTuple, TextIO
 
 from kvstore.aliases import LOCAL_NODE_MEMBERS
 from kvstore.client.login import LOGIN_VARIABLES, Login
+from kvstore.manager.acl_users import check_login_to_new_cluster, login_for
 from kvstore.manager.node_client import use_login
 from kvstore.manager.ports import find_free_ports, is_port_free
 from kvstore.manual_links import cluster_command
@@ -404,7 +405,18 @@ class LocalNodes:
                 f"the running nodes have other flags ({shlex.join(self._recorded_args) or 'none'}). To give "
                 f"the new ones to all nodes: {cluster_command('restart')} -- {shlex.join(self._given_args or ())}"
             )
-        check_files(parse_settings(self._server_args, {}))
+        settings = parse_settings(self._server_args, {})
+        check_files(settings)
+        is_added = settings.acl_file and not parse_settings(self._recorded_args, {}).acl_file
+        if is_added and any(node.holds_data() for node in self.nodes):
+            raise ManagerError(
+                "--acl-file only gives a new cluster its users. For this one: "
+                f"{cluster_command('import', str(settings.acl_file), '--from')}"
+            )
+
+    def check_first_users(self) -> None:
+        """Raises ConfigError if ``--acl-file`` is wrong, or would lock the manager out."""
+        check_login_to_new_cluster(parse_settings(self._server_args, {}))
 
     # ---- Adding nodes ----
 
@@ -450,7 +462,7 @@ class LocalNodes:
         # cluster was bootstrapped, use the caller's own, for nodes that this directory does not
         # know.
         is_ours = self.record is not None or bool(self._server_args)
-        use_login(Login.of(settings) if is_ours else Login.from_environment())
+        use_login(login_for(settings) if is_ours else Login.from_environment())
         directory = settings.data_dir
         if not settings.in_memory:
             directory = self.data_dir / node_id

@@ -202,6 +202,8 @@ class ClusterManager(ClusterOperator):
         missing = [node for node in self.nodes if not self._processes.find(node)]
         count = len(self.nodes)
         is_bootstrap = self._check_may_start(missing)
+        if is_bootstrap and restore_from is None:
+            self._local.check_first_users()
         if not missing:
             self._await_ready(self.nodes, deadline, progress)
             runs = f"{pluralize(count, 'node')}, primary {self.status().primary}"

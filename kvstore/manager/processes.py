@@ -20,7 +20,7 @@ from typing import Final
 
 import psutil
 
-from kvstore.client.login import Login
+from kvstore.manager.acl_users import login_for
 from kvstore.manager.local_node_registry import LocalNode, node_environment, write_durably
 from kvstore.manager.node_client import LoginError, OverloadedError, query_node, use_login
 from kvstore.manager.ports import is_port_free
@@ -193,7 +193,7 @@ class NodeProcesses:
                     problem="does not answer",
                 )
                 # As its own flags say: the cluster may be about to get others.
-                use_login(Login.of(_settings_of(*process.cmdline()[2:])), node.local_address)
+                use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
         try:
             return seen.with_status_reply(query_node(node.local_address, "CLUSTER"))
         except (OSError, LoginError) as error:

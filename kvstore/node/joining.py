@@ -31,6 +31,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
+from kvstore.access.users import User
 from kvstore.commands.request_parser import RequestParser
 from kvstore.commands.text_protocol import encode_line
 from kvstore.errors import AccessError, BusyError, KVError, NoPrimaryError
@@ -38,13 +39,16 @@ from kvstore.handlers import admin_commands
 from kvstore.manual_links import cluster_command
 from kvstore.node import unused_data_dirs
 from kvstore.node.host_checks import is_being_restored, recorded_ports
+from kvstore.protocol.arguments import encode_arg
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.resp import encode_reply
 from kvstore.settings.address import Address, parse_host, parse_port
 from kvstore.settings.config import Settings
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.internal_entries import bootstrap_payloads
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import restore_backup
+from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, new_id
 from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
@@ -496,12 +500,17 @@ def joining_member(identity: Identity, settings: Settings) -> Member:
 
 
 def enter_cluster(
-    disk: ReplicationLog, state: StateDb, listener: UnjoinedNodeListener, pause: Callable[[], None]
+    disk: ReplicationLog,
+    state: StateDb,
+    listener: UnjoinedNodeListener,
+    pause: Callable[[], None],
+    users: Sequence[User],
 ) -> Identity:
     """Restore, join or bootstrap a cluster. Returns the identity, now with the cluster's id.
 
     The id is saved last. So a log with entries but no cluster id means an interrupted bootstrap
-    that no other node knows of yet, and it is finished here.
+    that no other node knows of yet, and it is finished here. The ``users`` are among the entries
+    of a bootstrap, which are written all at once.
     """
     me, restore_from, cluster_id = listener.me, listener.settings.restore_from, ""
     if restore_from is not None:
@@ -522,9 +531,7 @@ def enter_cluster(
     elif disk.last_index == 0:
         cluster_id = join_cluster(listener, pause)
         if not cluster_id:
-            first = bootstrap_payloads(
-                time.time_ns(), is_restored=False, databases=listener.settings.databases
-            )
+            first = _first_payloads(listener.settings.databases, users)
             bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
             log.info("founded cluster=%s", cluster_id)
@@ -533,6 +540,19 @@ def enter_cluster(
     identity = Identity(cluster_id or new_id(), me.member_id, me.node_id)
     disk.save_identity(identity)
     return identity
+
+
+def _first_payloads(databases: int, users: Sequence[User]) -> list[bytes]:
+    """The entries that bootstrap an empty cluster with these users.
+
+    The users precede PEER_AUTH_REQUIRED, so a state that has that key has them too.
+    """
+    now_ns = time.time_ns()
+    level, *others = bootstrap_payloads(now_ns, is_restored=False, databases=databases)
+    requests = (
+        [b"SYSTEM", USER + encode_arg(u.name), b"0", encode_arg(u.stored_text)] for u in users
+    )
+    return [level, *(encode_payload(now_ns // 1_000_000, argv) for argv in requests), *others]
 
 
 def _restored_revision_base_ns(revision: int) -> int:

@@ -100,6 +100,7 @@ class Settings:
     early_failover: bool
     preferred_primary: str | None
     password_file: Path | None
+    acl_file: Path | None
     cluster_secret_file: Path | None  # None: see kvstore/node/cluster_secret.py
     tls_cert: Path | None  # these three are given together, or none
     tls_key: Path | None
@@ -349,6 +350,12 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
             "File with the password for clients in its first line. Passwords in further lines work too, so "
             "that you can change the password step by step. The same on every node.",
             derived="none: only clients on this host are served",
+        ),
+        Setting(
+            "acl-file",
+            "FILE",
+            "Redis ACL file, such as users.acl, with the first users of a new cluster. Once the cluster "
+            "exists it has no effect: use ACL SETUSER or kv-cluster import. The same on every node.",
         ),
         Setting(
             "cluster-secret-file",

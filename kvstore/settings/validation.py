@@ -26,6 +26,7 @@ from raft.transport.tls import CertificateError, Certificates
 
 SOCKET_PATH_BYTES_MAX: Final = 103 if sys.platform == "darwin" else 107
 DISCARD_PORT: Final = 9
+_FIRST_START_FILES: Final = ("restore-from", "acl-file")
 
 
 def check_setting_conflicts(settings: Settings) -> None:
@@ -159,7 +160,11 @@ def check_files(settings: Settings) -> None:
         raise ConfigError(f"--in-memory needs {MEMORY_DIR}, which only Linux has")
     for setting in SETTINGS:
         path = getattr(settings, setting.name.replace("-", "_"), None)
-        if setting.metavar == "FILE" and path is not None and setting.name != "restore-from":
+        if (
+            setting.metavar == "FILE"
+            and path is not None
+            and setting.name not in _FIRST_START_FILES
+        ):
             check_file(setting.flag, path)
     try:
         if settings.password_file is not None:

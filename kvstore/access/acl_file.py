@@ -1,0 +1,198 @@
+"""Reads a Redis ACL file, such as ``users.acl``: one line ``user NAME RULE...`` for each user.
+
+Rule 1: each line describes its user completely, as in Redis. That holds for ``default`` too.
+Rule 2: one wrong line refuses the whole file, and the error lists each by its number.
+Rule 3: an error never shows a word that may be a password, or a part of one.
+
+Used by ``--acl-file`` and by ``kv-cluster import``.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from bisect import bisect_left
+from codecs import BOM_UTF8
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from kvstore.access.users import User, default_user, new_user, with_rules
+from kvstore.commands.registry import lookup
+from kvstore.errors import BadRequestError
+from kvstore.protocol.arguments import printable
+from kvstore.settings.config import ConfigError, Settings
+from kvstore.settings.passwords import DEFAULT_USER
+from raft.util.text_file import strip_bom
+
+FILE_BYTES_MAX: Final = 16 * 1024**2
+ERRORS_SHOWN_MAX: Final = 10
+NO_ADMINISTRATOR: Final = (
+    "no user would be left who can log in and change users. Add one, such as "
+    "`user admin on >PASSWORD ~* &* +@all`"
+)
+_SNIFFED_BYTES: Final = 64 * 1024
+_FIRST_USER: Final = re.compile(rb"(\s*#[^\r\n]*[\r\n])*\s*user[ \t]", re.IGNORECASE)
+# What envsubst, Kubernetes and Helm replace.
+_PLACEHOLDER: Final = re.compile(
+    rb"\$\{\w[^}]{0,99}\}|\$\([A-Z_]\w*\)|\{\{.{0,99}\}\}|[>#]\$[A-Z]+_[A-Z_]+\b"
+)
+_PERMISSION_SIGNS: Final = (b"+", b"-", b"~", b"%", b"&")
+_SET_USER: Final = (b"ACL", b"SETUSER", b"name")
+
+
+class AclFileError(ConfigError):
+    """An ACL file can't be used. The text names the file, and the lines that are wrong."""
+
+
+@dataclass(frozen=True, slots=True)
+class AclLine:
+    """A user of the file."""
+
+    number: int
+    user: User
+    password: str = field(repr=False)  # one of the user's that the line has in clear text, or ""
+
+
+def is_acl_file(path: Path) -> bool:
+    """Whether the name or the first line says that this is an ACL file. Raises OSError."""
+    if path.suffix.lower() == ".acl":
+        return True
+    if not path.is_file():
+        return False
+    with path.open("rb") as file:
+        start = file.read(_SNIFFED_BYTES).replace(b"\0", b"")  # also UTF-16, for its error
+    return bool(_FIRST_USER.match(start.lstrip(BOM_UTF8 + b"\xfe\xff")))
+
+
+def read_acl_file(path: Path) -> list[AclLine]:
+    """The users of the file, in its order. Raises AclFileError."""
+    try:
+        with path.open("rb") as file:
+            return _parse(file.read(FILE_BYTES_MAX + 1))
+    except OSError as error:
+        raise AclFileError(f"can't read {path}: {error.strerror}") from None
+    except ValueError as error:
+        raise AclFileError(f"{path}: {error}") from None
+
+
+def read_first_users(settings: Settings) -> list[AclLine]:
+    """The users that ``--acl-file`` gives to a new cluster. Raises AclFileError."""
+    if settings.acl_file is None:
+        return []
+    lines = read_acl_file(settings.acl_file)
+    users = {DEFAULT_USER: default_user()} | {line.user.name: line.user for line in lines}
+    for line in lines:
+        if line.user.name == DEFAULT_USER and not line.user.is_on and settings.password_file:
+            raise AclFileError(
+                f"{settings.acl_file}: line {line.number}: the user default is off, so "
+                "--password-file would admit nobody. Turn it on, or leave that flag out"
+            )
+    default = users[DEFAULT_USER]
+    if settings.password_file and may_change_users(default):
+        return lines
+    if not has_administrator(users.values()):
+        raise AclFileError(f"{settings.acl_file}: {NO_ADMINISTRATOR}")
+    return lines
+
+
+def may_change_users(user: User) -> bool:
+    return user.is_on and user.denial(lookup(_SET_USER), _SET_USER) is None
+
+
+def has_administrator(users: Iterable[User]) -> bool:
+    """Whether one of these users can log in and change users."""
+    return any(may_change_users(u) and (u.passwords or not u.needs_password) for u in users)
+
+
+def _parse(data: bytes) -> list[AclLine]:
+    """Raises ValueError."""
+    if len(data) > FILE_BYTES_MAX:
+        raise ValueError(f"an ACL file may have {FILE_BYTES_MAX >> 20} MiB at most")
+    data = strip_bom(data)
+    if b"\0" in data:
+        raise ValueError("it has zero bytes, as UTF-16 does: save it as UTF-8")
+    found: dict[str, AclLine] = {}
+    errors = []
+    for number, raw in enumerate(data.splitlines(), 1):
+        text = raw.removeprefix(BOM_UTF8).strip()  # files may have been joined
+        if not text or text.startswith(b"#"):
+            continue
+        try:
+            line = _parse_line(number, text)
+            if (first := found.setdefault(line.user.name, line)) is not line:
+                raise ValueError(f"line {first.number} has this user already: join the two lines")
+        except ValueError as error:
+            errors.append(f"line {number}: {error}")
+    if len(errors) > ERRORS_SHOWN_MAX:
+        errors[ERRORS_SHOWN_MAX:] = [f"and {len(errors) - ERRORS_SHOWN_MAX} more"]
+    if errors:
+        raise ValueError("\n  ".join(errors))
+    if not found:
+        raise ValueError("it has no users: write a line `user NAME RULE...` for each")
+    return [*found.values()]
+
+
+def _parse_line(number: int, text: bytes) -> AclLine:
+    """Raises ValueError."""
+    _check_characters(text)
+    if _PLACEHOLDER.search(text):
+        raise ValueError(
+            "it has a placeholder such as ${NAME}, which nothing replaces here. Fill it in. If a "
+            "password really looks like that, give its SHA-256 as #HASH"
+        )
+    keyword, *args = text.split()
+    if keyword.lower() != b"user" or not args:
+        raise ValueError("expected `user NAME RULE...`, all on one line and without quotes")
+    name, *rules = args
+    if name in (b"on", b"off") or name[:1] in b">#~&+\"'":
+        raise ValueError("expected the user's name after `user`, without quotes")
+    if b">" in rules:
+        raise ValueError("a password is empty: write it directly after the >")
+    user = new_user(name.decode())
+    try:
+        user = with_rules(user, rules)
+    except BadRequestError:
+        raise ValueError(_describe_wrong_rule(user, rules)) from None
+    clear = (rule[1:] for rule in rules if rule[:1] == b">" and user.has_password(rule[1:]))
+    return AclLine(number, user, next(clear, b"").decode())
+
+
+def _check_characters(text: bytes) -> None:
+    """Raises ValueError for characters that would silently become part of a password or pattern."""
+    try:
+        decoded = text.decode()
+    except UnicodeDecodeError:
+        raise ValueError("it is not UTF-8: save the file as UTF-8") from None
+    for column, each in enumerate(decoded, 1):
+        if not each.isprintable() and each != "\t" and unicodedata.category(each) != "Cn":
+            raise ValueError(
+                f"column {column} has an invisible character, such as a no-break space or a colour code: remove it, "
+                "or type a plain space"
+            )
+
+
+def _describe_wrong_rule(user: User, rules: Sequence[bytes]) -> str:
+    """Which rule is the first wrong one, and why."""
+
+    def reason(count: int) -> str:
+        try:
+            with_rules(user, rules[:count])
+        except BadRequestError as error:
+            # The text before the reason quotes the rule. A selector may still be closed later.
+            return "" if str(error).startswith("Unmatched") else str(error).rpartition("': ")[2]
+        return ""
+
+    count = bisect_left(range(len(rules) + 1), True, key=lambda count: bool(reason(count)))
+    if count > len(rules):
+        return "a selector begins with ( and is not closed"
+    before, rule = [b"", *rules][count - 1 : count + 1]
+    why = reason(count)
+    if rule[:1] == b"#" and not re.fullmatch(rb"#[0-9a-fA-F]{8,}", rule):
+        why = "a comment needs a line of its own, and #HASH needs 64 hexadecimal digits"
+    elif why == "Syntax error":
+        why = "not an ACL rule. A password begins with >, and has no spaces or quotes around it"
+    # Directly after a password, even "-word" may be the rest of it.
+    is_safe = rule[:1] in (b"+", b"-") and before[:1] in _PERMISSION_SIGNS
+    return f"word {count + 2}{f' ({printable(rule)})' if is_safe else ''}: {why}"

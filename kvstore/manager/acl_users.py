@@ -1,0 +1,144 @@
+"""ACL files in the manager: imports their users, and logs in to a cluster that one has seeded."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import cast
+
+from kvstore.access.acl_file import (
+    NO_ADMINISTRATOR,
+    AclFileError,
+    AclLine,
+    has_administrator,
+    may_change_users,
+    read_acl_file,
+    read_first_users,
+)
+from kvstore.access.users import User, default_user, parse_stored_user
+from kvstore.client import KVStoreClient
+from kvstore.client.login import Login
+from kvstore.commands.registry import lookup
+from kvstore.errors import KVError, NotYetKnownError
+from kvstore.progress_reports import ManagerError, Report, pluralize
+from kvstore.protocol.arguments import decode_arg, encode_arg
+from kvstore.settings.config import Settings
+from kvstore.settings.passwords import DEFAULT_USER
+
+# ---- The manager's own login ---------------------------------------------------------------------
+
+
+def login_for(settings: Settings) -> Login:
+    """The login for nodes with these settings.
+
+    With ``--acl-file`` it is the first of: the user that KV_USER names, ``default`` with a password
+    that is given, and a user of the file who may manage the cluster and whose password is readable.
+    """
+    login = Login.of(settings)
+    if settings.acl_file is None:
+        return login
+    if os.environ.get("KV_USER"):
+        own = Login.from_environment()
+        return replace(login, user=own.user, password=own.password, password_file=own.password_file)
+    if login.password or login.password_file:
+        return login
+    with suppress(AclFileError):  # a cluster that exists does not need the file
+        for line in _default_first(read_acl_file(settings.acl_file)):
+            if _may_manage(line.user) and not line.user.needs_password:
+                is_default = line.user.name == DEFAULT_USER
+                return login if is_default else replace(login, user=line.user.name, password="any")
+            if _may_manage(line.user) and line.password:
+                return replace(login, user=line.user.name, password=line.password)
+    return login
+
+
+def check_login_to_new_cluster(settings: Settings) -> None:
+    """Raises AclFileError if ``--acl-file`` is wrong, or would lock the manager out."""
+    if settings.acl_file is None:
+        return
+    users = {line.user.name: line.user for line in _default_first(read_first_users(settings))}
+    login = login_for(settings)
+    user = users.get(login.user or DEFAULT_USER)
+    if user is not None and _may_manage(user):
+        if not user.needs_password or (login.words and user.has_password(login.words[-1])):
+            return
+        if user.name == DEFAULT_USER and settings.password_file:
+            return
+    raise AclFileError(
+        f"the users of {settings.acl_file} would lock this program out. Set KV_USER and "
+        "KV_PASSWORD_FILE to the name and the password of one who has +@all"
+    )
+
+
+def _default_first(lines: Sequence[AclLine]) -> list[AclLine]:
+    """The users of a new cluster. It has ``default`` even if the file does not."""
+    by_name = {DEFAULT_USER: AclLine(0, default_user(), "")}
+    return [*(by_name | {line.user.name: line for line in lines}).values()]
+
+
+def _may_manage(user: User) -> bool:
+    requests = ([b"CLUSTER"], [b"MEMBER", b"LIST"], [b"FAILOVER"])
+    return user.is_on and not any(user.denial(lookup(argv), argv) for argv in requests)
+
+
+# ---- Import --------------------------------------------------------------------------------------
+
+
+def import_users(path: Path, client: KVStoreClient, own_name: str, report: Report) -> None:
+    """Create or replace the users of an ACL file; the others stay. Raises ManagerError and KVError.
+
+    Nothing changes unless the whole file is acceptable. Then each user is one write. The user
+    ``own_name`` comes last, so an import that was interrupted can be repeated with the same login.
+    """
+    try:
+        lines = read_acl_file(path)
+    except AclFileError as error:
+        raise ManagerError(f"{error}\nNo user was changed.") from None
+    before = _users_of(client)
+    level = cast(int, client.status().get("level", 1))
+    if late := next((line for line in lines if line.user.level > level), None):
+        why = NotYetKnownError.at(level, late.user.level)
+        raise ManagerError(f"{path}: line {late.number}: {why}\nNo user was changed.")
+    if not has_administrator((before | {line.user.name: line.user for line in lines}).values()):
+        raise ManagerError(f"{path}: {NO_ADMINISTRATOR}\nNo user was changed.")
+    for done, line in enumerate(sorted(lines, key=lambda line: line.user.name == own_name)):
+        rules = encode_arg(line.user.text).split()  # with hashes in place of passwords
+        try:
+            client.execute("ACL", "SETUSER", line.user.name, "reset", *rules)
+        except KVError as error:
+            raise ManagerError(
+                f"{path}: line {line.number}: {str(error).rstrip('.')}. {done} of {len(lines)} "
+                "users are set. To continue, run the same command"
+            ) from error
+    replaced = sum(line.user.name in before for line in lines)
+    report(
+        f"{pluralize(len(lines), 'user')} imported: {len(lines) - replaced} new, {replaced} replaced."
+    )
+    for line in lines:
+        if line.user.name == own_name and (note := _login_note(before[own_name], line.user)):
+            report(note)
+
+
+def _users_of(client: KVStoreClient) -> dict[str, User]:
+    listed = cast(list[bytes], client.execute("ACL", "LIST"))
+    rows = (decode_arg(row).split(" ", 2) for row in listed)
+    return {name: parse_stored_user(name, rules) for _, name, rules in rows}
+
+
+def _login_note(old: User, new: User) -> str:
+    """What the import has changed for the login that ran it; "" if nothing."""
+    if not may_change_users(new):
+        return (
+            f"The user {new.name} can't manage the cluster any more. From now on, set KV_USER and "
+            "KV_PASSWORD_FILE for one who can."
+        )
+    if old.needs_password and not new.needs_password:
+        return (
+            f"The user {new.name} is now `nopass`. The passwords of --password-file stay in force."
+        )
+    if new.needs_password and {*new.passwords} != {*old.passwords}:
+        return f"The user {new.name} has a new password. From now on, set KV_PASSWORD_FILE to a file with it."
+    return ""
