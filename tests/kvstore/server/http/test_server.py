@@ -344,6 +344,21 @@ def test_page_when_backups_fail_then_it_says_so_with_the_age_of_the_last_good_on
     assert shown == "Backups every 6 h. They fail on this node. The last good one is 3 d old."
 
 
+def test_page_warns_of_an_old_backup_only_at_the_node_that_makes_them(
+    trio: Cluster, browser: Browser
+) -> None:
+    """The others may know only their own earlier ones."""
+    here = trio.primary()
+    browser.open(url(trio, here, "/"))
+    browser.wait_for("$('backup').textContent.includes('no scheduled backups')")
+
+    def colour(maker: str | None) -> object:
+        backup = json.dumps(BackupState(60, maker, time.time() - 600, False).status_fields())
+        return browser.run(f"showBackup({{...last, backup: {backup}}}), $('backup').className")
+
+    assert [*map(colour, (here, None, trio.others(here)[0]))] == ["warn", "warn", "quiet"]
+
+
 def test_keys_when_a_user_has_few_rights_then_they_apply(trio: Cluster) -> None:
     primary = trio.primary()
     login = {"Authorization": f"Basic {base64.b64encode(b'lister:pw').decode()}"}
