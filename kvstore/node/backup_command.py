@@ -13,9 +13,11 @@ Thread ``backups`` calls this. Each run has a thread ``backup-command``.
 from __future__ import annotations
 
 import logging
+import re
 import shutil
 import threading
 import time
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
@@ -27,6 +29,18 @@ log = logging.getLogger(__name__)
 
 RETRY_S: Final = 60.0
 PLACEHOLDER: Final = "{}"  # as in find -exec
+# An argument with these is a script or JSON. Its {} may mean something else, such as find's files.
+_IS_CODE: Final = re.compile(r"""[\s"']""")
+_SCRIPT_HINT: Final = (
+    "--backup-command: {} is not replaced in an argument with spaces or quotes. Pass the "
+    """path to a script as an argument: sh -c 'cp "$1" /mnt' sh {}"""
+)
+
+
+def with_path(args: Sequence[str], path: str) -> list[str]:
+    """The command with the path in place of each placeholder; without one, the path comes last."""
+    filled = [arg if _IS_CODE.search(arg) else arg.replace(PLACEHOLDER, path) for arg in args]
+    return filled if filled != [*args] else [*args, path]
 
 
 class BackupCommand:
@@ -88,13 +102,13 @@ class BackupCommand:
     # ---- Thread backup-command ----
 
     def _run(self, backup: Path) -> None:
-        words = self._settings.backup_command
-        words = words if PLACEHOLDER in words else (*words, PLACEHOLDER)
-        argv = [str(backup.absolute()) if word == PLACEHOLDER else word for word in words]
+        argv = with_path(self._settings.backup_command, str(backup.absolute()))
         failure, output = run_supervised(argv, self._settings.backup_command_timeout_s)
         level = logging.ERROR if failure else logging.INFO
         for line in filter(None, output.splitlines()):
             log.log(level, "backup command output: %s", line)
+        if failure and any(PLACEHOLDER in arg for arg in argv):
+            log.error("%s", _SCRIPT_HINT)
         if not failure:
             draft = self._record.with_suffix(f".{self._service.node.identity.member_id}")
             try:

@@ -442,8 +442,8 @@ GROUPS: Final[Mapping[str, tuple[Setting, ...]]] = {
         Setting(
             "backup-command",
             "COMMAND",
-            "Run this after each scheduled backup, to copy it off the machine. The argument {} stands for "
-            "the backup's path; without it, the path is added at the end. Quotes work as in a shell, but "
+            "Run this after each scheduled backup, to copy it off the machine. {} stands for the backup's "
+            "path, also in --file={}; without it, the path is added at the end. Quotes work as in a shell, but "
             "no shell runs it. In the settings file it is a list.",
         ),
         Setting(

@@ -64,6 +64,27 @@ def run(monkeypatch: pytest.MonkeyPatch) -> Mock:
     return mock
 
 
+@pytest.mark.parametrize(
+    ("command", "expected"),
+    [
+        ("up", "up PATH"),
+        ("az --file={} --name=kv", "az --file=PATH --name=kv"),
+        ("curl -F file=@{};type=a/b url", "curl -F file=@PATH;type=a/b url"),
+        ("cp {} {}.copy", "cp PATH PATH.copy"),
+        ("""up '{"tags":{}}'""", """up '{"tags":{}}' PATH"""),
+        ("sh -c 'cp $0 d; find d -exec rm {} +'", "sh -c 'cp $0 d; find d -exec rm {} +' PATH"),
+    ],
+)
+def test_path_replaces_the_placeholder_in_any_argument_but_a_script_or_json(
+    tmp_path: Path, run: Mock, command: str, expected: str
+) -> None:
+    (tmp_path / NEW).touch()
+
+    Node(tmp_path, command).poll()
+
+    assert run.call_args[0][0] == shlex.split(expected.replace("PATH", str(tmp_path / NEW)))
+
+
 def test_command_runs_once_for_the_newest_backup_even_across_a_restart(
     tmp_path: Path, run: Mock
 ) -> None:
