@@ -24,6 +24,7 @@ NOT_RUN_TODAY: Final = {
     RECIPES: "tests/libraries/recipes runs them",
     r"^docs/(ARCHITECTURE_VISUAL_GUIDE|TESTING_GUIDE|BENCHMARKS)": "for those who change the code",
     r"\npip install ": "tests/test_packaging.py installs",
+    r"\ndeploy\b": "test_rollback.py runs them",
     r"rclone": "needs rclone and an S3 server",
     r"^deploy/|systemctl|docker |kubectl|@reboot": "needs systemd, cron or a container engine",
 }
@@ -40,7 +41,7 @@ class Example(NamedTuple):
         return self.language in ("bash", "sh")
 
 
-def _git(*arguments: str) -> str:
+def git(*arguments: str) -> str:
     try:
         return subprocess.check_output(["git", *arguments], cwd=ROOT, text=True)
     except (OSError, subprocess.CalledProcessError):
@@ -53,8 +54,8 @@ def all_examples() -> tuple[Example, ...]:
     return tuple(
         Example(version, page, language, textwrap.dedent(text))
         for version, (commit, _) in RELEASED.items()
-        for page in filter(_PAGE.fullmatch, _git("ls-tree", "-r", "--name-only", commit).split())
-        for _, language, text in _BLOCK.findall(_git("show", f"{commit}:{page}"))
+        for page in filter(_PAGE.fullmatch, git("ls-tree", "-r", "--name-only", commit).split())
+        for _, language, text in _BLOCK.findall(git("show", f"{commit}:{page}"))
     )
 
 

@@ -1,0 +1,115 @@
+"""The manual's commands upgrade a cluster under systemd, roll it back, and upgrade it for good.
+
+Each machine is a directory. ``ssh``, ``systemctl`` and ``pip`` are stand-ins: the first runs its command
+in that directory, the second runs the unit's ``ExecStart``, and the third does nothing. The new version
+is the commit ``HEAD``, as in the manual.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvstore.version import PROGRAM
+from tests.offered.examples import git, todays_examples
+from tests.offered.terminal import HOSTS, Terminal
+from tests.raft.support.released import RELEASED
+from tests.support.cluster import eventually
+from tests.support.program import ROOT
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+JOIN: Final = ",".join(f"{host}:6379" for host in HOSTS)
+SSH: Final = r"""#!/bin/bash
+export MACHINE=$HOME/${1#root@}
+exec bash -c "${2//\/opt\//$MACHINE/opt/}"
+"""
+SYSTEMCTL: Final = """#!/bin/bash
+[ "$*" = "restart kv-store" ] && cd $MACHINE || exit 1
+if [ -e data/lock ]; then kill $(cat data/lock) && flock data/lock true; fi
+setsid {exec_start} < /dev/null >> log 2>&1 &
+"""
+
+
+def write_program(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    path.chmod(0o755)
+
+
+def install(terminal: Terminal, commit: str) -> None:
+    """Three machines that run this commit."""
+    (exec_start,) = re.findall(
+        r"(?m)^ExecStart=(.*)", (ROOT / "deploy/kv-store.service").read_text()
+    )
+    for shown, own in (("/opt/", "opt/"), ("/etc/", ""), ("/var/lib/kv-store", "data")):
+        exec_start = exec_start.replace(shown, own)
+    write_program(terminal.directory / ".venv/bin/ssh", SSH)
+    write_program(
+        terminal.directory / ".venv/bin/systemctl", SYSTEMCTL.format(exec_start=exec_start)
+    )
+    terminal.environ["GIT_DIR"] = git("rev-parse", "--absolute-git-dir").strip()
+    for host in HOSTS:
+        programs = terminal.directory / host / "opt/kv-store/.venv/bin"
+        write_program(programs / "python", f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
+        write_program(programs / "pip", '#!/bin/sh\n[ -e "$4" ]\n')
+        (terminal.directory / host / "kv-store.toml").write_text(
+            f'host = "{host}"\njoin = "{JOIN}"\nbootstrap-expect = 3\n'
+        )
+        unpack = "cd /opt/kv-store && tar -x && systemctl restart kv-store"
+        terminal.run(f"git archive {commit} | ssh root@{host} '{unpack}'")
+    terminal.run(f"kv-cluster status --wait --endpoints {JOIN}")
+
+
+def modules_on(terminal: Terminal, host: str) -> set[str]:
+    code = terminal.directory / host / "opt/kv-store"
+    found = (path for package in ("kvstore", "raft") for path in (code / package).rglob("*.py"))
+    return {str(path.relative_to(code)) for path in found}
+
+
+@pytest.mark.parametrize(
+    ("version", "is_finished"),
+    [("0.7.0", False), pytest.param("0.6.0", True, marks=pytest.mark.exhaustive)],
+)
+def test_upgrade_is_rolled_back_with_the_commands_of_the_manual(
+    terminal: Terminal, version: str, is_finished: bool
+) -> None:
+    commit, old_level = RELEASED[version]
+    upgrade, finish, rollback = (e.text for e in todays_examples() if e.text.startswith("deploy"))
+    function = upgrade[: upgrade.rindex("deploy HEAD")]
+    rollback = rollback.replace(RELEASED["0.7.0"].commit, commit)
+    count = 0
+
+    def statuses() -> list[dict[str, object]]:
+        return [json.loads(terminal.run(f"redis-cli -h {host} STATUS")) for host in HOSTS]
+
+    def check(*versions: str, level: int) -> None:
+        """Each node runs its version, has all writes so far, and takes another one."""
+        nonlocal count
+        assert tuple(status["version"] for status in statuses()) == versions
+        eventually(lambda: {status["level"] for status in statuses()} == {level}, "they agree")
+        for host in HOSTS:
+            count += 1
+            assert terminal.run(f"redis-cli -h {host} INCR n") == f"{count}\n"
+            assert terminal.run(f"redis-cli -h {host} ACL SETUSER user{count} on") == "OK\n"
+            assert len(terminal.run(f"redis-cli -h {host} ACL USERS").split()) == count + 1
+        terminal.run(f"kv-cluster status --wait --endpoints {JOIN}")
+
+    install(terminal, commit)
+    check(version, version, version, level=old_level)
+
+    terminal.run(f"{upgrade}kv-cluster failover {HOSTS[0]}-6379 --endpoints {JOIN}")
+    check(PROGRAM.version, PROGRAM.version, version, level=old_level)
+
+    terminal.run(function + rollback)
+    check(version, version, version, level=old_level)
+    assert modules_on(terminal, HOSTS[0]) == modules_on(terminal, HOSTS[2])
+
+    if is_finished:
+        terminal.run(upgrade + finish)
+        check(*[PROGRAM.version] * 3, level=PROGRAM.level)
