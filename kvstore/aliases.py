@@ -72,6 +72,7 @@ STORE_FIELDS: Final = {
     "job_answers": "script_results",
     "jobs": "forwarded_scripts",
     "moment": "context",
+    "users_revision": "acl_revision",
 }
 SERVER_MEMBERS: Final = {"place_of": "slot_of", "places_max": "slots_max"}
 STORE_KEYWORDS: Final = {

@@ -139,6 +139,18 @@ class NoPrimaryError(KVError):
         super().__init__(message)
 
 
+class StaleAdmissionError(NoPrimaryError):
+    """Users have changed, or a pause has begun, since the request was admitted. Not executed.
+
+    The server admits it again, so a client sees this only if a part of its pipeline has executed.
+    """
+
+    def __init__(
+        self, message: str = "users have changed, or clients are paused: not executed, try again"
+    ) -> None:
+        super().__init__(message)
+
+
 class NoSpaceError(KVError):
     """The primary's disk is (almost) full. The write was not proposed; reads go on."""
 
@@ -264,7 +276,7 @@ def from_raft(error: raft_errors.RaftError) -> KVError:
         case raft_errors.NoLeaderError(reason=reason):
             return NoPrimaryError(reason) if reason else NoPrimaryError()
         case raft_errors.OutdatedError():
-            return NoPrimaryError(str(error))
+            return StaleAdmissionError()
         case raft_errors.BusyError():
             return BusyError(str(error))
         case raft_errors.NoSpaceError():

@@ -58,3 +58,5 @@ CONDITIONS_LEVEL: Final = 8  # IFNE, IFDEQ, IFDNE, DIGEST and DELIFEQ
 STREAM_CLAIMS_LEVEL: Final = 8  # XNACK, XDELEX, XACKDEL and their options
 FIELD_EXPIRY_LEVEL: Final = 8  # expiries of hash fields are sent to Redis replicas
 BATCH_SESSIONS_LEVEL: Final = 8  # ONCE, and the tags of its commands in the log
+ACL_REVISION_LEVEL: Final = 9  # the ACL revision is saved, and entries of client writes carry it
+PAUSE_LEVEL: Final = 9  # CLIENT PAUSE is replicated

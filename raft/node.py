@@ -245,7 +245,7 @@ class RaftNode:
         ack_before_apply: bool = False,
         forward_to_leader: bool = False,
         needs_timestamp: bool = False,
-        acl_index: int | None = None,
+        admitted_index: int | None = None,
     ) -> PendingRequest:
         """``propose_later``, and wait until the commands are applied. Raises its errors."""
         propose = partial(
@@ -254,7 +254,7 @@ class RaftNode:
             ack_before_apply=ack_before_apply,
             forward_to_leader=forward_to_leader,
             needs_timestamp=needs_timestamp,
-            acl_index=acl_index,
+            admitted_index=admitted_index,
         )
         return wait_for(propose)
 
@@ -267,7 +267,7 @@ class RaftNode:
         ack_before_apply: bool = False,
         forward_to_leader: bool = False,
         needs_timestamp: bool = False,
-        acl_index: int | None = None,
+        admitted_index: int | None = None,
         keeps_place: bool = False,
     ) -> None:
         """Replicate commands without blocking. Continues in ``on_done``, normally on raft-loop.
@@ -289,7 +289,7 @@ class RaftNode:
         ``needs_timestamp`` says that the commands have no timestamp yet: the node that appends them
         has the state machine add it (``StateMachine.stamped``).
 
-        ``acl_index`` is the index of the state against which the caller checked the commands: see
+        ``admitted_index`` is the index of the state against which the caller checked the commands: see
         ``reject_older_than``. None: any.
 
         Raises NotLeaderError, NoLeaderError, BusyError, NoSpaceError, OutdatedError or
@@ -306,7 +306,7 @@ class RaftNode:
             *(self._core.term, deadline_s, on_done, commands),
             forward_to_leader=forward_to_leader,
             needs_timestamp=needs_timestamp,
-            acl_index=sys.maxsize if acl_index is None else acl_index,
+            admitted_index=sys.maxsize if admitted_index is None else admitted_index,
         )
         pending.preserve_order = keeps_place
         pending.ack_before_apply = ack_before_apply and self.config.async_replication
@@ -314,14 +314,14 @@ class RaftNode:
             driver.tracker.write(pending)
 
     def reject_older_than(self, index: int) -> None:
-        """From now on, reject commands whose ``acl_index`` is below ``index``.
+        """From now on, reject commands whose ``admitted_index`` is below ``index``.
 
         They fail with OutdatedError, and their callers check the state again. This is for checks
         made before proposing, such as permissions.
         """
         with self.driver.core_lock:
             tracker = self.driver.tracker
-            tracker.min_acl_index = max(tracker.min_acl_index, index)
+            tracker.min_admitted_index = max(tracker.min_admitted_index, index)
 
     def wait_until_applied(self) -> int:
         """Block until everything proposed before this call is applied. Returns the term.

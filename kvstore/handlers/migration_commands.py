@@ -154,15 +154,8 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
         name = MigrationState(service.node.cluster_clock.now_ms() + duration_ms).encode()
         return name
 
-    # The pause makes clients wait instead of fail. The system key covers nodes that missed the
-    # pause.
-    service.pause_clients(duration_ms, only_writes=True)
-    try:
-        service.proposer.update_system_key(MIGRATION_KEY, MIGRATION_LEVEL, stop)
-        _await_pop_acks(service)
-    except BaseException:
-        service.pause_clients(None)
-        raise
+    service.proposer.update_system_key(MIGRATION_KEY, MIGRATION_LEVEL, stop)
+    _await_pop_acks(service)
     return name
 
 
@@ -191,13 +184,11 @@ def _finish(client: Client, argv: Argv) -> Reply:
         return done
 
     client.service.proposer.update_system_key(MIGRATION_KEY, MIGRATION_LEVEL, finish)
-    client.service.pause_clients(None)
     return OK
 
 
 def _resume_writes(client: Client, argv: Argv) -> Reply:
     _end_write_pause(client.service)
-    client.service.pause_clients(None)
     return OK
 
 

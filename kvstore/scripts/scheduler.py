@@ -59,7 +59,7 @@ from kvstore.state.transactions import (
     encode_exec,
     queued_command_size_bound,
 )
-from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
+from raft.core.errors import NoLeaderError, OutcomeUnknownError, OutdatedError, RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
 from raft.util.fatal import FatalErrorGuard
@@ -387,6 +387,12 @@ class ScriptScheduler:
             self._requests_max = min(2 * self._requests_max, REQUESTS_MAX)
         if batch.has_conflict:
             self._rerun_batch(batch)
+        elif any(batch.writes) and batch.read_version.now_ms < self._machine.store.pause.ends_ms:
+            # They were admitted before CLIENT PAUSE. One that begins later causes a conflict.
+            pairs = [*zip(batch.requests, batch.writes, strict=True)]
+            batch.requests = [request for request, writes in pairs if not writes]
+            self._rerun_batch(batch)  # these may have seen the writes
+            _fail_requests([request for request, writes in pairs if writes], OutdatedError())
         else:
             self._commit_batch(batch)
             self._committing = batch.settled

@@ -147,7 +147,8 @@ class BatchEncoder:
             name: find_user(name) for name in {request.user.name for request in self._requests}
         }
         for request, commands in zip(self._requests, self._commands, strict=True):
-            request.user = users[request.user.name] or NO_PERMISSIONS_USER
+            user = users[request.user.name]
+            request.user = user if user and _may_run_scripts(user, request) else NO_PERMISSIONS_USER
             head = [b"%d" % request.protocol, b" ".join([b"%d" % count for count in request.steps])]
             head += [
                 request.user.stored_permissions.encode("utf-8", "surrogateescape"),
@@ -160,6 +161,20 @@ class BatchEncoder:
                 head += (b"%d" % database, key, b"%d" % version)
             yield head
             yield from commands
+
+
+def _may_run_scripts(user: User, request: ScriptRequest) -> bool:
+    """Whether a user may still run the request's scripts. The worker checks all other commands."""
+
+    def is_permitted(argv: Argv) -> bool:
+        spec = registry.lookup(argv)
+        if "script" not in spec.flags or user.denial(spec, argv) is None:
+            return True
+        # A node forwards EVALSHA as EVAL if the primary may lack the script.
+        was_by_sha = bool(request.name) and spec.name in ("EVAL", "EVAL_RO")
+        return was_by_sha and is_permitted(_rewrite_to_script_sha(spec.name, argv)[0])
+
+    return user.is_unrestricted or all(is_permitted(argv) for _, argv in request.commands)
 
 
 def _rewrite_to_script_sha(name: str, argv: Argv) -> tuple[Argv, bytes | None]:

@@ -7,12 +7,12 @@ Nothing is recorded here, so a request can be checked repeatedly: on arrival, ju
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeGuard
+from typing import Final, Literal, TypeGuard
 
 from kvstore.commands import registry
 from kvstore.commands.dispatch import validate, validate_args
 from kvstore.data.keys import databases_of
-from kvstore.errors import BadRequestError, KVError, NotYetKnownError
+from kvstore.errors import BadRequestError, KVError, NotYetKnownError, StaleAdmissionError
 from kvstore.handlers import witness_commands
 from kvstore.handlers.script_commands import SCRIPTS_NEED_RESP
 from kvstore.protocol.arguments import SubcommandError
@@ -28,6 +28,9 @@ from kvstore.version import PROGRAM, USERS_LEVEL
 _COMMANDS_WITH_DATABASE_ARG: Final = frozenset({"COPY", "MOVE", "SWAPDB", "SESSION"})
 # The flags of commands that are redirected once all keys have migrated to another store.
 _REDIRECTED_FLAGS: Final = frozenset({"read", "write", "script", "primary", "subscribes"})
+# A pause outlasts restarts, so an operator must be able to connect and end it. Like AUTH, HELLO and
+# SELECT, the last three are part of the handshake of client libraries.
+_UNPAUSED_CLIENT_SUBCOMMANDS: Final = (b"UNPAUSE", b"SETINFO", b"SETNAME", b"MAINT_NOTIFICATIONS")
 
 
 def admit(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
@@ -113,20 +116,27 @@ def has_wrong_arguments(item: ParsedRequest | Argv) -> TypeGuard[Argv]:
 # ---- CLIENT PAUSE ----
 
 
-def is_paused(client: Client, item: ParsedRequest, wait_s: float = 0.0) -> bool:
-    """Whether CLIENT PAUSE holds the request. If so, wait up to ``wait_s`` before returning."""
+def paused_kind(client: Client, item: ParsedRequest) -> Literal["write", "read"] | None:
+    """How CLIENT PAUSE treats a request; None if it is exempt, or will be rejected anyway."""
     spec = admit(client, item)
-    if isinstance(spec, KVError) or "unpaused" in spec.flags:
-        return False
+    if isinstance(spec, KVError) or spec.flags & {"unpaused", "no_auth"} or spec.name == "SELECT":
+        return None
     assert not isinstance(item, KVError)
-    if spec.name == "CLIENT" and item[1].upper() == b"UNPAUSE":
-        return False
+    if spec.name == "CLIENT" and item[1].upper() in _UNPAUSED_CLIENT_SUBCOMMANDS:
+        return None
     commands: Iterable[tuple[CommandSpec, Argv]] = [(spec, item)]
     if spec.name == "EXEC" and client.queue:
         queued = client.queue.commands
         commands = ((q.command, q.argv) for q in queued if not isinstance(q, KVError))
-    writes = any(_may_write(client.service, *each) for each in commands)
-    return client.service.pause.wait_if_paused(writes=writes, wait_s=wait_s)
+    return "write" if any(_may_write(client.service, *each) for each in commands) else "read"
+
+
+def is_paused(client: Client, item: ParsedRequest) -> bool:
+    """Whether CLIENT PAUSE holds the request."""
+    pause = client.service.pause
+    if not (pause.is_active and (kind := paused_kind(client, item))):
+        return False
+    return pause.pauses_writes if kind == "write" else pause.pauses_all
 
 
 def _may_write(service: Service, spec: CommandSpec, argv: Argv) -> bool:
@@ -154,8 +164,23 @@ def recheck_permissions(
     client: Client, commands: Iterable[tuple[CommandSpec, Argv]]
 ) -> KVError | None:
     """Check admitted commands again after an ACL change. Returns the first refusal, if any."""
-    client.service.access.on_users_changed([client])
+    client.refresh_user()
+    return permission_error(client, commands)
+
+
+def permission_error(
+    client: Client, commands: Iterable[tuple[CommandSpec, Argv]]
+) -> KVError | None:
+    """The error for the first of these commands that the client's user may not run, if any."""
     if client.is_unrestricted:
         return None
     refusals = (client.service.access.permission_error(client, *each) for each in commands)
     return next(filter(None, refusals), None)
+
+
+def recheck_local_command(client: Client, argv: Argv) -> None:
+    """Raise the error for a running local command that would not be admitted now."""
+    if error := recheck_permissions(client, [(registry.lookup(argv), argv)]):
+        raise error
+    if not client.is_in_exec and is_paused(client, [*argv]):
+        raise StaleAdmissionError

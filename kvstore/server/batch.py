@@ -48,7 +48,6 @@ _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // LOOP_REQUEST_BYTES_MAX
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
 _BATCHED: Final = ConnectionState.BATCHED
-_MIXED_ACL_REVISIONS: Final = -1  # matches no real ACL revision
 
 
 class Batch:
@@ -63,16 +62,12 @@ class Batch:
         self._is_async = service.settings.replication == "async"
         # Keyed by ``ack_before_apply``, which decides when they are answered.
         self._writes: dict[bool, list[Request]] = {}
-        self._acl_indexes: dict[bool, int] = {}  # the ACL index when the first write was admitted
         # Keyed by whether a secondary may answer them.
         self._reads: dict[bool, list[Request]] = {}
-        self._acl_revisions: dict[bool, int] = {}  # the ACL revision when the reads were admitted
         # For the keys of ``_writes`` and ``_reads`` with a batch in flight: when the last one began.
         self._writes_in_flight: dict[bool, float] = {}
         self._reads_in_flight: dict[bool, float] = {}
         self._scripts: list[Request] = []
-        # The ACL index and revision, sampled before the incoming request is admitted.
-        self._acl_snapshot = 0, 0
         self._leader_changes = 0  # the node's count at the last ``start``
         # Whether the fast path is open. Computed once per iteration; None until then.
         self._fast_reads_allowed: bool | None = None
@@ -85,10 +80,8 @@ class Batch:
 
         If it returns False, ``commands`` have joined the ``items``.
         """
-        machine = self._service.machine
-        # First: another thread may be applying.
-        self._acl_snapshot = (machine.users_index, machine.notified_users_revision)
         client = connection.client
+        client.refresh_user()
         # A closing client's last requests run in order on its own thread.
         may_join = not (self._service.pause.is_active or client.is_draining)
         if client.cache is not None and client.cache.mode.no_loop:
@@ -170,38 +163,23 @@ class Batch:
         if request.client.cache is not None:
             connection.executor.track_reads(request)
         ack_before_apply = self._is_async and connection.executor.can_ack_before_apply(request)
-        if ack_before_apply in self._writes:
-            self._writes[ack_before_apply].append(request)
-        else:
-            self._writes[ack_before_apply], self._acl_indexes[ack_before_apply] = (
-                [request],
-                self._acl_snapshot[0],
-            )
+        self._writes.setdefault(ack_before_apply, []).append(request)
 
     def _add_read(self, connection: Connection, request: Request) -> None:
         """Queue a read, after any blocked clients that are being served from its keys."""
-        (_, acl_revision), blocked_clients = self._acl_snapshot, self._service.blocked_clients
+        blocked_clients = self._service.blocked_clients
         if blocked_clients.has_pops_in_flight:
-            read = partial(self._queue_read, connection, request, acl_revision)
+            read = partial(self._queue_read, connection, request)
             blocked_clients.call_after_pops(request.commands_with_databases(), read)
         else:
-            self._queue_read(connection, request, acl_revision)
+            self._queue_read(connection, request)
 
-    def _queue_read(self, connection: Connection, request: Request, acl_revision: int) -> None:
+    def _queue_read(self, connection: Connection, request: Request) -> None:
         client = request.client
         if client.cache is not None:
             connection.executor.track_reads(request)
         forward_to_leader = client.is_readonly or client.is_served_by_any_node
-        if forward_to_leader not in self._reads:
-            self._reads[forward_to_leader], self._acl_revisions[forward_to_leader] = (
-                [request],
-                acl_revision,
-            )
-            return
-        self._reads[forward_to_leader].append(request)
-        if self._acl_revisions[forward_to_leader] != acl_revision:
-            # The ACL changed while this read was waiting.
-            self._acl_revisions[forward_to_leader] = _MIXED_ACL_REVISIONS
+        self._reads.setdefault(forward_to_leader, []).append(request)
 
     # ---- Submitting requests ----
 
@@ -220,22 +198,13 @@ class Batch:
         if self._leader_changes != self._service.node.driver.leader_changes:
             self._leader_changes = self._service.node.driver.leader_changes
             for ack_before_apply in [*self._writes]:
-                self._requeue_writes(
-                    self._writes.pop(ack_before_apply),
-                    self._acl_indexes.pop(ack_before_apply),
-                    ack_before_apply,
-                )
+                self._requeue_writes(self._writes.pop(ack_before_apply), ack_before_apply)
         now_s = time.monotonic()
         for forward_to_leader in [*self._reads]:
             if now_s < self._reads_in_flight.get(forward_to_leader, -math.inf) + LATE_S:
                 continue
             self._reads_in_flight[forward_to_leader] = now_s
-            self._start_reads(
-                self._reads.pop(forward_to_leader),
-                self._acl_revisions.pop(forward_to_leader),
-                forward_to_leader,
-                now_s,
-            )
+            self._start_reads(self._reads.pop(forward_to_leader), forward_to_leader, now_s)
         gate, late_s = self._service.scripts.gate, LATE_S
         for ack_before_apply in [*self._writes]:
             if (began_s := self._writes_in_flight.get(ack_before_apply)) is not None:
@@ -243,17 +212,11 @@ class Batch:
                 if now_s < began_s + late_s:
                     continue
             self._writes_in_flight[ack_before_apply] = now_s
-            writes, acl_index = (
-                self._writes.pop(ack_before_apply),
-                self._acl_indexes.pop(ack_before_apply),
-            )
+            writes = self._writes.pop(ack_before_apply)
             count = _fitting_count(writes)
             if rest := writes[count:]:
                 self._writes[ack_before_apply] = rest
-                self._acl_indexes[ack_before_apply] = acl_index
-            propose = partial(
-                self._propose_writes, writes[:count], acl_index, now_s, ack_before_apply
-            )
+            propose = partial(self._propose_writes, writes[:count], now_s, ack_before_apply)
             # Continues in ``_propose_writes``: now, or from ``WriteGate.open`` if it is deferred.
             if not (gate.is_closed and gate.defer_if_closed(propose)):
                 propose()
@@ -272,14 +235,12 @@ class Batch:
     def _is_distant(self) -> bool:
         return self._service.node.network_delay_s >= DISTANT_LATE_S
 
-    def _start_reads(
-        self, reads: list[Request], acl_revision: int, forward_to_leader: bool, began_s: float
-    ) -> None:
+    def _start_reads(self, reads: list[Request], forward_to_leader: bool, began_s: float) -> None:
         """Start a read barrier. Continues in ``_finish_reads``."""
 
         def end(pending: PendingRequest) -> None:
             _end_flight(self._reads_in_flight, forward_to_leader, began_s)
-            _finish_reads(self._service, reads, began_s, pending, acl_revision)
+            _finish_reads(self._service, reads, began_s, pending)
 
         try:
             self._service.node.read_later(end, forward_to_leader=forward_to_leader)
@@ -288,7 +249,7 @@ class Batch:
             _return_to_client_threads(reads)
 
     def _propose_writes(
-        self, writes: list[Request], acl_index: int, began_s: float, ack_before_apply: bool
+        self, writes: list[Request], began_s: float, ack_before_apply: bool
     ) -> None:
         """Propose the writes. Continues in ``_finish_writes`` once they are answered."""
         service = self._service
@@ -296,32 +257,24 @@ class Batch:
         def end(pending: PendingRequest) -> None:
             _end_flight(self._writes_in_flight, ack_before_apply, began_s)
             if isinstance(pending.error, AskAgainError):
-                self._retry_writes(writes, acl_index, ack_before_apply)
+                self._retry_writes(writes, ack_before_apply)
             else:
                 _finish_writes(service, writes, began_s, pending)
 
         try:
-            store_operations.propose_writes(
-                service, writes, end, ack_before_apply=ack_before_apply, acl_index=acl_index
-            )
+            store_operations.propose_writes(service, writes, end, ack_before_apply=ack_before_apply)
         except RaftError:
             _end_flight(self._writes_in_flight, ack_before_apply, began_s)
             _return_to_client_threads(writes)
             service.node.loop.wake()  # more writes may be queued, and this may be another thread
 
-    def _retry_writes(self, writes: list[Request], acl_index: int, ack_before_apply: bool) -> None:
+    def _retry_writes(self, writes: list[Request], ack_before_apply: bool) -> None:
         """Requeue writes that waited for a primary, ahead of those that arrived since."""
         waiting = writes + self._writes.pop(ack_before_apply, [])
-        self._requeue_writes(
-            waiting,
-            min(acl_index, self._acl_indexes.pop(ack_before_apply, acl_index)),
-            ack_before_apply,
-        )
+        self._requeue_writes(waiting, ack_before_apply)
         self._service.node.loop.wake()
 
-    def _requeue_writes(
-        self, writes: list[Request], acl_index: int, ack_before_apply: bool
-    ) -> None:
+    def _requeue_writes(self, writes: list[Request], ack_before_apply: bool) -> None:
         """Queue writes for the next proposal, and fail those whose clients have given up."""
         # The proposal may be forwarded now. A client that only the primary serves must be redirected.
         _return_to_client_threads(
@@ -330,7 +283,7 @@ class Batch:
         writes = [each for each in writes if each.client.is_served_by_any_node]
         gave_up = [request.client.disconnected_while_waiting for request in writes]
         if waiting := [each for each, left in zip(writes, gave_up, strict=True) if not left]:
-            self._writes[ack_before_apply], self._acl_indexes[ack_before_apply] = waiting, acl_index
+            self._writes[ack_before_apply] = waiting
         for request in itertools.compress(writes, gave_up):
             request.error = NoPrimaryError()
             _send_replies([request])
@@ -408,7 +361,7 @@ def _finish_writes(
         _return_to_client_threads(writes)
         return
     done = store_operations.assign_write_results(writes, pending)
-    if len(done) < len(writes):  # writes are briefly stopped
+    if len(done) < len(writes):  # the others are admitted again
         _return_to_client_threads([request for request in writes if request not in done])
     request_stats.record_completion(service, done, began_s, pending.last_index)
     for request in done:
@@ -420,11 +373,7 @@ def _finish_writes(
 
 
 def _finish_reads(
-    service: Service,
-    reads: Sequence[Request],
-    began_s: float,
-    pending: PendingRequest,
-    acl_revision: int,
+    service: Service, reads: Sequence[Request], began_s: float, pending: PendingRequest
 ) -> None:
     """Execute and answer the reads after their barrier, or handle the barrier's failure."""
     if pending.error is not None:
@@ -437,14 +386,9 @@ def _finish_reads(
         return
     now_ms = pending.cluster_ms or service.node.cluster_clock.now_ms()
     retry_reason = store_operations.execute_reads(
-        service,
-        reads,
-        now_ms=now_ms,
-        acl_revision=acl_revision,
-        barrier=pending,
-        is_on_loop=True,
+        service, reads, now_ms=now_ms, barrier=pending, is_on_loop=True
     )
-    if retry_reason is ReadRetryReason.ACL_CHANGED:
+    if retry_reason is ReadRetryReason.STALE_ADMISSION:
         _return_to_client_threads(reads)  # each is admitted again
         return
     # This thread must not block, and a large value may keep the store busy. ``send_results`` hands

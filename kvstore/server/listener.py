@@ -140,9 +140,9 @@ class TCPServer(LimitedTCPServer):
 
     def close_clients(self) -> None:
         """Let every client look for the new primary: answer what has arrived, then close."""
-        self.service.pause.end()
         for connection in self._connections.copy():
             connection.stop_reading()
+        self.service.pause.wake()
 
     def await_clients(self) -> None:
         """After ``close_clients``, wait briefly for the outstanding replies."""
@@ -159,6 +159,7 @@ class TCPServer(LimitedTCPServer):
         for connection in self._connections.copy():
             if not connection.client.is_served_by_any_node and connection.client.watcher is None:
                 connection.stop_reading()
+        self.service.pause.wake()
 
     # ---- Thread accept-clients, or the event loop in its place ----
 

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Final, Protocol
 
-from kvstore.access.users import User
 from kvstore.errors import BadRequestError, ForbiddenError, KVError, NotPrimaryError, TooLargeError
 from kvstore.protocol.arguments import NoDatabaseError
 from kvstore.protocol.command_spec import CommandSpec
@@ -62,8 +61,6 @@ class TransactionHandler:
         self._service = client.service
         self._node = client.service.node
         self._runner = runner
-        # The user for whom the queued commands were admitted.
-        self._user_at_multi: User | None = None
 
     def execute(self, name: str, argv: Argv, caller: TransactionExecutor) -> Reply:
         """Execute one of TRANSACTION_COMMANDS. EXEC uses ``caller`` for queued local commands."""
@@ -89,7 +86,6 @@ class TransactionHandler:
         if client.queue is not None:
             raise BadRequestError("MULTI calls can not be nested")
         client.queue = CommandQueue(client.database, self._service.store.databases.check)
-        self._user_at_multi = client.user
 
     def enqueue(
         self, queue: CommandQueue, item: ParsedRequest, spec: CommandSpec | KVError
@@ -201,7 +197,10 @@ class TransactionHandler:
         client = self._client
         if queue.is_aborted:
             raise ExecAbortError(_DISCARDED)
-        if client.user is not self._user_at_multi and not client.is_unrestricted:
+        queued = (
+            (each.command, each.argv) for each in queue.commands if not isinstance(each, KVError)
+        )
+        if admission.permission_error(client, queued):
             raise ForbiddenError(
                 "the rules of this user have changed since MULTI: nothing was done"
             )

@@ -8,7 +8,14 @@ from functools import partial
 from typing import Final
 
 from kvstore.commands import registry, text_protocol
-from kvstore.errors import BadRequestError, KVError, MovedAwayError, NoPrimaryError, NotPrimaryError
+from kvstore.errors import (
+    BadRequestError,
+    KVError,
+    MovedAwayError,
+    NoPrimaryError,
+    NotPrimaryError,
+    StaleAdmissionError,
+)
 from kvstore.manual_links import cluster_command
 from kvstore.protocol import resp
 from kvstore.protocol.replies import (
@@ -48,7 +55,7 @@ class LoadingError(NoPrimaryError):
 
 def error_for_client(client: Client, error: KVError) -> KVError:
     """Replace MOVED or CLUSTERDOWN with LOADING if the client is not cluster-aware."""
-    if type(error) not in (NoPrimaryError, NotPrimaryError, WritesPausedError):
+    if type(error) not in (NoPrimaryError, NotPrimaryError, StaleAdmissionError, WritesPausedError):
         return error
     if client.is_cluster_aware or client.is_readonly or not client.may_be_served_by_any_node:
         return error

@@ -12,7 +12,7 @@ from types import MappingProxyType
 from typing import Final, Literal, Protocol
 
 from kvstore.commands import registry
-from kvstore.errors import KVError, MovedAwayError
+from kvstore.errors import KVError, MovedAwayError, StaleAdmissionError
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
@@ -27,7 +27,6 @@ from kvstore.state.entry_payload import (
     Write,
     with_batch_tag,
 )
-from kvstore.state.migration import WritesPausedError
 from kvstore.state.store import Result
 from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
 
@@ -36,8 +35,8 @@ from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
 RequestKind = Literal["write", "read", "script", "wait", "call"]
 
 _WRITING_KINDS: Final = ("write", "script")
-# Reject any write during or after a migration.
-_MIGRATION_ERRORS: Final = (MovedAwayError, WritesPausedError)
+# The store's errors for any write, whatever its command.
+_REFUSALS: Final = (MovedAwayError, StaleAdmissionError)
 _MULTI: Final = [b"MULTI"]
 _EXEC: Final = [b"EXEC"]
 _QUEUED: Final = SimpleString("QUEUED")
@@ -68,7 +67,7 @@ class Request:
 
     __slots__ = (
         *("client", "database", "delivery", "error", "results", "argvs", "size", "reply_target"),
-        *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags"),
+        *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags", "acl_revision"),
     )
     watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
     reads_count = calls_count = 0  # reads and local commands between the writes
@@ -87,6 +86,7 @@ class Request:
         self.kind = kind
         self.reply_target = reply_target  # receives the results if no thread waits for them
         self.database = client.database
+        self.acl_revision = client.acl_revision  # under which it was admitted
         # In a batch session, the tags that make its commands execute once: see ``_find_tags``.
         self.tags: Sequence[BatchTag | None] = ()
         if client.session_mode is not None and kind != "read":
@@ -401,7 +401,7 @@ class Transaction(Request):
 
     def set_results(self, results: Sequence[Result]) -> None:
         ((reply, revision),) = results
-        if self._is_single and not isinstance(reply, _MIGRATION_ERRORS):
+        if self._is_single and not isinstance(reply, _REFUSALS):
             self.results = results
         else:
             self._set_exec_reply(reply, revision)

@@ -18,30 +18,30 @@ from itertools import islice
 from queue import SimpleQueue
 from typing import Final
 
-from kvstore.access.users import User
 from kvstore.commands import registry
 from kvstore.errors import (
-    ForbiddenError,
     KVError,
     NoPrimaryError,
     NotYetKnownError,
+    StaleAdmissionError,
     TooLargeError,
     from_raft,
 )
 from kvstore.protocol.would_block import WouldBlockError
 from kvstore.scripts.script_request import Outcome
 from kvstore.server import admission, request_stats, store_operations
-from kvstore.server.request import Request, Transaction
+from kvstore.server.request import PopAck, Request, Transaction
 from kvstore.server.store_operations import ReadRetryReason
 from kvstore.service.client import Client
 from kvstore.state.internal_entries import due_clock_entry
 from kvstore.state.store import Result
 from kvstore.version import USERS_LEVEL
-from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, OutdatedError, RaftError
+from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
 from raft.requests.pending import PendingRequest
 
 PRIMARY_WAIT_S: Final = 1.5
-STOPPED_WRITES_POLL_S: Final = 0.02
+STALE_ADMISSION_RETRY_S: Final = 0.02
+PAUSE_POLL_S: Final = 5.0  # how often to check that a paused client is still connected
 # The most arguments of a blocking command. The event loop handles each of its keys and must not
 # stall: with a million keys, a primary was presumed dead.
 BLOCKING_ARGS_MAX: Final = 10_000
@@ -59,9 +59,6 @@ class RequestRunner:
         # The error of a command in this pipeline that timed out. Later commands get it too.
         self._refusal: KVError | None = None
         self._is_mid_pipeline = False  # the next commands continue a pipeline that a batch began
-        # The user, ACL index and ACL revision from just before the current request was admitted.
-        self._user: User | None = None
-        self._acl_index = self._acl_revision = 0
 
     def reset_pipeline_timeout(self) -> None:
         """Reset the timeout for a new pipeline.
@@ -77,26 +74,60 @@ class RequestRunner:
         """Give the next commands the error that a batch gave to the first of their pipeline."""
         self._refusal, self._is_mid_pipeline = error, True
 
-    def record_acl_version(self) -> None:
-        """Record the user and the ACL version just before admission."""
-        machine = self._machine
-        self._acl_index, self._acl_revision = machine.users_index, machine.notified_users_revision
-        self._user = self._client.user
-
     def execute(self, request: Request, *, ack_before_apply: bool = False) -> None:
         """Execute a non-blocking request, and set its results or its error."""
         began_s = time.monotonic()
-        if request.kind == "read":
-            error = self.execute_read(request)
-        elif request.kind == "script":
-            error = self._run_script(request)
-        else:
-            error = self._write(request, ack_before_apply=ack_before_apply)
+        while True:
+            if request.kind == "read":
+                error = self.execute_read(request)
+            elif request.kind == "script":
+                error = self._run_script(request)
+            else:
+                error = self._write(request, ack_before_apply=ack_before_apply)
+            if not isinstance(error, StaleAdmissionError) or (error := self._admit_again(request)):
+                break
         request.error = error or request.error
         if request.error is None:
             request_stats.record_completion(
                 self._service, [request], began_s, self._client.last_write_index
             )
+
+    # ---- Pauses, and permissions that change while a request is in flight ----
+
+    def _admit_again(self, request: Request) -> KVError | None:
+        """Repeat the checks that have turned out to be stale. Returns the error, if any."""
+        client = self._client
+        if error := self.wait_out_pause(writes=request.kind != "read"):
+            return error
+        error = admission.recheck_permissions(client, request.commands_with_specs())
+        if request.acl_revision == client.acl_revision:
+            time.sleep(
+                STALE_ADMISSION_RETRY_S
+            )  # this node, or its clock, may be behind the primary
+        request.acl_revision = client.acl_revision
+        return error
+
+    def wait_out_pause(self, *, writes: bool) -> KVError | None:
+        """Wait while a pause holds this kind of request. Returns an error if the connection ends first."""
+        client, pause = self._client, self._service.pause
+        if not pause.wait_if_paused(writes=writes, wait_s=0.0):
+            return None
+        client.blocked_by = "PAUSE"
+        client.update_blocked_index()
+        is_ending = False
+        while not is_ending and pause.wait_if_paused(
+            writes=writes, wait_s=PAUSE_POLL_S, gives_up=lambda: client.is_draining
+        ):
+            is_ending = pause.is_active and (client.is_draining or client.socket.is_read_closed())
+        client.blocked_by = ""
+        client.update_blocked_index()
+        if is_ending and client.is_draining:
+            return NoPrimaryError("clients are paused, and this node is closing its connections")
+        # An operator may have killed the connection meanwhile to cancel this command.
+        if is_ending or not client.socket.sleep_while_connected(0):
+            client.close_after_reply = True
+            return NoPrimaryError("the connection has ended during a pause")
+        return None
 
     # ---- Retries ----
 
@@ -188,17 +219,19 @@ class RequestRunner:
             if clock := self.clock_entry_for(request):
                 with suppress(RaftError):  # the write itself will meet the same error
                     self._node.propose_later(clock, lambda _: None)
-            done.append(self._propose(request, ack_before_apply=ack_before_apply))
+            done.append(
+                self._service.proposer.propose(
+                    request.log_commands(),
+                    ack_before_apply=ack_before_apply,
+                    # An element that was popped before a pause must reach its client.
+                    acl_revision=None if type(request) is PopAck else request.acl_revision,
+                )
+            )
 
-        while True:
-            error = self.run_with_retry(propose)
-            if error is not None:
-                return error
-            if store_operations.assign_write_results([request], done[-1]):
-                break
-            # Writes are briefly stopped. Usually this node knows for how long.
-            if not self._service.pause.wait_if_paused(writes=True, wait_s=STOPPED_WRITES_POLL_S):
-                time.sleep(STOPPED_WRITES_POLL_S)
+        if error := self.run_with_retry(propose):
+            return error
+        if not store_operations.assign_write_results([request], done[-1]):
+            return StaleAdmissionError()
         last = self._client.last_write_index = done[-1].last_index
         if done[-1].ack_before_apply:
             self._client.async_write = last, done[-1].term
@@ -206,20 +239,6 @@ class RequestRunner:
             own = range(last - len(done[-1].commands) + 1, last + 1)
             self._service.feeds.tracking.skip_own_writes(self._client.cache, own)
         return None
-
-    def _propose(self, request: Request, *, ack_before_apply: bool) -> PendingRequest:
-        while True:
-            try:
-                return self._service.proposer.propose(
-                    request.log_commands(),
-                    ack_before_apply=ack_before_apply,
-                    acl_index=self._acl_index,
-                )
-            except OutdatedError:
-                if self._client.user is not self._user:
-                    text = "the rules of this user have just changed: nothing was done"
-                    raise ForbiddenError(text) from None
-                self._acl_index = self._machine.users_index
 
     def clock_entry_for(self, request: Request) -> list[bytes]:
         """Return the clock-offset entry that must precede the request, if any.
@@ -258,21 +277,13 @@ class RequestRunner:
             known_ms = barrier.cluster_ms if barrier else 0
             now_ms = 0 if has_expired else known_ms or self._service.node.cluster_clock.now_ms()
             retry_reason = store_operations.execute_reads(
-                self._service,
-                [request],
-                now_ms=now_ms,
-                acl_revision=self._acl_revision,
-                barrier=barrier,
+                self._service, [request], now_ms=now_ms, barrier=barrier
             )
             if retry_reason is None:
                 return None
             has_expired |= retry_reason is ReadRetryReason.KEY_EXPIRED
-            if retry_reason is ReadRetryReason.ACL_CHANGED:
-                self._acl_revision = self._machine.store.users_revision
-                if error := admission.recheck_permissions(
-                    self._client, request.commands_with_specs()
-                ):
-                    return error
+            if retry_reason is ReadRetryReason.STALE_ADMISSION:
+                return StaleAdmissionError()
 
     def _read_barrier(self, *, needs_timestamp: bool) -> PendingRequest | KVError:
         """Wait until the store may be read; see ``RaftNode.read_later``."""

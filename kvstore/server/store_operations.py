@@ -25,7 +25,7 @@ from kvstore.server.admission import admit
 from kvstore.server.request import Request, Watch
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import BatchTag, Write
-from kvstore.state.state_machine import rejected_by_migration_pause, write_results
+from kvstore.state.state_machine import needs_new_admission, write_results
 from kvstore.state.store import KeyValueStore, Result
 from raft.core.errors import RaftError
 from raft.requests.pending import PendingRequest
@@ -36,6 +36,7 @@ STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the stor
 FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
 LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
 _size_of: Final = attrgetter("size")
+_acl_revision_of: Final = attrgetter("acl_revision")
 
 # ---- Writes --------------------------------------------------------------------------------------
 
@@ -46,7 +47,6 @@ def propose_writes(
     on_done: Callable[[PendingRequest], None],
     *,
     ack_before_apply: bool,
-    acl_index: int,
 ) -> None:
     """Propose the requests together, sorting the list into log order. Raises like ``propose_later``."""
     writes: list[Write] = []
@@ -66,12 +66,12 @@ def propose_writes(
         sets=sets,
         tagged_sets=tagged_sets,
         ack_before_apply=ack_before_apply,
-        acl_index=acl_index,
+        acl_revision=min(map(_acl_revision_of, requests)),
     )
 
 
 def assign_write_results(requests: Sequence[Request], pending: PendingRequest) -> Sequence[Request]:
-    """Give each request its results. Returns those that ran: writes may be briefly stopped."""
+    """Give each request its results. Returns those that ran: the others must be admitted again."""
     results = write_results(pending, sum(map(_size_of, requests)))
     are_sets = results[0][0] is OK and results.count(results[0]) == len(results)
     done, begin = [], 0
@@ -81,7 +81,7 @@ def assign_write_results(requests: Sequence[Request], pending: PendingRequest) -
         if are_sets and type(request.argvs) is FastPathSets:
             request.results, request.is_fast_path = found, True
             done.append(request)
-        elif not rejected_by_migration_pause(found):
+        elif not needs_new_admission(found):
             request.set_results(found)
             done.append(request)
     return done
@@ -95,7 +95,7 @@ class ReadRetryReason(Enum):
 
     STORE_BUSY = auto()  # the store lock was not available in time
     OUTDATED = auto()  # another node may have led since the barrier
-    ACL_CHANGED = auto()  # since the requests were admitted
+    STALE_ADMISSION = auto()  # users have changed, or a pause has begun, since admission
     KEY_EXPIRED = auto()  # a key seems expired, which only the log can confirm
 
 
@@ -104,14 +104,12 @@ def execute_reads(
     requests: Sequence[Request],
     *,
     now_ms: int,
-    acl_revision: int,
     barrier: PendingRequest | None = None,
     is_on_loop: bool = False,
 ) -> ReadRetryReason | None:
     """Execute as many of the reads as fit in READS_S_MAX.
 
-    ``acl_revision`` is the ACL revision at admission. ``barrier`` is the completed read barrier, or
-    None for a stale read of the local state.
+    ``barrier`` is the completed read barrier, or None for a stale read of the local state.
     """
     machine = service.machine
     if not machine.lock.acquire(timeout=STORE_WAIT_S if is_on_loop else -1):
@@ -119,8 +117,9 @@ def execute_reads(
     try:
         if barrier is not None and service.node.is_outdated(barrier):
             return ReadRetryReason.OUTDATED
-        if machine.store.users_revision != acl_revision:
-            return ReadRetryReason.ACL_CHANGED
+        acl_revision = min(map(_acl_revision_of, requests))
+        if acl_revision < machine.store.acl_revision or service.pause.pauses_all:
+            return ReadRetryReason.STALE_ADMISSION
         store, is_stale, slow_s = machine.store, barrier is None, machine.slow_log.slower_than_s
         until_s = time.monotonic() + READS_S_MAX
         remaining = (
@@ -278,6 +277,7 @@ def start_blocking(
     (argv,) = request.argvs
 
     def refusal() -> KVError | None:
+        client.refresh_user()
         found = admit(client, [*argv])
         # Moving an existing element to another list needs no more memory.
         is_free = isinstance(found, OutOfMemoryError)

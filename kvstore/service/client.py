@@ -57,6 +57,8 @@ class Client:
         self.socket = ClientSocket(sock, address, service.node.loop)
         # None until authenticated. See ``kvstore/access/access_control.py``.
         self.user: User | None = None
+        # ``user`` is at least as new as this. Only ``refresh_user`` changes it.
+        self.acl_revision = service.store.acl_revision
         self.began_s = time.monotonic()
         # RESP or plain text; None before the first request.
         self.language: ClientProtocol | None = None
@@ -96,6 +98,13 @@ class Client:
         self.wake_for_pushes: Callable[[], None] = lambda: None
         # Its CLIENT TRACKING state: see ``kvstore/feeds/tracking/tracker.py``.
         self.cache: ClientCache | None = None
+
+    def refresh_user(self) -> None:
+        """Bring ``user`` and ``acl_revision`` up to date. Call it just before a request's admission."""
+        revision = self.service.machine.store.acl_revision  # first: another thread may be applying
+        if self.acl_revision < revision:
+            self.service.access.on_users_changed([self])
+            self.acl_revision = revision
 
     @property
     def is_unrestricted(self) -> bool:

@@ -1,4 +1,7 @@
-"""CLIENT PAUSE.
+"""CLIENT PAUSE, and the write pause of a migration: which clients of this node must wait.
+
+Both are replicated state (``kvstore/state/pause.py``, ``kvstore/state/migration.py``). A node may
+admit a write before it has heard of a pause. The store then refuses that write, and it waits here.
 
 Only client requests wait. Elections, replication and peer requests continue.
 """
@@ -6,34 +9,44 @@ Only client requests wait. Elections, replication and peer requests continue.
 from __future__ import annotations
 
 import threading
-import time
+from collections.abc import Callable
+
+from kvstore.state.local.apply_observers import SystemKeyObserver
+from kvstore.state.migration import MIGRATION_KEY
+from kvstore.state.pause import PAUSE_KEY, Pause
+from kvstore.state.state_machine import StoreMachine
 
 
 class ClientPause:
-    """A node's CLIENT PAUSE state."""
+    """Holds this node's clients while the state says that they are paused."""
 
-    def __init__(self) -> None:
+    def __init__(self, machine: StoreMachine, now_ms: Callable[[], int]) -> None:
+        """``now_ms`` returns the cluster time."""
+        self._machine = machine
+        self._now_ms = now_ms
         # Read without the lock, so requests pay almost nothing when there is no pause.
         self.is_active = False
-        self._only_writes = False
-        self._until_s = 0.0
-        self._changed = threading.Condition()  # notified when the pause ends
+        self._unreplicated = Pause()  # below PAUSE_LEVEL, where a message announces it
+        self._changed = threading.Condition()  # notified when a pause may have ended
+        machine.add_observer(SystemKeyObserver(self.wake, PAUSE_KEY, MIGRATION_KEY))
+        self.wake()
 
-    def begin(self, duration_s: float, *, only_writes: bool) -> None:
-        """Start a pause. If one is active, the later end and the stricter mode win."""
+    def set_unreplicated(self, duration_ms: int | None, *, only_writes: bool) -> None:
+        """Pause this node's clients alone, until it restarts at most. None ends that."""
         with self._changed:
-            now_s = time.monotonic()
-            until_s = now_s + duration_s
-            # On an idle node no request has noticed that the last pause has expired.
-            if self.is_active and self._until_s > now_s:
-                only_writes &= self._only_writes
-                until_s = max(until_s, self._until_s)
-            self._only_writes, self._until_s, self.is_active = only_writes, until_s, True
+            self._unreplicated = (
+                Pause()
+                if duration_ms is None
+                else self._unreplicated.extended(
+                    self._now_ms(), duration_ms, only_writes=only_writes
+                )
+            )
+            self.wake()
 
-    def end(self) -> None:
-        """End the pause and wake all paused clients."""
+    def wake(self) -> None:
+        """Make the waiting clients check again whether they must wait."""
         with self._changed:
-            self.is_active = False
+            self.is_active = self._left_ms(writes=True) > 0
             self._changed.notify_all()
 
     @property
@@ -45,12 +58,23 @@ class ClientPause:
         """Whether reads are paused too."""
         return self.is_active and self.wait_if_paused(writes=False, wait_s=0.0)
 
-    def wait_if_paused(self, *, writes: bool, wait_s: float) -> bool:
-        """Return whether the pause applies to a request. If so, wait up to ``wait_s`` first."""
+    def wait_if_paused(
+        self, *, writes: bool, wait_s: float, gives_up: Callable[[], bool] = lambda: False
+    ) -> bool:
+        """Return whether the pause applies to a request. If so, wait up to ``wait_s`` first.
+
+        It does not wait if ``gives_up``. Whoever makes that true calls ``wake`` afterwards.
+        """
         with self._changed:
-            left_s = self._until_s - time.monotonic()
-            self.is_active &= left_s > 0
-            if not self.is_active or (self._only_writes and not writes):
-                return False
-            self._changed.wait(min(left_s, wait_s))
-            return True
+            self.is_active = self._left_ms(writes=True) > 0
+            left_ms = self._left_ms(writes=writes)
+            if left_ms > 0 and wait_s and not gives_up():
+                self._changed.wait(min(left_ms / 1000, wait_s))
+            return left_ms > 0
+
+    def _left_ms(self, *, writes: bool) -> int:
+        store = self._machine.store
+        migration = store.migration
+        pauses = store.pause, self._unreplicated, Pause(migration.ends_ms if migration else 0)
+        ends_ms = [each.ends_ms for each in pauses if writes or not each.only_writes]
+        return max(ends_ms, default=0) - self._now_ms()

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from typing import Final
 
 from kvstore.errors import KVError, NotYetKnownError
@@ -29,8 +30,8 @@ from kvstore.state.entry_payload import (
 from kvstore.state.internal_entries import PURGE_KEYS_MAX, due_payloads
 from kvstore.state.state_machine import StoreMachine, write_results
 from kvstore.state.store import DATABASE_COUNT
-from kvstore.version import DATABASES_LEVEL
-from raft.core.errors import RaftError
+from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL
+from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
@@ -41,6 +42,9 @@ SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold
 # primary.
 CATCH_UP_TIMEOUT_S: Final = 0.1
 CRON_LOCK_S_MAX: Final = 0.01  # CPU time under the store lock to collect one batch of cron work
+# Set while a client's thread runs a handler. It raises KVError if the command would no longer be
+# admitted: a node that lags may have admitted it under old permissions.
+RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
 
 
 class Proposer:
@@ -81,13 +85,14 @@ class Proposer:
         sets: Sequence[FastPathSets] = (),
         tagged_sets: Sequence[tuple[BatchTag, FastPathSets]] = (),
         ack_before_apply: bool = False,
-        acl_index: int | None = None,
+        acl_revision: int | None = None,
         forward_to_leader: bool | None = None,
     ) -> None:
         """Propose ``sets``, ``tagged_sets`` and ``writes``. See ``RaftNode.propose_later``, also for errors.
 
-        ``forward_to_leader`` defaults to whether secondaries serve clients. ``acl_index`` is the
-        applied index at the time of the permission check, if there was one.
+        ``forward_to_leader`` defaults to whether secondaries serve clients. ``acl_revision`` is the
+        one under which clients' writes were admitted. If it turns out to be stale, or clients are
+        paused, the result is OutdatedError, or StaleAdmissionError for each write.
 
         At --max-memory, evictions are appended and produce extra results. Takes the store lock.
         """
@@ -95,13 +100,14 @@ class Proposer:
             self._forward_to_leader() if forward_to_leader is None else forward_to_leader
         )
         now_ms = self._timestamp_ms(forward_to_leader)
+        acl_revision, admitted_index = self._proof_of_admission(acl_revision)
         self._node.propose_later(
-            self._encode_payloads(now_ms, writes, sets, tagged_sets),
+            self._encode_payloads(now_ms, acl_revision, writes, sets, tagged_sets),
             on_done,
             ack_before_apply=ack_before_apply,
             forward_to_leader=forward_to_leader,
             needs_timestamp=not now_ms,
-            acl_index=acl_index,
+            admitted_index=admitted_index,
         )
 
     def propose(
@@ -109,7 +115,7 @@ class Proposer:
         writes: Sequence[Write],
         *,
         ack_before_apply: bool = False,
-        acl_index: int | None = None,
+        acl_revision: int | None = None,
         forward_to_leader: bool | None = None,
     ) -> PendingRequest:
         """Like ``propose_later``, but wait until the writes are applied."""
@@ -117,13 +123,28 @@ class Proposer:
             self._forward_to_leader() if forward_to_leader is None else forward_to_leader
         )
         now_ms = self._timestamp_ms(forward_to_leader)
+        acl_revision, admitted_index = self._proof_of_admission(acl_revision)
         return self._node.propose(
-            self._encode_payloads(now_ms, writes),
+            self._encode_payloads(now_ms, acl_revision, writes),
             ack_before_apply=ack_before_apply,
             forward_to_leader=forward_to_leader,
             needs_timestamp=not now_ms,
-            acl_index=acl_index,
+            admitted_index=admitted_index,
         )
+
+    def _proof_of_admission(self, acl_revision: int | None) -> tuple[int | None, int | None]:
+        """Return the ACL revision for the entries, and the ``admitted_index`` for Raft.
+
+        One of them at most: members below ACL_REVISION_LEVEL know only the index, which the primary
+        compares instead of each store. Raises OutdatedError.
+        """
+        store = self._machine.store
+        if acl_revision is None or store.cluster_level.level >= ACL_REVISION_LEVEL:
+            return acl_revision, None
+        index = store.applied_index  # first: no user has changed up to it, if none has by now
+        if acl_revision < store.acl_revision:
+            raise OutdatedError("users have changed; try again")
+        return None, index
 
     def _timestamp_ms(self, forward_to_leader: bool) -> int:
         """Return the timestamp for new entries, or 0 if the leader must assign it. May raise a RaftError."""
@@ -135,6 +156,7 @@ class Proposer:
     def _encode_payloads(
         self,
         now_ms: int,
+        acl_revision: int | None,
         writes: Sequence[Write],
         sets: Sequence[FastPathSets] = (),
         tagged_sets: Sequence[tuple[BatchTag, FastPathSets]] = (),
@@ -145,15 +167,15 @@ class Proposer:
             writes = [(each, argv[:2] if argv[:2] == _OPEN else argv) for each, argv in writes]
         payloads, sets_bytes = [], 0
         for group in batch_fast_path_sets(sets):
-            payloads.append(encode_set_commands(now_ms, group))
+            payloads.append(encode_set_commands(now_ms, group, (), acl_revision))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         for group, runs in batch_tagged_sets(tagged_sets) if tagged_sets else ():
-            payloads.append(encode_set_commands(now_ms, group, runs))
+            payloads.append(encode_set_commands(now_ms, group, runs, acl_revision))
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):
-            for payload, batch in encode_batches(now_ms, writes, level):
+            for payload, batch in encode_batches(now_ms, writes, level, acl_revision):
                 if now_ms:
                     store.cache_decoded(payload, now_ms, batch)
                 payloads.append(payload)
@@ -171,10 +193,13 @@ class Proposer:
 
         An empty value means that the key is absent. ``change`` is called again after a conflict. If
         it returns None, nothing is written and the result is False. Raises NotYetKnownError below
-        cluster level ``level``.
+        cluster level ``level``, and what the caller's ``RECHECK_ADMISSION`` raises.
         """
         while True:
             self.catch_up(forward_to_leader)  # raises a redirect if only the leader may do this
+            if recheck := RECHECK_ADMISSION.get():
+                RECHECK_ADMISSION.set(None)  # the command's own changes must not stop it half way
+                recheck()
             with self._machine.lock:
                 store = self._machine.store
                 present = store.cluster_level.level

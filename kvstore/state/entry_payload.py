@@ -4,7 +4,8 @@ An entry is stored and committed whole, but each of its commands succeeds or fai
 an *envelope*: its database, and its position in the client's session or batch session.
 
     format 4    a header, a column for each field of the envelopes that any of them has, the args;
-                or the header, the tags of any batches, and fast-path SETs as they were sent
+                or the header, the tags of any batches, and fast-path SETs as they were sent.
+                From level 9 on, the header of clients' writes ends with their ACL revision
     format 3    the same without envelopes: before level 6 they are encoded as args
     format 1    one command, with its envelope as args: for the servers' internal entries
     format 2    one command of a client session, at level 1
@@ -88,9 +89,12 @@ _BATCH_HEADER = struct.Struct(">BQII")
 _DATABASES, _SESSIONS = 1, 2  # a byte for each command; a SessionTag for each, 0 0 0 for none
 _BATCH_TAGS: Final = 8  # from level 8 on: a BatchTag for each, all 0 for none
 # Instead of columns: all commands are SETs without an envelope, and the rest is RESP.
-_SETS: Final = b"\x04"
+_SETS: Final = 4
 # Likewise with tags: the number of TaggedRuns, and these, precede the RESP.
-_TAGGED_SETS: Final = b"\x0c"
+_TAGGED_SETS: Final = 12
+# From level 9 on, beside any of those: an ACL revision follows that byte, and precedes the rest.
+_HAS_ACL_REVISION: Final = 16
+_WITH_ACL_REVISION = struct.Struct(">BQ")
 _ENVELOPES_BYTE: Final = bytes([_FORMAT_ENVELOPES])
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
@@ -168,19 +172,34 @@ def _encode(
     return b"".join((header, columns, struct.pack(f">{len(sizes)}I", *sizes), *args))
 
 
-def encode_batch(now_ms: int, writes: Sequence[Write], level: int) -> bytes:
-    """Encode validated commands that are proposed together, and a timestamp, as ``Entry.data``."""
+def encode_batch(
+    now_ms: int, writes: Sequence[Write], level: int, acl_revision: int | None = None
+) -> bytes:
+    """Encode validated commands that are proposed together, and a timestamp, as ``Entry.data``.
+
+    ``acl_revision`` is the one under which clients' writes were admitted. It needs level 9.
+    """
     if level < ENVELOPES_LEVEL:
         return encode_argvs(now_ms, [*map(inline_envelope, writes)])
     envelopes, commands = zip(*writes, strict=True)
-    columns = b"\0" if envelopes.count(NO_ENVELOPE) == len(writes) else _encode_columns(envelopes)
-    return _encode(_FORMAT_ENVELOPES, now_ms, commands, columns)
+    has_none = envelopes.count(NO_ENVELOPE) == len(writes)
+    which, columns = (0, b"") if has_none else _encode_columns(envelopes)
+    return _encode(
+        _FORMAT_ENVELOPES, now_ms, commands, _encode_which(which, acl_revision) + columns
+    )
 
 
-def _encode_columns(envelopes: Sequence[Envelope]) -> bytes:
+def _encode_which(which: int, acl_revision: int | None) -> bytes:
+    """Encode the byte that says which columns follow, and the ACL revision if there is one."""
+    if acl_revision is None:
+        return bytes((which,))
+    return _WITH_ACL_REVISION.pack(which | _HAS_ACL_REVISION, acl_revision)
+
+
+def _encode_columns(envelopes: Sequence[Envelope]) -> tuple[int, bytes]:
     databases, sessions, tags = zip(*envelopes, strict=True)
     which = _DATABASES * any(databases) | _SESSIONS * any(sessions) | _BATCH_TAGS * any(tags)
-    columns = [bytes((which,))]
+    columns = []
     if which & _DATABASES:
         columns.append(bytes(databases))
     if which & _SESSIONS:
@@ -188,11 +207,11 @@ def _encode_columns(envelopes: Sequence[Envelope]) -> bytes:
         columns.append(struct.pack(f">{3 * len(sessions)}Q", *numbers))
     if which & _BATCH_TAGS:
         columns += [_BATCH_TAG.pack(*(tag or _NO_BATCH_TAG)) for tag in tags]
-    return b"".join(columns)
+    return which, b"".join(columns)
 
 
 def encode_batches(
-    now_ms: int, writes: Sequence[Write], level: int
+    now_ms: int, writes: Sequence[Write], level: int, acl_revision: int | None = None
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
     """Encode ``writes`` as few entries, and yield each payload with its commands.
 
@@ -202,7 +221,7 @@ def encode_batches(
     if level == 1:
         yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
         return
-    payload = encode_batch(now_ms, writes, level)
+    payload = encode_batch(now_ms, writes, level, acl_revision)
     if len(payload) <= BATCH_BYTES_MAX or len(writes) == 1:  # the common case
         yield payload, writes
         return
@@ -211,10 +230,10 @@ def encode_batches(
         command_bytes = 4 + 4 * len(argv) + sum(map(len, argv))
         size_bytes += command_bytes
         if size_bytes > BATCH_BYTES_MAX and end > begin:
-            yield encode_batch(now_ms, writes[begin:end], level), writes[begin:end]
+            yield encode_batch(now_ms, writes[begin:end], level, acl_revision), writes[begin:end]
             begin, size_bytes = end, command_bytes
     rest = writes[begin:]
-    yield encode_batch(now_ms, rest, level), rest
+    yield encode_batch(now_ms, rest, level, acl_revision), rest
 
 
 def batch_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
@@ -246,14 +265,17 @@ def batch_tagged_sets(
         yield merged, runs
 
 
-def encode_set_commands(now_ms: int, sets: FastPathSets, runs: TaggedRuns = ()) -> bytes:
+def encode_set_commands(
+    now_ms: int, sets: FastPathSets, runs: TaggedRuns = (), acl_revision: int | None = None
+) -> bytes:
     """Encode a group of fast-path SETs as ``Entry.data``. ``runs`` cover all of them, or none."""
     count = len(sets.keys)
     header = _BATCH_HEADER.pack(_FORMAT_ENVELOPES, now_ms, count, SET_ARGC * count)
+    header += _encode_which(_TAGGED_SETS if runs else _SETS, acl_revision)
     if not runs:
-        return header + _SETS + sets.data
+        return header + sets.data
     packed = [_RUN.pack(*tag, run_count) for tag, run_count in runs]
-    return b"".join((header, _TAGGED_SETS, _RUNS_COUNT.pack(len(runs)), *packed, sets.data))
+    return b"".join((header, _RUNS_COUNT.pack(len(runs)), *packed, sets.data))
 
 
 def with_timestamp(data: bytes, now_ms: int) -> bytes:
@@ -273,6 +295,22 @@ def payload_timestamp(data: bytes) -> int:
     return int(now_ms)
 
 
+def payload_acl_revision(data: bytes) -> int | None:
+    """Decode only the ACL revision; None if there is none, as in the servers' own entries."""
+    at = _BATCH_HEADER.size
+    if len(data) > at and data[0] == _FORMAT_ENVELOPES and data[at] & _HAS_ACL_REVISION:
+        return int.from_bytes(data[at + 1 : at + _WITH_ACL_REVISION.size])
+    return None
+
+
+def _decode_which(data: bytes) -> tuple[int, int]:
+    """Decode which columns a payload of format 4 has, and where they begin."""
+    at = _BATCH_HEADER.size
+    if (which := data[at]) & _HAS_ACL_REVISION:
+        return which ^ _HAS_ACL_REVISION, at + _WITH_ACL_REVISION.size
+    return which, at + 1
+
+
 def decode_set_commands(
     data: bytes, known: dict[bytes, FastPathSets] | None = None
 ) -> tuple[int, FastPathSets, TaggedRuns] | None:
@@ -281,9 +319,10 @@ def decode_set_commands(
     ``known`` has SETs that are parsed already, by their bytes. A match is used, and removed from
     it.
     """
-    at = _BATCH_HEADER.size + 1
-    kind = data[at - 1 : at]
-    if data[:1] != _ENVELOPES_BYTE or (kind != _SETS and kind != _TAGGED_SETS):
+    if len(data) <= _BATCH_HEADER.size or data[0] != _FORMAT_ENVELOPES:
+        return None
+    kind, at = _decode_which(data)
+    if kind != _SETS and kind != _TAGGED_SETS:
         return None
     now_ms, count, args_count = _batch_header(data)
     runs: TaggedRuns = ()
@@ -360,9 +399,7 @@ def _batch_header(data: bytes) -> tuple[int, int, int]:
 
 def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
     now_ms, count, args_count = _batch_header(data)
-    at = _BATCH_HEADER.size
-    which = data[at]
-    at += 1
+    which, at = _decode_which(data)
     if not which:
         return now_ms, [*zip(repeat(NO_ENVELOPE), _decode_commands(data, at, count, args_count))]
     if which & ~(_DATABASES | _SESSIONS | _BATCH_TAGS):

@@ -11,13 +11,13 @@ import json
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from kvstore.errors import KVError, MovedAwayError, NoPrimaryError
+from kvstore.errors import KVError, MovedAwayError, StaleAdmissionError
 from kvstore.slot_map import Shard, parse_shards
 
 MIGRATION_KEY: Final = b"handover"  # the name of the system key
 
 
-class WritesPausedError(NoPrimaryError):
+class WritesPausedError(StaleAdmissionError):
     """Writes are paused for a migration. Not executed; clients see it only if the pause lasts."""
 
     def __init__(self) -> None:

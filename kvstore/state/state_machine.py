@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import re
 import sys
 import threading
 import time
@@ -24,17 +25,18 @@ from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
-from kvstore.errors import from_raft
+from kvstore.errors import StaleAdmissionError, from_raft
 from kvstore.protocol.replies import OK, Argv
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
 from kvstore.state.internal_entries import purge_request
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, notify_observers
 from kvstore.state.local.slow_log import SlowLog
-from kvstore.state.migration import MIGRATION_KEY, WritesPausedError
+from kvstore.state.migration import MIGRATION_KEY
+from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_schema import StateHeader
-from kvstore.state.store import SETTINGS, Flush, KeyValueStore, Result
+from kvstore.state.store import SETTINGS, USER, Flush, KeyValueStore, Result
 from kvstore.state.transactions import watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
 from raft.core import state_machine
@@ -46,7 +48,8 @@ from raft.requests.pending import PendingRequest
 
 log = logging.getLogger(__name__)
 
-PAUSE_ENTRY_BYTES_MAX: Final = 256  # of an entry that pauses all writes
+# An entry that sets one of these system keys has its name just after that of the command.
+_REFUSING_COMMAND: Final = re.compile(b"SYSTEM(?:%b|%b|%b)" % (MIGRATION_KEY, PAUSE_KEY, USER))
 DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if it was deleted
 # Entries are applied at this rate while a save holds too many old values. They never stop: writes
 # would time out.
@@ -106,9 +109,6 @@ class StoreMachine(state_machine.StateMachine):
         self.save_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
         self._flush: Flush | None = None  # of the save in progress
         self._batch_saved = threading.Condition()  # notified when that save has freed old values
-        # ``on_users`` has been called for all changes up to here.
-        self.users_index = self.store.applied_index
-        self.notified_users_revision = self.store.users_revision
 
     # ---- By one thread at a time ----
 
@@ -123,8 +123,6 @@ class StoreMachine(state_machine.StateMachine):
 
     def _report(self, changes: AppliedChanges) -> None:
         notify_observers(self.local.observers, methodcaller("on_applied", changes))
-        self.notified_users_revision = self.store.users_revision
-        self.users_index = self.store.applied_index
 
     @property
     def started_index(self) -> int:
@@ -235,12 +233,10 @@ class StoreMachine(state_machine.StateMachine):
         return with_timestamp(command, now_ms)
 
     def may_refuse_others(self, command: bytes) -> bool:
-        # The entry that pauses all writes is short. A false positive does no harm.
-        return len(command) < PAUSE_ENTRY_BYTES_MAX and MIGRATION_KEY in command
+        return _REFUSING_COMMAND.search(command) is not None  # a false positive does no harm
 
-    @property
-    def refuses(self) -> bool:
-        return self.store.migration is not None
+    def may_refuse(self, command: bytes) -> bool:
+        return self.store.migration is not None or self.store.is_admission_stale(command)
 
     @property
     def clock_offset_ms(self) -> int:
@@ -390,9 +386,10 @@ def write_results(pending: PendingRequest, count: int) -> Sequence[Result]:
     return list(itertools.chain.from_iterable(pending.results))[:count]
 
 
-def rejected_by_migration_pause(results: Sequence[Result]) -> bool:
-    """Whether none of these writes was executed, because writes are paused for a migration."""
-    return type(results[0][0]) is WritesPausedError and type(results[-1][0]) is WritesPausedError
+def needs_new_admission(results: Sequence[Result]) -> bool:
+    """Whether none of these writes was executed, because users have changed or writes are paused."""
+    first, last = results[0][0], results[-1][0]
+    return isinstance(first, StaleAdmissionError) and isinstance(last, StaleAdmissionError)
 
 
 def snapshot_position(header: StateHeader) -> Snapshot:

@@ -42,7 +42,7 @@ from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, 
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, Keyspace, SystemKeyspace
-from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError
+from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import (
@@ -69,12 +69,14 @@ from kvstore.state.entry_payload import (
     Write,
     decode_payload,
     decode_set_commands,
+    payload_acl_revision,
 )
 from kvstore.state.forwarded_script_entries import decode_script_result
 from kvstore.state.local.apply_observers import ScriptResult, notify_observers
 from kvstore.state.local.local_state import LocalState
 from kvstore.state.local.released_members import ReleasedMembers
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
+from kvstore.state.pause import PAUSE_KEY, Pause
 from kvstore.state.replica_stream import (
     REPLICA_STREAM,
     ReplicaStream,
@@ -89,7 +91,13 @@ from kvstore.state.unacked_pops import (
     decode_pop_undo_record,
     encode_pop_undo_record,
 )
-from kvstore.version import BLOCKS_LEVEL, DRAWS_LEVEL, PROGRAM, SESSION_ORDER_LEVEL
+from kvstore.version import (
+    ACL_REVISION_LEVEL,
+    BLOCKS_LEVEL,
+    DRAWS_LEVEL,
+    PROGRAM,
+    SESSION_ORDER_LEVEL,
+)
 from raft.core.chunks import ChunkAssembler
 from raft.core.errors import NewerProgramNeededError
 from raft.core.messages import FIRST_VERSION
@@ -124,6 +132,8 @@ _POSITION_BITS: Final = 20
 
 # The names of the system keys. The prefix of a user's ACL rules (``kvstore/access/users.py``).
 USER: Final = b"user "
+# Its version is the ACL revision, from ACL_REVISION_LEVEL on.
+ACL_REVISION: Final = b"acl revision"
 # Set once members must authenticate with the secret (``raft/transport/peer_auth.py``).
 PEER_AUTH_REQUIRED: Final = b"proofs needed"
 # All function libraries (``kvstore/state/function_libraries.py``).
@@ -219,7 +229,10 @@ class KeyValueStore(ReleasedMembers):
             *self._tables,
             _with_hash_weight(self._system),
         )
-        self.users_revision = 0  # of the last change of what a user may do
+        # No user has changed since this revision. A request that was admitted under an earlier
+        # one must be admitted again.
+        self.acl_revision = 0
+        self.pause = Pause()
         self.scripts: dict[bytes, int] = {}  # the size of each loaded script, the oldest first
         # Forwarded script requests that wait for the primary, by name.
         self.forwarded_scripts: dict[bytes, bytes] = {}
@@ -315,7 +328,8 @@ class KeyValueStore(ReleasedMembers):
             return []
         now_ms, sets, runs = found
         self.context.now_ms = self._advance_time(now_ms)
-        if self.migration is not None or (runs and not self._try_keep_sets(runs)):
+        is_refused = self.migration is not None or self.is_admission_stale(data)
+        if is_refused or (runs and not self._try_keep_sets(runs)):
             return []  # ``apply_steps`` refuses them one by one
         self.keys.put_all(sets.keys, sets.values)
         if observers := self.local.write_observers:
@@ -323,6 +337,16 @@ class KeyValueStore(ReleasedMembers):
             self.local.touched.clear()
         self.skip(index)
         return [(OK, self.revision)] * len(sets)
+
+    def is_admission_stale(self, data: bytes) -> bool:
+        """Whether an entry holds clients' writes that would not be admitted in this state.
+
+        Their node did not know yet that a user has changed, or that clients are paused.
+        """
+        revision = payload_acl_revision(data)
+        return revision is not None and (
+            revision < self.acl_revision or self.last_stamp_ms < self.pause.ends_ms
+        )
 
     def _try_keep_sets(self, runs: TaggedRuns) -> bool:
         """Record batches of SETs in their sessions. Does nothing if any of them may be refused."""
@@ -362,12 +386,15 @@ class KeyValueStore(ReleasedMembers):
         # A command that changes the level is an entry of its own.
         is_level_1 = self.cluster_level.level == 1
         self._log_position = index if is_level_1 else index << _POSITION_BITS
+        is_stale = self.is_admission_stale(data)
         for (envelope, argv), function in zip(writes, functions, strict=True):
             context.now_ms = now_ms  # a read may have come between two steps
             context.next_revision = index if is_level_1 else context.revision + 1
             reply: Reply
             try:
-                if self.migration is not None and _changes_keys(argv, function):
+                if is_stale:
+                    reply = StaleAdmissionError()
+                elif self.migration is not None and _changes_keys(argv, function):
                     reply = _reply_during_migration(argv, self.migration)
                 elif envelope is NO_ENVELOPE and function is not None:
                     reply = function(keys, argv)
@@ -760,6 +787,9 @@ class KeyValueStore(ReleasedMembers):
             name.removeprefix(DELIVERY): None for name in store._system if name.startswith(DELIVERY)
         }
         store.context.revision = revision
+        # At lower levels it is not saved, so any write may have changed a user.
+        store.acl_revision = store.system_version(ACL_REVISION) or revision
+        store.pause = Pause.decode(store.system_value(PAUSE_KEY))
         store.parts = ChunkAssembler(parts)
         store.stream = None if stream is None else ReplicaStream.load(stream)
         store.sessions.keep_digests = cluster_level.level > 1
@@ -799,8 +829,10 @@ class KeyValueStore(ReleasedMembers):
             self._system.delete(name)
         if name == MIGRATION_KEY:
             self.migration = MigrationState.decode(text)
-        if name.startswith(USER) or name == MIGRATION_KEY:
-            self.users_revision = self.context.revision
+        if name == PAUSE_KEY:
+            self.pause = Pause.decode(text)
+        if name.startswith(USER):
+            self._advance_acl_revision()
         if name.startswith(SCRIPT):
             self._index_script(name.removeprefix(SCRIPT), text)
         if name == DATABASE_COUNT:
@@ -812,6 +844,11 @@ class KeyValueStore(ReleasedMembers):
         self.local.changes.system_keys.append(name)
         self.update_observers()
         return 1
+
+    def _advance_acl_revision(self) -> None:
+        if self.cluster_level.level >= ACL_REVISION_LEVEL:
+            self._system.put(ACL_REVISION, b"yes")
+        self.acl_revision = self.context.revision
 
     def _index_script(self, sha: bytes, text: bytes) -> None:
         self.scripts.pop(sha, None)
@@ -995,16 +1032,21 @@ class KeyValueStore(ReleasedMembers):
                 # A script that ran at the old level has drawn other members: it must run again.
                 self.context.revision = self.context.next_revision
             self._set_cluster_level(self.cluster_level._replace(level=level, version=version))
+            if level >= ACL_REVISION_LEVEL and not self.system_version(ACL_REVISION):
+                self._advance_acl_revision()  # from now on it is the same on all nodes
         return OK
 
     def _apply_client_state_reset(self, keys: Keyspace, argv: Argv) -> Reply:
-        """RENEW: reset sessions, script requests and streams, as an earlier cluster's clients may live."""
+        """RENEW: reset sessions, script requests, pauses and streams, as an earlier cluster's clients may live."""
         self._close_sessions()
         for name in [*self.forwarded_scripts]:
             self._set_script_request(name, b"")
         if self.migration is not None:  # these keys are here, wherever others have gone
             self._set_system_keeping_revision(MIGRATION_KEY, b"")
             self.migration = None
+        if self.system_version(PAUSE_KEY):
+            self._set_system_keeping_revision(PAUSE_KEY, b"")
+            self.pause = Pause()
         if self.system_version(REPLICA_STREAM):
             self._system.delete(REPLICA_STREAM)
             self._update_replica_stream(b"")

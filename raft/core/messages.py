@@ -209,7 +209,7 @@ class Proposal(NamedTuple):
     stream: int
     number: int
     commands: tuple[bytes, ...]  # some may be of the type ``EntryChunk``
-    acl_index: int = 0  # the lowest of the callers': see ``RaftNode.reject_older_than``
+    admitted_index: int = 0  # the lowest of the callers': see ``RaftNode.reject_older_than``
 
 
 class RejectReason(IntEnum):

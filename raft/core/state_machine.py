@@ -111,6 +111,13 @@ class StateMachine(Protocol):
         """Whether the state is such that commands are refused because of an earlier one."""
         return False
 
+    def may_refuse(self, command: bytes) -> bool:
+        """Whether ``command`` may be refused if it is applied to the present state.
+
+        Called with the node's lock held, for ``ack_before_apply`` writes.
+        """
+        return self.refuses
+
     @property
     def clock_offset_ms(self) -> int:
         """How far Unix time was agreed to be ahead of cluster time."""

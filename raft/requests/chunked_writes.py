@@ -125,7 +125,7 @@ class ChunkedWrites:
             *(pending.term, self._deadline_s(len(write.chunk)), self._on_chunk_done),
             [*drops, write.chunk],
             forward_to_leader=pending.forward_to_leader,
-            acl_index=pending.acl_index,
+            admitted_index=pending.admitted_index,
         )
         self._write(sent)
         self._sent, self._is_chunk_done = sent, False

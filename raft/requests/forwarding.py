@@ -105,16 +105,18 @@ class Forwarder:
             batch = ForwardedBatch(core.term, self._number, writes.take_batch())
             writes.record_forwarded(batch)
             commands = [command for pending in batch.writes for command in pending.commands]
-            acl_index = min(pending.acl_index for pending in batch.writes)
-            proposals.append(self._proposal(batch.number, tuple(commands), acl_index))
+            admitted_index = min(pending.admitted_index for pending in batch.writes)
+            proposals.append(self._proposal(batch.number, tuple(commands), admitted_index))
             self._silent_ticks = 0
         return proposals
 
-    def _proposal(self, number: int, commands: tuple[bytes, ...], acl_index: int = 0) -> Proposal:
+    def _proposal(
+        self, number: int, commands: tuple[bytes, ...], admitted_index: int = 0
+    ) -> Proposal:
         core = self._core
         assert core.leader_id is not None
         ids = core.member_id, core.leader_id, core.term
-        return Proposal(*ids, self._boot, self._stream, number, commands, acl_index)
+        return Proposal(*ids, self._boot, self._stream, number, commands, admitted_index)
 
     def on_reply(self, reply: ProposalReply) -> Sequence[PendingRequest]:
         """Handle the leader's reply. Returns the writes that fail because of it."""

@@ -25,7 +25,7 @@ class PendingRequest:
 
     __slots__ = (
         *(
-            "acl_index",
+            "admitted_index",
             "ack_before_apply",
             "cluster_ms",
             "commands",
@@ -55,7 +55,7 @@ class PendingRequest:
         *,
         forward_to_leader: bool = False,
         needs_timestamp: bool = False,
-        acl_index: int = 0,
+        admitted_index: int = 0,
     ) -> None:
         """A read has no ``commands``."""
         self.term = term
@@ -66,7 +66,7 @@ class PendingRequest:
         self.forward_to_leader = forward_to_leader
         # A write has no timestamp yet, or a read needs the leader to log one first.
         self.needs_timestamp = needs_timestamp
-        self.acl_index = acl_index  # of a write: see ``RaftNode.reject_older_than``
+        self.admitted_index = admitted_index  # of a write: see ``RaftNode.reject_older_than``
         # A write's first unapplied and last log index. A read has next_index 0, and last_index is
         # the lowest index that it must see.
         self.next_index = self.last_index = 0

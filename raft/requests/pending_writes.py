@@ -230,9 +230,9 @@ class PendingWrites:
             self._queued.remove(pending)
             self.queued_bytes -= pending.size_bytes
 
-    def reject_stale_acl_writes(self, acl_index: int) -> list[PendingRequest]:
-        """Fail the queued writes whose ``acl_index`` is below this one."""
-        outdated = [pending for pending in self._queued if pending.acl_index < acl_index]
+    def reject_admitted_before(self, admitted_index: int) -> list[PendingRequest]:
+        """Fail the queued writes whose ``admitted_index`` is below this one."""
+        outdated = [pending for pending in self._queued if pending.admitted_index < admitted_index]
         if not outdated:
             return []
         self._remove(outdated)

@@ -103,7 +103,7 @@ class RequestTracker:
         self._chunked_writes = ChunkedWrites(
             core.config, rng, self._write_unchunked, self.deadline_s
         )
-        self.min_acl_index = 0  # see ``RaftNode.reject_older_than``
+        self.min_admitted_index = 0  # see ``RaftNode.reject_older_than``
         self._refusing_index = 0  # up to here the log may have commands that refuse later ones
         # Writes that are applied, but may not be acknowledged yet.
         self._held_for_lease: list[PendingRequest] = []
@@ -317,21 +317,21 @@ class RequestTracker:
 
     def _propose(self, pending: PendingRequest) -> None:
         self._check_writable()
-        if pending.acl_index < self.min_acl_index:
+        if pending.admitted_index < self.min_admitted_index:
             raise OutdatedError("the state has changed; try again")
         commands = pending.commands
         if pending.needs_timestamp:
             commands = self._with_timestamps(commands)
-        if pending.ack_before_apply and not self._is_write_success_certain:
+        if pending.ack_before_apply and not self._is_success_certain(commands):
             pending.ack_before_apply = False
         self.writes.record_appended(pending, self._core.propose(commands), self._core.term)
         self._track_refusing_commands(commands)
 
-    @property
-    def _is_write_success_certain(self) -> bool:
-        """Whether nothing in the log or the state may refuse a write that comes now."""
+    def _is_success_certain(self, commands: Sequence[bytes]) -> bool:
+        """Whether nothing in the log or the state may refuse these commands if they come now."""
         # In this order: when an entry counts as applied, the state has what it says.
-        return self._applier.applied_index >= self._refusing_index and not self._machine.refuses
+        is_applied = self._applier.applied_index >= self._refusing_index
+        return is_applied and not any(map(self._machine.may_refuse, commands))
 
     def _track_refusing_commands(self, commands: Sequence[bytes]) -> None:
         """Record whether ``commands``, just appended, may refuse later ones."""
@@ -375,7 +375,7 @@ class RequestTracker:
         if self._chunked_writes.waiting:
             self._finish_failed(self._chunked_writes.advance())
         if self.writes.has_queued:
-            self._finish_failed(self.writes.reject_stale_acl_writes(self.min_acl_index))
+            self._finish_failed(self.writes.reject_admitted_before(self.min_admitted_index))
             if self._has_writable_leader:
                 self._finish_failed(self.writes.fail_held_writes_for_retry())
         if self._core.role is not Role.LEADER:
@@ -418,7 +418,7 @@ class RequestTracker:
         self._check_writable()
         if self._core.membership.get(proposal.sender) is None:
             raise NoLeaderError("the sender is not a member")
-        if proposal.acl_index < self.min_acl_index:
+        if proposal.admitted_index < self.min_admitted_index:
             raise OutdatedError("the follower will know as soon as it has applied as much")
         self._core.propose(self._with_timestamps(commands), mark=mark)
         self._track_refusing_commands(commands)

@@ -300,7 +300,7 @@ def encode_message(cluster_id: str, message: Message) -> bytes:
         )
     if isinstance(message, Proposal):
         commands = message.commands
-        numbers = _PROPOSAL.pack(*message[2:6], message.acl_index, len(commands))
+        numbers = _PROPOSAL.pack(*message[2:6], message.admitted_index, len(commands))
         lengths = [len(each) | _IS_CHUNK * (type(each) is EntryChunk) for each in commands]
         sizes = struct.pack(f">{len(commands)}I", *lengths)
         return _build_frame(FrameType.PROPOSAL, ids, numbers + sizes, *commands)
@@ -429,7 +429,7 @@ class FrameDecoder:
 
 def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Proposal:
     """Raises ValueError or struct.error."""
-    *numbers, acl_index, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
+    *numbers, admitted_index, count = _PROPOSAL.unpack_from(frame, _HEADER.size)
     at = _HEADER.size + _PROPOSAL.size
     lengths = struct.unpack_from(f">{count}I", frame, at)
     ends = [*accumulate([each & ~_IS_CHUNK for each in lengths], initial=at + 4 * count)]
@@ -439,7 +439,7 @@ def _decode_proposal(frame: memoryview, sender: MemberId, to: MemberId) -> Propo
         _decode_chunk(frame[begin:end]) if length & _IS_CHUNK else bytes(frame[begin:end])
         for length, (begin, end) in zip(lengths, pairwise(ends), strict=True)
     )
-    return Proposal._make((sender, to, *numbers, commands, acl_index))
+    return Proposal._make((sender, to, *numbers, commands, admitted_index))
 
 
 def _decode_chunk(data: memoryview) -> EntryChunk:

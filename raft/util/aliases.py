@@ -96,7 +96,8 @@ RENAMED: Final[Mapping[str, str]] = {
 # Of RaftNode.
 NODE_MEMBERS: Final = {"outdate": "reject_older_than", "stands_still": "halt_reason"}
 NODE_KEYWORDS: Final = {
-    "basis": "acl_index",
+    "acl_index": "admitted_index",
+    "basis": "admitted_index",
     "blind": "ack_before_apply",
     "may_follow": "forward_to_leader",
     "needs_stamp": "needs_timestamp",

@@ -46,7 +46,7 @@ from kvstore.commands.blocking_conditions import (
 from kvstore.commands.registry import keys_of, lookup, wait_ms
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.local_key_state import LocalKeyState
-from kvstore.errors import KVError, from_raft
+from kvstore.errors import KVError, StaleAdmissionError, from_raft
 from kvstore.feeds.blocking.pop_acks import Delivery, OnOutcome, PopAcks
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.feeds.tracking.tracker import Tracker
@@ -54,8 +54,7 @@ from kvstore.feeds.tracking.tracking_table import ClientCache
 from kvstore.protocol.replies import NULL_ARRAY, Argv
 from kvstore.state.entry_payload import IN_DATABASE, IS_BLOCKING, BatchTag, Write, with_batch_tag
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
-from kvstore.state.migration import WritesPausedError
-from kvstore.state.state_machine import StoreMachine, write_results
+from kvstore.state.state_machine import StoreMachine, needs_new_admission, write_results
 from kvstore.state.store import Result
 from raft.core.errors import (
     AskAgainError,
@@ -183,7 +182,7 @@ class BlockedClients(ApplyObserver):
         pause: PauseState,
         tracking: Tracker,
     ) -> None:
-        """``propose`` takes the writes, a completion callback, and the ACL index of their check.
+        """``propose`` takes the writes, a completion callback, and the ACL revision of their check.
 
         ``defer_if_closed`` is the ``WriteGate``'s. ``forward_to_leader`` reports whether this node
         serves clients as a secondary.
@@ -454,7 +453,7 @@ class BlockedClients(ApplyObserver):
         found: Iterable[tuple[BlockedClient, Argv | KVError | None]],
         read: Mapping[BlockedClient, Result],
     ) -> None:
-        acl_index = self._machine.users_index
+        acl_revision = self._machine.store.acl_revision  # before the clients are checked
         may_write = not self._pause.pauses_writes
         pops: list[tuple[BlockedClient, Argv]] = []
         not_caught_up: list[BlockedClient] = []
@@ -483,7 +482,7 @@ class BlockedClients(ApplyObserver):
             self._start_barrier(not_caught_up)
         # A NOLOOP client needs entries that hold only its own writes.
         for _, together in itertools.groupby(pops, lambda each: each[0].cache):
-            self._start_pops([*together], acl_index)
+            self._start_pops([*together], acl_revision)
 
     def _wait_for_end_of_pause(self, client: BlockedClient) -> None:
         self._clear_in_flight(client)
@@ -539,7 +538,7 @@ class BlockedClients(ApplyObserver):
             else:
                 self._schedule_recheck(client)
 
-    def _start_pops(self, pops: Sequence[tuple[BlockedClient, Argv]], acl_index: int) -> None:
+    def _start_pops(self, pops: Sequence[tuple[BlockedClient, Argv]], acl_revision: int) -> None:
         in_flight = InFlightPops(pops)
         with self._in_flight_lock:
             self._in_flight.append(in_flight)
@@ -548,7 +547,7 @@ class BlockedClients(ApplyObserver):
         if acks := self._pop_acks.take_acks():  # they need no entry of their own
             write, on_acks = acks
             writes.append(write)
-        propose = partial(self._propose_pops, clients, writes, in_flight, acl_index, on_acks)
+        propose = partial(self._propose_pops, clients, writes, in_flight, acl_revision, on_acks)
         if not self._defer_if_closed(propose):
             propose()
 
@@ -567,7 +566,7 @@ class BlockedClients(ApplyObserver):
         clients: Sequence[BlockedClient],
         writes: Sequence[Write],
         in_flight: InFlightPops,
-        acl_index: int,
+        acl_revision: int,
         on_acks: OnOutcome | None,
     ) -> None:
         """Propose the pops. Any thread, as the gate may defer this. Continues in ``_on_pops_done``."""
@@ -575,12 +574,13 @@ class BlockedClients(ApplyObserver):
 
         def on_done(end: PendingRequest) -> None:
             if on_acks is not None:
-                on_acks(end.error)
+                is_refused = needs_new_admission(write_results(end, len(writes))[-1:])
+                on_acks(end.error or (OutdatedError() if is_refused else None))
             self._call_on_loop(partial(self._on_pops_done, clients, proposed_s, end))
             self._call_on_loop(partial(self._done.append, in_flight))
 
         try:
-            self._propose(writes, on_done, acl_index)
+            self._propose(writes, on_done, acl_revision)
         except RaftError as error:
             if on_acks is not None:
                 on_acks(error)
@@ -614,8 +614,7 @@ class BlockedClients(ApplyObserver):
             self._clear_in_flight(client)
             is_error = isinstance(result[0], KVError)
             if is_error:
-                # Stopped writes resume soon.
-                is_final = not was_early and type(result[0]) is not WritesPausedError
+                is_final = not (was_early or isinstance(result[0], StaleAdmissionError))
             else:
                 is_final = client.delivery is None or self._pop_acks.is_pending(client.delivery)
             if result[0] is not None and result[0] is not NULL_ARRAY and is_final:

@@ -27,7 +27,6 @@ from kvstore.service.client import Client
 from kvstore.service.client_socket import ClientSocket
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.local.apply_observers import SystemKeyObserver
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.requests.pending import PendingRequest
@@ -245,42 +244,6 @@ def test_denial_when_it_is_in_a_transaction_then_the_log_says_so(server: TCPServ
     for _ in range(4):
         talk.file.readline()
     assert [entry["context"] for entry in acl(server, "LOG")] == ["multi", "toplevel"]
-
-
-def test_change_of_users_when_its_entry_is_applied_in_steps_then_older_writes_are_rejected(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The users change while ``applied_index`` is still that of the entry before."""
-    with client_of(server) as client:
-        client.set("k", "v")
-        admitted_at = node.machine.users_index
-        monkeypatch.setattr("raft.core.state_machine.APPLY_S_MAX", -1.0)
-
-        client.acl_setuser("ann", enabled=True)
-        client.set("k", "later")
-
-    assert node.driver.tracker.min_acl_index == admitted_at + 1
-
-
-@pytest.mark.usefixtures("whole_entries")
-def test_write_when_checked_by_old_rules_then_its_acl_index_shows_it(
-    server: TCPServer, node: PromptNode
-) -> None:
-    """A change reaches the state briefly before it reaches all clients."""
-    machine = node.machine
-    indexes = []
-
-    def users_changed() -> None:
-        indexes.append((machine.users_index, machine.store.applied_index))
-
-    machine.add_observer(SystemKeyObserver(users_changed, b"user "))
-    with client_of(server) as client:
-        client.set("k", "v")
-        known = machine.users_index
-        client.acl_setuser("ann", enabled=True)
-
-    assert indexes == [(known, known + 1)]
-    assert machine.users_index == known + 1
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from kvstore.handlers.connection_commands import NAME_BYTES_MAX
 from kvstore.protocol.resp import encode_request
 from kvstore.server.executor import answer_admin_request
 from kvstore.server.listener import TCPServer
-from kvstore.service.client_pause import ClientPause
+from kvstore.state.pause import Pause
 from kvstore.version import PROGRAM
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
@@ -164,15 +164,19 @@ def test_pause_when_a_client_is_killed_meanwhile_then_its_write_is_not_done(
         assert operator.get("n") is None
 
 
-def test_pause_when_the_node_steps_down_then_its_clients_are_redirected(
-    server: TCPServer,
+def test_pause_when_the_node_closes_its_clients_then_they_are_refused(
+    server: TCPServer, node: PromptNode
 ) -> None:
-    """And one that is gone is held no longer."""
+    """The pause holds at the other nodes too, so their writes must not execute here."""
+    agree_on(node.store, PROGRAM.level)
     talk = RawClient(server)
-    talk.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n")
+    talk.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n", "INCR n")
     talk.expect("+OK")
+
     server.close_clients()
-    talk.expect(":1")
+
+    assert [line.split()[0] for line in talk.file] == [b"-LOADING"] * 2
+    assert b"n" not in node.store.keys
 
 
 def test_unblock_when_a_client_waits_for_others_then_it_gets_its_answer(server: TCPServer) -> None:
@@ -235,13 +239,9 @@ def test_name_when_it_is_very_long_then_refused(server: TCPServer) -> None:
 
 
 def test_pause_when_an_earlier_one_has_expired_unnoticed_then_only_the_new_one_counts() -> None:
-    pause = ClientPause()
-    pause.begin(0.0, only_writes=False)
+    pause = Pause().extended(5, 0, only_writes=False)
 
-    pause.begin(3600.0, only_writes=True)
-
-    assert pause.pauses_writes
-    assert not pause.pauses_all
+    assert pause.extended(5, 1000, only_writes=True) == Pause(1005, only_writes=True)
 
 
 @pytest.mark.parametrize("mode", ["SKIP", "OFF"])

@@ -35,7 +35,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, write_results
-from kvstore.version import PROGRAM
+from kvstore.version import FORWARDING_LEVEL, PROGRAM
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.errors import NoLeaderError, NotLeaderError
 from raft.core.membership import Member
@@ -110,7 +110,7 @@ def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answere
     def read_barrier(*, forward_to_leader: bool, needs_timestamp: bool) -> PendingRequest:
         asked.append(forward_to_leader)
         if not forward_to_leader:
-            agree_on(node.store, PROGRAM.level)
+            agree_on(node.store, FORWARDING_LEVEL)
             raise NoLeaderError
         return PendingRequest(0, 0.0, lambda _: None)
 

@@ -121,5 +121,5 @@ def test_payload_when_of_a_later_version_then_refused() -> None:
 
     with pytest.raises(ValueError, match="unknown payload format 5"):
         decode_payload(b"\x05" + payload[1:])
-    with pytest.raises(ValueError, match="columns 0b10000 of a payload are unknown"):
-        decode_payload(payload[:17] + b"\x10" + payload[18:])
+    with pytest.raises(ValueError, match="columns 0b100000 of a payload are unknown"):
+        decode_payload(payload[:17] + b"\x20" + payload[18:])

@@ -28,7 +28,6 @@ NOT_SAVED = {
         ExecutionContext.draws KeyValueStore._log_position KeyValueStore._script_calls""",
     "what the next save must write": """
         KeyValueStore._flush KeyValueStore._flushed Keyspace._flushed_revision""",
-    "not saved yet": "KeyValueStore.users_revision",
     "the hashes of earlier entries": "KeyValueStore._history KeyValueStore._history_first",
 }
 SKIPPED = {name for names in NOT_SAVED.values() for name in names.split()}
@@ -83,6 +82,7 @@ def fill(store):
         b"databases": b"20",
         b"changes kept": b"yes",
         b"replica stream": b"id",
+        b"client pause": b"%d WRITE" % (2 * NOW),
         b"handover": b"%d" % (2 * NOW),
     }.items():
         write(store, b"SYSTEM", name, b"0", text)

@@ -120,7 +120,7 @@ def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
 
 
 def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
-    machine.save_bytes_max = 10 * state_machine.DIRTY_ROW_BYTES
+    machine.save_bytes_max = (machine.store.dirty_count + 10) * state_machine.DIRTY_ROW_BYTES
     snapshotter = Snapshotter("a", mock.Mock(size_bytes=0), machine, mock.Mock(), 1 << 20)
 
     set_all(machine.store, 10, b"")

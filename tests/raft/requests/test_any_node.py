@@ -212,7 +212,7 @@ def test_write_when_the_leader_is_full_then_it_waits_until_there_is_space(
 
 
 @pytest.mark.slow
-def test_write_when_its_acl_index_is_too_old_then_no_node_takes_it(
+def test_write_when_its_admitted_index_is_too_old_then_no_node_takes_it(
     make_trio: Callable[..., Trio],
 ) -> None:
     """Neither the leader nor a follower that has yet to learn why."""
@@ -224,17 +224,21 @@ def test_write_when_its_acl_index_is_too_old_then_no_node_takes_it(
     leader.node.reject_older_than(index)
 
     for server in (leader, follower):
-        server.node.propose([command("SET", "k", "w")], forward_to_leader=True, acl_index=index)
+        server.node.propose(
+            [command("SET", "k", "w")], forward_to_leader=True, admitted_index=index
+        )
     late = in_thread(
         lambda: follower.node.propose(
-            [command("SET", "k", "x")], forward_to_leader=True, acl_index=index - 1
+            [command("SET", "k", "x")], forward_to_leader=True, admitted_index=index - 1
         )
     )
     follower.node.reject_older_than(index)
     with pytest.raises(OutdatedError):
         late.result(WAIT_TIMEOUT_S)
     with pytest.raises(OutdatedError):
-        leader.node.propose([command("SET", "k", "x")], forward_to_leader=True, acl_index=index - 1)
+        leader.node.propose(
+            [command("SET", "k", "x")], forward_to_leader=True, admitted_index=index - 1
+        )
 
     assert leader.get("k") == b"w"
 

@@ -77,17 +77,17 @@ def test_follower_forwards_what_has_gathered_and_numbers_it_from_1_in_each_term(
     assert proposal == Proposal("a", "c", 3, BOOT, 0, 1, (b"w",))
 
 
-def test_batch_has_the_lowest_acl_index_of_its_callers() -> None:
+def test_batch_has_the_lowest_admitted_index_of_its_callers() -> None:
     follower = Follower()
     for basis in (9, 7, 8):
         pending = PendingRequest(
-            0, 100.0, lambda _: None, [b"x"], forward_to_leader=True, acl_index=basis
+            0, 100.0, lambda _: None, [b"x"], forward_to_leader=True, admitted_index=basis
         )
         follower.writes.add(pending)
 
     (proposal,) = follower.forwarding.next_messages()
 
-    assert proposal.acl_index == 7
+    assert proposal.admitted_index == 7
 
 
 def test_batch_of_an_earlier_term_stays_in_doubt_though_the_next_leader_is_heard() -> None:

@@ -30,7 +30,7 @@ def write(
     return PendingRequest(
         *(1, deadline_s, lambda _: None, commands or (b"w",)),
         forward_to_leader=may_follow,
-        acl_index=basis,
+        admitted_index=basis,
     )
 
 
@@ -344,7 +344,7 @@ def test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unkn
     assert none.error is FULL
 
 
-def test_write_whose_acl_index_is_too_old_ends_unless_a_leader_has_it() -> None:
+def test_write_whose_admitted_index_is_too_old_ends_unless_a_leader_has_it() -> None:
     """It may have been allowed by rules that hold no more."""
     half, old, new, on_its_way = write(b"1", b"2", basis=8), write(basis=8), write(basis=9), write()
     writes = placed(half, first=5, term=2)
@@ -353,7 +353,7 @@ def test_write_whose_acl_index_is_too_old_ends_unless_a_leader_has_it() -> None:
     writes.add(new)
     writes.record_forwarded(ForwardedBatch(3, 1, [on_its_way]))
 
-    assert writes.reject_stale_acl_writes(9) == [half, old]
+    assert writes.reject_admitted_before(9) == [half, old]
 
     assert isinstance(half.error, OutcomeUnknownError), "a part of it was done"
     assert isinstance(old.error, OutdatedError)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 from unittest import mock
@@ -11,6 +12,7 @@ import pytest
 
 from raft.core.config import NodeConfig
 from raft.core.ready import Role
+from raft.core.state_machine import StateMachine
 from raft.requests.pending import PendingRequest
 from raft.requests.tracker import RequestTracker
 
@@ -31,6 +33,7 @@ class Leader:
         )
         self.applier = SimpleNamespace(applied_index=0, halt_reason="")
         self.machine = SimpleNamespace(may_refuse_others=STOP.__eq__, refuses=False)
+        self.machine.may_refuse = partial(StateMachine.may_refuse, self.machine)
         self.tracker = RequestTracker(
             NodeConfig(0.2, 0.8, 1.2, async_replication=True),
             self.core,
@@ -73,6 +76,13 @@ def test_early_ack_write_when_an_earlier_one_may_refuse_it_then_it_waits_for_its
     leader.machine.refuses, leader.applier.applied_index = True, leader.log.last_index
     assert not leader.is_done_by_its_disk(), "the stop holds"
     leader.machine.refuses = False
+    assert leader.is_done_by_its_disk()
+
+
+def test_early_ack_write_when_the_state_may_refuse_just_this_one_then_it_waits(leader):
+    leader.machine.may_refuse = b"stale".__eq__
+
+    assert not leader.is_done_by_its_disk(b"stale")
     assert leader.is_done_by_its_disk()
 
 

@@ -54,7 +54,7 @@ RENAMED: Final = {
     "room": "disk_space",
     "SHORT": "LOW",
     "needs_stamp": "needs_timestamp",
-    "basis": "acl_index",
+    "basis": "admitted_index",
     "Refusal": "RejectReason",
     "refusal": "reject_reason",
     "taken": "last_accepted",

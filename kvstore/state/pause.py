@@ -1,0 +1,35 @@
+"""The replicated state of CLIENT PAUSE.
+
+A system key holds the pause, so it lasts through restarts, snapshot installs and failovers. The store
+refuses a client's write whose entry has a timestamp before its end. ``kvstore/service/client_pause.py``
+makes the clients wait.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+PAUSE_KEY: Final = b"client pause"  # the name of the system key
+
+
+class Pause(NamedTuple):
+    """The decoded system key. A pause that has ended stays in it."""
+
+    ends_ms: int = 0  # in cluster time
+    only_writes: bool = True
+
+    @classmethod
+    def decode(cls, text: bytes | None) -> Pause:
+        if not text:
+            return cls()
+        ends_ms, mode = text.split()
+        return cls(int(ends_ms), mode == b"WRITE")
+
+    def encode(self) -> bytes:
+        return b"%d %b" % (self.ends_ms, b"WRITE" if self.only_writes else b"ALL")
+
+    def extended(self, now_ms: int, duration_ms: int, *, only_writes: bool) -> Pause:
+        """The pause after another CLIENT PAUSE. As in Redis, the later end and the stricter mode win."""
+        if self.ends_ms <= now_ms:
+            return Pause(now_ms + duration_ms, only_writes)
+        return Pause(max(self.ends_ms, now_ms + duration_ms), self.only_writes and only_writes)

@@ -1,0 +1,328 @@
+"""A request that a lagging node has admitted, although users have changed or clients are paused.
+
+The change is applied between the request's admission and its execution, on every request path.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from kvstore.access.users import new_user, with_rules
+from kvstore.errors import StaleAdmissionError
+from kvstore.protocol.fast_path import parse_fast_path_sets
+from kvstore.protocol.resp import encode_request
+from kvstore.state.entry_payload import (
+    IN_DATABASE,
+    BatchTag,
+    decode_payload,
+    encode_batch,
+    encode_payload,
+    encode_set_commands,
+    payload_acl_revision,
+    with_timestamp,
+)
+from kvstore.state.pause import PAUSE_KEY, Pause
+from kvstore.state.store import USER, KeyValueStore
+from kvstore.version import ACL_REVISION_LEVEL, PROGRAM
+from raft.core.entries import Entry, EntryKind
+from raft.core.errors import OutdatedError
+from tests.raft.support.waits import eventually
+from tests.support.prompt_node import RawClient, agree_on, client_of
+from tests.support.states import NOW, write
+
+SCRIPT = "redis.call('SET',KEYS[1],'v')"
+# The lines that a client sends, one round after the other, and the number of lines of each round's
+# replies. The last round writes the key ``k``.
+WRITES = {
+    "fast path": [(["SET k v"], 1)],
+    "alone": [(["APPEND k v"], 1)],
+    "on its thread": [(["SET k " + "v" * 600_000], 1)],
+    "pipelined": [(["APPEND k v", "APPEND other v"], 2)],
+    "pipelined with a read": [(["APPEND k v", "STRLEN k", "APPEND other v"], 3)],
+    "pipelined transaction": [(["MULTI", "APPEND k v", "APPEND other v", "EXEC"], 4)],
+    "queued transaction": [(["MULTI", "APPEND k v"], 2), (["EXEC"], 1)],
+    "watched transaction": [(["WATCH k", "MULTI", "APPEND k v"], 3), (["EXEC"], 1)],
+    "session": [(["SESSION DO 7 1 1 APPEND k v"], 1)],
+    "blocking": [(["BLMOVE q k LEFT LEFT 0"], 1)],
+    "script": [([f"EVAL {SCRIPT} 1 k"], 1)],
+}
+
+
+def set_system_key(node, name, text):
+    """Apply what a client of another node has set."""
+    store = node.store
+    argv = [b"SYSTEM", name, b"%d" % store.system_version(name), text]
+    entry = Entry(store.applied_index + 1, 1, EntryKind.COMMAND, encode_payload(0, argv))
+    assert node.machine.apply([entry]) == [[(1, store.revision)]]
+
+
+def set_user(node, name, rules):
+    user = with_rules(new_user(name), [b"on", b">pw", *rules.encode().split()])
+    set_system_key(node, USER + name.encode(), user.stored_text.encode())
+
+
+def pause(node, *, only_writes=True):
+    ends_ms = node.cluster_clock.now_ms() + 600_000
+    set_system_key(node, PAUSE_KEY, Pause(ends_ms, only_writes).encode())
+
+
+@pytest.fixture
+def ann(server, node, whole_entries):
+    """A client whose user may do everything."""
+    server.cron.stop()  # so that only the client proposes
+    agree_on(node.store, PROGRAM.level)
+    write(node.store, b"RPUSH", b"q", b"v", stamp_ms=0)
+    write(node.store, b"SESSION", b"OPEN", b"7", stamp_ms=node.stamp_ms())
+    set_user(node, "ann", "~* &* +@all")
+    client = RawClient(server)
+    client.send_lines("AUTH ann pw")
+    client.expect("+OK")
+    return client
+
+
+@pytest.fixture
+def before(node, monkeypatch):
+    """Makes a change just before the first of some methods of the node is called."""
+
+    def patch(change, *methods):
+        due = [change]
+
+        def wrap(method):
+            def call(*args, **options):
+                while due:
+                    due.pop()()
+                return method(*args, **options)
+
+            return call
+
+        for name in methods:
+            monkeypatch.setattr(node, name, wrap(getattr(node, name)))
+
+    return patch
+
+
+def send_write(client, path, change, before):
+    """Send the rounds, with ``change`` between the last one's admission and its entry."""
+    *earlier, (lines, _) = WRITES[path]
+    for sent, count in earlier:
+        client.send_lines(*sent)
+        assert not any(client.file.readline().startswith(b"-") for _ in range(count))
+    before(change, *(["wait_until_applied"] if path == "script" else ["propose", "propose_later"]))
+    client.send_lines(*lines)
+
+
+def replies_to(client):
+    """All replies that are due, as text."""
+    client.send_lines("AUTH default any", "ECHO last")
+    return b"".join(iter(client.file.readline, b"last\r\n")).decode()
+
+
+@pytest.mark.parametrize("rules", ["~public:* +@all", "~* +@connection +@transaction"])
+@pytest.mark.parametrize("path", WRITES)
+def test_write_when_its_permission_was_revoked_then_it_is_refused(ann, node, before, path, rules):
+    send_write(ann, path, lambda: set_user(node, "ann", rules), before)
+
+    replies = replies_to(ann)
+
+    assert "-NOPERM" in replies or "The user executing the script can't" in replies
+    assert [*node.store.keys] == [b"q"]
+
+
+@pytest.mark.parametrize("path", WRITES)
+def test_write_when_another_user_has_changed_then_it_executes_once(ann, node, before, path):
+    send_write(ann, path, lambda: set_user(node, "bob", "+get"), before)
+
+    assert "\n-" not in "\n" + replies_to(ann)
+    assert_written_once(node, path)
+
+
+def assert_written_once(node, path):
+    expected = 600_000 if path == "on its thread" else 1
+    assert write(
+        node.store, b"EXEC", b"", b"0", b"2", b"LLEN" if path == "blocking" else b"STRLEN", b"k"
+    ) == [expected]
+
+
+@pytest.mark.parametrize("path", WRITES)
+def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
+    ann, server, node, before, path
+):
+    send_write(ann, path, lambda: pause(node), before)
+
+    with client_of(server) as operator:
+        eventually(lambda: node.store.pause.ends_ms and server.service.blocked, "the client waits")
+        assert not operator.exists("k")
+        operator.client_unpause()
+
+    assert "\n-" not in "\n" + replies_to(ann)
+    assert_written_once(node, path)
+
+
+def test_script_when_its_user_may_no_longer_run_scripts_then_it_writes_nothing(ann, node, before):
+    send_write(ann, "script", lambda: set_user(node, "ann", "~* +@all -@scripting"), before)
+
+    assert replies_to(ann).startswith("-")
+    assert b"k" not in node.store.keys
+
+
+READS = ["GET k", "STRLEN k", "KEYS *", "MULTI|GET k|EXEC", "WATCH k", "XREAD BLOCK 0 STREAMS x 0"]
+
+
+@pytest.mark.parametrize("how", ["entry", "snapshot"])
+@pytest.mark.parametrize("level", [ACL_REVISION_LEVEL - 1, ACL_REVISION_LEVEL])
+@pytest.mark.parametrize("lines", READS)
+def test_read_when_its_permission_was_revoked_then_it_is_refused(
+    server, node, before, whole_entries, lines, level, how
+):
+    server.cron.stop()
+    agree_on(node.store, level)
+    write(node.store, b"XADD", b"x", b"1-1", b"f", b"v", stamp_ms=0)
+    set_user(node, "ann", "~* +@all")
+    node.save_state()
+    node.machine.replace_store(node.machine._file.load()[1])  # as after a restart
+    client = RawClient(server)
+    client.send_lines("AUTH ann pw")
+    client.expect("+OK")
+
+    def revoke():
+        observers = node.machine.local.observers
+        if how == "snapshot":
+            node.machine.local.observers = ()  # this node does not see the entry
+        set_user(node, "ann", "+@connection +multi +exec")
+        if how == "snapshot":
+            node.save_state()
+            node.machine.local.observers = observers
+            node.machine.replace_store(node.machine._file.load()[1])
+
+    before(revoke, "read_later", "read_barrier")
+    client.send_lines(*lines.split("|"))
+
+    replies = replies_to(client)
+    assert "-NOPERM" in replies
+
+
+@pytest.mark.parametrize("line", READS[:3])
+def test_read_when_a_pause_of_all_has_begun_then_it_waits(ann, server, node, before, line):
+    before(lambda: pause(node, only_writes=False), "read_later", "read_barrier")
+    ann.send_lines(line)
+
+    eventually(lambda: server.service.blocked, "the client waits")
+    with client_of(server) as operator:
+        operator.client_unpause()
+    assert "-" not in replies_to(ann).replace("$-1", "")
+
+
+@pytest.mark.parametrize(
+    "line",
+    ["ACL SETUSER eve on", "CONFIG SET maxmemory 1gb", "FUNCTION FLUSH", "CLIENT PAUSE 99999"],
+)
+def test_change_of_the_cluster_when_its_permission_was_revoked_then_it_is_refused(
+    ann, node, before, line
+):
+    before(lambda: set_user(node, "ann", "+auth +echo"), "wait_until_applied")
+    ann.send_lines(line)
+
+    assert replies_to(ann).startswith("-NOPERM")
+    assert not node.entries
+
+
+# ---- Below ACL_REVISION_LEVEL ----
+
+
+def test_old_level_when_an_entry_of_users_is_applied_in_steps_then_earlier_writes_are_rejected(
+    server, node, monkeypatch
+):
+    """The users change while ``applied_index`` is still that of the entry before."""
+    server.cron.stop()
+    agree_on(node.store, ACL_REVISION_LEVEL - 1)
+    admitted_at = node.store.applied_index
+    monkeypatch.setattr("raft.core.state_machine.APPLY_S_MAX", -1.0)
+
+    with client_of(server) as client:
+        client.acl_setuser("ann", enabled=True)
+
+    assert node.driver.tracker.min_admitted_index == admitted_at + 1
+
+
+def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(
+    server, node, monkeypatch, whole_entries
+):
+    server.cron.stop()
+    agree_on(node.store, ACL_REVISION_LEVEL - 1)
+    proposed, stale = [], node.store.acl_revision
+    set_user(node, "ann", "+get")
+    monkeypatch.setattr(node, "propose", lambda payloads, **how: proposed.append((payloads, how)))
+    writes = [(IN_DATABASE[0], [b"INCR", b"n"])]
+
+    with pytest.raises(OutdatedError):
+        server.service.proposer.propose(writes, acl_revision=stale)
+    server.service.proposer.propose(writes, acl_revision=node.store.acl_revision)
+
+    [([payload], how)] = proposed
+    assert payload_acl_revision(payload) is None
+    assert how["admitted_index"] == node.store.applied_index
+
+
+# ---- Entries ----
+
+
+def payloads(acl_revision, now_ms=NOW):
+    """One of each kind of entry that clients' writes have."""
+    data = encode_request([b"SET", b"k", b"v"])
+    sets = parse_fast_path_sets(data, data.split(b"\r\n"))
+    return [
+        encode_set_commands(now_ms, sets, (), acl_revision),
+        encode_set_commands(now_ms, sets, [(BatchTag(1, 1, 0, 0, 0), 1)], acl_revision),
+        *(
+            encode_batch(now_ms, [(envelope, [b"INCR", b"n"])], PROGRAM.level, acl_revision)
+            for envelope in IN_DATABASE[:2]
+        ),
+    ]
+
+
+def test_acl_revision_of_an_entry_changes_nothing_else_in_it():
+    for plain, payload in zip(payloads(None), payloads(2**53, now_ms=0), strict=True):
+        stamped = with_timestamp(payload, NOW)
+
+        assert (payload_acl_revision(plain), payload_acl_revision(stamped)) == (None, 2**53)
+        assert decode_payload(stamped) == decode_payload(plain)
+
+
+def test_store_refuses_writes_until_the_timestamp_at_which_a_pause_ends():
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+    write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(NOW + 10).encode())
+    state_hash = store.state_hash
+
+    for payload in payloads(store.acl_revision, NOW + 9):
+        [(reply, _)] = store.apply(store.applied_index + 1, payload)
+        assert isinstance(reply, StaleAdmissionError)
+    assert store.state_hash == state_hash
+    for payload in payloads(store.acl_revision, NOW + 10):
+        [(reply, _)] = store.apply(store.applied_index + 1, payload)
+        assert reply in ("OK", 1)
+
+
+def test_async_write_is_answered_early_only_if_nothing_can_refuse_it(node, ann):
+    """Raft asks these two questions with ``--replication async``."""
+    machine, admitted = node.machine, node.store.acl_revision
+    for name in (USER + b"ann", PAUSE_KEY):
+        argv = [b"SYSTEM", name, b"0", b"x" * 60_000]
+        assert machine.may_refuse_others(encode_batch(1, [(IN_DATABASE[0], argv)], PROGRAM.level))
+    assert not any(map(machine.may_refuse, payloads(admitted)))
+
+    set_user(node, "bob", "+get")
+    assert all(map(machine.may_refuse, payloads(admitted)))
+    assert not any(map(machine.may_refuse, payloads(node.store.acl_revision)))
+    pause(node)
+    assert all(map(machine.may_refuse, payloads(node.store.acl_revision)))
+
+
+def test_pause_ends_when_its_backup_is_restored():
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+    write(store, b"SYSTEM", PAUSE_KEY, b"0", Pause(2 * NOW).encode())
+
+    write(store, b"RENEW", b"1")
+
+    assert (store.pause, store.system_value(PAUSE_KEY)) == (Pause(), None)
