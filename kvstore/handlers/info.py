@@ -298,14 +298,17 @@ def info(client: Client, argv: Argv) -> Reply:
     """INFO: the named sections, or the default ones."""
     if client.service.node.has_leader:  # otherwise no CONFIG SET will be answered soon
         client.service.runtime_config.wait_for_config_sets()
+    return info_text(client.service, argv)
+
+
+def info_text(service: Service, argv: Argv) -> Reply:
+    """Return the reply to INFO without waiting."""
     wanted = {arg.lower().decode(errors="replace") for arg in argv[1:]} or {"default"}
     parts = []
     for title, make in _SECTIONS.items():
         is_default = "default" in wanted and title not in _ON_REQUEST
         if is_default or wanted & {title.lower(), "all", "everything"}:
-            fields = "".join(
-                [f"{name}:{value}\r\n" for name, value in make(client.service).items()]
-            )
+            fields = "".join([f"{name}:{value}\r\n" for name, value in make(service).items()])
             parts.append(f"# {title}\r\n{fields}")
     return Verbatim("\r\n".join(parts))
 

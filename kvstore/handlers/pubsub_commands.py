@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
-from typing import Final
+from typing import Final, Protocol
 
 from kvstore.errors import BadRequestError
 from kvstore.feeds.pubsub import SubscriptionKind
@@ -21,6 +21,13 @@ from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client import Client
 from kvstore.service.cluster_query import ClusterQuery
 from kvstore.service.service import Service
+
+
+class Caller(Protocol):
+    """A client or a script: PUBSUB needs only the node."""
+
+    @property
+    def service(self) -> Service: ...
 
 
 def _subscribe(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
@@ -53,13 +60,13 @@ _CHANNELS_QUERY: Final = ClusterQuery("SUBSCRIBED", _local_channels, reads=True)
 _COUNTS_QUERY: Final = ClusterQuery("SUBSCRIBERS", _local_subscriber_counts, reads=True)
 
 
-def _list_channels(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
+def _list_channels(kind: SubscriptionKind, client: Caller, argv: Argv) -> Reply:
     check_max_args(argv, 3)
     found = client.service.cluster_queries.query_all(_CHANNELS_QUERY, kind.value, *argv[2:]).found
     return [*dict.fromkeys(chain.from_iterable(found))]
 
 
-def _count_subscribers(kind: SubscriptionKind, client: Client, argv: Argv) -> Reply:
+def _count_subscribers(kind: SubscriptionKind, client: Caller, argv: Argv) -> Reply:
     if len(argv) == 2:
         return []
     found = client.service.cluster_queries.query_all(_COUNTS_QUERY, kind.value, *argv[2:]).found
@@ -69,7 +76,7 @@ def _count_subscribers(kind: SubscriptionKind, client: Client, argv: Argv) -> Re
     return counts
 
 
-def _count_patterns(client: Client, argv: Argv) -> Reply:
+def _count_patterns(client: Caller, argv: Argv) -> Reply:
     found = client.service.cluster_queries.query_all(
         _CHANNELS_QUERY, SubscriptionKind.PATTERN.value
     ).found

@@ -8,13 +8,15 @@ from __future__ import annotations
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from queue import SimpleQueue
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError
+from kvstore.handlers.info import info_text
+from kvstore.handlers.pubsub_commands import pubsub
 from kvstore.handlers.subcommands import Subcommand, SubcommandTable
 from kvstore.protocol.replies import OK, Argv, EncodedReply, Reply
-from kvstore.protocol.resp import ReplyParser
+from kvstore.protocol.resp import ReplyParser, encode_reply
 from kvstore.scripts.script_cache import SCRIPTS_BYTES_MAX, SCRIPTS_MAX, encode_script, sha_of
 from kvstore.scripts.script_request import Outcome, ScriptRequest
 from kvstore.service.client import Client
@@ -186,6 +188,21 @@ script = SubcommandTable(
     Subcommand("KILL", 2, "Stops the running script. None of its writes is done.", kill),
     Subcommand("LOAD <script>", 3, "Stores a script for EVALSHA. Returns its sha1.", _load),
 )
+
+
+class ScriptCaller(NamedTuple):
+    """Executes INFO and PUBSUB for the scripts that run on this node. Thread ``script-turns``."""
+
+    service: Service
+
+    def call(self, argv: Argv) -> bytes:
+        """Return the encoded reply or error. The worker has checked the arity and permissions."""
+        try:
+            if argv[0].upper() == b"INFO":
+                return encode_reply(info_text(self.service, argv))
+            return encode_reply(pubsub(self, argv))
+        except KVError as error:
+            return encode_reply(error)
 
 
 FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {

@@ -314,7 +314,7 @@ memory: Final = SubcommandTable(
 )
 
 
-module: Final = SubcommandTable(
+module: Final[SubcommandTable[Client]] = SubcommandTable(
     "MODULE",
     Subcommand("LIST", 2, "Returns an empty list: there are no modules.", lambda client, _: []),
 )

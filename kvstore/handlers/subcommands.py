@@ -7,12 +7,13 @@ messages.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Generic, NamedTuple, TypeVar
 
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import matches_arity, printable, wrong_arity, wrong_subcommand
 from kvstore.protocol.replies import Argv, Reply, SimpleString
-from kvstore.service.client import Client
+
+CallerT = TypeVar("CallerT")  # usually a ``Client``
 
 
 def check_max_args(argv: Argv, args_max: int) -> None:
@@ -21,21 +22,21 @@ def check_max_args(argv: Argv, args_max: int) -> None:
         raise wrong_subcommand(argv)
 
 
-class Subcommand(NamedTuple):
+class Subcommand(NamedTuple, Generic[CallerT]):
     """A subcommand's spec and handler. ``arity`` includes the command name, as in the command table."""
 
     usage: str
     arity: int
     summary: str
-    function: Callable[[Client, Argv], Reply]
+    function: Callable[[CallerT, Argv], Reply]
 
 
-class SubcommandTable:
+class SubcommandTable(Generic[CallerT]):
     """A command handler that dispatches on the subcommand."""
 
-    def __init__(self, name: str, *subcommands: Subcommand) -> None:
+    def __init__(self, name: str, *subcommands: Subcommand[CallerT]) -> None:
         self._name = name
-        self._subcommands: Final = {
+        self._subcommands = {
             subcommand.usage.split()[0].encode(): subcommand for subcommand in subcommands
         }
 
@@ -43,7 +44,7 @@ class SubcommandTable:
     def names(self) -> list[str]:
         return [name.decode() for name in self._subcommands]
 
-    def __call__(self, client: Client, argv: Argv) -> Reply:
+    def __call__(self, client: CallerT, argv: Argv) -> Reply:
         """Run the subcommand in ``argv[1]``. Raises KVError."""
         name = argv[1].upper()
         subcommand = self._subcommands.get(name)

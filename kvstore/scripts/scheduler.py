@@ -196,8 +196,14 @@ class ScriptScheduler:
                 )
             self._worker.kill(f"Script killed by user with {kind} KILL")
 
-    def start(self, on_fatal: Callable[[BaseException], None]) -> None:
-        """Start the scheduler thread. ``on_fatal`` is called if it dies."""
+    def start(
+        self, on_fatal: Callable[[BaseException], None], call_server: Callable[[Argv], bytes]
+    ) -> None:
+        """Start the scheduler thread. ``on_fatal`` is called if it dies.
+
+        ``call_server`` returns the encoded reply to a script's INFO or PUBSUB.
+        """
+        self._call_server = call_server
         threading.Thread(
             target=self._thread_main, args=(on_fatal,), name="script-turns", daemon=True
         ).start()
@@ -521,6 +527,8 @@ class ScriptScheduler:
     def _answer_query(self, batch: ScriptBatch, query: Argv) -> Sequence[Argv]:
         if query == [b"TIME"]:
             return [[b"TIME", b"%d" % self._next_time_us()]]
+        if query[0] == b"CALL":
+            return [[b"CALL", self._call_server(query[1:])]]
         with self._machine.lock:
             batch.has_conflict |= not self._cache_sync.matches_read_version(batch.read_version)
             if batch.has_conflict:

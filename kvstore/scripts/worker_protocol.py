@@ -28,6 +28,7 @@ The worker responds with a query or with the results:
     NAMES database                          answered by NAMES [key expiry]*
     USES IDLETIME|FREQ database key number* answered by USES number [error]
     TIME                                    answered by TIME microseconds
+    CALL command                            INFO or PUBSUB; answered by CALL reply, in RESP
     DONE [writes times]*                    for each request: the
       reply*  write*                        number of writes that follow its RESP replies,
                                             and the microseconds of each finished step;

@@ -21,6 +21,7 @@ from typing import Final
 from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
 from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
+from kvstore.handlers.script_commands import ScriptCaller
 from kvstore.protocol import resp
 from kvstore.server.client_threads import ClientThread, ClientThreadPool
 from kvstore.server.connection import Connection, lingering_close
@@ -95,7 +96,7 @@ class TCPServer(LimitedTCPServer):
             service, self._connections.copy, self.close_clients, self._client_threads
         )
         self.reader = ClientReader(service)
-        service.scripts.start(on_fatal)
+        service.scripts.start(on_fatal, ScriptCaller(service).call)
         service.cluster_queries.start()
         self.cron.start(on_fatal)
         self.server_activate()

@@ -1,0 +1,74 @@
+"""INFO and PUBSUB in scripts: the worker asks the server that runs it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.local_cluster import LocalCluster, Node, local_cluster
+
+pytestmark = pytest.mark.slow
+
+READS = "return redis.call(unpack(ARGV))"
+WRITES = f"redis.call('INCR', 'calls') {READS}"  # so it runs on the primary
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with local_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
+        for node in cluster.nodes:
+            for command in ("SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"):
+                node.connect().call(command, "room")
+        yield cluster
+
+
+@pytest.fixture(params=[0, 1], ids=["primary", "secondary"])
+def node(cluster: LocalCluster, request: pytest.FixtureRequest) -> Node:
+    return cluster.nodes[request.param]
+
+
+@pytest.mark.parametrize("script", [READS, WRITES], ids=["reads", "writes"])
+def test_pubsub_covers_all_nodes(node: Node, script: str) -> None:
+    for words, expected in {
+        "PUBSUB NUMSUB room hall": [b"room", 3, b"hall", 0],
+        "pubsub numsub": [],
+        "PUBSUB CHANNELS r*": [b"room"],
+        "PUBSUB NUMPAT": 1,
+        "PUBSUB SHARDCHANNELS": [b"room"],
+        "PUBSUB SHARDNUMSUB room": [b"room", 3],
+    }.items():
+        assert node.call("EVAL", script, "0", *words.split()) == expected
+
+
+def test_info_describes_the_node_that_runs_the_script(cluster: LocalCluster, node: Node) -> None:
+    for script, runs_at in ((READS, node), (WRITES, cluster.nodes[0])):
+        text = node.call("EVAL", script, "0", "INFO", "server")
+        assert b"tcp_port:%d\r\n" % runs_at.address[1] in text
+    assert b"# Raft" in node.call("EVAL_RO", READS, "0", "INFO")
+
+
+def test_function_in_a_transaction_can_call_them(node: Node) -> None:
+    body = "return redis.call('PUBSUB', 'NUMPAT') + #redis.call('INFO', 'nothing')"
+    library = f"#!lua name=calls\nredis.register_function('f', function() {body} end)"
+    node.call("FUNCTION", "LOAD", "REPLACE", library)
+
+    replies = node.connect().ask_all(("MULTI",), ("SET", "k", "v"), ("FCALL", "f", "0"), ("EXEC",))
+
+    assert replies[-1] == ["OK", 1]
+
+
+@pytest.mark.parametrize("words", ["PUBSUB", "PUBSUB NO", "PUBSUB NUMPAT 1", "PUBSUB CHANNELS a b"])
+def test_wrong_call_is_an_error_that_the_script_can_catch(node: Node, words: str) -> None:
+    script = "return redis.pcall(unpack(ARGV)).err"
+
+    assert node.call("EVAL", script, "0", *words.split()).startswith(b"ERR ")
+
+
+@pytest.mark.parametrize("words", ["PUBSUB NUMPAT", "INFO"])
+def test_call_needs_the_permission(node: Node, words: str) -> None:
+    client = node.connect()
+    client.call("ACL", "SETUSER", "ann", "on", ">password", "+eval")
+    client.call("AUTH", "ann", "password")
+
+    assert "can't run this command" in str(client.ask("EVAL", READS, "0", *words.split()))
