@@ -19,9 +19,12 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import Enum
+from itertools import chain
 from typing import Final, Protocol
 
 from kvstore.errors import TooLargeError
+from kvstore.feeds.tracking.redirects import Disconnectable
+from kvstore.feeds.watcher_index import literal_prefix
 from kvstore.protocol.glob_patterns import Matcher, compile_glob, glob_match
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import encode_push
@@ -44,6 +47,9 @@ class Subscriber(Protocol):
     """A client that can receive pushes."""
 
     protocol: int  # the RESP version of its messages
+
+    @property
+    def socket(self) -> Disconnectable: ...
 
     def push(self, message: bytes) -> None:
         """Queue a message without blocking."""
@@ -229,6 +235,17 @@ class PubSub:
                 messages = (message for number in numbers for message in groups[number][1])
                 push = pushes[key] = b"".join([encode_push(each, protocol) for each in messages])
             listener.push(push)
+
+    def disconnect_subscribers(self, prefix: bytes) -> None:
+        """Disconnect those who may have missed a message on a channel with this prefix."""
+        with self._lock:
+            channels = self._listeners[SubscriptionKind.CHANNEL]
+            found = [each for name, each in channels.items() if name.startswith(prefix)]
+            for pattern, listeners in self._listeners[SubscriptionKind.PATTERN].items():
+                if prefix.startswith(literal_prefix(pattern)[: len(prefix)]):
+                    found.append(listeners)
+            for subscriber in chain.from_iterable(found):
+                subscriber.socket.disconnect()
 
     # ---- Introspection ----
 

@@ -113,7 +113,9 @@ class Feeds(ApplyObserver):
         self._machine.local.collects_events = bool(classes)
 
     def on_applied(self, changes: AppliedChanges) -> None:
-        """Publish the keyspace events."""
+        """Publish the keyspace events. A snapshot has none, so their subscribers must start over."""
+        if changes.is_state_replaced:
+            self.pubsub.disconnect_subscribers(b"__key")
         if changes.events and self.pubsub.has_subscribers:
             for channel, message in event_messages(changes.events, self._event_classes):
                 if len(channel) <= CHANNEL_BYTES_MAX:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import socket
 from contextlib import nullcontext
+from unittest.mock import Mock
 
 import pytest
 
@@ -60,6 +61,25 @@ def test_message_comes_once_for_the_channel_and_for_each_pattern(pubsub: PubSub)
 
     assert pubsub.publish(b"a1", b"x") == 3
     assert listener.heard == ["message a1 x pmessage a* a1 x pmessage ?1 a1 x"]
+
+
+@pytest.mark.parametrize(
+    ("kind", "concerned", "others"),
+    [
+        (SubscriptionKind.CHANNEL, [b"__keyevent@0__:del"], [b"news", b"__", b"*"]),
+        (SubscriptionKind.PATTERN, [b"__keyspace@*", b"__k?y*", b"*:expired"], [b"news*", b"_x*"]),
+    ],
+)
+def test_disconnect_concerns_only_those_who_may_listen_to_the_prefix(
+    pubsub: PubSub, kind: SubscriptionKind, concerned: list[bytes], others: list[bytes]
+) -> None:
+    clients = {name: Mock(protocol=2) for name in concerned + others}
+    for name, client in clients.items():
+        pubsub.subscribe(client, kind, [name])
+
+    pubsub.disconnect_subscribers(b"__key")
+
+    assert [name for name, each in clients.items() if each.socket.disconnect.called] == concerned
 
 
 def test_shard_channels_are_apart(pubsub: PubSub) -> None:
