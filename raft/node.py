@@ -452,7 +452,7 @@ class RaftNode:
             others = set(self._core.membership.full.voters) - {self.identity.member_id}
             if others <= driver.links.dead:
                 raise BusyError("no other voter lives")
-            self._core.transfer_leadership_to(target, unfit=driver.outdated_voters_locked())
+            self._core.transfer_leadership_to(target, unfit=driver.unfit_voters_locked())
         deadline_s = time.monotonic() + self.config.election_timeout_max_s
         with self._lock:
             while time.monotonic() < deadline_s:

@@ -324,7 +324,7 @@ class Driver:
 
     # ---- Peer versions and cluster time --------------------------- ----------------------------
 
-    def outdated_voters_locked(self) -> set[MemberId]:
+    def unfit_voters_locked(self) -> set[MemberId]:
         """The voters that can't lead: their version is below the cluster level, or their state differs."""
         level = self.machine.level
         voters = self.core.membership.voters

@@ -54,7 +54,7 @@ class HealthProbe:
             old_peers=[
                 each for each, its in links.versions.items() if its.protocol < PINGS_PROTOCOL
             ],
-            unfit_peers=driver.outdated_voters_locked(),
+            unfit_peers=driver.unfit_voters_locked(),
         )
 
     def _is_applying_long(self, cpu_s: float) -> bool:

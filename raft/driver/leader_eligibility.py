@@ -56,7 +56,7 @@ class LeaderEligibility:
         )
         has_other_voters = core.membership.voters != (core.member_id,)
         if disk_health.is_hung and core.role is Role.LEADER and has_other_voters:
-            core.resign(unfit=self._driver.outdated_voters_locked())
+            core.resign(unfit=self._driver.unfit_voters_locked())
         if changed and disk_health.is_hung:
             self._log_later(
                 logging.ERROR,
@@ -96,7 +96,7 @@ class LeaderEligibility:
         ):
             return
         try:
-            core.transfer_leadership_to(transferee, unfit=self._driver.outdated_voters_locked())
+            core.transfer_leadership_to(transferee, unfit=self._driver.unfit_voters_locked())
         except BusyError:
             return  # not yet, or not now
         self._next_transfer_s = time.monotonic() + TRANSFER_RETRY_S

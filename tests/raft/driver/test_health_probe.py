@@ -24,7 +24,7 @@ class Node:
     """A probe, a stub of its driver, and both clocks."""
 
     def __init__(self) -> None:
-        self.driver = Mock(long_work_count=0, outdated_voters_locked=set)
+        self.driver = Mock(long_work_count=0, unfit_voters_locked=set)
         self.driver.applier = SimpleNamespace(is_applying=False, applied_index=0)
         self.driver.links = Mock(items=list, versions={})
         self._now_s = self._cpu_s = 0.0
