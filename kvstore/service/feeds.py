@@ -114,7 +114,7 @@ class Feeds(ApplyObserver):
 
     def on_applied(self, changes: AppliedChanges) -> None:
         """Publish the keyspace events. A snapshot has none, so their subscribers must start over."""
-        if changes.is_state_replaced:
+        if changes.is_snapshot:
             self.pubsub.disconnect_subscribers(b"__key")
         if changes.events and self.pubsub.has_subscribers:
             for channel, message in event_messages(changes.events, self._event_classes):

@@ -213,7 +213,7 @@ class StoreMachine(state_machine.StateMachine):
             self.store = store
             self.local.touch_all_watches()
             store.restart_observers()
-        self._report(AppliedChanges(is_state_replaced=True))
+        self._report(AppliedChanges(is_snapshot=True))
 
     # ---- Any thread ----
 

@@ -1051,7 +1051,7 @@ class KeyValueStore(ReleasedMembers):
             self._system.delete(REPLICA_STREAM)
             self._update_replica_stream(b"")
         self.context.revision = max(self.context.revision, int(argv[1]))
-        self.local.changes.is_state_replaced = True
+        self.local.changes.system_keys += MIGRATION_KEY, PAUSE_KEY
         self.restart_observers()
         return OK
 

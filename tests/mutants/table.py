@@ -1468,10 +1468,10 @@ MUTANTS: Final = (
         "failure-spreads",
         "after a command that fails, the other ones of its entry fail too",
         "kvstore/state/store.py",
-        "                if self.migration is not None and _changes_keys",
+        "                if is_stale:",
         '                if isinstance(locals().get("reply"), KVError):\n'
         '                    raise locals()["reply"]\n'
-        "                if self.migration is not None and _changes_keys",
+        "                if is_stale:",
         "tests/kvstore/state/test_store_model.py::test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone",
         seed=0,
     ),
@@ -2067,5 +2067,21 @@ MUTANTS: Final = (
         "            self.invariants.on_restore(server, result)\n"
         "            self.after_step(server)\n",
         seed=1,
+    ),
+    Mutant(
+        "acl-revision-not-compared",
+        "the store executes a write that was admitted before its user changed",
+        "kvstore/state/store.py",
+        "revision < self.acl_revision or ",
+        "",
+        "tests/kvstore/server/test_stale_admission.py::test_async_write_is_answered_early_only_if_nothing_can_refuse_it",
+    ),
+    Mutant(
+        "pause-not-loaded",
+        "a restart forgets CLIENT PAUSE",
+        "kvstore/state/store.py",
+        "        store.pause = Pause.decode(store.system_value(PAUSE_KEY))\n",
+        "",
+        "tests/kvstore/state/test_round_trip.py::test_loaded_store_equals_the_saved_one_in_every_field",
     ),
 )

@@ -225,9 +225,9 @@ class BlockedClients(ApplyObserver):
 
     def on_applied(self, changes: AppliedChanges) -> None:
         """Serve the clients whose keys have changed, before the writes are answered: see rule 2."""
-        if changes.is_state_replaced:
+        if changes.is_snapshot:
             self._inbox.append(self._mark_all_keys_ready)
-        if self._ready_keys or changes.is_state_replaced:
+        if self._ready_keys or changes.is_snapshot:
             self._node.call_soon(self.before_sleep)
 
     def block(self, client: BlockedClient) -> None:

@@ -40,14 +40,14 @@ class AppliedChanges:
     __slots__ = (
         "events",
         "has_script_requests",
-        "is_state_replaced",
+        "is_snapshot",
         "script_results",
         "system_keys",
     )
 
-    def __init__(self, *, is_state_replaced: bool = False) -> None:
-        self.is_state_replaced = (
-            is_state_replaced  # by a snapshot or a restore: anything may have changed
+    def __init__(self, *, is_snapshot: bool = False) -> None:
+        self.is_snapshot = (
+            is_snapshot  # then anything may have changed
         )
         self.system_keys: list[bytes] = []  # the names of those that were set or deleted
         self.events: list[KeyspaceEvent] = []  # if the node collects them
@@ -110,7 +110,7 @@ class SystemKeyObserver(ApplyObserver):
 
     def on_applied(self, changes: AppliedChanges) -> None:
         names = changes.system_keys
-        if changes.is_state_replaced or (
+        if changes.is_snapshot or (
             names and any(n.startswith(self._prefixes) for n in names)
         ):
             self._call()

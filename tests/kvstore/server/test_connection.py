@@ -35,7 +35,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, write_results
-from kvstore.version import FORWARDING_LEVEL, PROGRAM
+from kvstore.version import FORWARDING_LEVEL
 from raft.apply.cluster_clock import ClusterClock
 from raft.core.errors import NoLeaderError, NotLeaderError
 from raft.core.membership import Member

@@ -32,7 +32,6 @@ from kvstore.server.retrying_runner import PRIMARY_WAIT_S
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.entry_payload import decode_payload
-from kvstore.state.memory_budget import data_bytes_max
 from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
@@ -558,7 +557,7 @@ def test_fast_path_writes_when_memory_is_used_up_then_only_those_that_free_some_
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    bytes_max = next(n for n in range(1 << 20) if data_bytes_max(n) >= node.store.memory_bytes)
+    bytes_max = node.store.memory_bytes  # of the system keys
     write(node.store, b"SET", b"a", b"1", stamp_ms=0)
     service = server.service
     service.apply_settings(replace(service.settings, memory_bytes_max=bytes_max))
