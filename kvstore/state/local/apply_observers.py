@@ -46,9 +46,7 @@ class AppliedChanges:
     )
 
     def __init__(self, *, is_snapshot: bool = False) -> None:
-        self.is_snapshot = (
-            is_snapshot  # then anything may have changed
-        )
+        self.is_snapshot = is_snapshot  # then anything may have changed
         self.system_keys: list[bytes] = []  # the names of those that were set or deleted
         self.events: list[KeyspaceEvent] = []  # if the node collects them
         self.has_script_requests = False  # other nodes have forwarded new ones
@@ -110,9 +108,7 @@ class SystemKeyObserver(ApplyObserver):
 
     def on_applied(self, changes: AppliedChanges) -> None:
         names = changes.system_keys
-        if changes.is_snapshot or (
-            names and any(n.startswith(self._prefixes) for n in names)
-        ):
+        if changes.is_snapshot or (names and any(n.startswith(self._prefixes) for n in names)):
             self._call()
 
 
