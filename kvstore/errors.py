@@ -159,7 +159,7 @@ class NoSpaceError(KVError):
 
 
 class OutOfMemoryError(KVError):
-    """``--max-memory`` is reached. The write was not proposed; reads and deletes go on."""
+    """``--max-memory`` is reached. The write was not done; reads and deletes go on."""
 
     code = "OUT_OF_MEMORY"
     resp_code = "OOM"

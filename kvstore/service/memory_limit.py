@@ -15,11 +15,11 @@ from kvstore.state.entry_payload import Write
 from kvstore.state.eviction import Evictor, has_candidates
 from kvstore.state.memory_budget import data_bytes_max
 from kvstore.state.state_machine import StoreMachine
+from kvstore.version import MEMORY_GUARD_LEVEL
 from raft.node import RaftNode
 
 EVICTED_BYTES_MIN: Final = 1024 * 1024  # takes about 10 ms if the values are small
 EVICT_WAIT_S: Final = 0.05  # for the store lock: all clients may be waiting meanwhile
-MEMORY_GUARD_LEVEL: Final = 9
 RETRY_WAIT_MS: Final = 10_000  # so long eviction makes and keeps room for a refused command
 
 
@@ -64,11 +64,10 @@ class MemoryLimit:
         excess_bytes = self._machine.store.memory_bytes - data_bytes_max(limit) if limit else 0
         return excess_bytes if excess_bytes <= 0 or self._has_caught_up() else 0
 
-    @property
-    def command_bytes_max(self) -> int:
+    def command_bytes_max(self, level: int) -> int:
         """The limit that this node's entries carry: see ``kvstore/data/engine/memory_guard.py``. 0: none."""
         limit, store = self._bytes_max, self._machine.store
-        if not limit or store.cluster_level.level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
+        if not limit or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
             return 0
         data_bytes = data_bytes_max(limit)
         if self._left_bytes > data_bytes:
@@ -77,7 +76,7 @@ class MemoryLimit:
 
     def headroom_bytes(self) -> int | None:
         """How much more scripts may create now; None without a limit."""
-        bytes_max = self.command_bytes_max
+        bytes_max = self.command_bytes_max(self._machine.level)
         return bytes_max - self._machine.store.keys.data_bytes if bytes_max else None
 
     @property

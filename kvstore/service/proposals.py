@@ -175,7 +175,8 @@ class Proposer:
             sets_bytes += len(group.data)
             store.cache_decoded_sets(group)
         if writes := self._memory.with_evictions(writes, sets_bytes):
-            for payload, batch in encode_batches(now_ms, writes, level, acl_revision):
+            memory_limit = self._memory.command_bytes_max(level)
+            for payload, batch in encode_batches(now_ms, writes, level, acl_revision, memory_limit):
                 if now_ms:
                     store.cache_decoded(payload, now_ms, batch)
                 payloads.append(payload)

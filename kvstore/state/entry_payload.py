@@ -25,7 +25,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, chain, pairwise, repeat
 from typing import Any, Final, NamedTuple
 
-from kvstore.protocol.arguments import DATABASES_MAX
+from kvstore.protocol.arguments import DATABASES_MAX, INT64_MAX
 from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_path_sets
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
@@ -95,6 +95,9 @@ _TAGGED_SETS: Final = 12
 # From level 9 on, beside any of those: an ACL revision follows that byte, and precedes the rest.
 _HAS_ACL_REVISION: Final = 16
 _WITH_ACL_REVISION = struct.Struct(">BQ")
+# From level 9 on, beside columns or none: a memory limit precedes them.
+_HAS_MEMORY_LIMIT: Final = 128
+_MEMORY_LIMIT_BYTES: Final = 8
 _ENVELOPES_BYTE: Final = bytes([_FORMAT_ENVELOPES])
 _SESSION_TAG = struct.Struct(">QQQ")
 _NO_SESSION_TAG: Final = (0, 0, 0)
@@ -173,17 +176,25 @@ def _encode(
 
 
 def encode_batch(
-    now_ms: int, writes: Sequence[Write], level: int, acl_revision: int | None = None
+    now_ms: int,
+    writes: Sequence[Write],
+    level: int,
+    acl_revision: int | None = None,
+    memory_limit: int = 0,
 ) -> bytes:
     """Encode validated commands that are proposed together, and a timestamp, as ``Entry.data``.
 
-    ``acl_revision`` is the one under which clients' writes were admitted. It needs level 9.
+    ``acl_revision`` is the one under which clients' writes were admitted. ``memory_limit`` bounds
+    what they create (``kvstore/data/engine/memory_guard.py``). Both need level 9.
     """
     if level < ENVELOPES_LEVEL:
         return encode_argvs(now_ms, [*map(inline_envelope, writes)])
     envelopes, commands = zip(*writes, strict=True)
     has_none = envelopes.count(NO_ENVELOPE) == len(writes)
     which, columns = (0, b"") if has_none else _encode_columns(envelopes)
+    if memory_limit:
+        which |= _HAS_MEMORY_LIMIT
+        columns = min(memory_limit, INT64_MAX).to_bytes(_MEMORY_LIMIT_BYTES) + columns
     return _encode(
         _FORMAT_ENVELOPES, now_ms, commands, _encode_which(which, acl_revision) + columns
     )
@@ -211,7 +222,11 @@ def _encode_columns(envelopes: Sequence[Envelope]) -> tuple[int, bytes]:
 
 
 def encode_batches(
-    now_ms: int, writes: Sequence[Write], level: int, acl_revision: int | None = None
+    now_ms: int,
+    writes: Sequence[Write],
+    level: int,
+    acl_revision: int | None = None,
+    memory_limit: int = 0,
 ) -> Iterator[tuple[bytes, Sequence[Write]]]:
     """Encode ``writes`` as few entries, and yield each payload with its commands.
 
@@ -221,7 +236,7 @@ def encode_batches(
     if level == 1:
         yield from ((encode_payload(now_ms, inline_envelope(write)), [write]) for write in writes)
         return
-    payload = encode_batch(now_ms, writes, level, acl_revision)
+    payload = encode_batch(now_ms, writes, level, acl_revision, memory_limit)
     if len(payload) <= BATCH_BYTES_MAX or len(writes) == 1:  # the common case
         yield payload, writes
         return
@@ -230,10 +245,13 @@ def encode_batches(
         command_bytes = 4 + 4 * len(argv) + sum(map(len, argv))
         size_bytes += command_bytes
         if size_bytes > BATCH_BYTES_MAX and end > begin:
-            yield encode_batch(now_ms, writes[begin:end], level, acl_revision), writes[begin:end]
+            yield (
+                encode_batch(now_ms, writes[begin:end], level, acl_revision, memory_limit),
+                writes[begin:end],
+            )
             begin, size_bytes = end, command_bytes
     rest = writes[begin:]
-    yield encode_batch(now_ms, rest, level, acl_revision), rest
+    yield encode_batch(now_ms, rest, level, acl_revision, memory_limit), rest
 
 
 def batch_fast_path_sets(groups: Sequence[FastPathSets]) -> Iterator[FastPathSets]:
@@ -301,6 +319,14 @@ def payload_acl_revision(data: bytes) -> int | None:
     if len(data) > at and data[0] == _FORMAT_ENVELOPES and data[at] & _HAS_ACL_REVISION:
         return int.from_bytes(data[at + 1 : at + _WITH_ACL_REVISION.size])
     return None
+
+
+def payload_memory_limit(data: bytes) -> int:
+    """Decode only the memory limit of a valid payload; 0 if there is none."""
+    if data[0] != _FORMAT_ENVELOPES or not data[_BATCH_HEADER.size] & _HAS_MEMORY_LIMIT:
+        return 0
+    _, at = _decode_which(data)
+    return int.from_bytes(data[at : at + _MEMORY_LIMIT_BYTES])
 
 
 def _decode_which(data: bytes) -> tuple[int, int]:
@@ -400,6 +426,8 @@ def _batch_header(data: bytes) -> tuple[int, int, int]:
 def _decode_envelopes(data: bytes) -> tuple[int, list[Write]]:
     now_ms, count, args_count = _batch_header(data)
     which, at = _decode_which(data)
+    if which & _HAS_MEMORY_LIMIT:
+        which, at = which ^ _HAS_MEMORY_LIMIT, at + _MEMORY_LIMIT_BYTES
     if not which:
         return now_ms, [*zip(repeat(NO_ENVELOPE), _decode_commands(data, at, count, args_count))]
     if which & ~(_DATABASES | _SESSIONS | _BATCH_TAGS):

@@ -36,12 +36,13 @@ from kvstore.commands.dispatch import (
 )
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
+from kvstore.data.engine.block_constants import RECORD_OVERHEAD_BYTES
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
-from kvstore.data.engine.keyspace import RECORD_OVERHEAD_BYTES, Keyspace, SystemKeyspace
+from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.fast_path import FastPathSets
@@ -70,6 +71,7 @@ from kvstore.state.entry_payload import (
     decode_payload,
     decode_set_commands,
     payload_acl_revision,
+    payload_memory_limit,
 )
 from kvstore.state.forwarded_script_entries import decode_script_result
 from kvstore.state.local.apply_observers import ScriptResult, notify_observers
@@ -383,6 +385,7 @@ class KeyValueStore(ReleasedMembers):
             ) from None
         now_ms = self._advance_time(now_ms)
         keys, context, local = self.keys, self.context, self.local
+        self._blocks.memory_guard.bytes_max = payload_memory_limit(data)
         # A command that changes the level is an entry of its own.
         is_level_1 = self.cluster_level.level == 1
         self._log_position = index if is_level_1 else index << _POSITION_BITS

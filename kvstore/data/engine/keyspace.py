@@ -71,8 +71,6 @@ from kvstore.data.engine.value_types import (
 from kvstore.protocol.arguments import Expiry
 from kvstore.protocol.would_block import WouldBlockError
 
-__all__ = ["RECORD_OVERHEAD_BYTES"]
-
 Heap = list[tuple[int, bytes]]
 # In rows and hashes. A real expiry is later than some entry's timestamp, so it is never 0.
 _NO_EXPIRY: Final = 0

@@ -28,6 +28,7 @@ NOT_SAVED = {
         ExecutionContext.draws KeyValueStore._log_position KeyValueStore._script_calls""",
     "what the next save must write": """
         KeyValueStore._flush KeyValueStore._flushed Keyspace._flushed_revision""",
+    "the limit of one entry, and hints for eviction": "Blocks.memory_guard",
     "the hashes of earlier entries": "KeyValueStore._history KeyValueStore._history_first",
 }
 SKIPPED = {name for names in NOT_SAVED.values() for name in names.split()}

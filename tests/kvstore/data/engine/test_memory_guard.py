@@ -1,0 +1,277 @@
+"""Commands that create more than their request: what fits is done, and the rest changes nothing."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from random import Random
+
+import pytest
+import redis
+
+from kvstore.data.dump import check_dump, with_trailer
+from kvstore.data.rdb.compact_encodings import write_listpack
+from kvstore.data.rdb.serialization import write_length
+from kvstore.errors import OutOfMemoryError
+from kvstore.protocol.replies import Argv, Reply
+from kvstore.server.listener import TCPServer
+from kvstore.state.entry_payload import (
+    IN_DATABASE,
+    NO_ENVELOPE,
+    decode_payload,
+    encode_batch,
+    payload_memory_limit,
+)
+from kvstore.state.store import KeyValueStore
+from kvstore.state.transactions import encode_exec
+from kvstore.version import MEMORY_GUARD_LEVEL, PROGRAM
+from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.states import NOW, apply_one, flush, load, open_db, read_made, write, write_lines
+
+MIB = 1 << 20
+MIB_BITS = 8 * MIB
+COUNT = 4000
+
+
+def compressed(head: bytes, unit: bytes, count: int, tail: bytes = b"") -> bytes:
+    """The LZF string for ``head + unit * count + tail``."""
+    left = len(unit) * (count - 1)
+    data = bytes([len(head + unit) - 1]) + head + unit
+    data += bytes([0xE0, 255, len(unit) - 1]) * (left // 264)
+    rest = (unit * 264)[: left % 264] + tail
+    data += b"".join(bytes([0, byte]) for byte in rest)
+    size = len(head) + len(unit) * count + len(tail)
+    return b"\xc3" + write_length(len(data)) + write_length(size) + data
+
+
+def list_dump(nodes_count: int) -> bytes:
+    """The dump of a list with 2,000 equal elements in each node, as Redis compresses it."""
+    node = write_listpack([b"ab"] * 2000)
+    packed = b"\x02" + compressed(node[:6], node[6:10], 2000, node[-1:])
+    return with_trailer(b"\x12" + write_length(nodes_count) + packed * nodes_count)
+
+
+@pytest.fixture(scope="module")
+def store() -> KeyValueStore:
+    """Sources of all types. Tests change only the key ``d``."""
+    store, random = KeyValueStore(), Random(1)
+    agree_on(store, PROGRAM.level)
+    names = [b"%040d" % number for number in range(COUNT)]
+    write(store, b"SADD", b"set", *names)
+    write(store, b"RPUSH", b"list", *names)
+    write(store, b"HSET", b"hash", *(word for name in names for word in (name, name)))
+    places = ((b"%f" % random.random(), b"%f" % random.random(), name) for name in names)
+    write(store, b"GEOADD", b"zset", *(word for place in places for word in place))
+    write(store, b"SET", b"bits", random.randbytes(2 * MIB))
+    write(store, b"RPUSH", b"few", *[b"bits"] * 3)
+    write(store, b"PFADD", b"hll", *names)
+    return store
+
+
+def within(store: KeyValueStore, headroom_bytes: int, argv: Argv) -> Reply:
+    limit = store.keys.data_bytes + headroom_bytes
+    return apply_one(
+        store, encode_batch(NOW, [(NO_ENVELOPE, argv)], PROGRAM.level, memory_limit=limit)
+    )
+
+
+def peak_bytes(action: Callable[[], object]) -> int:
+    tracemalloc.start()
+    try:
+        action()
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+def request(store: KeyValueStore, line: str) -> Sequence[bytes]:
+    *words, last = line.encode().split()
+    if words[0] == b"RESTORE":
+        dumps = {
+            b"runs": with_trailer(b"\0" + compressed(b"", b"x", 2 * MIB)),
+            b"nodes": list_dump(5),
+        }
+        dump = dumps.get(last) or read_made(store, [b"DUMP", last], NOW)
+        assert isinstance(dump, bytes)
+        last = dump
+    return [*words, last]
+
+
+CREATING = [
+    "SETBIT d 16000000 1",
+    "SETBIT d 800000 0",
+    "BITFIELD d GET u8 0 SET u8 16000000 1",
+    "BITOP NOT d bits",
+    "BITOP XOR d bits missing",
+    *(f"COPY {key} d" for key in ("bits", "set", "list", "hash", "zset")),
+    *(f"RESTORE d 0 {key}" for key in ("runs", "nodes", "set", "list", "hash", "zset")),
+    "SUNIONSTORE d set missing",
+    "SINTERSTORE d set set",
+    "SDIFFSTORE d set missing",
+    "ZUNIONSTORE d 2 zset set",
+    "ZINTERSTORE d 2 zset set",
+    "ZDIFFSTORE d 2 zset missing",
+    "ZRANGESTORE d zset 0 -1",
+    "GEOSEARCHSTORE d zset FROMLONLAT 0 0 BYRADIUS 900 km",
+    "GEORADIUS zset 0 0 900 km STOREDIST d",
+    "SORT list ALPHA STORE d",
+    "SORT few BY nosort GET * STORE d",
+    "PFMERGE d hll",
+]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("line", CREATING)
+def test_command_is_refused_with_half_the_memory_that_it_takes_and_done_with_thrice(
+    store: KeyValueStore, line: str
+) -> None:
+    write(store, b"DEL", b"d")
+    argv, before = request(store, line), (store.state_hash, store.revision)
+
+    assert isinstance(within(store, 5000, argv), OutOfMemoryError)
+    assert (store.state_hash, store.revision) == before
+
+    taken_bytes = peak_bytes(lambda: write(store, *argv))
+    kept_bytes = store.keys.memory_usage(b"d")
+    write(store, b"DEL", b"d")
+    if not line.startswith("PFMERGE"):  # its temporary memory is small, and always the same
+        assert isinstance(within(store, max(taken_bytes, kept_bytes) // 2, argv), OutOfMemoryError)
+    assert not isinstance(within(store, 3 * max(taken_bytes, kept_bytes), argv), Exception)
+    assert store.keys.memory_usage(b"d") == kept_bytes
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "SETBIT d 7 1",
+        "SETBIT bits 16000000 1",
+        "ZRANGESTORE d zset 0 4",
+        "SINTERSTORE d set missing",
+        "SORT list BY nosort LIMIT 0 5 STORE d",
+        "GEOSEARCHSTORE d zset FROMLONLAT 0 0 BYRADIUS 2 km",
+        "SUNION set",
+    ],
+)
+def test_command_that_creates_little_is_done_whatever_its_source(
+    store: KeyValueStore, line: str
+) -> None:
+    write(store, b"DEL", b"d")
+
+    replies = within(store, -1000, encode_exec([(NO_ENVELOPE, line.encode().split())]))
+
+    assert isinstance(replies, list)
+    assert not isinstance(replies[0], Exception)
+
+
+@pytest.mark.parametrize(
+    ("line", "bytes_max"),
+    [
+        ("SETBIT d 80000000 1", MIB),
+        ("BITFIELD d SET u8 80000000 1", MIB),
+        ("COPY bits d", MIB // 4),
+        ("BITOP OR d bits bits", 5 * MIB // 2),
+    ],
+)
+def test_long_string_is_made_without_copies(
+    store: KeyValueStore, line: str, bytes_max: int
+) -> None:
+    write(store, b"DEL", b"d")
+
+    assert peak_bytes(lambda: write_lines(store, line)) < bytes_max
+
+
+@pytest.mark.slow
+def test_compressed_list_that_is_too_large_is_never_unpacked_whole(store: KeyValueStore) -> None:
+    dump = list_dump(40)  # whose elements take 3 MiB
+    write(store, b"DEL", b"d")
+
+    assert peak_bytes(lambda: check_dump(dump)) < MIB
+    assert peak_bytes(lambda: within(store, MIB, [b"RESTORE", b"d", b"0", dump])) < MIB
+    assert b"d" not in store.keys
+
+
+def test_transaction_counts_what_its_earlier_commands_have_made_and_deleted() -> None:
+    store = KeyValueStore()
+    agree_on(store, PROGRAM.level)
+    lines = "SETBIT a 8000000 1", "COPY a b DB 1", "COPY a c", "COPY a b DB 1 REPLACE", "FLUSHDB"
+    writes = [(NO_ENVELOPE, line.encode().split()) for line in lines]
+
+    replies = within(
+        store, 2_500_000, encode_exec([*writes, (IN_DATABASE[1], [b"COPY", b"b", b"c"])])
+    )
+
+    assert isinstance(replies, list)
+    assert [at for at, each in enumerate(replies) if isinstance(each, Exception)] == [2]
+
+
+@pytest.mark.slow
+def test_data_counts_the_same_after_a_restart(store: KeyValueStore, tmp_path: Path) -> None:
+    """Otherwise a node that has restarted would refuse other commands than its peers."""
+    write_lines(store, "HEXPIRE hash 1000 FIELDS 1 " + "0" * 40, "XADD d * f v", "EXPIRE list 1000")
+    with open_db(tmp_path) as db:
+        flush(store, db)
+
+    assert load(tmp_path).keys.data_bytes == store.keys.data_bytes
+
+
+@pytest.mark.parametrize("acl_revision", [None, 7])
+@pytest.mark.parametrize("database", [0, 3])
+def test_entry_carries_its_limit(database: int, acl_revision: int | None) -> None:
+    writes = [(IN_DATABASE[database], [b"COPY", b"a", b"b"])]
+    payload = encode_batch(NOW, writes, PROGRAM.level, acl_revision, 12345)
+
+    assert (payload_memory_limit(payload), decode_payload(payload)) == (12345, (NOW, writes))
+    assert payload_memory_limit(encode_batch(NOW, writes, PROGRAM.level)) == 0
+
+
+# ---- On a node ---------------------------------------------------------------------------------
+
+
+def test_entry_while_a_member_is_older_then_has_no_limit(
+    node: PromptNode, server: TCPServer
+) -> None:
+    agree_on(node.store, MEMORY_GUARD_LEVEL - 1)
+    with client_of(server) as client:
+        client.config_set("maxmemory", MIB)
+
+        assert not client.setbit("a", 20 * MIB_BITS, 1)
+    assert not any(map(payload_memory_limit, node.entries))
+
+
+@pytest.mark.slow
+def test_cache_when_a_command_was_refused_then_makes_room_for_it_once(
+    node: PromptNode, server: TCPServer
+) -> None:
+    def evict() -> int:
+        for payloads in server.service.proposer.cron_payloads(lambda: None):
+            node.propose(payloads)
+        return len(node.store)
+
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", 40 * MIB, "maxmemory-policy", "allkeys-lru")
+        for number in range(38):
+            client.setbit(f"{number}", MIB_BITS, 1)
+        with pytest.raises(redis.exceptions.OutOfMemoryError):
+            client.setbit("never", 60 * MIB_BITS, 1)
+        assert evict() == 38, "no eviction would help"
+
+        with pytest.raises(redis.exceptions.OutOfMemoryError, match="try again"):
+            client.setbit("filter", 25 * MIB_BITS, 1)
+        evict()
+        assert not client.setbit("filter", 25 * MIB_BITS, 1)
+        evict()
+
+    assert node.store.memory_bytes <= 40 * MIB
+
+
+def test_cache_when_its_limit_was_lowered_then_commands_need_not_wait_for_eviction(
+    node: PromptNode, server: TCPServer
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    write_lines(node.store, *(f"SETBIT {number} {MIB_BITS} 1" for number in range(30)))
+    with client_of(server) as client:
+        client.config_set("maxmemory", 5 * MIB, "maxmemory-policy", "allkeys-lru")
+
+        assert not client.setbit("new", MIB_BITS, 1)
