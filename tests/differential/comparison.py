@@ -36,6 +36,7 @@ _DIVERGING: Final = {"INCRBYFLOAT", "HINCRBYFLOAT", "SPOP", "XADD"}
 _FIGURES: Final = re.compile(
     rb":\d+(?=\r\n:\d+\r\n)|(?<=\nidle\r\n):\d+|(?<=\nseen-time\r\n):\d+"
     rb"|(?<=\nradix-tree-keys\r\n):\d+|(?<=\nradix-tree-nodes\r\n):\d+"
+    rb"|(?:(?<=\nentries-read\r\n)|(?<=\nlag\r\n))(?::-?\d+|\$-1|_)"  # newer.py compares these
 )
 # They have another null after a wait than in a transaction.
 _MOVES: Final = {"BLMOVE", "BRPOPLPUSH"}

@@ -28,6 +28,8 @@ RECORDED_SEEDS: Final = range(40)
 _STRINGS: Final = (
     *("SET {key} {value}", "SET {key} {value} {condition}", "SET {key} {value} {condition} GET"),
     *("SET {key} {value} {condition} {condition}", "SET {key} {value} XX {condition}"),
+    *("SET {key} {value} {condition} XX", "SET {key} {value} {condition} NX GET"),
+    *("SET {key} {value} {condition} XX {condition}", "DELEX list {condition}"),
     *("DELEX {key}", "DELEX {key} {condition}", "DIGEST {key}", "GET {key}"),
     *("DELEX list IFNE {value}", "SET list {value} IFDEQ {digest}", "DIGEST list"),
 )
@@ -45,7 +47,8 @@ _STREAMS: Final = (
     "XREADGROUP GROUP {group} {consumer} CLAIM 0 STREAMS s {id}",
     "XCLAIM s {group} {consumer} {idle} {id}",
     "XAUTOCLAIM s {group} {consumer} {idle} 0 COUNT {count}",
-    *["XPENDING s {group} - + 100"] * 2,
+    *("XGROUP SETID s {group} {position}", "XGROUP SETID s {group} {position} ENTRIESREAD 0"),
+    *["XPENDING s {group} - + 100", "XINFO GROUPS s"] * 2,
     *("XPENDING s {group}", "XPENDING s {group} IDLE 900000 - + 100", "XRANGE s - +"),
 )
 # Each has one mistake.
@@ -100,6 +103,7 @@ def _value(rng: random.Random, name: str, number: int) -> str:
             "condition": ["IFEQ {value}", "ifne {value}", "IFDEQ {digest}", "IFDNE {digest}"],
             "next": [str(number // 4 + 1)],
             "id": [str(each) for each in range(max(number // 4 - 8, 1), number // 4 + 3)],
+            "position": ["0", "$", "{id}", "{id}"],
             "ids": ["1 {id}", "2 {id} {id}", "6 {id} {id} {id} {id} {id} {id}"],
             "policy": ["KEEPREF", "DELREF", "acked"],
             "group": ["g", "g", "h"],

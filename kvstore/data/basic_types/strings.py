@@ -8,6 +8,7 @@ from __future__ import annotations
 import decimal
 from collections.abc import Set
 from functools import lru_cache
+from itertools import dropwhile
 from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.string_conditions import (
@@ -26,7 +27,7 @@ from kvstore.data.engine.block_strings import (
 )
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.value_types import LONG_STRING, type_of
+from kvstore.data.engine.value_types import LONG_STRING, Value, type_of
 from kvstore.errors import BadRequestError, MismatchError, TooLargeError
 from kvstore.protocol.arguments import (
     DECIMAL_DIGITS_MAX,
@@ -45,7 +46,7 @@ from kvstore.protocol.arguments import (
     wrong_arity,
 )
 from kvstore.protocol.replies import OK, Argv, Reply, reply_size_bytes
-from kvstore.version import CONDITIONS_LEVEL
+from kvstore.version import CONDITIONS_LEVEL, REDIS_8_8_LEVEL
 
 commands: Final = CommandGroup("string")
 
@@ -152,6 +153,11 @@ def parse_set(argv: Argv) -> SetOptions:
     if len(argv) == 5 and argv[3] in EXPIRY_OPTIONS:  # as most others
         return _expiry_only_options(argv[3], argv[4])
     flags, values = split_options(argv[3:], _SET_FLAGS, _SET_OPTIONS_WITH_VALUE)
+    if values.keys() & CONDITIONS and flags & _EXISTENCE_FLAGS:
+        # As in Redis, NX or XX may follow a comparison, but not precede it.
+        names = [*dropwhile(lambda name: name not in _EXISTENCE_FLAGS, _option_names(argv))]
+        if not CONDITIONS.isdisjoint(names):
+            raise syntax_error()
     return _build_set_options(flags, values, b"SET")
 
 
@@ -160,7 +166,8 @@ def _expiry_only_options(unit: bytes, amount: bytes) -> SetOptions:
     return SetOptions(expiry=parse_positive_expiry(amount, unit, b"SET"))
 
 
-_SET_FLAGS: Final = frozenset((b"NX", b"XX", b"GET", b"KEEPTTL"))
+_EXISTENCE_FLAGS: Final = frozenset((b"NX", b"XX"))
+_SET_FLAGS: Final = _EXISTENCE_FLAGS | {b"GET", b"KEEPTTL"}
 _SET_OPTIONS_WITH_VALUE: Final = EXPIRY_OPTIONS | CONDITIONS
 
 
@@ -174,14 +181,17 @@ def set_needs_read_permission(argv: Argv) -> bool:
     return b"GET" in _option_names(argv)
 
 
-def _option_names(argv: Argv) -> set[bytes]:
-    return {
+def _option_names(argv: Argv) -> list[bytes]:
+    return [
         option for option, _ in iter_options(argv[3:], dict.fromkeys(_SET_OPTIONS_WITH_VALUE, 1))
-    }
+    ]
 
 
 def _cluster_level_for_set(argv: Argv) -> int:
-    return CONDITIONS_LEVEL if _option_names(argv) & NEW_CONDITIONS else 1
+    names = {*_option_names(argv)}
+    if names & CONDITIONS and names & _EXISTENCE_FLAGS:
+        return REDIS_8_8_LEVEL
+    return CONDITIONS_LEVEL if names & NEW_CONDITIONS else 1
 
 
 def split_options(
@@ -205,9 +215,8 @@ def split_options(
 
 def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: bytes) -> SetOptions:
     comparisons = [Condition(name, values.pop(name)) for name in values.keys() & CONDITIONS]
-    conditions = (b"NX" in flags) + (b"XX" in flags) + len(comparisons)
     # The rest of ``values`` says when the key expires.
-    if conditions > 1 or len(values) + (b"KEEPTTL" in flags) > 1:
+    if flags >= _EXISTENCE_FLAGS or len(comparisons) > 1 or len(values) + (b"KEEPTTL" in flags) > 1:
         raise syntax_error()
     expiry = None
     for option, amount in values.items():
@@ -431,10 +440,15 @@ def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
     if value is None:
         return 0
     is_string = isinstance(value, bytes) or type_of(value) is LONG_STRING
-    # IFEQ answers WRONGTYPE instead, as it has since it was released.
-    if condition and condition.name in NEW_CONDITIONS and not is_string:
+    # Older members answer IFEQ with WRONGTYPE, and a session keeps that reply in the state.
+    is_like_redis = keys.context.level >= REDIS_8_8_LEVEL
+    if condition and not is_string and (is_like_redis or condition.name in NEW_CONDITIONS):
         raise BadRequestError("Key should be of string type if conditions are specified")
-    if condition and not condition.holds(keys, value):
+    return _delete_if(keys, key, value, condition)
+
+
+def _delete_if(keys: Keyspace, key: bytes, value: Value | None, condition: Condition | None) -> int:
+    if value is None or (condition and not condition.holds(keys, value)):
         return 0
     keys.delete(key)
     return 1
@@ -443,7 +457,7 @@ def delex(keys: Keyspace, key: bytes, condition: Condition | None) -> Reply:
 @commands.write("DELIFEQ key value", "9.0.0 fast frees: RM delete", level=CONDITIONS_LEVEL)
 def delifeq(keys: Keyspace, key: bytes, value: bytes) -> Reply:
     """The same as DELEX key IFEQ value, in Valkey's spelling."""
-    return delex(keys, key, Condition(b"IFEQ", value))
+    return _delete_if(keys, key, keys.get(key), Condition(b"IFEQ", value))
 
 
 def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:

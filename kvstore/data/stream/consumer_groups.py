@@ -32,7 +32,7 @@ from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.data.stream.ids import ID_MAX, pack_id, pack_int, unpack_id, unpack_ints
 from kvstore.data.stream.stream_state import Stream
-from kvstore.version import STREAM_CLAIMS_LEVEL
+from kvstore.version import REDIS_8_8_LEVEL, STREAM_CLAIMS_LEVEL
 
 _GROUP_ROW: Final = b"g"
 _CONSUMER_ROW: Final = b"c"
@@ -376,9 +376,19 @@ class EntriesReadEstimator:
             return None
         return self._stream.removed_count + (number == self._first_id)
 
+    def _is_behind_all(self, group: ConsumerGroup) -> bool:
+        return self._first_id is not None and group.last_id < self._first_id
+
+    def _has_gap_ahead(self, group: ConsumerGroup) -> bool:
+        return 0 < self._gap_id >= group.last_id
+
     def advance(self, group: ConsumerGroup, number: int) -> None:
         """Advance the group past the next entry."""
-        if group.read_count is not None and number > self._gap_id:
+        if self._stream.context.level >= REDIS_8_8_LEVEL:
+            may_skip = self._is_behind_all(group) or self._has_gap_ahead(group)
+        else:  # as in Redis 7.0, which overlooks what was trimmed or deleted before this entry
+            may_skip = number <= self._gap_id
+        if group.read_count is not None and not may_skip:
             group.read_count += 1
         elif self._added:
             group.read_count = self._entries_up_to(number)
@@ -386,8 +396,10 @@ class EntriesReadEstimator:
 
     def lag(self, group: ConsumerGroup) -> int | None:
         """How many entries the group has yet to read; None: unknown."""
+        if self._first_id is None or (self._is_behind_all(group) and not self._gap_id):
+            return len(self._stream.entries)
         count = group.read_count
-        if not self._added or count is None or 0 < self._gap_id >= group.last_id:
+        if count is None or self._has_gap_ahead(group):
             count = self._entries_up_to(group.last_id)
         return None if count is None else self._added - count
 

@@ -130,12 +130,15 @@ def _parse_full_option_count(argv: Argv) -> int | None:
 def _full_group_info(
     group: ConsumerGroup, counts: EntriesReadEstimator, count: int | None
 ) -> Reply:
+    # Only if XNACK has released entries: clients written for Redis 7 refuse unknown fields here.
+    nacked = group.pending_count - sum(group.pending_count_of(c.number) for c in group.consumers())
     return {
         b"name": group.name,
         b"last-delivered-id": format_id(group.last_id),
         b"entries-read": group.read_count,
         b"lag": counts.lag(group),
         b"pel-count": group.pending_count,
+        **({b"nacked-count": nacked} if nacked else {}),
         b"pending": [
             [
                 format_id(each.id),

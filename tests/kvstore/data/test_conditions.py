@@ -13,6 +13,7 @@ from kvstore.commands.registry import COMMANDS, required_cluster_level
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.protocol.replies import OK, LazyReply
 from kvstore.server.listener import TCPServer
+from kvstore.state.store import KeyValueStore
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, read_one, write, write_lines
 
@@ -28,6 +29,9 @@ from tests.support.states import NOW, read_one, write, write_lines
         ("DELEX k IFDNE digest", 8),
         ("DELIFEQ k v", 8),
         ("DIGEST k", 8),
+        ("SET k v IFEQ XX", 1),
+        ("SET k v IFEQ old xx", 9),
+        ("SET k v IFNE old GET NX", 9),
     ],
 )
 def test_only_new_conditions_need_the_new_level(line: str, level: int) -> None:
@@ -45,6 +49,16 @@ def test_delifeq_deletes_only_an_equal_string() -> None:
 
     assert [write(store, b"DELIFEQ", b"k", value) for value in (b"2", b"1", b"1")] == [0, 1, 0]
     assert isinstance(write(store, b"DELIFEQ", b"list", b"1"), WrongTypeError)
+
+
+@pytest.mark.parametrize(("level", "code"), [(8, "WRONGTYPE"), (9, "ERR")])
+def test_delex_ifeq_of_a_list_answers_as_older_members_do_until_all_are_upgraded(
+    level: int, code: str
+) -> None:
+    store = KeyValueStore()
+    write_lines(store, f"LEVEL {level} test", "RPUSH list 1")
+
+    assert write(store, b"DELEX", b"list", b"IFEQ", b"1").resp_code == code
 
 
 def test_digest_of_a_long_string_is_computed_while_others_are_served() -> None:

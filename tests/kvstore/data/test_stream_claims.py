@@ -215,3 +215,29 @@ def test_approximate_trimming_counts_pending_entries_against_its_limit(
     _do(store, line)
 
     assert read_one(store, [b"XLEN", b"s"], NOW) == length
+
+
+@pytest.mark.parametrize(("level", "entries_read"), [(8, 2), (9, 7)])
+def test_trim_past_a_group_leaves_the_lag_of_what_remains(level: int, entries_read: int) -> None:
+    """The count is in the state, so it stays as in 0.7.0 until all members are upgraded."""
+    store = KeyValueStore()
+    write_lines(store, f"LEVEL {level} test", *(f"XADD s {number} f v" for number in range(1, 8)))
+    write_lines(store, "XGROUP CREATE s g 0", "XREADGROUP GROUP g c COUNT 1 STREAMS s >")
+
+    _do(store, "XTRIM s MAXLEN 1")
+    assert read_one(store, b"XINFO GROUPS s".split(), NOW)[0][b"lag"] == 1
+    _do(store, "XREADGROUP GROUP g c STREAMS s >")
+    assert read_one(store, b"XINFO GROUPS s".split(), NOW)[0][b"entries-read"] == entries_read
+
+
+def test_full_info_counts_the_released_entries_while_there_are_any(store: KeyValueStore) -> None:
+    def count() -> object:
+        return read_one(store, b"XINFO STREAM s FULL".split(), NOW)[b"groups"][0].get(
+            b"nacked-count"
+        )
+
+    assert count() is None
+    _do(store, "XNACK s g FAIL IDS 2 1 3")
+    assert count() == 2
+    _do(store, "XCLAIM s g d 0 1")
+    assert count() == 1
