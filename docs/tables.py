@@ -32,6 +32,7 @@ _PURPOSES: Final = {
     "tests/crash_points/": "Nodes that crash between any two disk writes",
     "tests/differential/": "The same requests to KV Store and to Redis",
     "tests/dumps/": "RDB files of Redis and Valkey",
+    "tests/disturbances/": "What a client has set, under each disturbance",
     "tests/fuzzing/": "Fuzzing of all inputs",
     "tests/kvstore/": "Tests of `kvstore/`, in folders of the same names",
     "tests/libraries/": "Redis' client libraries and job queues, on real nodes",
