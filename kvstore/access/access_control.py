@@ -201,8 +201,14 @@ class AuthThrottle:
 class AccessControl:
     """A node's users, logins, permission checks and ACL LOG."""
 
-    def __init__(self, machine: StoreMachine, settings: Settings) -> None:
-        """Read the password file. Raises PasswordFileError."""
+    def __init__(
+        self, machine: StoreMachine, settings: Settings, has_caught_up: Callable[[], bool]
+    ) -> None:
+        """Read the password file. Raises PasswordFileError.
+
+        ``has_caught_up`` reports whether the node has applied everything committed before it started.
+        """
+        self._has_caught_up = has_caught_up
         self._machine = machine
         self._password_file = settings.password_file
         self._is_optional = settings.access_optional
@@ -320,14 +326,19 @@ class AccessControl:
         """Refresh the clients' users after an ACL change.
 
         A client is disconnected if its user is gone, or may no longer use the client's
-        subscriptions.
+        subscriptions. So is one that got in without a password only because this node had not caught
+        up yet: the change is older than its connection.
         """
         self._preload_users({user.name for client in clients if (user := client.user) is not None})
+        is_replay = not (self._is_optional or self._has_caught_up())
         with self._lock:
             for client in clients:
                 if client.user is None:
                     continue
-                client.user = self.find_user(client.user.name)
+                user = self.find_user(client.user.name)
+                is_locked = user is not None and (user.needs_password or not user.is_on)
+                was_free = not client.user.needs_password
+                client.user = None if is_replay and was_free and is_locked else user
                 # A client that deletes its own user still gets the reply.
                 if client.user is None and not client.close_after_reply:
                     client.socket.disconnect()

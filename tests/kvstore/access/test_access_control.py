@@ -72,6 +72,30 @@ def acl(server: TCPServer, *args: str) -> Any:
     return client(server).execute_command("ACL", *args)  # type: ignore[no-untyped-call]
 
 
+@pytest.mark.parametrize("rules", [b"on #" + b"0" * 64, b"off nopass"])
+@pytest.mark.parametrize("has_caught_up", [False, True])
+def test_client_that_got_in_before_its_node_knew_the_password_is_disconnected(
+    tmp_path: Path, rules: bytes, has_caught_up: bool
+) -> None:
+    """One that was there before the password was set stays logged in, as in Redis."""
+    node = PromptNode()
+    node.has_caught_up = has_caught_up
+    with serving(node, tmp_path) as server, connect_to(server) as sock:
+        agree_on(server.service.store, PROGRAM.level)
+        whoami = encode_request([b"ACL", b"WHOAMI"])
+        sock.sendall(whoami)
+        assert b"default" in sock.recv(100)
+
+        request = [b"SYSTEM", USER + b"default", b"0", rules + b" ~* &* +@all"]
+        server.service.proposer.commit_internal(request)
+
+        reply = b""
+        with suppress(ConnectionError):
+            sock.sendall(whoami)
+            reply = sock.recv(100)
+        assert (b"default" in reply) == has_caught_up
+
+
 @pytest.mark.parametrize("request_words", ["AUTH ann pw", "HELLO 2 AUTH ann pw"])
 def test_user_when_another_node_has_just_set_it_then_it_can_log_in(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch, request_words: str
