@@ -133,6 +133,7 @@ MEMBERSHIP_MEMBERS: Final = {
     "objection_to": "reason_not_to_add",
     "objection_to_leaving": "reason_not_to_remove",
 }
+VERSION_MEMBERS: Final = {"is_first": "is_protocol_1", "knows": "supports"}
 ASSEMBLER_MEMBERS: Final = {"joined": "reassemble"}
 ASSEMBLER_KEYWORDS: Final = {"stamped": "set_timestamp"}
 

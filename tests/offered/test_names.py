@@ -38,7 +38,6 @@ GONE: Final = {
     r"0\.[45]\.0 raft\.RaftNode(\(.*clock=|\.(agreed_level|bytes_free|disk_writes|is_alive|is_removed"
     r"|leader_changes|log_bytes|meet|other_programs|phases|room_trouble|runs|taken_bytes"
     r"|tell_others|unproved_members|who_listens)\b)": "its interface was fixed in 0.6.0",
-    r"0\.[56]\.0 raft\.NodeConfig\.program->(is_first|knows)": "renamed in 0.7.0",
 }
 _STARRED: Final = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 
