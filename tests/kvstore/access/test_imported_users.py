@@ -6,8 +6,10 @@ Random users are compared by ACL DRYRUN with each installed Redis or Valkey, and
 from __future__ import annotations
 
 import random
+import shlex
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -19,9 +21,9 @@ from kvstore.commands import registry
 from kvstore.commands.dispatch import validate
 from kvstore.errors import KVError
 from tests.differential.histories import HistoryGenerator
-from tests.differential.servers import our_server
 from tests.dumps.make_dumps import running
 from tests.dumps.test_servers import PROGRAMS
+from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.program import ROOT
 
 pytestmark = [
@@ -86,13 +88,16 @@ def requests_to_try(arities: dict[str, int]) -> Iterator[list[bytes]]:
             yield argv
 
 
-def import_users(source_port: int, port: int) -> None:
+def import_users(source_port: int, port: int, directory: Path) -> None:
     page = (ROOT / "docs/FROM_REDIS.md").read_text()
     [recipe] = [block for block in page.split("```")[1::2] if "ACL LIST" in block]
-    recipe = recipe.removeprefix("bash").replace("-p 6380", f"-p {port}")
-    recipe = recipe.replace("-h 10.0.0.9", f"-p {source_port}")
-    done = subprocess.run(["sh", "-c", recipe], capture_output=True, text=True, check=True)
-    assert done.stdout.split() == ["OK"] * USERS
+    recipe = recipe.removeprefix("bash").replace("-h 10.0.0.9", f"-p {source_port}")
+    manager = shlex.join([sys.executable, str(ROOT / "cluster_manager.py")])
+    recipe = recipe.replace("kv-cluster", f"KV_ENDPOINTS=127.0.0.1:{port} {manager}")
+    done = subprocess.run(
+        ["sh", "-c", recipe], cwd=directory, capture_output=True, text=True, check=False
+    )
+    assert done.stdout.startswith(f"{USERS} users imported"), done.stderr
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -100,9 +105,9 @@ def test_users_when_imported_then_they_may_do_what_they_could(program: str, tmp_
     rng = random.Random(1)
     with (
         running(program, tmp_path) as source,
-        our_server(tmp_path) as (_, port),
+        Cluster(*SHORT_TIMERS, nodes=1) as cluster,
         redis.Redis(port=source.address.port, protocol=2) as there,
-        redis.Redis(port=port, protocol=2) as here,
+        redis.Redis(port=(port := cluster.address("node1").port), protocol=2) as here,
     ):
         arities = command_arities(there)
         subcommands = [name for name in arities if "|" in name]
@@ -114,7 +119,7 @@ def test_users_when_imported_then_they_may_do_what_they_could(program: str, tmp_
             rules = ["on", ">pw", *random_rules(rng, targets), *selectors]
             there.execute_command("ACL", "SETUSER", f"u{number}", *rules)
 
-        import_users(source.address.port, port)
+        import_users(source.address.port, port, tmp_path)
 
         here.execute_command("ACL", "SETUSER", "all", *(f"+{name}" for name in arities))
         requests = list(requests_to_try(arities))
