@@ -437,6 +437,22 @@ def pipelines_table(figures: Figures) -> str:
     return markdown_table(["", f"{old}, ms", f"{new}, ms", "times as fast"], rows)
 
 
+def eviction_table(figures: Figures) -> str:
+    """Format the hit rates of each policy, with those of Redis in brackets."""
+    rates = figures["rates"]
+    rows = [
+        [
+            f"`{policy}`",
+            *(
+                f"{run['kv']['hit_percent']} ({run['redis']['hit_percent']})"
+                for run in runs.values()
+            ),
+        ]
+        for policy, runs in rates.items()
+    ]
+    return markdown_table(["hits in % (Redis)", *next(iter(rates.values()))], rows)
+
+
 QUEUE_COLUMNS: Final[Mapping[str, Callable[[Figures], str]]] = {
     "refused": lambda run: f"{run['refused']:,}",
     "lost": lambda run: f"{run['lost']:,}",
@@ -609,6 +625,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "pipelines": pipelines_table,
     "collection_costs": collection_costs_tables,
     "applications": applications_table,
+    "eviction": eviction_table,
 }
 
 
@@ -627,6 +644,7 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "growth": ("growth", growth_ratios_table),
     "collection_costs": ("collection_costs", collection_costs_tables),
     "queue_commands": ("queue_commands", queue_commands_summary),
+    "eviction": ("eviction", eviction_table),
     "failover": ("failover", failover_summary),
     "queues": ("queues", queue_totals_table),
     "operations": ("operations", operations_table),

@@ -46,6 +46,7 @@ class MemoryLimit:
             self._machine.set_access_tracking(counts=policy.endswith("lfu"))
             self.evictor = Evictor(policy, Random(), self._machine.key_access)
         self._machine.key_access.bytes_max = memory_budget.key_access_bytes_max(bytes_max)
+        self._machine.key_access.has_archive = bool(bytes_max) and policy.endswith(("lru", "lfu"))
         self._machine.set_cache_bytes(memory_budget.cache_bytes(bytes_max))
         self._machine.save_bytes_max = memory_budget.save_bytes_max(bytes_max)
         self._machine.local.kept_replies_bytes_max = memory_budget.kept_replies_bytes_max(bytes_max)

@@ -55,6 +55,7 @@ from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, ModifiedKeys, Table, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, KeyspaceEvent
 from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
+from kvstore.data.engine.key_sampler import KeySampler
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.memory_guard import build_bytes
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX, ScanOrder
@@ -128,6 +129,9 @@ class Keyspace:
         # and stale pairs: at most as many again plus _HEAP_SLACK.
         self._heaps: tuple[Heap, Heap] = ([], [])
         self._scan_order: ScanOrder | None = None  # made when somebody scans
+        # Of all keys, and of those with an expiry: made when eviction first needs them.
+        self._sampler: KeySampler | None = None
+        self._expiring_sampler: KeySampler | None = None
         self.watches: dict[bytes, set[WatchedKeys]] = {}  # see ``attach_local_state``
 
     def __len__(self) -> int:
@@ -140,8 +144,13 @@ class Keyspace:
         """Whether a key is stored, even if it has expired."""
         return key in self._values
 
-    def keys_with_expiry(self) -> Iterator[bytes]:
-        return iter(self._expiries)
+    def sampler(self, *, only_expiring: bool) -> KeySampler:
+        """The keys to draw from. The first call takes about 15 ms per million keys."""
+        if only_expiring:
+            self._expiring_sampler = self._expiring_sampler or KeySampler(self._expiries)
+            return self._expiring_sampler
+        self._sampler = self._sampler or KeySampler(self._values)
+        return self._sampler
 
     @property
     def expiring_count(self) -> int:
@@ -410,9 +419,7 @@ class Keyspace:
         old_deadline = None
         if old_value is None:
             self.memory_bytes += RECORD_OVERHEAD_BYTES + len(key) + _size_bytes(value)
-            if self._scan_order is not None and not self._scan_order.touch(key):
-                self._scan_order = None
-            self.notify("new", key)
+            self._on_new_key(key)
         else:
             if key in self._expiries:
                 old_deadline = self._expiries[key]
@@ -434,6 +441,14 @@ class Keyspace:
             self._track_field_expiries(key, old_value, value)
         if context.events is not None:
             self.notify(event, key)
+
+    def _on_new_key(self, key: bytes) -> None:
+        if self._scan_order is not None and not self._scan_order.touch(key):
+            self._scan_order = None
+        if self._sampler is not None:
+            self._sampler.add(key)
+        if self.context.events is not None:
+            self.notify("new", key)
 
     def put_all(self, names: Sequence[bytes], values: Sequence[bytes]) -> None:
         """``put`` each of these short strings in order, with one revision each."""
@@ -468,6 +483,8 @@ class Keyspace:
             self.memory_bytes += len(added) * RECORD_OVERHEAD_BYTES + sum(map(len, added))
             if self._scan_order is not None and not all(map(self._scan_order.touch, added)):
                 self._scan_order = None
+            if self._sampler is not None:
+                self._sampler.add_all(added)
             known = [name for name, value in zip(new, old, strict=True) if value is not None]
             old, old_versions = [v for v in old if v is not None], [v for v in old_versions if v]
         self.memory_bytes += sum(map(len, new.values())) - sum(map(len, old))
@@ -554,6 +571,10 @@ class Keyspace:
             self.context.local.removed_counts[event] += 1
         if self._scan_order is not None and not self._scan_order.touch(key):
             self._scan_order = None
+        if self._sampler is not None:
+            self._sampler.remove(key)
+        if (key_access := self.context.local.key_access).is_lfu:
+            key_access.forget_count(self.number, key)
         self.notify(event, key)
 
     def notify(self, event: str, key: bytes) -> None:
@@ -573,8 +594,11 @@ class Keyspace:
         # New dicts: a flush in flight continues with the old ones.
         self._values, self._versions, self._expiries, self._heaps = {}, {}, {}, ([], [])
         self._expiring_hashes = {}
-        self._scan_order = None
+        self._scan_order = self._sampler = self._expiring_sampler = None
         self.dirty.clear(old)
+        key_access = self.context.local.key_access
+        if key_access.is_lfu and not any(map(len, self.databases)):
+            key_access.forget_all_counts()  # it can't tell the databases apart
         self.context.revision = self.context.next_revision
         self.hash = self.memory_bytes = 0
 
@@ -596,7 +620,7 @@ class Keyspace:
         self.memory_bytes, other.memory_bytes = other.memory_bytes, self.memory_bytes
         self.context.local.key_access.invalidate()  # it knows keys by their database
         for keys, old in ((self, other), (other, self)):
-            keys._scan_order = None
+            keys._scan_order = keys._sampler = keys._expiring_sampler = None
             keys.dirty.replace(old._values, keys._values)
         self.context.revision = self.context.next_revision
 
@@ -615,12 +639,16 @@ class Keyspace:
     def _set_expiry(self, key: bytes, expires_at: ExpiryTime) -> None:
         if key not in self._expiries:
             self.memory_bytes += EXPIRY_OVERHEAD_BYTES
+            if self._expiring_sampler is not None:
+                self._expiring_sampler.add(key)
         self._expiries[key] = expires_at
         heapq.heappush(self._heaps[expires_at < 0], (abs(expires_at), key))
         self._trim_heaps()
 
     def _clear_expiry(self, key: bytes) -> None:
         del self._expiries[key]
+        if self._expiring_sampler is not None:
+            self._expiring_sampler.remove(key)
         self.memory_bytes -= EXPIRY_OVERHEAD_BYTES
         self._trim_heaps()
 

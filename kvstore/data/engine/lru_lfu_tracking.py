@@ -13,8 +13,9 @@ Rule 3: other accesses are stored by *fingerprint*, the CRC-32 of database and k
 may name keys that are long or missing. There are two generations. One ends when it has as many
 fingerprints as there are keys, and at least FINGERPRINTS_MIN. Each takes about 80 bytes. So all
 keys in use are known, unless many others come and go.
-Rule 4: under ``--max-memory`` a generation also ends at its share of ``bytes_max``. Keys that were
-not read for longest are forgotten first, and eviction then ranks them by their last write.
+Rule 4: under ``--max-memory`` a generation also ends at its share of ``bytes_max``. If the policy
+evicts by access, the generation that is dropped goes into an archive, which only eviction reads
+(``kvstore/data/engine/access_archive.py``).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from math import isqrt
 from typing import Final
 from zlib import crc32
 
+from kvstore.data.engine.access_archive import AccessArchive
 from kvstore.data.engine.revision_times import JUST_NOW, RevisionTimes
 from kvstore.errors import BadRequestError
 
@@ -36,9 +38,12 @@ FLUSH_INTERVAL_MS: Final = 500  # the minimum: each flush wakes all nodes
 PENDING_BYTES_MAX: Final = 32 << 20
 _OVERHEAD_BYTES: Final = 100  # of a pending key
 _FINGERPRINT_BYTES: Final = 80
-# Of ``bytes_max``, for each of the two generations and each of the two buffers.
-_GENERATION_SHARE: Final = 3
-_PENDING_SHARE: Final = 6
+# Of ``bytes_max``, for each of the two generations, each of the two buffers, and the archive.
+_GENERATION_SHARE: Final = 4
+_PENDING_SHARE: Final = 8
+_ARCHIVE_SHARE: Final = 4
+_SLOTS_PER_KEY: Final = 16  # of the archive
+_AGING_ACCESSES_PER_KEY: Final = 32  # after so many, archived counts are halved
 _OTHER_POLICY: Final = (
     "Please note that when switching between policies at runtime LRU and LFU data will take some time to "
     "adjust."
@@ -65,6 +70,9 @@ class KeyAccessTracker:
     ) -> None:
         self.is_lfu = is_lfu  # track how often keys are accessed, rather than when
         self.bytes_max = 1 << 62  # for all records and buffers together; at first no limit
+        self.has_archive = False  # only a policy that evicts by access needs one
+        self._archive: AccessArchive | None = None
+        self._unaged_count = 0  # under LFU, accesses since the archive was aged
         self.revision_times = revision_times or RevisionTimes()
         # All accesses since this time are known. JUST_NOW: none are.
         self.since_ms = JUST_NOW
@@ -91,6 +99,25 @@ class KeyAccessTracker:
     def record(self, database: int, keys: Iterable[bytes]) -> None:
         """Record that this node has just accessed ``keys``."""
         self._pending[database].update(keys)
+
+    def forget_count(self, database: int, key: bytes) -> None:
+        """Under LFU, let a deleted key start afresh, as in Redis.
+
+        Otherwise a key that a scan misses in each round would rank as high as one that it hits.
+        """
+        fingerprint = crc32(key, database)
+        self._recent.pop(fingerprint, None)
+        self._older.pop(fingerprint, None)
+        if (archive := self._archive) is not None:
+            archive.forget(fingerprint)
+        for keys in (self._pending.get(database), self._closed.get(database)):
+            if isinstance(keys, Counter) and key in keys:
+                keys[key] = 0  # not deleted: ``flush`` may be reading them
+
+    def forget_all_counts(self) -> None:
+        """``forget_count`` for every key."""
+        self._recent, self._older, self._archive = {}, {}, None
+        self._pending, self._closed = defaultdict(self._new_key_set), defaultdict(self._new_key_set)
 
     def flush(self, now_ms: int, revision: int, keys_count: int) -> Mapping[int, int]:
         """Merge buffered accesses into the record. Returns them for the peers' ``merge_recent``.
@@ -139,7 +166,27 @@ class KeyAccessTracker:
         if self._older:  # what is forgotten now was used before the others
             self.since_ms = max(self.since_ms, self._began_ms)
         self._began_ms, self._left = now_ms, max(FINGERPRINTS_MIN, keys_count)
+        if self.has_archive and self._older:
+            self._archive_older(keys_count)
         self._recent, self._older = {}, self._recent
+
+    def _archive_older(self, keys_count: int) -> None:
+        slots_max = self.bytes_max // (
+            _ARCHIVE_SHARE * AccessArchive.slot_bytes(is_lfu=self.is_lfu)
+        )
+        slots_count = min(_SLOTS_PER_KEY * max(FINGERPRINTS_MIN, keys_count), slots_max)
+        archive = self._archive
+        if archive is None or not slots_count // 2 < archive.slots_count <= slots_max:
+            archive = self._archive = AccessArchive(slots_count, is_lfu=self.is_lfu)
+        older = self._older.copy()  # other threads may change it
+        if not self.is_lfu:
+            archive.add_times(older)
+            return
+        if self._unaged_count >= _AGING_ACCESSES_PER_KEY * keys_count:
+            self._unaged_count = 0
+            archive.halve_counts()
+        archive.add_counts(older)
+        self._unaged_count += sum(older.values())
 
     def merge_recent(self, used: Mapping[int, int]) -> None:
         """Merge fresh accesses from any node: a time or a count by fingerprint."""
@@ -190,17 +237,28 @@ class KeyAccessTracker:
 
     def _unflushed_access_count(self, database: int, key: bytes) -> int:
         """The number of unflushed accesses under LFU; under LRU, above 0 if there were any."""
-        noted = (self._pending.get(database, ()), self._closed.get(database, ()))
-        return sum(keys[key] if isinstance(keys, Counter) else key in keys for keys in noted)
+        count = 0
+        for keys in (self._pending.get(database), self._closed.get(database)):
+            if keys and key in keys:
+                count += keys[key] if isinstance(keys, Counter) else 1
+        return count
 
-    def eviction_rank(self, database: int, key: bytes, version: int) -> tuple[int, int]:
+    def _last_read_ms(self, database: int, key: bytes) -> int:
+        if self._unflushed_access_count(database, key):
+            return JUST_NOW
+        return self._flushed_last_access_ms(crc32(key, database))
+
+    def eviction_rank(self, database: int, key: bytes, version: int, now_ms: int) -> int:
         """A key's sort key for eviction: the lowest is evicted first."""
-        fingerprint, new_count = crc32(key, database), self._unflushed_access_count(database, key)
+        fingerprint = crc32(key, database)
+        archived = 0 if self._archive is None else self._archive.get(fingerprint)
         if self.is_lfu:
-            return self._weighted_access_count(fingerprint) + 2 * new_count, 0
-        last_ms = JUST_NOW if new_count else self._flushed_last_access_ms(fingerprint)
-        # With high churn many keys have the same time: keep those that were read.
-        return max(last_ms, self.revision_times.time_of(version)), last_ms
+            count = self._recent.get(fingerprint, 0) + self._older.get(fingerprint, 0)
+            return archived + count + self._unflushed_access_count(database, key)
+        # By the second, like Redis' LRU clock. Within one, keys that were only written go first.
+        read_s = max(min(self._last_read_ms(database, key), now_ms) // 1000, archived)
+        written_s = min(self.revision_times.time_of(version), now_ms) // 1000
+        return max(2 * read_s + 1, 2 * written_s)
 
     def idle_s(self, database: int, key: bytes, version: int, now_ms: int) -> int:
         """For how long no client has used a key, as far as is known. Raises BadRequestError."""
@@ -208,7 +266,9 @@ class KeyAccessTracker:
             raise BadRequestError(
                 f"An LFU maxmemory policy is selected, idle time not tracked. {_OTHER_POLICY}"
             )
-        last_ms = max(self.eviction_rank(database, key, version)[0], self.since_ms)
+        last_ms = max(
+            self._last_read_ms(database, key), self.revision_times.time_of(version), self.since_ms
+        )
         return max(0, now_ms - last_ms) // 1000
 
     def frequency(self, database: int, key: bytes) -> int:
@@ -220,6 +280,7 @@ class KeyAccessTracker:
             )
         # Redis' counter goes up with a chance of 1 / (10 * steps + 1). So n steps take 5n² - 4n uses.
         # The first one has made the key.
-        uses = max(0, self.eviction_rank(database, key, 0)[0] // 2 - 1)
+        flushed_count = self._weighted_access_count(crc32(key, database)) // 2
+        uses = max(0, flushed_count + self._unflushed_access_count(database, key) - 1)
         steps = (4 + isqrt(16 + 2 * _LFU_LOG_FACTOR * uses)) // _LFU_LOG_FACTOR
         return min(_FREQUENCY_MIN + steps, _FREQUENCY_MAX)

@@ -214,7 +214,7 @@ def test_keys_that_scripts_use_are_in_use_for_a_cache(connect: Connect, server: 
     client.eval("for _ = 1, 3 do redis.call('GET', 'hot') end", 0)
 
     # New uses count twice.
-    assert server.service.machine.key_access.eviction_rank(0, b"hot", 1) == (6, 0)
+    assert server.service.machine.key_access.eviction_rank(0, b"hot", 1, 0) == 3
 
 
 READ_THEN_WRITE = """

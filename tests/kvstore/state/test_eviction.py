@@ -48,6 +48,7 @@ def test_lru_when_old_keys_are_read_then_others_go() -> None:
     """The last use counts, be it a read or a write."""
     store = filled()
     evictor = evictor_of(store, "allkeys-lru")
+    store.context.local.key_access.revision_times.record(store.keys.version(b"499"), NOW - 1000)
     store.context.local.key_access.record(0, (b"%d" % number for number in range(100)))
 
     gone = evicted(store, evictor, 300)
@@ -92,6 +93,42 @@ def test_lfu_when_some_keys_are_read_often_then_others_go() -> None:
     store.context.local.key_access.record(0, (b"%d" % number for number in range(200, KEYS)))
 
     assert len([number for number in evicted(store, evictor, 300) if number < 200]) <= 3
+
+
+@pytest.mark.parametrize("policy", ["volatile-ttl", "allkeys-lfu"])
+def test_keys_worth_keeping_when_others_come_and_go_then_stay(policy: MemoryPolicy) -> None:
+    """The others are newer than every key that was there when eviction began."""
+    store = filled("PX", "1000")
+    evictor = evictor_of(store, policy)
+    write_lines(store, *(f"PEXPIRE {number} 9000" for number in range(500)))
+    store.context.local.key_access.record(0, [b"%d" % number for number in range(500)] * 5)
+
+    for start in range(0, 2 * KEYS, 20):
+        write_lines(store, *(f"SET {KEYS + start + at} v PX 1000" for at in range(20)))
+        wanted_bytes = (len(store) - KEYS) * store.keys.memory_usage(b"%d" % (KEYS + start))
+        for _, argv in [*evictor.choose(store.databases, wanted_bytes)]:
+            write(store, *argv)
+
+    assert sum(b"%d" % number in store.keys for number in range(500)) >= 498
+
+
+def test_chosen_key_when_its_entry_is_lost_then_can_be_chosen_again() -> None:
+    store = filled()
+    evictor = evictor_of(store, "allkeys-lru")
+
+    for _ in range(2):
+        assert len([*evictor.choose(store.databases, 10**9)]) == KEYS
+
+
+@pytest.mark.parametrize("line", ["DEL 7", "FLUSHDB", "FLUSHALL"])
+def test_lfu_when_a_key_is_deleted_then_its_name_starts_afresh(line: str) -> None:
+    store = filled()
+    evictor_of(store, "allkeys-lfu")
+    store.context.local.key_access.record(0, [b"7"] * 100)
+
+    write_lines(store, line, "SET 7 v")
+
+    assert read_one(store, [b"OBJECT", b"FREQ", b"7"], NOW) == 5
 
 
 def test_ttl_when_keys_expire_then_those_that_expire_first_go() -> None:

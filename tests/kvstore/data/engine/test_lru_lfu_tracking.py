@@ -6,6 +6,7 @@ import tracemalloc
 from collections.abc import Iterator, Sequence
 from types import SimpleNamespace
 from typing import Any
+from zlib import crc32
 
 import pytest
 import redis
@@ -52,7 +53,7 @@ class Node:
         return self.uses.idle_s(database, key, version, self.now_ms)
 
     def uses_count(self, key: bytes) -> int:
-        return self.uses.eviction_rank(0, key, 0)[0]
+        return self.uses.export_history([crc32(key)])[0]
 
 
 # ---- When a key was used --------------------------------------------------------------------------
@@ -86,6 +87,7 @@ def test_introspection_does_not_count_as_access(line: str, is_use: bool) -> None
     """As in Redis: else all keys would count as used when somebody browses them."""
     node = Node(counts=True)
     record_key_access(node.uses, 0, [line.encode().split()])
+    node.settle()
 
     assert node.uses_count(b"k") == 2 * is_use
 
@@ -286,7 +288,7 @@ def test_key_that_is_used_at_one_node_is_so_at_the_others(counts: bool) -> None:
     there.receive(here.told)
 
     assert sum(map(len, here.told)) < 50
-    places = ((0, b"a", 1), (3, b"b", 1), (0, b"b", 1))
+    places = ((0, b"a", 1, DAY_MS), (3, b"b", 1, DAY_MS), (0, b"b", 1, DAY_MS))
     assert [there.uses.eviction_rank(*place) for place in places] == [
         here.uses.eviction_rank(*place) for place in places
     ]
@@ -344,4 +346,32 @@ def test_accesses_when_memory_is_limited_then_the_oldest_are_forgotten(counts: b
         tracemalloc.stop()
 
     assert peak_bytes < 240_000
-    assert node.uses.eviction_rank(0, b"0", 0) < node.uses.eviction_rank(0, b"20000", 0)
+    oldest, newest = (node.uses.eviction_rank(0, key, 0, node.now_ms) for key in (b"0", b"20000"))
+    assert oldest < newest
+
+
+@pytest.mark.parametrize("counts", [False, True])
+def test_accesses_when_the_policy_evicts_by_them_then_far_more_fit(counts: bool) -> None:
+    node, keys = Node(counts=counts), [b"%d" % number for number in range(5000)]
+    node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10**6, 480_000, True
+    tracemalloc.start()
+    try:
+        for start in range(0, len(keys), 100):
+            node.use(*keys[start : start + 100])
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    unused = node.uses.eviction_rank(0, b"unused", 0, node.now_ms)
+    assert peak_bytes < 480_000
+    assert sum(node.uses.eviction_rank(0, key, 0, node.now_ms) > unused for key in keys) > 4800
+
+
+def test_archived_count_when_there_were_many_accesses_since_then_fades() -> None:
+    node = Node(counts=True)
+    node.keys_count, node.uses.bytes_max, node.uses.has_archive = 10, 32_000, True
+    node.use(*[b"once popular"] * 100)
+    for start in range(0, 4000, 100):
+        node.use(*(b"%d" % number for number in range(start, start + 100)))
+
+    assert node.uses.eviction_rank(0, b"once popular", 0, node.now_ms) == 0
