@@ -40,9 +40,14 @@ class LongString:
 
     def __getitem__(self, part: slice) -> bytes:
         start, end, _ = part.indices(self._size)
-        first = start // STRING_CHUNK_BYTES
-        data = b"".join(map(self._chunk, range(first, -(-end // STRING_CHUNK_BYTES))))
-        return data[start - first * STRING_CHUNK_BYTES : max(end - first * STRING_CHUNK_BYTES, 0)]
+        if start >= end:
+            return b""
+        first, last = start // STRING_CHUNK_BYTES, (end - 1) // STRING_CHUNK_BYTES
+        chunks = [*map(self._chunk, range(first, last + 1))]
+        # Cut before joining: a slice of the result would be a second copy, made with the GIL held.
+        chunks[-1] = chunks[-1][: end - last * STRING_CHUNK_BYTES]
+        chunks[0] = chunks[0][start - first * STRING_CHUNK_BYTES :]
+        return b"".join(chunks)
 
     def __setitem__(self, part: slice, data: bytes) -> None:
         """Overwrite from the slice's start on. The string grows if necessary."""

@@ -181,6 +181,12 @@ def test_long_string_is_made_without_copies(
     assert peak_bytes(lambda: write_lines(store, line)) < bytes_max
 
 
+def test_range_of_a_long_string_is_copied_once(store: KeyValueStore) -> None:
+    argv = [b"GETRANGE", b"bits", b"1", b"-2"]
+
+    assert peak_bytes(lambda: read_made(store, argv, NOW)) < 5 * MIB // 2
+
+
 @pytest.mark.slow
 def test_compressed_list_that_is_too_large_is_never_unpacked_whole(store: KeyValueStore) -> None:
     dump = list_dump(40)  # whose elements take 3 MiB
