@@ -86,7 +86,7 @@ class Client:
         self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK ended its WAIT
         self.blocked: BlockedClient | None = None  # set during a blocking command
         self.watcher: Watcher | None = None  # set by FOLLOW
-        self.unacked_pops = UnackedPops(self.socket, service.pop_acks)
+        self.unacked_pops = UnackedPops(self.socket, service.pop_acks, service.memory.popped_bytes)
         self.replication = ReplicationState()
         # Both buffer received requests that have not run yet.
         self.parser: Parser | None = None

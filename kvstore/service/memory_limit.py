@@ -36,6 +36,8 @@ class MemoryLimit:
         self._has_caught_up = has_caught_up
         self._forwarded_bytes = 0  # forwarded write bytes that eviction has already covered
         self._left_bytes = 0  # of the data from before the limit was lowered, until it is evicted
+        # By client: popped elements that are kept until it is known to have read them.
+        self.popped_bytes: dict[object, int] = {}
         self.evictor = Evictor("noeviction", Random(), machine.key_access)
 
     def configure(self, bytes_max: int, policy: MemoryPolicy) -> None:
@@ -55,6 +57,11 @@ class MemoryLimit:
             memory_budget.unmap_large_buffers_when_freed()
 
     @property
+    def _counted_bytes(self) -> int:
+        """The data, and the popped elements that would be data again if their clients died."""
+        return self._machine.store.memory_bytes + sum(self.popped_bytes.copy().values())
+
+    @property
     def excess_bytes(self) -> int:
         """The number of bytes by which the data exceeds its share of the limit.
 
@@ -62,7 +69,7 @@ class MemoryLimit:
         caught up it reports no excess, or it could evict keys needlessly.
         """
         limit = self._bytes_max
-        excess_bytes = self._machine.store.memory_bytes - data_bytes_max(limit) if limit else 0
+        excess_bytes = self._counted_bytes - data_bytes_max(limit) if limit else 0
         return excess_bytes if excess_bytes <= 0 or self._has_caught_up() else 0
 
     def command_bytes_max(self, level: int) -> int:
@@ -101,7 +108,7 @@ class MemoryLimit:
         is set.
         """
         limit = self._bytes_max
-        return self._machine.store.memory_bytes + limit - data_bytes_max(limit)
+        return self._counted_bytes + limit - data_bytes_max(limit)
 
     @property
     def is_out_of_memory(self) -> bool:

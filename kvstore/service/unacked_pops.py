@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.protocol.replies import reply_size_bytes
 from kvstore.service.client_socket import ClientSocket
 from kvstore.state.entry_payload import BatchTag
 from kvstore.state.unacked_pops import batch_of_delivery
+
+COUNTED_BYTES_MIN: Final = 16 * 1024  # a shorter element takes less than its connection
 
 
 class UnackedPops:
     """One client's unacknowledged pops. See ``kvstore/feeds/blocking/pop_acks.py`` for the rules."""
 
-    def __init__(self, client_socket: ClientSocket, pop_acks: PopAcks) -> None:
+    def __init__(
+        self, client_socket: ClientSocket, pop_acks: PopAcks, held_bytes: dict[object, int]
+    ) -> None:
+        """``held_bytes`` gets the size of the elements that this keeps, for ``--max-memory``."""
+        self._held_bytes = held_bytes
         self._socket = client_socket
         self._pop_acks = pop_acks
         self._unacked: list[Delivery] = []
@@ -33,15 +42,18 @@ class UnackedPops:
         if delivery.is_acked_by_client:
             self._stop_awaiting_ack()
             self._awaiting_ack = delivery
-            return
-        self._unacked.append(delivery)
-        self._pop_acks.on_sent(delivery, self._socket.is_output_tcp_acked)
+        else:
+            self._unacked.append(delivery)
+            self._pop_acks.on_sent(delivery, self._socket.is_output_tcp_acked)
+        if (size_bytes := reply_size_bytes(delivery.reply)) >= COUNTED_BYTES_MIN:
+            self._held_bytes[self] = self._held_bytes.get(self, 0) + size_bytes
 
     def _stop_awaiting_ack(self) -> None:
         """Let the element of the latest pop be requeued, unless the client has acknowledged it."""
         if self._awaiting_ack is not None:
             self._pop_acks.disown(self._awaiting_ack)
             self._awaiting_ack = None
+            self._held_bytes.pop(self, None)
 
     def unack_if_disconnected(self, ack: BatchTag, pop_batch: int) -> bool:
         """Requeue the element of this ONCE ACK if the client has left. Returns whether it did."""
@@ -51,6 +63,7 @@ class UnackedPops:
         if not self._socket.is_read_closed():
             return False
         self._awaiting_ack = None
+        self._held_bytes.pop(self, None)
         self._pop_acks.unack(delivery, ack, pop_batch)
         return True
 
@@ -60,9 +73,11 @@ class UnackedPops:
             for delivery in self._unacked:
                 self._pop_acks.ack(delivery)
             self._unacked = []
+            self._held_bytes.pop(self, None)
 
     def on_disconnect(self, *, was_reset: bool) -> None:
         """Acknowledge the pops that reached the client, and requeue the rest."""
+        self._held_bytes.pop(self, None)
         self._stop_awaiting_ack()
         for delivery in self._unacked:
             if was_reset or not (delivery.is_settled or self._socket.is_output_tcp_acked()):
