@@ -405,7 +405,7 @@ class KeyValueStore(ReleasedMembers):
                     reply = self._execute_command(envelope, argv, function)
             except KVError as error:
                 require_known_command(argv, error)
-                reply = error
+                reply = _as_reply(error)
             if local.write_observers:
                 if local.touched:
                     self._notify_command(envelope.database, argv, reply)
@@ -493,7 +493,7 @@ class KeyValueStore(ReleasedMembers):
                 replies.append(self._execute_command(envelope, command, find_handler(command)))
             except KVError as error:
                 require_known_command(command, error)
-                replies.append(error)
+                replies.append(_as_reply(error))
             times_s.append(clock())
             if local.write_observers and local.touched:
                 self._notify_command(envelope.database, command, replies[-1])
@@ -515,7 +515,7 @@ class KeyValueStore(ReleasedMembers):
             reply = function(keys, argv)
         except KVError as error:  # cached too: a duplicate gets the same error
             require_known_command(argv, error)
-            reply = error
+            reply = _as_reply(error)
         self.sessions.cache_reply(
             *(session_tag, argv, reply),
             log_position=self._next_session_position(),
@@ -536,7 +536,7 @@ class KeyValueStore(ReleasedMembers):
             reply = function(keys, argv)
         except KVError as error:
             require_known_command(argv, error)
-            reply = error
+            reply = _as_reply(error)
         is_empty = reply is None or reply is NULL_ARRAY or isinstance(reply, KVError)
         if not (tag.flags & IS_BLOCKING and is_empty):
             self._keep_reply(tag, encode_kept(tag, argv, reply))
@@ -633,7 +633,7 @@ class KeyValueStore(ReleasedMembers):
                         return
                     reply = self._lazy_read(keys, argv, read)
                 except KVError as error:
-                    reply = error
+                    reply = _as_reply(error)
                 results.append((reply, 0))
                 size_bytes += len(reply) if type(reply) is bytes else reply_size_bytes(reply)
                 if size_bytes > REPLIES_BYTES_MAX:
@@ -1080,6 +1080,11 @@ class KeyValueStore(ReleasedMembers):
         except NoSessionError:
             return 0
         return 1
+
+
+def _as_reply(error: KVError) -> KVError:
+    """Drop an error's traceback, whose frames hold all that the command had built so far."""
+    return error.with_traceback(None)
 
 
 def _cache_decoded_payload(expected: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:

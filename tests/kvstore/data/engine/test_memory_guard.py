@@ -197,6 +197,20 @@ def test_compressed_list_that_is_too_large_is_never_unpacked_whole(store: KeyVal
     assert b"d" not in store.keys
 
 
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_refusal_keeps_nothing_that_the_command_had_unpacked(in_transaction: bool) -> None:
+    store, argv = KeyValueStore(), [b"RESTORE", b"d", b"0", list_dump(40)]
+    agree_on(store, PROGRAM.level)
+    tracemalloc.start()
+    try:
+        reply = within(store, MIB, encode_exec([(NO_ENVELOPE, argv)]) if in_transaction else argv)
+
+        assert tracemalloc.get_traced_memory()[0] < 100_000
+    finally:
+        tracemalloc.stop()
+    assert "OutOfMemoryError" in repr(reply)
+
+
 def test_transaction_counts_what_its_earlier_commands_have_made_and_deleted() -> None:
     store = KeyValueStore()
     agree_on(store, PROGRAM.level)
