@@ -98,6 +98,7 @@ class ScriptScheduler:
         with_evictions: Callable[[Sequence[Write]], Sequence[Write]],
         publish: Callable[[Argv], object],
         forward_to_leader: Callable[[], bool],
+        headroom_bytes: Callable[[], int | None],
         find_user: Callable[[str], User | None],
         observer: ScriptObserver,
         next_time_us: Callable[[], int],
@@ -117,6 +118,7 @@ class ScriptScheduler:
         self._machine = machine
         self._write_rejection = write_rejection
         self._with_evictions = with_evictions
+        self._headroom_bytes = headroom_bytes  # how much scripts may create; None: any amount
         self._publish = publish
         self._forward_to_leader = forward_to_leader
         self._find_user = find_user
@@ -474,6 +476,9 @@ class ScriptScheduler:
                 b"%d" % self._node.cluster_clock.unix_us(),
                 b"%d" % digit,
                 b"%d" % wants_argv,
+                b""
+                if (headroom_bytes := self._headroom_bytes()) is None
+                else b"%d" % headroom_bytes,
             ),
         ]
         worker.run_batch(

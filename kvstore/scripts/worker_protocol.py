@@ -4,13 +4,14 @@ The two sides alternate: one sends a message and waits for the reply. A message 
 commands in the log's format (``kvstore/state/entry_payload.py``), whose decoder checks all lengths
 and runs no code. The server starts a script batch with
 
-    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit keys args
+    TURN revision clock-offset level rejection forget-scripts rows-before scripts rows time digit keys args room
                                             the state that the scripts see, whether to
                                             drop all cached scripts, and which cached rows
                                             to drop: ALL, or those that scripts CHANGED;
                                             for TIME see
                                             kvstore/data/engine/unique_timestamps.py; and what
-                                            to report about the scripts' calls
+                                            to report about the scripts' calls; and how many bytes
+                                            they may create, if there is a limit
       sha code                              each script that the worker lacks
       row                                   each row that has changed or is a declared key
       protocol steps permissions touches blocked [database key version]*

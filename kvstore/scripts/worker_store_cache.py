@@ -14,8 +14,8 @@ from itertools import islice
 from typing import Final
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
+from kvstore.data.engine.block_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.blocks import (
-    BLOCK_OVERHEAD_BYTES,
     BlockDirectory,
     Blocks,
     ValueBlocks,
@@ -75,6 +75,15 @@ class WorkerState:
         if self._level >= BLOCKS_LEVEL:
             keys.enable_string_blocks()
         return keys
+
+    def limit_growth(self, headroom_bytes: int | None) -> None:
+        """Let the next scripts create this much; None: any amount. The copy counts only changes."""
+        for keys in self.databases:
+            keys.memory_bytes = 0
+        self._blocks.memory_bytes = 0
+        self._blocks.memory_guard.bytes_max = (
+            0 if headroom_bytes is None else max(headroom_bytes, 1)
+        )
 
     def observe_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
         """Show the prefetcher a reply that a script got. It may name the keys needed next."""
@@ -241,6 +250,10 @@ class WorkerBlocks(Blocks):
 
     def write(self, rows: ValueBlocks, key: bytes, block: bytes) -> None:
         self.dirty.touch(key)
+        old = rows.blocks.get(key)
+        added_bytes = len(block) + (BLOCK_OVERHEAD_BYTES if old is None else -len(old))
+        rows.memory_bytes += added_bytes
+        self.memory_bytes += added_bytes
         rows.blocks[key] = block
 
     def put(self, key: bytes, block: bytes) -> None:
@@ -251,7 +264,9 @@ class WorkerBlocks(Blocks):
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         for key in directory.keys[start:stop]:
             self.dirty.touch(key)
-            directory.blocks.pop(key, None)
+            if (block := directory.blocks.pop(key, None)) is not None:
+                directory.memory_bytes -= BLOCK_OVERHEAD_BYTES + len(block)
+                self.memory_bytes -= BLOCK_OVERHEAD_BYTES + len(block)
         directory.delete(start, stop)
 
     def new_collection(self) -> tuple[bytes, BlockDirectory]:

@@ -38,6 +38,27 @@ def test_read_and_deletion_when_memory_has_run_out_then_they_are_done(
         assert not isinstance(request_path.execute(*request_path.reading(key)), KVError)
 
 
+def test_short_write_that_creates_more_than_fits_is_refused(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    key = fresh()
+    with nodes.setting("maxmemory", "20mb"):
+        assert "it needs about" in str(request_path.execute("SETBIT", key, "400000000", "1"))
+    assert not nodes.exists(key)
+
+
+def test_short_writes_that_together_create_more_than_fits_then_the_last_are_refused(
+    nodes: Nodes, request_path: BasicPath
+) -> None:
+    """Each would fit beside the data that was there when it arrived."""
+    nodes.ask("FLUSHALL")
+    keys = [fresh() for _ in range(4)]
+    with nodes.setting("maxmemory", "12mb"):
+        request_path.execute_all([("SETRANGE", key, "10000000", "x") for key in keys])
+
+    assert nodes.ask("DEL", *keys) == 2
+
+
 def test_key_that_is_too_long_is_refused(nodes: Nodes, request_path: BasicPath) -> None:
     key = fresh() + "k" * KEY_BYTES_MAX
 

@@ -521,12 +521,12 @@ def setrange(keys: Keyspace, key: bytes, value: bytes, offset: int) -> Reply:
 
     Bytes between the old end and the offset become zeros.
     """
-    string = edit_string(keys, key)
+    length = len(find_string(keys, key) or b"")
     if not value:
-        return len(string)
+        return length
     end = offset + len(value)
     check_string_size_limit(end)
-    string.extend(bytes(max(0, offset - len(string))))
+    string = edit_string(keys, key, offset)
     string[offset:end] = value
     save_string(keys, key, string, "setrange")
     return len(string)

@@ -32,8 +32,6 @@ from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlu
 from kvstore.data.engine.memory_guard import MemoryGuard
 from kvstore.protocol.replies import ChunkedList, Reply
 
-__all__ = ["BLOCK_OVERHEAD_BYTES"]
-
 _T = TypeVar("_T")
 
 # A pointer's first byte. An inline collection begins with ELEMENT_MARK instead.

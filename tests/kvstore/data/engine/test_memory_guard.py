@@ -101,6 +101,7 @@ def request(store: KeyValueStore, line: str) -> Sequence[bytes]:
 CREATING = [
     "SETBIT d 16000000 1",
     "SETBIT d 800000 0",
+    "SETRANGE d 2000000 x",
     "BITFIELD d GET u8 0 SET u8 16000000 1",
     "BITOP NOT d bits",
     "BITOP XOR d bits missing",
@@ -168,6 +169,7 @@ def test_command_that_creates_little_is_done_whatever_its_source(
     ("line", "bytes_max"),
     [
         ("SETBIT d 80000000 1", MIB),
+        ("SETRANGE d 10000000 x", MIB),
         ("BITFIELD d SET u8 80000000 1", MIB),
         ("COPY bits d", MIB // 4),
         ("BITOP OR d bits bits", 5 * MIB // 2),
@@ -295,3 +297,16 @@ def test_cache_when_its_limit_was_lowered_then_commands_need_not_wait_for_evicti
         client.config_set("maxmemory", 5 * MIB, "maxmemory-policy", "allkeys-lru")
 
         assert not client.setbit("new", MIB_BITS, 1)
+
+
+@pytest.mark.slow
+def test_script_counts_what_it_has_made_and_deleted(node: PromptNode, server: TCPServer) -> None:
+    make = "for i = 1, 6 do redis.call('SETRANGE', i, 5e6, 'x') %s end"
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", MIB)
+        client.eval(make % "redis.call('DEL', i)", 0)
+
+        with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
+            client.eval(make % "", 0)
+        assert client.dbsize() == 3
