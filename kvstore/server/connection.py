@@ -294,6 +294,7 @@ class Connection:
     def _answer(self, items: Sequence[ParsedRequest]) -> None:
         for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
+        self._end_session_batch()
         if items:
             self._service.request_budget.on_idle(self.client, keeps=self.client.queue is not None)
 
@@ -372,6 +373,11 @@ class Connection:
         if items:
             record_arrival(self.client, items)
             self.items += items
+
+    def _end_session_batch(self) -> None:
+        """Free the requests of a batch session, unless some of them have yet to run."""
+        if self.client.session_mode is not None and not self.items:
+            self.client.session_mode.end()
 
     def as_items(self, commands: Sequence[Argv]) -> list[ParsedRequest]:
         """Return received commands as a list. They are not copied: a batch session tags them by identity."""
@@ -592,6 +598,7 @@ class Connection:
 
     def send_batch_reply(self, data: bytes) -> None:
         """Send encoded replies without blocking, and finish the batch."""
+        self._end_session_batch()
         cache, outbox = self.client.cache, self.client.output_buffer
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)

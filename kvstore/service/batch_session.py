@@ -245,6 +245,13 @@ class BatchSessionMode:
         self.header, self._requests = header, items
         self._positions, self._last_write = positions, last_write
 
+    def end(self) -> None:
+        """Forget the requests of the batch in flight, which have all been executed.
+
+        Call it before the client can see the last reply, unless this thread reads its next batch.
+        """
+        self._requests, self._positions = (), {}
+
     def unpack_columns(
         self, client: ConnectionState, commands: Sequence[Argv], items: Sequence[ParsedRequest]
     ) -> None:
