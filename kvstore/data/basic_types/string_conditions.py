@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.xxh3 import xxh3_64
+from kvstore.data.engine.block_strings import LongString, as_string
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import Value
 from kvstore.errors import BadRequestError
@@ -28,9 +29,10 @@ class Condition(NamedTuple):
         if value is None:
             is_equal = False
         elif self.name in (b"IFEQ", b"IFNE"):
-            is_equal = keys.string_bytes(value) == self.operand
+            data = as_string(keys, value)
+            is_equal = len(data) == len(self.operand) and data[:] == self.operand
         else:
-            data = keys.string_bytes(value)
+            data = as_string(keys, value)
             if len(self.operand) != _DIGEST_CHARACTERS:
                 raise BadRequestError(
                     f"must be exactly {_DIGEST_CHARACTERS} hexadecimal characters"
@@ -39,6 +41,6 @@ class Condition(NamedTuple):
         return is_equal == self.name.endswith(b"EQ")
 
 
-def hex_digest(data: bytes) -> bytes:
+def hex_digest(data: bytes | LongString) -> bytes:
     """The XXH3 hash of a string in hexadecimal, as DIGEST returns it."""
     return b"%016x" % xxh3_64(data)

@@ -107,7 +107,7 @@ def digest(keys: Keyspace, key: bytes) -> Reply:
     if value is None:
         return None
     keys.blocks.charge_read(len(value) // _DIGESTED_BYTES)
-    return hex_digest(value[:])
+    return hex_digest(value)
 
 
 @commands.read("GETRANGE key start end", "2.4.0 brief")

@@ -9,6 +9,8 @@ from operator import mul
 from struct import unpack, unpack_from
 from typing import Final
 
+from kvstore.data.engine.block_strings import LongString
+
 _MASK: Final = 2**64 - 1
 _PRIMES_32: Final = (0x9E3779B1, 0x85EBCA77, 0xC2B2AE3D)
 _PRIMES_64: Final = (
@@ -33,9 +35,10 @@ _LAST_STRIPE_SECRET: Final = _SECRET[121:185]
 _SCRAMBLE_SECRET: Final = unpack("<8Q", _SECRET[128:])
 
 
-def xxh3_64(data: bytes) -> int:
-    """The hash of ``data``. A MiB takes about 25 ms."""
-    length = len(data)
+def xxh3_64(string: bytes | LongString) -> int:
+    """The hash of ``string``. A MiB takes about 25 ms."""
+    length = len(string)
+    data = string[:240]  # all that the cases for short strings read
     if length <= 16:
         return _hash_short(data)
     total = length * _PRIMES_64[0]
@@ -47,7 +50,7 @@ def xxh3_64(data: bytes) -> int:
         total += sum(_mix(data, at, at - 125) for at in range(128, length - 15, 16))
         total += _mix(data, length - 16, 119)
     else:
-        lanes = b"".join(each.to_bytes(8, "little") for each in _accumulators(data))
+        lanes = b"".join(each.to_bytes(8, "little") for each in _accumulators(string))
         total += sum(_mix(lanes, at, at + 11) for at in range(0, _STRIPE_BYTES, 16))
     return _avalanche(total)
 
@@ -76,7 +79,7 @@ def _hash_short(data: bytes) -> int:
     return value ^ value >> 32
 
 
-def _accumulators(data: bytes) -> list[int]:
+def _accumulators(data: bytes | LongString) -> list[int]:
     """The eight accumulators after all stripes of more than 240 bytes."""
     first, second, third = _PRIMES_32
     lanes = [third, *_PRIMES_64[:4], second, _PRIMES_64[4], first]

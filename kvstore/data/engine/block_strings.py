@@ -17,7 +17,7 @@ from kvstore.data.engine.blocks import (
     string_length,
 )
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.value_types import LONG_STRING, Value
+from kvstore.data.engine.value_types import LONG_STRING, Value, WrongTypeError, type_of, unpack
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import ChunkedBytes, Reply
 
@@ -109,9 +109,16 @@ class _NewLongString(LongString):
 def find_string(keys: Keyspace, key: bytes) -> bytes | LongString | None:
     """The string that a key holds, to read parts of it. Raises WrongTypeError."""
     value = keys.get(key)
-    if not isinstance(value, str):
+    return as_string(keys, value) if isinstance(value, str) else value
+
+
+def as_string(keys: Keyspace, value: Value) -> bytes | LongString:
+    """A stored value as a string, to read parts of it. Raises WrongTypeError."""
+    if isinstance(value, bytes):
         return value
-    return LongString(keys.blocks, *keys.parts(key, LONG_STRING))
+    if type_of(value) is not LONG_STRING:
+        raise WrongTypeError
+    return LongString(keys.blocks, *unpack(value))
 
 
 def string_reply(keys: Keyspace, value: Value | None) -> Reply:

@@ -183,6 +183,15 @@ def test_long_string_is_made_without_copies(
     assert peak_bytes(lambda: write_lines(store, line)) < bytes_max
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("line", ["DIGEST d", "SET d x IFEQ y", "DELEX d IFDEQ 0123456789abcdef"])
+def test_long_string_is_compared_without_a_copy(store: KeyValueStore, line: str) -> None:
+    write(store, b"SET", b"d", bytes(200_000))
+    transaction = encode_exec([(NO_ENVELOPE, line.encode().split())])
+
+    assert peak_bytes(lambda: write(store, *transaction)) < 100_000
+
+
 def test_range_of_a_long_string_is_copied_once(store: KeyValueStore) -> None:
     argv = [b"GETRANGE", b"bits", b"1", b"-2"]
 
