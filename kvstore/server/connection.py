@@ -446,7 +446,9 @@ class Connection:
     def _try_reserve(self, size_bytes: int) -> bool:
         """Count part of a request against ``--max-memory``. False: its thread must wait for that."""
         lane = self._service.request_budget.lane(self.client, self._parser.bytes_needed)
-        return lane.try_reserve(self.client, size_bytes)
+        is_reserved = lane.try_reserve(self.client, size_bytes)
+        lane.await_client(self.client)
+        return is_reserved
 
     def execute_on_loop(self) -> bytes:
         """Execute the leading ``items`` that can't block, and return their replies, if any.

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import signal
+import socket
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -51,6 +52,7 @@ class Client(RespConnection):
 
     def __init__(self, address: tuple[str, int]) -> None:
         super().__init__(address)
+        self.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # or others overtake it
         self._replies = self.replies()
 
     def send_all(self, *requests: Sequence[str | bytes]) -> None:

@@ -23,10 +23,11 @@ pytestmark = pytest.mark.slow
 Request = Sequence[str]
 
 LIST_LENGTH: Final = 20_000
-# Each takes something that all clients share.
+# Each can take something that all clients share.
 REQUESTS: Final[dict[str, Request]] = {
     "config_set": ("CONFIG", "SET", "timeout", "0"),
     "large_request": ("SET", "large", "x" * 600_000),
+    "short_write": ("INCR", "number"),
     "long_value": ("SET", "long", "x" * 2_000_000),
     "long_reply": ("LRANGE", "list", "0", "-1"),
 }
@@ -43,14 +44,18 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         patch.setattr(request_budget, "LEASE_S_MAX", math.inf)
         patch.setattr(request_budget, "SLOW_BYTES_PER_S", 1e-9)
         (node,) = cluster.nodes
-        node.call("RPUSH", "list", *["x"] * LIST_LENGTH)
         node.call("ACL", "SETUSER", "worker", "on", ">password", "~jobs", "+blpop", "+multi")
+        node.call("RPUSH", "list", *["x"] * LIST_LENGTH)
         service_of(node).request_budget.set_limit(2)  # one reservation fills a lane
         yield node
 
 
 def service_of(node: Node) -> Service:
     return node.server._service
+
+
+def encoded(request: Request) -> bytes:
+    return encode_request([word.encode() for word in request])
 
 
 def await_blocked(node: Node) -> None:
@@ -61,11 +66,12 @@ def behind_a_blocked_pop(node: Node, client: Client, request: Request) -> None:
     client.send("BLPOP", "jobs", "0")
     await_blocked(node)
     # It reads no more than the socket takes.
-    client.sock.sendall(encode_request([word.encode() for word in request])[:10_000])
+    client.sock.sendall(encoded(request)[:10_000])
 
 
 def behind_a_blocked_pop_without_permission(node: Node, client: Client, request: Request) -> None:
     client.call("AUTH", "worker", "password")
+    assert client.ask(*request).resp_code == "NOPERM"
     behind_a_blocked_pop(node, client, request)
 
 
@@ -82,7 +88,7 @@ def before_wait(node: Node, client: Client, request: Request) -> None:
 def behind_wait(node: Node, client: Client, request: Request) -> None:
     client.send("WAIT", "5", "0")
     await_blocked(node)
-    client.sock.sendall(encode_request([word.encode() for word in request])[:10_000])
+    client.sock.sendall(encoded(request)[:10_000])
 
 
 def in_an_open_transaction(node: Node, client: Client, request: Request) -> None:
@@ -91,6 +97,16 @@ def in_an_open_transaction(node: Node, client: Client, request: Request) -> None
 
 def in_a_finished_transaction(node: Node, client: Client, request: Request) -> None:
     in_an_open_transaction(node, client, request)
+    client.call("EXEC")
+
+
+def in_a_transaction_that_came_in_parts(node: Node, client: Client, request: Request) -> None:
+    """The client's thread reads the parts, and the event loop executes EXEC."""
+    client.sock.sendall(encoded(["MULTI"]) + encoded(request)[:-3])
+    assert client.read() == "OK"
+    client.sock.sendall(encoded(request)[-3:])
+    assert client.read() == "QUEUED"
+    client.call("PING")
     client.call("EXEC")
 
 
@@ -105,7 +121,7 @@ def without_permission(node: Node, client: Client, request: Request) -> None:
 
 
 def half_sent(node: Node, client: Client, request: Request) -> None:
-    client.sock.sendall(encode_request([word.encode() for word in request])[:-3][:10_000])
+    client.sock.sendall(encoded(request)[:-3][:10_000])
 
 
 def half_sent_and_closed(node: Node, client: Client, request: Request) -> None:
@@ -121,6 +137,7 @@ STATES: Final = (
     *(behind_a_blocked_pop, behind_a_blocked_pop_without_permission, before_a_blocked_pop),
     *(behind_wait, before_wait, without_permission, half_sent, half_sent_and_closed, reply_unread),
     *(in_an_open_transaction, in_a_finished_transaction, in_a_discarded_transaction),
+    in_a_transaction_that_came_in_parts,
 )
 
 
@@ -143,7 +160,8 @@ def test_request_that_waits_or_is_refused_delays_nobody(
     state(node, client, REQUESTS[name])
 
     other.call("INFO", "server")
-    other.call(*REQUESTS[name])
+    for each in dict.fromkeys((name, "large_request")):
+        other.call(*REQUESTS[each])
     other.call("INFO", "server")
 
 
