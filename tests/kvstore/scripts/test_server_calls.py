@@ -42,9 +42,13 @@ def test_pubsub_covers_all_nodes(node: Node, script: str) -> None:
 
 
 def test_info_describes_the_node_that_runs_the_script(cluster: LocalCluster, node: Node) -> None:
-    for script, runs_at in ((READS, node), (WRITES, cluster.nodes[0])):
+    def describes(script: str, other: Node) -> bool:
         text = node.call("EVAL", script, "0", "INFO", "server")
-        assert b"tcp_port:%d\r\n" % runs_at.address[1] in text
+        return b"tcp_port:%d\r\n" % other.address[1] in text
+
+    assert describes(WRITES, cluster.nodes[0])
+    # A secondary forwards all scripts until its worker has started.
+    cluster.eventually(lambda: describes(READS, node), "a script that only reads runs there")
     assert b"# Raft" in node.call("EVAL_RO", READS, "0", "INFO")
 
 
