@@ -178,7 +178,11 @@ class Node:
 def gets_of(names: Sequence[bytes], database: int = 0) -> Request:
     run = scan_complete_requests(b"".join(encode_request([b"get", name]) for name in names))
     assert type(run) is FastPathGets
-    return Request(cast(Client, SimpleNamespace(database=database, session_mode=None)), run, "read")
+    return Request(
+        cast(Client, SimpleNamespace(database=database, session_mode=None, acl_revision=0)),
+        run,
+        "read",
+    )
 
 
 def counts(store: KeyValueStore) -> Counter[str]:
