@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from typing import Final
 
@@ -84,6 +84,16 @@ class WorkerState:
         self._blocks.memory_guard.bytes_max = (
             0 if headroom_bytes is None else max(headroom_bytes, 1)
         )
+
+    @contextmanager
+    def unlimited_growth(self) -> Iterator[None]:
+        """Lift the limit of ``limit_growth``, for a script with the flag ``allow-oom``."""
+        guard = self._blocks.memory_guard
+        bytes_max, guard.bytes_max = guard.bytes_max, 0
+        try:
+            yield
+        finally:
+            guard.bytes_max = bytes_max
 
     def observe_reply(self, number: int, name: str, argv: Argv, reply: Reply) -> None:
         """Show the prefetcher a reply that a script got. It may name the keys needed next."""

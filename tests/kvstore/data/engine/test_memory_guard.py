@@ -26,6 +26,7 @@ from kvstore.state.entry_payload import (
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import MEMORY_GUARD_LEVEL, PROGRAM
+from tests.raft.support.waits import eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, apply_one, flush, load, open_db, read_made, write, write_lines
 
@@ -319,3 +320,33 @@ def test_script_counts_what_it_has_made_and_deleted(node: PromptNode, server: TC
         with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
             client.eval(make % "", 0)
         assert client.dbsize() == 3
+
+
+@pytest.mark.slow
+def test_script_command_that_gets_oom_is_not_committed_even_if_its_key_had_expired(server, node):
+    server.cron.stop()  # or it would purge the key
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", MIB)
+        client.set("k", "v", px=1)
+        expires_ms = node.cluster_clock.now_ms() + 1
+        eventually(lambda: node.cluster_clock.now_ms() > expires_ms, "the key has expired")
+
+        with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
+            client.eval("redis.call('SETRANGE', KEYS[1], 2e7, 'x')", 1, "k")
+        assert client.strlen("k") == 0
+
+
+@pytest.mark.slow
+def test_script_with_allow_oom_may_create_more_than_fits_and_the_next_one_may_not(server, node):
+    make = "return redis.call('SETRANGE', KEYS[1], 2e7, 'x')"
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as client:
+        client.config_set("maxmemory", MIB)
+
+        scripts = client.pipeline(transaction=False)
+        scripts.eval("#!lua flags=allow-oom\n" + make, 1, "a").eval(make, 1, "b")
+        allowed, refused = scripts.execute(raise_on_error=False)
+
+    assert allowed == 20_000_001
+    assert isinstance(refused, redis.exceptions.OutOfMemoryError)
