@@ -158,6 +158,39 @@ def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
     assert_written_once(node, path)
 
 
+def test_forwarded_script_when_a_pause_has_begun_then_it_waits_at_its_own_node(
+    ann, server, node, before, monkeypatch
+):
+    forwarder = server.service.forwarded_scripts
+    monkeypatch.setattr(server.service, "_route_scripts", forwarder.forward)
+    before(lambda: pause(node), "propose_later")
+    ann.send_lines(f"EVAL {SCRIPT} 1 k")
+
+    with client_of(server) as operator:
+        eventually(lambda: server.service.blocked, "the client waits")
+        assert not (node.store.forwarded_scripts or operator.exists("k"))
+        operator.client_unpause()
+
+    assert "\n-" not in "\n" + replies_to(ann)
+    assert_written_once(node, "script")
+
+
+def test_paused_write_when_its_client_has_given_up_then_it_is_not_executed(ann, server, node):
+    """That client may have sent it again."""
+    pause(node)
+    ann.send_lines("INCR k")
+    eventually(lambda: server.service.blocked, "the client waits")
+    [client] = server.service.blocked.values()
+    ann.file.close()
+    ann.sock.close()
+    eventually(client.socket.has_peer_closed, "the server's host knows it")
+
+    with client_of(server) as operator:
+        operator.client_unpause()
+        eventually(lambda: client.id not in server.service.clients, "the connection has ended")
+        assert not operator.exists("k")
+
+
 def test_script_when_its_user_may_no_longer_run_scripts_then_it_writes_nothing(ann, node, before):
     send_write(ann, "script", lambda: set_user(node, "ann", "~* +@all -@scripting"), before)
 
