@@ -10,12 +10,12 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from kvstore.data.basic_types.hashes import open_hash
-from kvstore.data.engine.block_constants import SMALL_TEMPORARY_BYTES_MAX
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import NO_LIMIT
 from kvstore.data.engine.command_declaration import CommandGroup
 from kvstore.data.engine.keyspace import Keyspace
+from kvstore.data.engine.memory_constants import SMALL_TEMPORARY_BYTES_MAX
 from kvstore.data.engine.memory_guard import read_bytes
 from kvstore.data.engine.value_types import LIST, SET, WrongTypeError, type_of
 from kvstore.data.zset import sorted_set

@@ -14,7 +14,6 @@ from itertools import islice
 from typing import Final
 
 from kvstore.commands.dispatch import COMMAND_FUNCTIONS
-from kvstore.data.engine.block_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.blocks import (
     BlockDirectory,
     Blocks,
@@ -29,6 +28,7 @@ from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.expiring_fields import next_field_expiries
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.scan_order import ScanOrder
 from kvstore.data.engine.value_types import Value, WrongTypeError
 from kvstore.errors import BadRequestError

@@ -36,13 +36,13 @@ from kvstore.commands.dispatch import (
 )
 from kvstore.commands.registry import keys_of, lookup
 from kvstore.commands.undo_blocking_pop import requeue, undo_pop_command
-from kvstore.data.engine.block_constants import RECORD_OVERHEAD_BYTES
 from kvstore.data.engine.blocks import NO_LIMIT, Blocks, LongReadError
 from kvstore.data.engine.command_declaration import CommandFunction
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
+from kvstore.data.engine.memory_constants import RECORD_OVERHEAD_BYTES
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.fast_path import FastPathSets

@@ -13,7 +13,7 @@ from typing import Final
 
 import pytest
 
-from kvstore.data.engine import block_constants
+from kvstore.data.engine import block_constants, memory_constants
 from kvstore.data.stream import entries
 from kvstore.state.store import KeyValueStore
 from tests.offered.make_log import recorded
@@ -58,3 +58,18 @@ def test_recorded_log_shows_any_change_of_the_layout(
     entries._intern_layout_cached.cache_clear()
 
     assert differs
+
+
+def test_constants_that_decide_whether_a_command_gets_oom_are_those_of_level_9():
+    """No recorded log has a memory limit yet, so none would show a change."""
+    assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
+        "RECORD_OVERHEAD_BYTES": 240,
+        "TEXT_OVERHEAD_BYTES": 40,
+        "EXPIRY_OVERHEAD_BYTES": 165,
+        "BLOCK_OVERHEAD_BYTES": 220,
+        "READ_ELEMENT_BYTES": 150,
+        "BUILD_ELEMENT_BYTES": 180,
+        "BUILD_COPIES": 3,
+        "SMALL_KEPT_BYTES_MAX": 1024,
+        "SMALL_TEMPORARY_BYTES_MAX": 1 << 20,
+    }

@@ -1,4 +1,4 @@
-"""The constants that decide how values are split into blocks and counted: part of the peer protocol.
+"""The constants that decide how values are split into blocks. They are part of the peer protocol.
 
 They look like tuning, and are not: nodes compare the hashes of their blocks, and one that splits
 differently stops serving. During an upgrade, nodes of two versions compare theirs.
@@ -47,22 +47,3 @@ BOUNDARY_GAP: Final = 2**32  # between two boundaries after renumbering
 
 LAYOUTS_MAX: Final = 16
 LAYOUTS_BYTES_MAX: Final = 512
-
-# ---- Memory: from level 9 on, these decide whether a command is refused. Calibrated against the
-# resident memory
-
-# What a key takes beside the bytes of key and value: two bytes objects, an int, and its share of two
-# dicts, which are between half and three quarters full.
-RECORD_OVERHEAD_BYTES: Final = 240
-TEXT_OVERHEAD_BYTES: Final = 40  # of a str over bytes of the same length
-EXPIRY_OVERHEAD_BYTES: Final = 165  # an int, its share of a third dict, and a tuple in the heap
-BLOCK_OVERHEAD_BYTES: Final = 220  # beside its bytes
-
-# While a command works on elements, each is an object in lists and dicts, and while it builds a
-# collection their bytes are there several times. A member of a sorted set counts as two elements.
-READ_ELEMENT_BYTES: Final = 150
-BUILD_ELEMENT_BYTES: Final = 180
-BUILD_COPIES: Final = 3
-# A command that needs no more than this is never refused, like a SET of that size.
-SMALL_KEPT_BYTES_MAX: Final = 1024
-SMALL_TEMPORARY_BYTES_MAX: Final = 1 << 20

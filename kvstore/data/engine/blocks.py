@@ -27,8 +27,9 @@ from operator import itemgetter
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_constants import BLOCK_OVERHEAD_BYTES, STRING_CHUNK_BYTES
+from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
+from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.memory_guard import MemoryGuard
 from kvstore.protocol.replies import ChunkedList, Reply
 

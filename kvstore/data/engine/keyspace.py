@@ -42,14 +42,7 @@ from types import NoneType
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
-from kvstore.data.engine.block_constants import (
-    EXPIRY_OVERHEAD_BYTES,
-    RECORD_OVERHEAD_BYTES,
-    SMALL_KEPT_BYTES_MAX,
-    SMALL_TEMPORARY_BYTES_MAX,
-    STRING_BYTES_MAX,
-    TEXT_OVERHEAD_BYTES,
-)
+from kvstore.data.engine.block_constants import STRING_BYTES_MAX
 from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection_pointer
 from kvstore.data.engine.databases import SYSTEM_TABLE, Databases, table_number
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, ModifiedKeys, Table, TableFlush
@@ -57,6 +50,13 @@ from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime, 
 from kvstore.data.engine.expiring_fields import ExpiringFields, next_field_expiries
 from kvstore.data.engine.key_sampler import KeySampler
 from kvstore.data.engine.local_key_state import WatchedKeys
+from kvstore.data.engine.memory_constants import (
+    EXPIRY_OVERHEAD_BYTES,
+    RECORD_OVERHEAD_BYTES,
+    SMALL_KEPT_BYTES_MAX,
+    SMALL_TEMPORARY_BYTES_MAX,
+    TEXT_OVERHEAD_BYTES,
+)
 from kvstore.data.engine.memory_guard import build_bytes
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX, ScanOrder
 from kvstore.data.engine.value_types import (

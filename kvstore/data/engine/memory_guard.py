@@ -5,14 +5,14 @@ depends on the state that the command meets, which an earlier command of the sam
 change. So the command itself asks, before it changes anything: see ``Keyspace.require_memory``.
 
 Rule: all nodes decide alike. The limit is the one in the log entry, not that of the node that
-applies it, and all sizes follow from the state and from ``kvstore/data/engine/block_constants.py``.
+applies it, and all sizes follow from the state and from ``kvstore/data/engine/memory_constants.py``.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from kvstore.data.engine.block_constants import (
+from kvstore.data.engine.memory_constants import (
     BUILD_COPIES,
     BUILD_ELEMENT_BYTES,
     READ_ELEMENT_BYTES,
