@@ -16,7 +16,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
-from operator import methodcaller
+from operator import attrgetter, methodcaller
 from pathlib import Path
 from typing import Final
 from weakref import finalize
@@ -271,9 +271,10 @@ class StoreMachine(state_machine.StateMachine):
             return self.store.hash_at(index)
 
     def add_observer(self, observer: ApplyObserver) -> None:
-        """Notify ``observer`` of what is applied from now on, after those added before it."""
+        """Notify ``observer`` of what is applied from now on, by default after earlier observers."""
         with self.lock:
-            self.local.observers = (*self.local.observers, observer)
+            observers = *self.local.observers, observer
+            self.local.observers = sorted(observers, key=attrgetter("answers_writes"))
             self.store.update_observers()
 
     def remove_observer(self, observer: ApplyObserver) -> None:

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import NamedTuple
+from typing import ClassVar, NamedTuple
 
 from kvstore.data.engine.dirty_rows import ModifiedKeys
 from kvstore.data.engine.execution_context import KeyspaceEvent
@@ -60,6 +60,10 @@ class ApplyObserver:
     read the store, which is as the command left it. They may keep their arguments, except
     ``touched``, which is reused.
     """
+
+    # Whether ``on_applied`` answers writes. It then comes last: before a writer gets its reply,
+    # blocked clients must have been served, and caches invalidated.
+    answers_writes: ClassVar[bool] = False
 
     def observes_writes(self) -> bool:
         """Whether it wants ``on_sets``, ``on_command`` and ``on_write_end`` from now on.

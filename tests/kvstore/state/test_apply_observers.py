@@ -17,7 +17,7 @@ from kvstore.state.entry_payload import (
     encode_payload,
     encode_set_commands,
 )
-from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
+from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver, SystemKeyObserver
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import USER, KeyValueStore
@@ -212,6 +212,22 @@ def test_observer_written_for_0_7_0_hears_the_begin_and_the_end_of_a_transaction
     write(store, b"SYSTEM", b"replica stream", b"0", b"id")
 
     assert heard == [True, b"SET", b"INCR", False, "stream"]
+
+
+def test_observer_that_answers_writes_is_notified_after_those_that_were_added_later(followed):
+    order = []
+
+    class Answering(ApplyObserver):
+        answers_writes = True
+
+        def on_applied(self, changes):
+            order.append("answer")
+
+    followed.machine.add_observer(Answering())
+    followed.machine.add_observer(SystemKeyObserver(lambda: order.append("other"), USER))
+    followed.apply(b"SYSTEM", USER + b"ann", b"0", b"on")
+
+    assert order == ["other", "answer"]
 
 
 def test_removed_observer_is_not_notified(followed: ObservedStore) -> None:
