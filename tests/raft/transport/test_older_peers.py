@@ -55,6 +55,7 @@ RENAMED: Final = {
     "SHORT": "LOW",
     "needs_stamp": "needs_timestamp",
     "basis": "admitted_index",
+    "acl_index": "admitted_index",
     "Refusal": "RejectReason",
     "refusal": "reject_reason",
     "taken": "last_accepted",
