@@ -5,20 +5,31 @@ from kvstore import KVStoreClient
 
 from __future__ import annotations
 
-from contextlib import suppress
+import sys
 
 from kvstore.startup import check_python, explain_import_error
 
 check_python()
 
-with suppress(ImportError):  # another package named raft: the import that needs ours explains it
-    from kvstore.aliases import MOVED_MODULES, RENAMED
-    from raft.util.aliases import OldModules
 
-    OldModules(MOVED_MODULES, RENAMED).install()
+class _OldModuleFinder:
+    """Finds released modules that have moved. It loads their table only when an import fails."""
+
+    def find_spec(self, name: str, *_: object) -> ModuleSpec | None:
+        if not name.startswith("kvstore."):
+            return None
+        from kvstore.aliases import MOVED_MODULES, RENAMED
+        from raft.util.aliases import OldModules
+
+        return OldModules(MOVED_MODULES, RENAMED).find_spec(name)
+
+
+sys.meta_path.append(_OldModuleFinder())
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from importlib.machinery import ModuleSpec
+
     from kvstore.client import KVStoreClient
 
 __all__ = ["KVStoreClient"]
