@@ -46,6 +46,8 @@ WRITES = {
     "blocking": [(["BLMOVE q k LEFT LEFT 0"], 1)],
     "script": [([f"EVAL {SCRIPT} 1 k"], 1)],
 }
+# A script starts a worker process.
+PATHS = [pytest.param(path, marks=pytest.mark.slow if path == "script" else ()) for path in WRITES]
 
 
 def set_system_key(node, name, text):
@@ -118,7 +120,7 @@ def replies_to(client):
 
 
 @pytest.mark.parametrize("rules", ["~public:* +@all", "~* +@connection +@transaction"])
-@pytest.mark.parametrize("path", WRITES)
+@pytest.mark.parametrize("path", PATHS)
 def test_write_when_its_permission_was_revoked_then_it_is_refused(ann, node, before, path, rules):
     send_write(ann, path, lambda: set_user(node, "ann", rules), before)
 
@@ -128,7 +130,7 @@ def test_write_when_its_permission_was_revoked_then_it_is_refused(ann, node, bef
     assert [*node.store.keys] == [b"q"]
 
 
-@pytest.mark.parametrize("path", WRITES)
+@pytest.mark.parametrize("path", PATHS)
 def test_write_when_another_user_has_changed_then_it_executes_once(ann, node, before, path):
     send_write(ann, path, lambda: set_user(node, "bob", "+get"), before)
 
@@ -143,7 +145,7 @@ def assert_written_once(node, path):
     ) == [expected]
 
 
-@pytest.mark.parametrize("path", WRITES)
+@pytest.mark.parametrize("path", PATHS)
 def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
     ann, server, node, before, path
 ):
@@ -158,6 +160,7 @@ def test_write_when_a_pause_has_begun_then_it_waits_and_executes_once(
     assert_written_once(node, path)
 
 
+@pytest.mark.slow
 def test_forwarded_script_when_a_pause_has_begun_then_it_waits_at_its_own_node(
     ann, server, node, before, monkeypatch
 ):
@@ -191,6 +194,7 @@ def test_paused_write_when_its_client_has_given_up_then_it_is_not_executed(ann, 
         assert not operator.exists("k")
 
 
+@pytest.mark.slow
 def test_script_when_its_user_may_no_longer_run_scripts_then_it_writes_nothing(ann, node, before):
     send_write(ann, "script", lambda: set_user(node, "ann", "~* +@all -@scripting"), before)
 
