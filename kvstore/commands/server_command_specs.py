@@ -41,9 +41,10 @@ TABLE: Final = (
     _session("ONCE subcommand [argument ...]", -2, "write frees resp immediate unpaused", NO_KEYS,
              "kv-0.7",
              "Makes a connection's requests safe to repeat, for kvstore.redis: HELLO; BATCH session "
-             "batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch.",
-             subcommands="ACK BATCH FAILWATCH HELLO RESUME",
-             node_subcommands="BATCH FAILWATCH HELLO RESUME", check=check_once, level=8),
+             "batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch; "
+             "ID; PROBE READ|LOCAL token...; NODES.",
+             subcommands="ACK BATCH FAILWATCH HELLO ID NODES PROBE RESUME",
+             node_subcommands="BATCH FAILWATCH HELLO ID NODES PROBE RESUME", check=check_once, level=8),
     _transaction("MULTI", 1, "fast immediate on_loop", NO_KEYS, "1.2.0",
                  "Begins a transaction: the next commands are queued until EXEC."),
     _transaction("EXEC", 1, "immediate on_loop", NO_KEYS, "1.2.0",

@@ -1,43 +1,126 @@
-"""ONCE: the subcommands that concern the connection. See ``kvstore/service/batch_session.py``."""
+"""ONCE: the subcommands that concern the connection. See ``kvstore/service/batch_session.py``.
+
+    ONCE ID                          a token for this connection
+    ONCE PROBE READ|LOCAL token...   whether this node works, and what those connections are doing
+    ONCE NODES                       the client addresses of the members with data
+
+They run on the client's thread, and never take the store lock: a busy node must answer too.
+"""
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Mapping
-from typing import Final
+from contextlib import suppress
+from typing import Final, NamedTuple
 
 from kvstore.errors import BadRequestError, NotYetKnownError
 from kvstore.protocol.replies import OK, Argv, Reply
 from kvstore.service.batch_session import BatchSessionMode
-from kvstore.service.client import Client
+from kvstore.service.client import Client, local_clients
+from kvstore.service.service import Service
+from kvstore.settings.address import Address
 from kvstore.version import BATCH_SESSIONS_LEVEL
 
 
+class _Token(NamedTuple):
+    """The name of a connection in all clusters and for all time."""
+
+    cluster_id: str
+    member_id: str
+    client_id: int
+    nonce: str  # so that no other client can guess it, and no later process repeats it
+
+    def encode(self) -> bytes:
+        return ":".join(map(str, self)).encode()
+
+    @classmethod
+    def parse(cls, text: bytes) -> _Token:
+        """The inverse of ``encode``. Raises BadRequestError."""
+        with suppress(ValueError):
+            cluster_id, member_id, client_id, nonce = text.decode().split(":")
+            return cls(cluster_id, member_id, int(client_id), nonce)
+        raise BadRequestError("invalid token: use the reply to ONCE ID")
+
+
 def once(client: Client, argv: Argv) -> Reply:
-    """HELLO and FAILWATCH. A valid BATCH or RESUME does not get here, and ACK is a write."""
+    """Run a subcommand. A valid BATCH or RESUME does not get here, nor does one that is a write."""
     subcommand = argv[1].upper()
-    if subcommand == b"HELLO":
-        return _hello(client)
-    if subcommand == b"FAILWATCH":
-        client.fail_watch()
-        return OK
+    if client.parser is None or client.language != "resp":
+        raise BadRequestError("ONCE needs a connection in Redis' protocol")
+    if handler := _SUBCOMMANDS.get(subcommand):
+        return handler(client, argv)
     raise BadRequestError(
         f"ONCE {subcommand.decode()} must be in upper case, after ONCE HELLO and outside a batch"
     )
 
 
-def _hello(client: Client) -> int:
+def _hello(client: Client, argv: Argv) -> int:
     """Begin session mode, and return the lowest batch number that can open a session."""
     service = client.service
-    if client.parser is None or client.language != "resp":
-        raise BadRequestError("ONCE needs a connection in Redis' protocol")
-    if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL:
-        service.proposer.catch_up()  # this node may have just started
-    store = service.store
-    if store.cluster_level.level < BATCH_SESSIONS_LEVEL:
-        raise NotYetKnownError.at(store.cluster_level.level, BATCH_SESSIONS_LEVEL)
+    _require_batch_sessions(service)
     client.session_mode = client.session_mode or BatchSessionMode()
+    store = service.store
     now_ms = max(service.node.cluster_clock.now_ms(), store.last_stamp_ms)
     return max(now_ms * 10**6, store.sessions.batches.floor) + 1
 
 
+def _require_batch_sessions(service: Service) -> None:
+    """Raise a RaftError or NotYetKnownError unless the cluster level allows batch sessions."""
+    if service.store.cluster_level.level < BATCH_SESSIONS_LEVEL:
+        service.proposer.catch_up()  # this node may have just started
+    if (level := service.store.cluster_level.level) < BATCH_SESSIONS_LEVEL:
+        raise NotYetKnownError.at(level, BATCH_SESSIONS_LEVEL)
+
+
+def _fail_watch(client: Client, argv: Argv) -> Reply:
+    client.fail_watch()
+    return OK
+
+
+def _id(client: Client, argv: Argv) -> bytes:
+    if not client.activity.token:
+        identity = client.service.node.identity
+        token = _Token(identity.cluster_id, identity.member_id, client.id, secrets.token_hex(8))
+        client.activity.token = token.encode()
+    return client.activity.token
+
+
+def _probe(client: Client, argv: Argv) -> Reply:
+    """Describe the connections with these tokens. With READ, first wait as a linearizable read does."""
+    service = client.service
+    if argv[2].upper() == b"READ":
+        forward_to_leader = client.is_readonly or client.is_served_by_any_node
+        service.node.read_barrier(forward_to_leader=forward_to_leader)
+    else:
+        _require_batch_sessions(service)
+    return [_describe_connection(service, text) for text in argv[3:]]
+
+
+def _describe_connection(service: Service, text: bytes) -> Reply:
+    """Its ``Activity``; an empty list if it has ended; None if it is another member's."""
+    token = _Token.parse(text)
+    if token.member_id != service.node.identity.member_id:
+        return None
+    found = local_clients(service).get(token.client_id)
+    if found is None or found.activity.token != text:
+        return []
+    activity = found.activity
+    # In this order, a reply that is produced meanwhile shows in one of the two.
+    return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes]
+
+
+def _nodes(client: Client, argv: Argv) -> Reply:
+    """The advertised client addresses of all members but a witness, voters first."""
+    members = sorted(client.service.node.membership.members, key=lambda each: not each.voter)
+    return [str(Address(each.host, each.port)).encode() for each in members if not each.witness]
+
+
+_SUBCOMMANDS: Final[Mapping[bytes, Callable[[Client, Argv], Reply]]] = {
+    b"FAILWATCH": _fail_watch,
+    b"HELLO": _hello,
+    b"ID": _id,
+    b"NODES": _nodes,
+    b"PROBE": _probe,
+}
 FUNCTIONS: Final[Mapping[str, Callable[[Client, Argv], Reply]]] = {"ONCE": once}

@@ -149,7 +149,8 @@ class CommandSpec:
             self.logged_spec = copy(self.read_only_spec)
             self.logged_spec.flags = self.flags - {"read"} | {"write", "logged"}
         if node_subcommands:
-            self.node_spec = CommandSpec(group, usage, arity, "", NO_KEYS, since, summary)
+            node_flags = " ".join(self.flags & {"unpaused"})
+            self.node_spec = CommandSpec(group, usage, arity, node_flags, NO_KEYS, since, summary)
 
     def runs_on_loop(self, argv: Argv) -> bool:
         """Whether the event loop may run this local command itself."""

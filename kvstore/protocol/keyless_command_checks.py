@@ -20,6 +20,18 @@ from kvstore.protocol.replies import Argv
 
 # SESSION DO id serial first-unanswered; the command itself follows.
 SESSION_PREFIX_ARGS: Final = 5
+PROBE_TOKENS_MAX: Final = 10_000
+# The arity of each subcommand of ONCE, as in ``CommandSpec``.
+_ONCE_ARITIES: Final = {
+    b"ACK": 4,
+    b"BATCH": -2,
+    b"FAILWATCH": 2,
+    b"HELLO": 2,
+    b"ID": 2,
+    b"NODES": 2,
+    b"PROBE": -3,
+    b"RESUME": -2,
+}
 
 # While KEYS compares its pattern with one key, no other thread runs. Only new writes are refused. A
 # log from before this limit may hold longer keys.
@@ -98,14 +110,17 @@ def _check_session_do(argv: Argv) -> None:
 def check_once(argv: Argv) -> None:
     """Validate ONCE. ``kvstore/service/batch_session.py`` parses the numbers of BATCH and RESUME."""
     subcommand = argv[1].upper()
-    if subcommand in (b"BATCH", b"RESUME"):
-        return
-    if subcommand not in (b"HELLO", b"FAILWATCH", b"ACK"):
+    arity = _ONCE_ARITIES.get(subcommand)
+    if arity is None:
         raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP ONCE.")
-    if len(argv) != (4 if subcommand == b"ACK" else 2):
+    if len(argv) != arity and not 0 < -arity <= len(argv):
         raise wrong_arity(f"once|{subcommand.decode()}")
-    if not all(number.isdigit() and len(number) < 20 for number in argv[2:]):
+    if subcommand == b"ACK" and not all(each.isdigit() and len(each) < 20 for each in argv[2:]):
         raise BadRequestError("session and batch are positive integers")
+    if subcommand == b"PROBE" and argv[2].upper() not in (b"READ", b"LOCAL"):
+        raise syntax_error()
+    if subcommand == b"PROBE" and len(argv) > 3 + PROBE_TOKENS_MAX:
+        raise TooLargeError(f"ONCE PROBE takes {PROBE_TOKENS_MAX} tokens at most")
 
 
 def check_channel(argv: Argv) -> None:

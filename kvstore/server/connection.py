@@ -43,7 +43,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
-from typing import Final, Protocol, cast
+from typing import Final, Protocol, TypeVar, TypeVarTuple, cast
 
 from kvstore.client_sockets import half_close_and_detect_unread, receive_some, wait_readable
 from kvstore.commands import registry
@@ -57,6 +57,7 @@ from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
     Argv,
+    ChunkedBytes,
     Encoded,
     join_encoded,
     reply_size_bytes,
@@ -76,6 +77,9 @@ from raft.transport.sockets import SocketReader, configure_socket, send_nonblock
 from raft.transport.tls import TlsSocket
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 RECEIVE_BYTES: Final = 64 * 1024
 # The read size while a request is incomplete. Larger pipelines cost less per command.
@@ -141,6 +145,8 @@ class Connection:
         self._record_received, self._record_sent = traffic.received.record, traffic.sent.record
         self.client = Client(service, sock, address)
         self.executor = Executor(self.client)
+        self._activity = self.client.activity
+        self._awaits_client = False  # the client thread waits for it to send, or to read
         self._reply_socket = self.client.reply_socket = DuplexSocket(
             sock, service.replies, STALL_S, self._may_read_ahead
         )
@@ -174,6 +180,11 @@ class Connection:
         if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self._disconnect()
 
+    def _is_executing(self) -> bool:
+        """Whether the client has to wait for this node, and not the reverse. Any thread."""
+        is_at_rest = self.state in (_IDLE, ConnectionState.LISTENING, ConnectionState.CLOSED)
+        return not (is_at_rest or self._awaits_client)
+
     # ---- Opening and closing, by the thread that owns the connection ----
 
     def open(self) -> None:
@@ -181,6 +192,7 @@ class Connection:
         service = self._service
         service.clients[self.client.id] = self.client
         self.client.wake_for_pushes = partial(service.node.call_soon, self._wake_for_pushes)
+        self._activity.is_executing = self._is_executing
         service.statistics.connections_count += 1
         try:
             service.access.log_in_as_default(self.client)
@@ -215,7 +227,8 @@ class Connection:
             del service.clients[client.id]
             service.blocked.pop(client.id, None)
             client.unwatch()
-            client.wake_for_pushes = lambda: None  # break the reference cycle
+            # Break the reference cycles.
+            client.wake_for_pushes, self._activity.is_executing = lambda: None, lambda: False
             if client.output_buffer is not None:
                 client.cancel_push_feeds()
                 client.output_buffer.close()
@@ -319,14 +332,14 @@ class Connection:
         """Wait for more of a partial request, and until ``--max-memory`` allows reading it."""
         budget = self._service.request_budget
         if not budget.is_limited:
-            return receive_some(self._sock, PIPELINE_BYTES)
+            return self._await_client(receive_some, self._sock, PIPELINE_BYTES)
         client = self.client
         if client.user is None:  # its requests are short, and must not hold up a long one
-            return receive_some(self._sock, RECEIVE_BYTES)
+            return self._await_client(receive_some, self._sock, RECEIVE_BYTES)
         lane = budget.lane(client, self._parser.bytes_needed)
         if not wait_readable(self._sock, 0):
             lane.await_client(client)
-            if not wait_readable(self._sock, STALL_S):
+            if not self._await_client(wait_readable, self._sock, STALL_S):
                 raise BlockingIOError(errno.EAGAIN, "the client has stalled in mid-request")
         lane.reserve(client, BUDGETED_READ_BYTES)
         data = receive_some(self._sock, BUDGETED_READ_BYTES)
@@ -334,10 +347,21 @@ class Connection:
         return data
 
     def _send(self, replies: Encoded) -> None:
-        if self.client.output_buffer is None:
-            self._service.replies.send(self._reply_socket, replies, self._disconnect)
+        chunks = replies if isinstance(replies, ChunkedBytes) else (replies,)
+        self._activity.sent_bytes += sum(map(len, chunks))
+        sock, outbox = self._reply_socket, self.client.output_buffer
+        if outbox is None:
+            self._await_client(self._service.replies.send, sock, replies, self._disconnect)
         else:
-            self.client.output_buffer.send(replies, self._reply_socket.receive_now)
+            self._await_client(outbox.send, replies, sock.receive_now)
+
+    def _await_client(self, transfer: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Call a function that blocks until the client sends or reads."""
+        self._awaits_client = True
+        try:
+            return transfer(*args)
+        finally:
+            self._awaits_client = False
 
     def _may_read_ahead(self) -> bool:
         """Whether requests may be buffered while replies are sent."""
@@ -352,6 +376,7 @@ class Connection:
         """Parse received bytes into ``items``. Empty data means EOF."""
         if data:
             self._record_received(len(data))
+            self._activity.received_bytes += len(data)
             self._parser.feed(data)
             self._parse()
         else:
@@ -413,6 +438,7 @@ class Connection:
             commands = session.parse_fast_path(self.client, data, parser.parse_resp_fast_path)
         if type(commands) in FAST_PATH_TYPES or commands:
             self._record_received(len(data))
+            self._activity.received_bytes += len(data)
             record_arrival(self.client, commands)
         else:
             # Part of a request counts as activity. First: see ``disconnect_if_stalled``.
@@ -609,6 +635,7 @@ class Connection:
             is_free = outbox is None or outbox.is_empty
             count = send_nonblocking(self._sock, data) if is_free else 0
             self._record_sent(count)
+            self._activity.sent_bytes += count
         except BlockingIOError:
             count = 0
         except OSError:

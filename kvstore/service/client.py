@@ -37,6 +37,19 @@ class LastRequest:
         self.leader_changes = 0  # the node's count when the command arrived
 
 
+class Activity:
+    """What ONCE PROBE reports about a connection. Any thread may read it."""
+
+    __slots__ = ("is_executing", "received_bytes", "sent_bytes", "token")
+
+    def __init__(self) -> None:
+        self.token = b""  # set by ONCE ID
+        # Whether the node owes a reply that it has not produced yet.
+        self.is_executing: Callable[[], bool] = lambda: False
+        self.received_bytes = 0
+        self.sent_bytes = 0  # counted when they are produced, which may be long before they leave
+
+
 class ReplicationState:
     """A client's REPLCONF options, and its replica state after SYNC or PSYNC."""
 
@@ -82,6 +95,7 @@ class Client:
         self.is_in_exec = False  # its queued commands are being executed
         self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
+        self.activity = Activity()
         self.blocked_by = ""  # "PAUSE" or "WAIT", while blocked on that
         self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK ended its WAIT
         self.blocked: BlockedClient | None = None  # set during a blocking command
@@ -232,6 +246,7 @@ class Client:
     def push(self, message: bytes) -> None:
         """Queue a push message without blocking."""
         assert self.output_buffer is not None
+        self.activity.sent_bytes += len(message)
         self.output_buffer.push(message)
 
     def record_write(self, index: int) -> None:
