@@ -21,6 +21,7 @@ from typing import Any, ClassVar, Final
 from redis import exceptions
 
 from kvstore.redis.commands import PackedRequests, Request, command_name, pack
+from kvstore.redis.discovery import NODES, DiscoveringCluster, discovering_cluster
 from kvstore.redis.errors import (
     NoNodeError,
     NoNodeTimeoutError,
@@ -75,6 +76,8 @@ class FailoverConnection:
     def __init__(self, host: str = "localhost", port: int = DEFAULT_PORT, **options: Any) -> None:
         self._options = FailoverOptions.parse(options)
         self._cluster = shared_cluster(host, port, options.get("nodes", ()))
+        if self._options.discovers:
+            self._cluster = discovering_cluster(self._cluster, self, options)
         self._session = Session(self._cluster, int(options.get("db") or 0))
         self._node = self._cluster.best_node()
         self._epoch: object = None  # the node's epoch when this connected
@@ -404,7 +407,7 @@ class FailoverConnection:
             await self._handshake(deadline)
             await self._restore(outage, deadline)
         except (*CONNECTION_ERRORS, exceptions.ResponseError) as error:
-            if is_refusal(error):
+            if is_refusal(error) and self._cluster.is_known(node):
                 outage.refusal = error
             self._add_failure(error)
             return False
@@ -474,6 +477,8 @@ class FailoverConnection:
                 raise
             await self._become_plain(error, outage, deadline)
             return
+        if isinstance(self._cluster, DiscoveringCluster):
+            await self._discover(self._cluster, outage, deadline)
         outage.has_logged_in = self._cluster.has_sessions = True
         await self._restore_watches(deadline)
         for batch, count in session.transaction_batches():
@@ -487,6 +492,19 @@ class FailoverConnection:
         if resume := session.resume():
             await self._resume(resume, deadline)
         self._is_ready = True
+
+    async def _discover(
+        self, cluster: DiscoveringCluster, outage: Outage, deadline: Deadline
+    ) -> None:
+        """Learn the nodes. Raises a connection error if this one belongs to another cluster."""
+        try:
+            reply = await self._ask(NODES, deadline)
+        except exceptions.ResponseError as error:
+            if is_unavailable(error):
+                raise
+            reply = error
+        is_last_resort = outage.has_tried_all and not outage.has_logged_in
+        cluster.on_connect(self._node, reply, is_last_resort=is_last_resort)
 
     async def _restore_watches(self, deadline: Deadline) -> None:
         """Watch the keys again, and end in the connection's database."""
@@ -513,6 +531,8 @@ class FailoverConnection:
 
     async def _become_plain(self, reason: Exception, outage: Outage, deadline: Deadline) -> None:
         """Go on like redis-py, unless that would take a guarantee from a request."""
+        if self._node not in self._cluster.given:  # another server has taken a learned address
+            raise exceptions.ConnectionError(f"{self._node} has no sessions: {reason}")
         try:
             await self._ask(_READ, deadline)
         except exceptions.ResponseError as error:

@@ -18,6 +18,7 @@ DEFAULT_PORT: Final = 6379
 IDLE_SESSIONS_MAX: Final = 1000
 # The login ends at the last "@", so a password may contain commas.
 _URL: Final = re.compile(r"([^/]*//(?:[^/?#]*@)?)([^/?#]*)(.*)", re.DOTALL)
+_NEXT_URL: Final = re.compile(r"\s*;\s*(?=[\w+]+://)")
 
 Address = tuple[str, int]
 
@@ -44,7 +45,8 @@ class Cluster:
     """The nodes that one URL names."""
 
     def __init__(self, nodes: list[Node]) -> None:
-        self.nodes = nodes
+        self.given = nodes
+        self.nodes = nodes  # in order of preference; discovery replaces the list
         self.has_sessions: bool | None = None  # as of the last connection; None before the first
         self.has_warned = False
         # The id and last batch number of sessions whose connections were closed with all replies
@@ -55,16 +57,24 @@ class Cluster:
         """The first node that has never failed, or else the one whose last failure is oldest."""
         return min(self.nodes, key=lambda node: node.failed_s)
 
+    def is_known(self, node: Node) -> bool:
+        """Whether the address is known to lead to this cluster, so that its refusal counts."""
+        return node in self.given
+
 
 _nodes: Final[dict[Address, Node]] = {}
 _clusters: Final[dict[tuple[Address, ...], Cluster]] = {}
 
 
+def shared_node(address: Address) -> Node:
+    """This process' ``Node`` for an address."""
+    return _nodes.setdefault(address, Node(*address))
+
+
 def shared_cluster(host: str, port: int | str, others: str | Iterable[str]) -> Cluster:
     """This process' ``Cluster`` for a first node and the option ``nodes``."""
     addresses = tuple(dict.fromkeys([(host, int(port)), *parse_nodes(others)]))
-    nodes = [_nodes.setdefault(address, Node(*address)) for address in addresses]
-    return _clusters.setdefault(addresses, Cluster(nodes))
+    return _clusters.setdefault(addresses, Cluster([shared_node(each) for each in addresses]))
 
 
 def _after_fork() -> None:
@@ -97,10 +107,27 @@ def _parse_address(text: str) -> Address:
 
 
 def split_url(url: str) -> tuple[str, list[str]]:
-    """Split ``redis://a,b,c/0`` into ``redis://a/0``, which redis-py can parse, and ``[b, c]``."""
-    if (match := _URL.fullmatch(url)) is None:
-        return url, []  # redis-py says what is wrong with it
-    if re.match(r"//|[^?#]*[,;]", match[3]):  # redis-py would ignore the rest, and the database
-        raise ValueError("name all nodes in one URL, as in redis://a:6379,b:6379,c:6379/0")
-    first, *others = match[2].split(",")
-    return match[1] + first + match[3], others
+    """Split ``redis://a,b,c/0`` into ``redis://a/0``, which redis-py can parse, and ``[b, c]``.
+
+    Celery's form, ``redis://a/0;redis://b/0``, is accepted if the URLs differ only in their nodes.
+    """
+    urls = _NEXT_URL.split(url)
+    if len(urls) > 1:
+        urls[-1] = urls[-1].rstrip("; ")
+    hosts: list[str] = []
+    surroundings = set()
+    for each in urls:
+        if (match := _URL.fullmatch(each)) is None:
+            return url, []  # redis-py says what is wrong with it
+        # redis-py would ignore the rest, and the database.
+        if re.match(r"//|[^?#]*[,;]|.*[,\s]rediss?://", match[3]):
+            raise ValueError("name all nodes in one URL, as in redis://a:6379,b:6379,c:6379/0")
+        hosts += re.split("[,;]", match[2])
+        surroundings.add((match[1], match[3]))
+    if len(surroundings) > 1:
+        raise ValueError(
+            "the URLs differ in scheme, login, database or options: name all nodes in one URL,"
+            " as in redis://:password@a:6379,b:6379,c:6379/0"
+        )
+    before, after = surroundings.pop()
+    return before + hosts[0] + after, hosts[1:]

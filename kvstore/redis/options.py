@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import math
 import ssl
 from dataclasses import dataclass
 from typing import Any, Final
 
+from redis.credentials import CredentialProvider
+
 from kvstore.redis.nodes import parse_nodes, split_url
 
 OWN_OPTIONS: Final[tuple[str, ...]] = (
     "nodes",
+    "discover",
     "silence_timeout",
     "failover_timeout",
     "keep_watches",
@@ -30,22 +34,28 @@ class FailoverOptions:
     silence_s: float
     failover_s: float
     keeps_watches: bool
+    discovers: bool
     reply_timeout_s: float | None
     connect_timeout_s: float | None
 
     @classmethod
     def parse(cls, options: dict[str, Any]) -> FailoverOptions:
         """Values from a URL's query are strings."""
-        keeps_watches = _BOOLEANS.get(str(options.get("keep_watches", True)).lower())
-        if keeps_watches is None:
-            raise ValueError(f"keep_watches must be true or false, not {options['keep_watches']!r}")
         return cls(
             _seconds(options, "silence_timeout", SILENCE_TIMEOUT_S),
             _seconds(options, "failover_timeout", FAILOVER_TIMEOUT_S),
-            keeps_watches,
+            _boolean(options, "keep_watches", default=True),
+            _boolean(options, "discover", default=False),
             options.get("socket_timeout"),
             options.get("socket_connect_timeout"),
         )
+
+
+def _boolean(options: dict[str, Any], name: str, *, default: bool) -> bool:
+    value = _BOOLEANS.get(str(options.get(name, default)).lower())
+    if value is None:
+        raise ValueError(f"{name} must be true or false, not {options[name]!r}")
+    return value
 
 
 def _seconds(options: dict[str, Any], name: str, default_s: float) -> float:
@@ -68,6 +78,32 @@ def probe_options(options: dict[str, Any]) -> dict[str, Any]:
     """The options for a connection that logs in, and does nothing else by itself."""
     dropped = ("retry", "health_check", "client_name", "db", "maint", "orig_", "oss_")
     return {name: value for name, value in options.items() if not name.startswith(dropped)}
+
+
+def login_options(options: dict[str, Any]) -> dict[str, Any]:
+    """The options with which a blocking redis-py connection logs in as the given connection does.
+
+    ``options`` are those of a blocking or an asyncio connection. The result is for
+    ``redis.SSLConnection`` if that connection has TLS, and else for ``redis.Connection``.
+    """
+    login = {name: value for name, value in options.items() if name.startswith("ssl_")}
+    login |= {name: options[name] for name in ("username", "password") if options.get(name)}
+    if (provider := options.get("credential_provider")) is not None:
+        login["credential_provider"] = _BlockingCredentials(provider)
+    return login
+
+
+@dataclass(frozen=True)
+class _BlockingCredentials(CredentialProvider):
+    """A credential provider for a thread without an event loop, even if it has only a coroutine."""
+
+    provider: Any
+
+    def get_credentials(self) -> Any:
+        try:
+            return self.provider.get_credentials()
+        except NotImplementedError:
+            return asyncio.run(self.provider.get_credentials_async())
 
 
 class ConnectionClasses:
