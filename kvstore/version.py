@@ -17,7 +17,7 @@ level for each release is enough: those that are missing here were never release
 | 6 | 0.5.0 | envelopes around writes, expiries that stay in Unix time, partial updates of values, writes and scripts through any node |
 | 7 | 0.6.0 | idle times of streams in cluster time, dumps of Redis 8.6 and later, more than 16 databases, selectors in the rules of users, killing and tracing scripts from any node, script pipelines as one request, cluster queries, node numbers in client ids, settings for the whole cluster, loaded scripts in the state, key access gossip, chunked commands, a witness |
 | 8 | 0.7.0 | conditions of SET and DELEX, DELIFEQ, XACKDEL, XDELEX, XNACK, CLAIM of XREADGROUP, a new random draw for each SPOP of an entry, ACL rules that name commands of Redis 8 and Valkey 9, pings between nodes, batch sessions |
-| 9 | 0.8.0 | the ACL revision and the memory limit in log entries, CLIENT PAUSE in the state, SET with a comparison and NX or XX, entries-read and DELEX IFEQ as in Redis 8.8 |
+| 9 | 0.8.0 | the ACL revision and the memory limit in log entries, CLIENT PAUSE in the state, SET with a comparison and NX or XX, entries-read and DELEX IFEQ as in Redis 8.8, ONCE NACK |
 """
 
 from __future__ import annotations
@@ -61,4 +61,5 @@ MEMORY_GUARD_LEVEL: Final = 9  # entries carry the memory limit for what their c
 BATCH_SESSIONS_LEVEL: Final = 8  # ONCE, and the tags of its commands in the log
 ACL_REVISION_LEVEL: Final = 9  # the ACL revision is saved, and entries of client writes carry it
 PAUSE_LEVEL: Final = 9  # CLIENT PAUSE is replicated
+NACK_LEVEL: Final = 9  # ONCE NACK, and the undo records that batch sessions keep for it
 REDIS_8_8_LEVEL: Final = 9  # SET IFEQ ... XX, the error of DELEX IFEQ, entries-read after a trim

@@ -17,6 +17,7 @@ from kvstore.protocol.arguments import (
     wrong_arity,
 )
 from kvstore.protocol.replies import Argv
+from kvstore.version import BATCH_SESSIONS_LEVEL, NACK_LEVEL
 
 # SESSION DO id serial first-unanswered; the command itself follows.
 SESSION_PREFIX_ARGS: Final = 5
@@ -28,6 +29,7 @@ _ONCE_ARITIES: Final = {
     b"FAILWATCH": 2,
     b"HELLO": 2,
     b"ID": 2,
+    b"NACK": 4,
     b"NODES": 2,
     b"PROBE": -3,
     b"RESUME": -2,
@@ -115,12 +117,17 @@ def check_once(argv: Argv) -> None:
         raise BadRequestError(f"unknown subcommand '{printable(argv[1])}'. Try HELP ONCE.")
     if len(argv) != arity and not 0 < -arity <= len(argv):
         raise wrong_arity(f"once|{subcommand.decode()}")
-    if subcommand == b"ACK" and not all(each.isdigit() and len(each) < 20 for each in argv[2:]):
+    numbers = argv[2:] if subcommand in (b"ACK", b"NACK") else ()
+    if not all(number.isdigit() and len(number) < 20 for number in numbers):
         raise BadRequestError("session and batch are positive integers")
     if subcommand == b"PROBE" and argv[2].upper() not in (b"READ", b"LOCAL"):
         raise syntax_error()
     if subcommand == b"PROBE" and len(argv) > 3 + PROBE_TOKENS_MAX:
         raise TooLargeError(f"ONCE PROBE takes {PROBE_TOKENS_MAX} tokens at most")
+
+
+def level_of_once(argv: Argv) -> int:
+    return NACK_LEVEL if argv[1].upper() == b"NACK" else BATCH_SESSIONS_LEVEL
 
 
 def check_channel(argv: Argv) -> None:

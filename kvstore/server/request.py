@@ -501,7 +501,7 @@ class QueuedTransaction(Transaction):
 
 
 class PopAck(Request):
-    """ONCE ACK. The client's caller gets the element only with this reply, so it must arrive."""
+    """ONCE ACK or NACK. The client's caller gets the element only with the reply to its ACK."""
 
     __slots__ = ()
 

@@ -6,6 +6,7 @@
                                                 a later attempt: the unanswered requests follow
     ONCE FAILWATCH                              makes the next EXEC fail, like a changed key
     ONCE ACK session batch                      acknowledges the element of a blocking pop
+    ONCE NACK session batch                     requeues that element, even after its ACK
 
 Rule 1: one batch is in flight at a time, and it is held until all of it has arrived. Only then is
 it known which reads precede a write. Those go through the log, and their replies are kept: run
@@ -42,6 +43,7 @@ BATCH_NUMBER_MAX: Final = 2**63 - 1
 _NUMBER: Final = rb"\$\d\d?\r\n(\d{1,19})\r\n"
 _FIRST_HEADER: Final = re.compile(rb"\*5\r\n\$4\r\nONCE\r\n\$5\r\nBATCH\r\n" + 3 * _NUMBER)
 _HEADERS: Final = ([b"ONCE", b"BATCH"], [b"ONCE", b"RESUME"])
+_ACKS: Final = ([b"ONCE", b"ACK"], [b"ONCE", b"NACK"])
 
 
 class _Role(Enum):
@@ -78,7 +80,7 @@ def _role_of(item: ParsedRequest | Argv) -> _Role:
         return _Role.OTHER
     if role := _ROLES.get(item[0]) or _ROLES.get(item[0].upper()):
         return role
-    return _WRITE if [arg.upper() for arg in item[:2]] == [b"ONCE", b"ACK"] else _Role.OTHER
+    return _WRITE if [arg.upper() for arg in item[:2]] in _ACKS else _Role.OTHER
 
 
 class BatchHeader(NamedTuple):

@@ -18,6 +18,8 @@ can cause an ``EXPIRED`` error, but no duplicate.
 Rule 4: kept replies are *not* part of the replicated state, because that of a read such as
 RANDOMKEY differs between nodes. They are saved with their session, but left out of the hash and out
 of the decision which session is dropped. Each node discards them by its own budget.
+Rule 5: the undo record of an acknowledged pop *is* replicated, for ONCE NACK. It stays until the
+batch after the ACK's, or until newer ones exceed a budget that is the same on all nodes.
 
 ``kvstore/state/store.py`` calls this while it applies an entry, under the store lock.
 """
@@ -44,6 +46,7 @@ BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one i
 # The kept replies of one batch, and those of all sessions on one node.
 BATCH_REPLIES_BYTES_MAX: Final = 1024 * 1024
 ALL_REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024
+UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024  # of all sessions; a larger one is kept alone
 SHORT_REPLY_BYTES: Final = 64  # a reply up to this size is kept even if its batch is over the limit
 # The memory that they take beside the bytes of replies.
 SESSION_OVERHEAD_BYTES: Final = 500
@@ -65,6 +68,7 @@ _pack_for_hash = struct.Struct(">QQHHQ").pack
 # Batch, attempt, done_count, used_ms, used_order, settled_pop, whether replies are kept. Then each
 # reply as an argument list: its position, "+" (or "-" if it was too large), and its parts.
 _ROW: Final = struct.Struct(">QHHQQQ?")
+_UNDO_POSITION: Final = -1  # in a row, the undo record looks like a reply at this position
 
 
 class BatchExpiredError(KVError):
@@ -84,15 +88,16 @@ class BatchSession:
 
     __slots__ = (
         *("attempt", "batch", "done_count", "hash", "id"),
-        *("replies", "replies_bytes", "settled_pop", "used_ms", "used_order"),
+        *("replies", "replies_bytes", "settled_pop", "undo_record", "used_ms", "used_order"),
     )
 
     def __init__(self, session_id: int) -> None:
         self.id = session_id
         self.batch = self.attempt = 0
         self.done_count = 0  # the commands before this position are executed, or never will be
-        # The batch of the latest blocking pop that stays in effect although its undo record is gone.
+        # The batch of the latest blocking pop that stays in effect although its delivery is gone.
         self.settled_pop = 0
+        self.undo_record = b""  # of that pop, while ONCE NACK can requeue it
         self.used_ms = 0
         self.used_order = 0  # restores the order of last use after a restart
         self.hash = 0
@@ -102,19 +107,21 @@ class BatchSession:
 
     def compute_hash(self) -> int:
         """Its share of the state hash, which leaves out the replies."""
-        return crc32(
-            _pack_for_hash(self.id, self.batch, self.attempt, self.done_count, self.settled_pop)
-        )
+        head = _pack_for_hash(self.id, self.batch, self.attempt, self.done_count, self.settled_pop)
+        return crc32(self.undo_record, crc32(head)) if self.undo_record else crc32(head)
 
     def to_row(self) -> bytes:
         """Serialize everything but the id."""
         progress = self.batch, self.attempt, self.done_count, self.used_ms, self.used_order
         head = _ROW.pack(*progress, self.settled_pop, self.replies is not None)
-        if not self.replies:
+        kept = self.replies
+        if self.undo_record:
+            kept = {**(kept or {}), _UNDO_POSITION: (self.undo_record,)}
+        if not kept:
             return head
         replies = [
             [b"%d" % position, b"-" if reply is None else b"+", *(reply or ())]
-            for position, reply in self.replies.items()
+            for position, reply in kept.items()
         ]
         return head + encode_argvs(0, replies)
 
@@ -126,11 +133,12 @@ class BatchSession:
         session.batch, session.attempt, session.done_count, session.used_ms, session.used_order = (
             progress
         )
-        session.hash = session.compute_hash()
         rows = decode_argvs(data[_ROW.size :])[1] if len(data) > _ROW.size else ()
         replies = {
             int(position): parts if sign == b"+" else None for position, sign, *parts in rows
         }
+        (session.undo_record,) = replies.pop(_UNDO_POSITION, None) or (b"",)
+        session.hash = session.compute_hash()
         session.replies = {**replies} if has_replies else None
         session.replies_bytes = sum(map(_size_bytes, replies.values()))
         return session
@@ -166,6 +174,8 @@ class BatchSessions:
         self._dirty = dirty
         self._sessions: OrderedDict[int, BatchSession] = OrderedDict()
         self._used_order = 0
+        self._with_undo_record: OrderedDict[int, BatchSession] = OrderedDict()  # in the same order
+        self._undo_records_bytes = 0
         # Local to this node: the sessions that have kept replies, the oldest batch first.
         self._with_replies: OrderedDict[int, BatchSession] = OrderedDict()
         self._replies_bytes = 0
@@ -175,8 +185,9 @@ class BatchSessions:
 
     @property
     def memory_bytes(self) -> int:
-        """An estimate of what the sessions and their replies take on this node."""
-        return SESSION_OVERHEAD_BYTES * len(self._sessions) + self._replies_bytes
+        """An estimate of what the sessions, their replies and their undo records take on this node."""
+        kept_bytes = self._replies_bytes + self._undo_records_bytes
+        return SESSION_OVERHEAD_BYTES * len(self._sessions) + kept_bytes
 
     def get(self, session_id: int) -> BatchSession | None:
         return self._sessions.get(session_id)
@@ -257,6 +268,10 @@ class BatchSessions:
             session = self._sessions[session_id] = BatchSession(session_id)
         else:
             self._sessions.move_to_end(session_id)
+        if session.undo_record:
+            self._with_undo_record.move_to_end(session_id)
+            if session.batch not in (batch, session.settled_pop):  # the ACK's batch is over
+                self._discard_undo_record(session)
         if batch != session.batch:  # the client has all replies to the previous one
             self._discard_replies(session)
             session.batch, session.done_count, session.replies = batch, 0, {}
@@ -269,16 +284,49 @@ class BatchSessions:
         return session
 
     def is_pop_settled(self, session_id: int, batch: int) -> bool:
-        """Whether the blocking pop of this batch stays in effect, although its undo record is gone."""
+        """Whether the blocking pop of this batch stays in effect, although its delivery is gone."""
         session = self._sessions.get(session_id)
         return session is not None and session.settled_pop == batch != 0
 
     def set_settled_pop(self, session_id: int, batch: int) -> None:
-        """Set what ``is_pop_settled`` reports; 0 for none. Does nothing without such a session."""
+        """Set what ``is_pop_settled`` reports; 0 for none. Does nothing without such a session.
+
+        The undo record of the previous pop is discarded.
+        """
         if session := self._sessions.get(session_id):
-            self._dirty.touch(FLOOR_ROW + session_id)
             session.settled_pop = batch
-            self._update_hash(session)
+            self._discard_undo_record(session)
+
+    def keep_undo_record(
+        self, session_id: int, record: bytes, now_ms: int, *, bytes_max: int | None
+    ) -> None:
+        """Keep the undo record of the pop that has just been settled. The oldest ones make room.
+
+        ``bytes_max`` is the budget under a memory limit. It must be the same on all nodes.
+        """
+        session = self._sessions.get(session_id)
+        if session is None or (bytes_max is not None and len(record) > bytes_max):
+            return
+        room_bytes = min(UNDO_RECORDS_BYTES_MAX, bytes_max or math.inf) - len(record)
+        while self._with_undo_record and self._undo_records_bytes > room_bytes:
+            self._discard_undo_record(next(iter(self._with_undo_record.values())))
+        session.undo_record = record
+        self._with_undo_record[session_id] = session
+        self._undo_records_bytes += len(record)
+        # This counts as a use, so that ``load`` finds the same order.
+        self._advance(session_id, session.batch, session.attempt, 0, now_ms)
+
+    def undo_record(self, session_id: int, batch: int) -> bytes:
+        """The undo record of this batch's acknowledged pop; empty if it is not kept."""
+        session = self._sessions.get(session_id)
+        return session.undo_record if session and session.settled_pop == batch else b""
+
+    def _discard_undo_record(self, session: BatchSession) -> None:
+        self._dirty.touch(FLOOR_ROW + session.id)
+        self._with_undo_record.pop(session.id, None)
+        self._undo_records_bytes -= len(session.undo_record)
+        session.undo_record = b""
+        self._update_hash(session)
 
     def _update_hash(self, session: BatchSession) -> None:
         new_hash = session.compute_hash()
@@ -296,6 +344,8 @@ class BatchSessions:
     def _drop(self, session: BatchSession) -> None:
         self._dirty.touch(FLOOR_ROW + session.id)
         self._discard_replies(session)
+        if session.undo_record:
+            self._discard_undo_record(session)
         del self._sessions[session.id]
         self.hash -= session.hash
         if session.batch > self.floor:
@@ -338,6 +388,9 @@ class BatchSessions:
             self._sessions[session.id] = session
             self._used_order = session.used_order
             self.expires_ms = min(self.expires_ms, session.used_ms + BATCH_SESSION_TTL_MS)
+            if session.undo_record:
+                self._with_undo_record[session.id] = session
+                self._undo_records_bytes += len(session.undo_record)
             if session.replies:
                 self._with_replies[session.id] = session
                 self._replies_bytes += session.replies_bytes

@@ -77,6 +77,7 @@ from kvstore.state.forwarded_script_entries import decode_script_result
 from kvstore.state.local.apply_observers import ScriptResult, notify_observers
 from kvstore.state.local.local_state import LocalState
 from kvstore.state.local.released_members import ReleasedMembers
+from kvstore.state.memory_budget import kept_replies_bytes_max
 from kvstore.state.migration import MIGRATION_KEY, MigrationState
 from kvstore.state.pause import PAUSE_KEY, Pause
 from kvstore.state.replica_stream import (
@@ -97,6 +98,7 @@ from kvstore.version import (
     ACL_REVISION_LEVEL,
     BLOCKS_LEVEL,
     DRAWS_LEVEL,
+    NACK_LEVEL,
     PROGRAM,
     SESSION_ORDER_LEVEL,
 )
@@ -944,21 +946,46 @@ class KeyValueStore(ReleasedMembers):
         return OK
 
     def _apply_client_ack(self, keys: Keyspace, argv: Argv) -> Reply:
-        """ONCE ACK: acknowledge the pop of a batch. Returns 0 if its element has been requeued."""
+        """ONCE ACK, which returns 0 if the pop of that batch has been requeued; or ONCE NACK."""
         validate(argv)
-        if argv[1].upper() != b"ACK":
-            raise BadRequestError("only ONCE ACK is a write")
-        return self._settle_pop(keys, int(argv[2]), int(argv[3]))
+        if argv[1].upper() == b"ACK":
+            return self._settle_pop(keys, int(argv[2]), int(argv[3]))
+        if argv[1].upper() == b"NACK":
+            return self._nack_pop(keys, int(argv[2]), int(argv[3]))
+        raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
+
+    def _deliveries_of(self, session: int, batch: int) -> list[bytes]:
+        suffix = batch_suffix(session, batch)
+        return [name for name in self.deliveries if name.endswith(suffix)]
 
     def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
-        """Drop the undo record of a batch's pop. Returns whether the pop stays in effect."""
-        suffix = batch_suffix(session, batch)
-        names = [name for name in self.deliveries if name.endswith(suffix)]
+        """End the delivery of a batch's pop. Returns whether the pop stays in effect."""
+        batches, names = self.sessions.batches, self._deliveries_of(session, batch)
         if not names:
             return int(self.sessions.batches.is_pop_settled(session, batch))
+        record = self.system_value(DELIVERY + names[-1])
         self._apply_pop_ack(keys, [b"DELIVERED", *names])
-        self.sessions.batches.set_settled_pop(session, batch)
+        batches.set_settled_pop(session, batch)
+        if record and self.cluster_level.level >= NACK_LEVEL:
+            limit = self._blocks.memory_guard.bytes_max  # that of the entry, not of this node
+            bytes_max = kept_replies_bytes_max(limit) if limit else None
+            batches.keep_undo_record(session, record, self.context.now_ms, bytes_max=bytes_max)
         return 1
+
+    def _nack_pop(self, keys: Keyspace, session: int, batch: int) -> int:
+        """Requeue the element of a batch's pop, acknowledged or not. Returns whether that was done."""
+        if names := self._deliveries_of(session, batch):
+            return int(self._requeue_delivery(keys, names[-1]))
+        record = self.sessions.batches.undo_record(session, batch)
+        return int(
+            bool(record) and self._undo_settled_pop(session, batch, *decode_pop_undo_record(record))
+        )
+
+    def _undo_settled_pop(self, session: int, batch: int, database: int, undo: Argv) -> bool:
+        """Like ``_undo_pop``, for an acknowledged one. Afterwards ONCE NACK does nothing."""
+        is_undone = self._undo_pop(database, undo)
+        self.sessions.batches.set_settled_pop(session, 0 if is_undone else batch)
+        return is_undone
 
     def _apply_unack(self, keys: Keyspace, argv: Argv) -> Reply:
         """UNACK: undo a pop, whether or not its ACK was applied, and make 0 the ACK's kept reply."""
@@ -968,21 +995,27 @@ class KeyValueStore(ReleasedMembers):
         if batches.refusal(BatchTag(session, batch, attempt, 1, 0), now_ms):
             return 0
         # Not left to a later REQUEUE: a client that gets 0 pops again, and would pass this element.
-        if self._settle_pop(keys, session, pop_batch) and self._undo_pop(keys.number, argv[5:]):
-            batches.set_settled_pop(session, 0)
+        if self._settle_pop(keys, session, pop_batch):
+            self._undo_settled_pop(session, pop_batch, keys.number, argv[5:])
         reply = b":%d\r\n" % batches.is_pop_settled(session, pop_batch)
         self._keep_reply(BatchTag(session, batch, attempt, 0, 0), (reply,), count=2)
         return 1
 
     def _apply_requeue(self, keys: Keyspace, argv: Argv) -> Reply:
-        text = self.system_value(DELIVERY + argv[1])
-        if text is None:
+        if argv[1] not in self.deliveries:
             return 0
-        self._apply_pop_ack(keys, argv)
-        is_undone = self._undo_pop(*decode_pop_undo_record(text))
-        if not is_undone and (batch := batch_of_delivery(argv[1])):
-            self.sessions.batches.set_settled_pop(*batch)  # its client must not pop again
+        self._requeue_delivery(keys, argv[1])
         return 1
+
+    def _requeue_delivery(self, keys: Keyspace, name: bytes) -> bool:
+        """End a delivery, and undo its pop. Returns whether that was possible."""
+        text = self.system_value(DELIVERY + name)
+        assert text is not None
+        self._apply_pop_ack(keys, [b"DELIVERED", name])
+        is_undone = self._undo_pop(*decode_pop_undo_record(text))
+        if not is_undone and (batch := batch_of_delivery(name)):
+            self.sessions.batches.set_settled_pop(*batch)  # its client must not pop again
+        return is_undone
 
     def _undo_pop(self, database: int, undo: Argv) -> bool:
         """Put an element back. False if that is no longer possible, as when it was moved on."""
@@ -1100,6 +1133,8 @@ def _with_hash_weight(keys: Keyspace | Blocks) -> tuple[int, Keyspace | Blocks]:
 
 def _changes_keys(argv: Argv, function: CommandFunction | None) -> bool:
     """Whether a logged command changes data that is migrated. Expired keys are purged anyway."""
+    if argv[0].upper() == b"ONCE":
+        return argv[1].upper() == b"NACK"
     if function is None:
         return argv[0] in (b"EXEC", b"DELIVER") or argv[:2] == [b"SYSTEM", LIBRARIES]
     return argv[0] != b"PURGE"

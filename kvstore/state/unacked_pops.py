@@ -5,6 +5,7 @@
     UNREAD name undo...          a client did not read it after all: record it under a new name
     REQUEUE name                 undo the pop, unless it was already undone or acknowledged
     ONCE ACK session batch       like DELIVERED, from the client of a batch session itself
+    ONCE NACK session batch      that client's caller did not get it: undo the pop, even after its ACK
     UNACK session batch attempt pop-batch undo...
                                  that client left before the reply to its ACK: undo the pop after
                                  all, unless the client has resumed elsewhere

@@ -18,7 +18,8 @@ the client's machine loses power, which sends no reset.
 
 Neither happens in a batch session, where nothing is assumed. Its client commits ``ONCE ACK`` through
 any node before it uses the element, and the log decides between that and a requeue. If the client
-leaves before the reply to that is sent, the element is requeued too (``UNACK``).
+leaves before the reply to that is sent, the element is requeued too (``UNACK``). If its caller is
+interrupted later than that, the client sends ``ONCE NACK``.
 """
 
 from __future__ import annotations

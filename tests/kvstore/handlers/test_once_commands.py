@@ -157,6 +157,7 @@ def test_restricted_user_may_send_every_subcommand(cluster, connect):
     pop = Batch(wire, "BLPOP app:q 0")
     assert pop.run(wire) == pop.resume(probed.prober) == [["app:q", "a"]]
     assert pop.ack(wire) == 1
+    assert pop.nack(wire) == 1
     assert operator.ask("ACL LOG") == [[]]
 
 

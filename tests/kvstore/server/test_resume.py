@@ -84,6 +84,9 @@ class Batch:
     def ack(self, wire: Wire) -> int:
         return Batch(wire, f"ONCE ACK {self.session} {self.number}", after=self).run(wire)[0]
 
+    def nack(self, wire: Wire) -> int:
+        return Batch(wire, f"ONCE NACK {self.session} {self.number}").run(wire)[0]
+
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
@@ -331,6 +334,36 @@ def test_pop_without_ack_is_requeued_and_a_late_ack_says_so(connect):
     eventually(lambda: other.ask("LRANGE q 0 -1") == [["a", "b"]] or None, "the requeue")
     assert pop.resume(other) == [["q", "a"]]
     assert pop.ack(other) == 0
+
+
+def test_nack_serves_a_blocked_client_and_is_replayed(connect):
+    wire, other, blocked = connect("SELECT 3"), connect(), connect("SELECT 3")
+    Batch(wire, "RPUSH q a").run(wire)
+    pop = Batch(wire, "BLPOP q 0")
+    pop.run(wire)
+    assert pop.ack(wire) == 1
+    Batch(blocked, "BLPOP q 0").send(blocked)
+
+    nack = Batch(other, f"ONCE NACK {pop.session} {pop.number}")
+    assert nack.run(other) == nack.resume(connect()) == [1]
+    assert blocked.read(1) == [["q", "a"]]
+    assert pop.nack(other) == 0
+
+
+def test_nack_works_after_the_primary_has_died(cluster):
+    cluster.reset()
+    wire = Wire(cluster.primary().port)
+    with wire.sock:
+        Batch(wire, "RPUSH q a b").run(wire)
+        pop = Batch(wire, "BLPOP q 0")
+        pop.run(wire)
+        assert pop.ack(wire) == 1
+        cluster.kill_primary()
+
+    other = Wire(cluster.primary().port)
+    with other.sock:
+        assert pop.nack(other) == 1
+        assert other.ask("LRANGE q 0 -1") == [["a", "b"]]
 
 
 def test_fenced_blocked_client_gets_no_element(connect):

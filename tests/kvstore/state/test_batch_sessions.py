@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import struct
 from pathlib import Path
+from zlib import crc32
 
 import pytest
 
 from benchmarks.blocks import new_store
+from kvstore.commands.registry import required_cluster_level
 from kvstore.errors import KVError
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.resp import encode_request
@@ -22,8 +25,10 @@ from kvstore.state.entry_payload import (
     inline_envelope,
     split_envelope,
 )
+from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import PROGRAM
+from tests.kvstore.commands.test_undo_blocking_pop import BEFORE, TAKES, contents
 from tests.support.states import flush, load, open_db, read_one
 
 NOW = 1_700_000_000_000
@@ -215,3 +220,101 @@ def test_envelopes_survive_both_encodings():
 
     assert decode_payload(encode_batch(NOW, writes, PROGRAM.level)) == (NOW, writes)
     assert [split_envelope(inline_envelope(write)) for write in writes] == writes
+
+
+# ---- ONCE NACK ----
+
+
+def pop_and_ack(node: Node, session: int = 1, pop: str = "BLPOP q 0") -> None:
+    node.do(f"DELIVER {session}:{session}:{FIRST} {pop}", session)
+    assert node.do(f"ONCE ACK {session} {FIRST}", session, batch=1) == 1
+
+
+def nack(node: Node, session: int = 1) -> int:
+    return node.write([b"ONCE", b"NACK", *numbers(session, FIRST)])
+
+
+@pytest.mark.parametrize("is_acked", [False, True])
+@pytest.mark.parametrize("pop", TAKES)
+def test_nack_undoes_a_pop_once(pop, is_acked):
+    node = Node()
+    for line in BEFORE:
+        node.write(line.encode().split())
+    before = contents(node.store)
+    node.do(f"DELIVER 0:1:{FIRST} {pop}")
+    if is_acked:
+        assert node.do(f"ONCE ACK 1 {FIRST}", batch=1) == 1
+
+    assert [nack(node), nack(node)] == [1, 0]
+    assert node.write([b"REQUEUE", b"0:1:%d" % FIRST]) == 0
+    assert node.do(f"ONCE ACK 1 {FIRST}", batch=2) == 0
+    assert contents(node.store) == before
+
+
+@pytest.mark.parametrize("nack_is_first", [False, True])
+def test_nack_and_unack_together_requeue_once(nack_is_first):
+    node = Node()
+    node.write(b"RPUSH q a".split())
+    pop_and_ack(node)
+
+    assert not nack_is_first or nack(node) == 1
+    node.write([b"UNACK", *numbers(1, FIRST + 1, 0, FIRST), b"LPUSH", b"q", b"a"])
+    assert nack(node) == 0
+    assert read_one(node.store, [b"LLEN", b"q"], NOW) == 1
+
+
+@pytest.mark.parametrize("event", ["resumed ACK", "next batch", "expiry"])
+def test_undo_record_is_kept_until_the_batch_after_the_ack(event):
+    node = Node()
+    node.write([b"RPUSH", b"q", b"x" * 100_000])
+    pop_and_ack(node)
+
+    if event == "expiry":
+        node.now_ms += BATCH_SESSION_TTL_MS
+    else:
+        node.fence(batch=1 if event == "resumed ACK" else 2)
+    assert nack(node) == (event == "resumed ACK")
+    assert node.store.sessions.batches.memory_bytes < 10_000
+
+
+def test_restarted_node_discards_the_same_undo_records(tmp_path: Path, monkeypatch):
+    monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 3500)
+    node, again = Node(), Node()
+    node.store.local.kept_replies_bytes_max = 0
+    node.write([b"RPUSH", b"q", *[b"x" * 1000] * 4])
+    for session in (1, 2, 3):
+        pop_and_ack(node, session)
+    node.fence(1, batch=1)
+    with open_db(tmp_path) as db:
+        flush(node.store, db)
+    again.store = load(tmp_path)
+
+    for each in (node, again):
+        pop_and_ack(each, 4)
+        assert [nack(each, session) for session in (1, 2, 3, 4)] == [1, 0, 1, 1]
+    assert again.store.state_hash == node.store.state_hash
+
+
+def test_undo_records_stay_within_their_share_of_the_entrys_memory_limit():
+    node, limit = Node(), 32 << 20
+    node.store.local.kept_replies_bytes_max = 0
+    for session, size_bytes in enumerate([900_000] * 4 + [3_000_000], 1):
+        node.write([b"RPUSH", b"q", b"x" * size_bytes])
+        node.do(f"DELIVER {session}:{session}:{FIRST} BLPOP q 0", session)
+        ack = NO_ENVELOPE, [b"ONCE", b"ACK", *numbers(session, FIRST)]
+        node.apply(encode_batch(NOW, [ack], PROGRAM.level, memory_limit=limit))
+
+    assert [nack(node, session) for session in range(1, 6)] == [0, 0, 1, 1, 0]
+
+
+def test_ack_below_level_9_leaves_the_state_of_version_0_7():
+    node = Node()
+    node.store = KeyValueStore()
+    node.write(b"LEVEL 8 0.7.0".split())
+    node.write(b"RPUSH q a".split())
+    pop_and_ack(node)
+
+    head = struct.pack(">QQHHQ", 1, FIRST + 1, 0, 1, FIRST)
+    assert node.store.sessions.batches.hash == crc32(head)
+    assert required_cluster_level(b"ONCE ACK 1 1".split()) == 8
+    assert required_cluster_level(b"once nack 1 1".split()) == 9
