@@ -28,6 +28,7 @@ import redis
 import redis.asyncio
 
 from kvstore.redis.commands import pack
+from kvstore.redis.failures import is_unavailable
 from kvstore.redis.nodes import Cluster, Node, parse_nodes, shared_node
 from kvstore.redis.options import FailoverOptions, login_options
 from kvstore.redis.session import HELLO
@@ -182,6 +183,8 @@ class _Refresher:
                 log.debug("no list of nodes from %s: %s", node, error)
                 self._close()
             else:
+                if node in cluster.learned:
+                    cluster.set_reachable(node, True)
                 return True
         return False
 
@@ -196,6 +199,8 @@ class _Refresher:
             try:
                 cluster.parse(node, _ask(connection))
             except Exception as error:  # noqa: BLE001 - as above
+                if is_unavailable(error):  # it is within reach, and is starting or joining
+                    continue
                 if state is None:
                     log.warning("no failover to the node at %s until it answers: %s", node, error)
                 cluster.set_reachable(node, False)
