@@ -27,6 +27,8 @@ _PURPOSES: Final = {
     "docs/": "The manual, and the program that writes its tables",
     "docs/adr/": "Design decisions, each with its costs and what was rejected",
     "docs/monitoring/": "Earlier paths of the monitoring files in `deploy/`",
+    "packaging/": "Further distributions for pip",
+    "packaging/client/": "The distribution that has only `kvstore.redis`",
     "tests/": "Tests of the manual, the packages and the alerts, and rules for the code",
     "tests/chaos/": "Real nodes under load, with injected faults",
     "tests/crash_points/": "Nodes that crash between any two disk writes",
@@ -152,7 +154,8 @@ def list_files() -> list[str]:
 def _manifest() -> str:
     """The root files, the packages, and the other folders of the two top levels."""
     files = list_files()
-    folders = {path[: path.rfind("/") + 1] for path in files} - {""}
+    ends = (str.find, str.rfind)  # of the top folder, and of the file's own
+    folders = {path[: end(path, "/") + 1] for path in files for end in ends} - {""}
     shown = [
         folder
         for folder in sorted(folders)

@@ -1,0 +1,141 @@
+"""``packaging/client`` installs ``kvstore.redis`` alone, and coexists with kv-store-server."""
+
+from __future__ import annotations
+
+import shutil
+import sys
+import tomllib
+import venv
+import zipfile
+from importlib.metadata import distribution
+from pathlib import Path
+
+import pytest
+
+from kvstore.cli.manual_files import manual_files
+from kvstore.testing import Cluster
+from kvstore.version import VERSION
+from tests.support.program import ROOT, copy_program, run_program
+
+pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
+ENVIRON = {"PIP_NO_INDEX": "1", "PIP_NO_CACHE_DIR": "1"}
+IMPORT = "import kvstore.redis.asyncio as module; print(module.__file__)"
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the project, since a build leaves files beside its sources."""
+    root = copy_program(tmp_path_factory.mktemp("source"))
+    names = ("pyproject.toml", "requirements.txt", "LICENSE", "kvstore/py.typed")
+    for name in (*names, *manual_files(ROOT)):
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(ROOT / name, root / name)
+    shutil.copytree(ROOT / "packaging", root / "packaging")
+    return root
+
+
+def build(kind: str, project: Path, into: Path) -> Path:
+    program = f"from setuptools import build_meta; print(build_meta.build_{kind}({str(into)!r}))"
+    return into / run_program((sys.executable, "-P", "-c", program), project, {}).split()[-1]
+
+
+@pytest.fixture(scope="module")
+def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The client's wheel. Beside it is the only other one on offer: that of the installed redis-py."""
+    directory = tmp_path_factory.mktemp("wheels")
+    redis = distribution("redis")
+    with zipfile.ZipFile(directory / f"redis-{redis.version}-py3-none-any.whl", "w") as archive:
+        for file in redis.files or ():
+            if file.suffix != ".pyc":
+                archive.write(file.locate(), file)
+    return build("wheel", source / "packaging/client", directory)
+
+
+class Environment:
+    """A fresh virtual environment with the client, installed from a ``requirements.txt``."""
+
+    def __init__(self, directory: Path, wheel: Path) -> None:
+        self.directory = directory
+        venv.create(directory / "venv", symlinks=True)
+        self.python = directory / "venv/bin/python"
+        (directory / "requirements.txt").write_text(f"{wheel}\n")
+        self.pip("install", "--no-compile", f"--find-links={wheel.parent}", "-rrequirements.txt")
+
+    def pip(self, *args: object) -> str:
+        return run_program((*PIP, f"--python={self.python}", *args), self.directory, ENVIRON)
+
+    def run(self, program: str) -> str:
+        return run_program((self.python, "-c", program), self.directory, {}).strip()
+
+
+@pytest.fixture(scope="module")
+def environment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Environment:
+    return Environment(tmp_path_factory.mktemp("application"), wheel)
+
+
+def test_client_needs_only_redis_py(environment: Environment) -> None:
+    with Cluster(1) as cluster:
+        said = environment.run(f"""
+from importlib.metadata import distributions, version
+import kvstore.redis, kvstore.redis.asyncio
+print(*sorted(each.name for each in distributions()), version("kv-store-redis"))
+print(kvstore.redis.from_url({cluster.url!r}, discover=True).incr("n"))
+""")
+
+    assert said.split() == ["kv-store-redis", "redis", VERSION, "1"]
+
+
+def test_every_module_works_without_the_rest_of_the_project(environment: Environment) -> None:
+    """Celery comes from the tests' environment, which is searched last."""
+    paths = [path.relative_to(ROOT) for path in ROOT.glob("kvstore/redis/**/*.py")]
+    modules = [".".join(path.with_suffix("").parts).removesuffix(".__init__") for path in paths]
+
+    environment.run(f"""
+import sys, kvstore
+sys.path.append({str(distribution("celery").locate_file(""))!r})
+import {", ".join(modules)}
+assert not {{"raft", "lupa", "psutil", "rich", "prometheus_client"}} & set(sys.modules)
+""")
+
+
+def test_client_works_from_a_plain_folder(wheel: Path, tmp_path: Path) -> None:
+    """As after ``pip install --target``, where Python reads no ``.pth`` file."""
+    for each in wheel.parent.iterdir():
+        shutil.unpack_archive(each, tmp_path, "zip")
+
+    assert str(tmp_path) in run_program((sys.executable, "-S", "-c", IMPORT), tmp_path, {})
+
+
+def test_sdist_gives_the_same_files(source: Path, wheel: Path, tmp_path: Path) -> None:
+    shutil.unpack_archive(build("sdist", source / "packaging/client", tmp_path), tmp_path / "in")
+
+    rebuilt = build("wheel", next((tmp_path / "in").iterdir()), tmp_path)
+
+    with zipfile.ZipFile(rebuilt) as one, zipfile.ZipFile(wheel) as other:
+        assert sorted(one.namelist()) == sorted(other.namelist())
+
+
+def test_either_distribution_survives_the_removal_of_the_other(
+    source: Path, wheel: Path, environment: Environment, tmp_path: Path
+) -> None:
+    server = build("wheel", source, tmp_path)
+    with zipfile.ZipFile(server) as one, zipfile.ZipFile(wheel) as other:
+        assert not {*one.namelist()} & {*other.namelist()}  # so pip deletes none of the other's
+
+    environment.pip("install", "--no-deps", "--no-compile", server)
+    assert "kv_store_redis" not in environment.run(f"import kvstore.testing; {IMPORT}")
+
+    environment.pip("uninstall", "--yes", "kv-store-server")
+    assert "kv_store_redis" in environment.run(IMPORT)
+
+
+def test_client_accepts_the_same_python_and_redis_py_as_the_extra() -> None:
+    server, client = (
+        tomllib.loads((ROOT / folder / "pyproject.toml").read_text())["project"]
+        for folder in ("", "packaging/client")
+    )
+
+    assert client["dependencies"] == server["optional-dependencies"]["redis"]
+    assert client["requires-python"] == server["requires-python"]
