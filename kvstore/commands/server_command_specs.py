@@ -43,9 +43,9 @@ TABLE: Final = (
              "kv-0.7",
              "Makes a connection's requests safe to repeat, for kvstore.redis: HELLO; BATCH session "
              "batch count; RESUME session batch attempt position count; FAILWATCH; ACK session batch; "
-             "NACK session batch; ID; PROBE READ|LOCAL token...; NODES.",
-             subcommands="ACK BATCH FAILWATCH HELLO ID NACK NODES PROBE RESUME",
-             node_subcommands="BATCH FAILWATCH HELLO ID NODES PROBE RESUME", check=check_once,
+             "NACK session batch; ID; PROBE READ|LOCAL token...; NODES; FROM token.",
+             subcommands="ACK BATCH FAILWATCH FROM HELLO ID NACK NODES PROBE RESUME",
+             node_subcommands="BATCH FAILWATCH FROM HELLO ID NODES PROBE RESUME", check=check_once,
              level=8, level_of=level_of_once),
     _transaction("MULTI", 1, "fast immediate on_loop", NO_KEYS, "1.2.0",
                  "Begins a transaction: the next commands are queued until EXEC."),

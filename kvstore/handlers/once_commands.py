@@ -3,6 +3,7 @@
     ONCE ID                          a token for this connection
     ONCE PROBE READ|LOCAL token...   whether this node works, and what those connections are doing
     ONCE NODES                       the client addresses of the members with data
+    ONCE FROM token                  WAIT is to cover the batches of that connection too
 
 They run on the client's thread, and never take the store lock: a busy node must answer too.
 """
@@ -86,6 +87,14 @@ def _id(client: Client, argv: Argv) -> bytes:
     return client.activity.token
 
 
+def _from(client: Client, argv: Argv) -> Reply:
+    if _Token.parse(argv[2]).cluster_id == client.service.node.identity.cluster_id:
+        client.has_inherited_writes = True
+    else:  # a restore may have lost them: like an entry of term 0, which is never committed
+        client.async_writes[0] = 1
+    return OK
+
+
 def _probe(client: Client, argv: Argv) -> Reply:
     """Describe the connections with these tokens. With READ, first wait as a linearizable read does."""
     service = client.service
@@ -118,6 +127,7 @@ def _nodes(client: Client, argv: Argv) -> Reply:
 
 _SUBCOMMANDS: Final[Mapping[bytes, Callable[[Client, Argv], Reply]]] = {
     b"FAILWATCH": _fail_watch,
+    b"FROM": _from,
     b"HELLO": _hello,
     b"ID": _id,
     b"NODES": _nodes,

@@ -1,9 +1,11 @@
-"""WAIT and WAITAOF: how many nodes have a connection's last write.
+"""WAIT and WAITAOF: how many nodes have all of a connection's writes.
 
 Rule 1: only connected voters with data count. A witness, a learner and a dead node do not.
 Rule 2: the node that the client is connected to is "local". All others are replicas, even the
 primary.
 Rule 3: WAITAOF counts a node only if its running process has reported that it syncs its log.
+Rule 4: if a failover has lost one of the writes, no node counts, even if later ones have succeeded.
+That holds until the client, which has then been told, writes again.
 
 The handlers run on the client's thread, like those of ``kvstore/handlers/server_commands.py``.
 """
@@ -54,6 +56,7 @@ def _wait_for_counts(
     client: Client, wanted: Sequence[int], timeout_ms: int, count: Callable[[], Sequence[int]]
 ) -> Sequence[int]:
     """Poll ``count`` until each number reaches ``wanted``, or the wait ends."""
+    _cover_inherited_writes(client)
     if client.is_in_exec:  # as in Redis, nothing waits within a transaction
         return count()
     # In Redis 0 means no timeout; here it means an hour. As in Redis, the wait ends when the client
@@ -119,17 +122,27 @@ def _connected_replicas(status: NodeStatus) -> set[MemberId]:
 
 
 def _may_be_lost(client: Client) -> bool:
-    """Whether a new primary may have replaced the last write, which was answered before its commit."""
-    (index, term), driver = client.async_write, client.service.node.driver
-    if not 0 < index == client.last_write_index:
-        return False
-    with driver.lock:
-        core = driver.core
-        if core.term == term:
-            return False
-        # The term of a compacted entry is unknown.
-        is_known = core.log.first_index <= index <= core.log.commit_index
-        return not is_known or core.log.term_at(index) != term
+    """Whether a new primary may have replaced any write that was answered before its commit."""
+    is_in_doubt = False
+    for term, index in [*client.async_writes.items()]:
+        outcome = client.service.committed_terms.outcome(term, index)
+        is_in_doubt |= outcome == "in doubt"
+        client.has_lost_write |= outcome == "lost"
+        if outcome in ("committed", "lost"):
+            del client.async_writes[term]
+    return is_in_doubt or client.has_lost_write
+
+
+def _cover_inherited_writes(client: Client) -> None:
+    """Raise the last write's index above those of earlier connections. Raises a RaftError.
+
+    These were in batches, so they were committed before their replies.
+    """
+    if client.has_inherited_writes:
+        service = client.service
+        service.node.read_barrier(forward_to_leader=client.is_served_by_any_node)
+        client.last_write_index = max(client.last_write_index, service.store.applied_index)
+        client.has_inherited_writes = False
 
 
 def _members_with_write(client: Client, status: NodeStatus) -> set[MemberId]:

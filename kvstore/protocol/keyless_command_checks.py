@@ -27,6 +27,7 @@ _ONCE_ARITIES: Final = {
     b"ACK": 4,
     b"BATCH": -2,
     b"FAILWATCH": 2,
+    b"FROM": 3,
     b"HELLO": 2,
     b"ID": 2,
     b"NACK": 4,

@@ -10,7 +10,7 @@ from typing import Final
 from kvstore.access.users import NO_PERMISSIONS_USER, User
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
-from kvstore.state.batch_sessions import BATCH_REPLIES_BYTES_MAX, SHORT_REPLY_BYTES
+from kvstore.state.batch_sessions import BATCH_REPLIES_BYTES_MAX, is_always_kept
 from kvstore.state.entry_payload import PRECEDES_WRITE, Envelope, Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
@@ -102,7 +102,7 @@ class ScriptRequest:
             if begin < len(encoded) and (tag := self.commands[begin][0].batch_tag):
                 kept = encoded[begin:end]
                 size_bytes = sum(map(len, kept))
-                if size_bytes > max(left_bytes, SHORT_REPLY_BYTES):
+                if size_bytes > left_bytes and not is_always_kept(kept):
                     kept, size_bytes = [], 0
                 left_bytes -= size_bytes
                 commands.append((Envelope(batch_tag=tag), [b"KEEP", *kept]))

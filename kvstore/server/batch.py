@@ -365,10 +365,7 @@ def _finish_writes(
         _return_to_client_threads([request for request in writes if request not in done])
     request_stats.record_completion(service, done, began_s, pending.last_index)
     for request in done:
-        request.client.last_write_index = pending.last_index
-    if pending.ack_before_apply:
-        for request in done:
-            request.client.async_write = pending.last_index, pending.term
+        request.client.record_proposal(pending)
     _send_replies(done)
 
 

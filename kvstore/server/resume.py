@@ -6,6 +6,8 @@ says how far they got. Up to there the kept replies are replayed, and the rest e
 Rule 1: no store command executes at a position that an earlier attempt has passed. Without a kept
 reply it had been refused, or had timed out. To execute it now would reorder the batch.
 Rule 2: commands that only concern the connection, such as SELECT and MULTI, execute again.
+Rule 3: a reply claims only what the session proves. If this node has discarded the replies, a
+request before ``done_count`` may have been executed or refused.
 
 Runs on the client's thread. ``kvstore/service/batch_session.py`` has the wire protocol.
 """
@@ -15,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
+from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import NULL_ARRAY, Encoded, EncodedReply, Reply
@@ -30,14 +33,14 @@ from kvstore.state.state_machine import write_results
 
 
 class ReplyLostError(KVError):
-    """An earlier attempt has processed the request, but its reply was not kept."""
+    """An earlier attempt has passed the request, but its reply was not kept."""
 
     resp_code = "REPLYLOST"
 
-    def __init__(self) -> None:
-        super().__init__("the request was processed once, but its reply was not kept")
 
-
+# Clients tell these two apart by the words "was executed once".
+_EXECUTED: Final = "the request was executed once, but its reply was not kept"
+_UNKNOWN: Final = "the reply was not kept: the request took effect once or not at all"
 _NOT_EXECUTED: Final = "not executed: it had failed before the connection was lost; send it again"
 
 
@@ -57,7 +60,6 @@ class Replay:
         ((reply, _),) = write_results(pending, 1)
         if isinstance(reply, KVError):
             raise reply
-        client.record_write(pending.last_index)  # WAIT must cover the replayed writes
         with service.machine.lock:
             session = service.store.sessions.batches.get(header.session)
             if session is None or (session.batch, session.attempt) != header[1:3]:
@@ -81,7 +83,7 @@ class Replay:
                 yield encode(client, [], self._exec_reply(position, transactions, executor))
             elif (client.queue is None or name == b"ONCE") and (
                 reply := self._store_reply(client, position, item)
-            ):
+            ) is not None:
                 yield encode(client, [], reply)
             else:
                 yield from execute([item])
@@ -90,27 +92,35 @@ class Replay:
 
     def _store_reply(self, client: Client, position: int, item: ParsedRequest) -> Reply:
         """The reply to a command outside MULTI; None if it is to execute, or be refused, as usual."""
-        if self._replies is not None and position in self._replies:
-            kept = self._replies[position]
-            return EncodedReply(kept[0]) if kept else ReplyLostError()
         if isinstance(item, KVError):
             return None
         spec = admission.check_request(client, item)
+        is_ack = not isinstance(spec, KVError) and registry.full_command_name(item) == "ONCE|ACK"
+        if is_ack and (self._replies is None or position in self._replies):
+            # The state knows better: the element may have been requeued since.
+            with client.service.machine.lock:
+                batches = client.service.store.sessions.batches
+                return int(batches.is_pop_settled(int(item[2]), int(item[3])))
+        if self._replies is not None and position in self._replies:
+            kept = self._replies[position]
+            return EncodedReply(kept[0]) if kept else ReplyLostError(_EXECUTED)
         if not (isinstance(spec, KVError) or spec.is_for_store):
             return None
         if self._replies is None:
-            return ReplyLostError()
+            return ReplyLostError(_UNKNOWN)
         if isinstance(spec, KVError):
             return spec
         if may_block(spec, item):
             # A pop without a kept reply got nothing. What XREAD got is never in the log.
-            return ReplyLostError() if "logged" in spec.flags else NULL_ARRAY
+            return ReplyLostError(_UNKNOWN) if "logged" in spec.flags else NULL_ARRAY
         return admission.check_availability(client, spec, item) or BadRequestError(_NOT_EXECUTED)
 
     def _exec_reply(
         self, position: int, transactions: TransactionHandler, executor: TransactionExecutor
     ) -> Reply:
-        if self._replies is not None and position not in self._replies:
+        if self._replies is None:
+            return transactions.replay(None, executor, if_lost=ReplyLostError(_UNKNOWN))
+        if position not in self._replies:
             return transactions.replay_unexecuted(executor)
-        kept = self._replies[position] if self._replies else None
-        return transactions.replay(kept, executor, if_lost=ReplyLostError())
+        kept = self._replies[position]
+        return transactions.replay(kept, executor, if_lost=ReplyLostError(_EXECUTED))

@@ -234,10 +234,9 @@ class RequestRunner:
             return error
         if not store_operations.assign_write_results([request], done[-1]):
             return StaleAdmissionError()
-        last = self._client.last_write_index = done[-1].last_index
-        if done[-1].ack_before_apply:
-            self._client.async_write = last, done[-1].term
+        self._client.record_proposal(done[-1])
         if self._client.cache is not None:
+            last = done[-1].last_index
             own = range(last - len(done[-1].commands) + 1, last + 1)
             self._service.feeds.tracking.skip_own_writes(self._client.cache, own)
         return None

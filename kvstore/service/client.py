@@ -26,6 +26,7 @@ from kvstore.service.service import Service
 from kvstore.service.unacked_pops import UnackedPops
 from kvstore.state.rdb_writer import Dialect
 from kvstore.state.transactions import CommandQueue
+from raft.requests.pending import PendingRequest
 
 
 class LastRequest:
@@ -90,8 +91,10 @@ class Client:
         self.is_on_loop = False
         self.has_caught_up = False  # the event loop has answered a CatchUpNeededError
         self.last_write_index = 0  # in the log, for WAIT
-        # Index and term of its last write that was acknowledged before the commit.
-        self.async_write = (0, 0)
+        # By term, the index of its last write that was acknowledged before the commit.
+        self.async_writes: dict[int, int] = {}
+        self.has_lost_write = False  # WAIT has found one, and it has not written since
+        self.has_inherited_writes = False  # from an earlier connection, at an unknown index
         self.is_in_exec = False  # its queued commands are being executed
         self.replies_to_skip: float = 0  # CLIENT REPLY SKIP or OFF
         self.last_request = LastRequest(self.began_s)
@@ -251,7 +254,15 @@ class Client:
 
     def record_write(self, index: int) -> None:
         """Record the log index of its latest write. 0 means that it wrote nothing."""
-        self.last_write_index = index or self.last_write_index
+        if index:
+            self.last_write_index, self.has_lost_write = index, False
+
+    def record_proposal(self, pending: PendingRequest) -> None:
+        """``record_write`` for a proposal, which may have been answered before its commit."""
+        self.record_write(pending.last_index)
+        if pending.ack_before_apply and pending.error is None:
+            self.async_writes[pending.term] = pending.last_index
+            self.service.committed_terms.add(pending.term)
 
     def finish_blocking(self) -> None:
         """Mark the blocking command as finished. Time spent blocked does not count as idle."""

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
-from typing import Final
+from typing import Final, Literal
 
 from kvstore.errors import KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
@@ -45,6 +45,46 @@ CRON_LOCK_S_MAX: Final = 0.01  # CPU time under the store lock to collect one ba
 # Set while a client's thread runs a handler. It raises KVError if the command would no longer be
 # admitted: a node that lags may have admitted it under old permissions.
 RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
+
+# A write is "in doubt" from the end of its term until a later term has committed an entry.
+WriteOutcome = Literal["replicating", "committed", "in doubt", "lost"]
+
+
+class CommittedTerms:
+    """How far each term in which this node has answered writes before their commit was committed.
+
+    It outlasts the log, which forgets the terms of compacted entries. Any thread.
+    """
+
+    def __init__(self, node: RaftNode) -> None:
+        self._driver = node.driver
+        self._last_index: dict[int, int] = {}  # by term; only raised, under the driver's lock
+
+    def add(self, term: int) -> None:
+        self._last_index.setdefault(term, 0)
+
+    def refresh(self) -> None:
+        """Note what has been committed meanwhile. Call it more often than the log is compacted."""
+        if not self._last_index:
+            return
+        with self._driver.lock:
+            log = self._driver.core.log
+            for term in [*self._last_index]:
+                index = log.last_index_up_to_term(log.commit_index, term)
+                if index >= log.first_index - 1 and log.term_at(index) == term:
+                    self._last_index[term] = index
+
+    def outcome(self, term: int, index: int) -> WriteOutcome:
+        """What became of the entry that this node appended at that index, in that term."""
+        with self._driver.lock:  # before the refresh, which then sees at least as much
+            core = self._driver.core
+            current_term, committed_term = core.term, core.log.term_at(core.log.commit_index)
+        self.refresh()
+        if index <= self._last_index.get(term, 0):
+            return "committed"
+        if committed_term > term:
+            return "lost"
+        return "replicating" if current_term == term else "in doubt"
 
 
 class Proposer:

@@ -47,7 +47,8 @@ BATCH_SESSIONS_MAX: Final = 20_000  # beyond this, the least recently used one i
 BATCH_REPLIES_BYTES_MAX: Final = 1024 * 1024
 ALL_REPLIES_BYTES_MAX: Final = 64 * 1024 * 1024
 UNDO_RECORDS_BYTES_MAX: Final = 64 * 1024 * 1024  # of all sessions; a larger one is kept alone
-SHORT_REPLY_BYTES: Final = 64  # a reply up to this size is kept even if its batch is over the limit
+SHORT_REPLY_BYTES: Final = 64  # see ``is_always_kept``
+SHORT_ERROR_BYTES: Final = 1024  # only a script that has run makes a longer one
 # The memory that they take beside the bytes of replies.
 SESSION_OVERHEAD_BYTES: Final = 500
 REPLY_OVERHEAD_BYTES: Final = 120
@@ -160,6 +161,15 @@ def encode_kept(tag: BatchTag, argv: Argv, reply: Reply) -> KeptReply:
     )
 
 
+def is_always_kept(reply: Sequence[bytes]) -> bool:
+    """Whether a reply is kept even if its batch is over the limit.
+
+    Errors are, because a reply that was too large counts as proof that its command was executed.
+    """
+    is_error = all(part[:1] == b"-" for part in reply)
+    return sum(map(len, reply)) <= (SHORT_ERROR_BYTES if is_error else SHORT_REPLY_BYTES)
+
+
 def _size_bytes(reply: KeptReply) -> int:
     return REPLY_OVERHEAD_BYTES + sum(map(len, reply or ()))
 
@@ -240,8 +250,8 @@ class BatchSessions:
         if session.replies is None:
             return
         size_bytes = _size_bytes(reply)
-        is_short = size_bytes <= REPLY_OVERHEAD_BYTES + SHORT_REPLY_BYTES
-        if not is_short and session.replies_bytes + size_bytes > BATCH_REPLIES_BYTES_MAX:
+        is_over = session.replies_bytes + size_bytes > BATCH_REPLIES_BYTES_MAX
+        if is_over and reply and not is_always_kept(reply):
             reply, size_bytes = None, REPLY_OVERHEAD_BYTES
         if count == 1:
             session.replies[position] = reply

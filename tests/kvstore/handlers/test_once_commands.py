@@ -153,7 +153,7 @@ def test_restricted_user_may_send_every_subcommand(cluster, connect):
     probed.until(lambda *_: True, "LOCAL")
     probed.until(lambda *_: True, "READ")
     assert sorted(wire.ask("ONCE NODES")[0]) == sorted(f"127.0.0.1:{n.port}" for n in cluster.nodes)
-    assert wire.ask("ONCE FAILWATCH") == ["OK"]
+    assert wire.ask("ONCE FAILWATCH", f"ONCE FROM {probed.token}") == ["OK", "OK"]
     pop = Batch(wire, "BLPOP app:q 0")
     assert pop.run(wire) == pop.resume(probed.prober) == [["app:q", "a"]]
     assert pop.ack(wire) == 1

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from pathlib import Path
+from threading import Lock
+from types import SimpleNamespace
 
 import pytest
 
+from kvstore import testing
 from kvstore.errors import KVError
 from kvstore.server.listener import TCPServer
+from kvstore.service.proposals import CommittedTerms
+from raft.core.log import RaftLog
 from raft.core.membership import Member
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
+from tests.kvstore.server.test_resume import Batch, Wire
+from tests.raft.support.waits import eventually
 from tests.support.cluster import Cluster, RespConnection
 from tests.support.prompt_node import PromptNode, serving
 
@@ -107,6 +115,68 @@ def test_async_write_when_a_failover_may_have_replaced_it_then_no_disk_is_counte
         client_id = connection.ask("CLIENT", "ID")
         assert isinstance(client_id, int)
         client = server.service.clients[client_id]
-        client.last_write_index, client.async_write = 5, (5, node.term + term)
+        client.last_write_index, client.async_writes = 5, {node.term + term: 5}
 
         assert connection.ask("WAITAOF", "0", "0", "0") == [is_counted, 0]
+
+
+def test_outcome_of_an_async_write_is_known_after_its_entry_was_compacted() -> None:
+    log = RaftLog(4, [(1, 1), (3, 2)])
+    core = SimpleNamespace(term=1, log=log)
+    terms = CommittedTerms(SimpleNamespace(driver=SimpleNamespace(lock=Lock(), core=core)))
+    terms.add(1)
+    log.commit_index = 1
+    assert [terms.outcome(1, index) for index in (1, 2)] == ["committed", "replicating"]
+    core.term = 2
+    assert terms.outcome(1, 2) == "in doubt"
+
+    log.commit_index = 4
+    terms.refresh()
+    core.log = RaftLog(4, first_index=5, base_term=2)
+    assert [terms.outcome(1, index) for index in (2, 3)] == ["committed", "lost"]
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_wait_after_failovers_confirms_only_if_every_write_has_survived() -> None:
+    # The old primary answers early until it notices the partition.
+    with testing.Cluster(3, args=["--replication=async", "--election-timeout=4-5"]) as cluster:
+        old = cluster.primary()
+        address = "127.0.0.1", old.port
+        with RespConnection(address) as lucky, RespConnection(address) as unlucky:
+            assert lucky.ask("SET", "kept", "1") == "OK"
+            assert unlucky.ask("SET", "first", "1") == "OK"
+            assert unlucky.ask("WAIT", "2", "0") == 2
+            cluster.partition(old)
+            assert unlucky.ask("SET", "lost", "1") == "OK"
+            eventually(lambda: cluster.primary() is not old or None, "a new primary")
+            cluster.heal()
+
+            assert lucky.ask("MGET", "kept", "lost") == [b"1", None]
+            assert lucky.ask("WAIT", "2", "0") == 2
+            assert unlucky.ask("INCR", "later") == 1
+            assert unlucky.ask("WAIT", "1", "50") == 0
+            assert unlucky.ask("WAITAOF", "0", "1", "50") == [0, 0]
+            assert unlucky.ask("SET", "lost", "1") == "OK"  # it was told, and writes again
+            assert unlucky.ask("WAIT", "2", "0") == 2
+
+
+@pytest.mark.cluster
+@pytest.mark.proof
+def test_wait_on_a_new_connection_covers_the_writes_of_the_old_one() -> None:
+    with testing.Cluster(3, args=["--replication=async"]) as cluster, ExitStack() as stack:
+        primary = cluster.primary()
+        old, resumed, moved, restored = wires = [Wire(primary.port) for _ in range(4)]
+        for wire in wires:
+            stack.enter_context(wire.sock)
+        (token,) = old.ask("ONCE ID")
+        cluster.freeze(next(node for node in cluster.nodes if node is not primary))
+        batch = Batch(old, "SET k v", "WAIT 2 1")
+        assert batch.run(old) == ["OK", 1]
+
+        assert batch.resume(resumed, position=1) == [1]
+        assert moved.ask(f"ONCE FROM {token}", "WAIT 2 1") == ["OK", 1]
+        cluster.heal()
+        assert moved.ask("WAIT 2 0") == [2]
+        assert restored.ask(f"ONCE FROM another-cluster{token}") == ["OK"]
+        assert Batch(restored, "SET k v", "WAIT 1 1").run(restored) == ["OK", 0]

@@ -5,12 +5,14 @@ from __future__ import annotations
 import itertools
 import socket
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
 
 from kvstore.errors import KVError
 from kvstore.protocol.resp import ReplyParser, encode_request
+from kvstore.state.batch_sessions import BATCH_REPLIES_BYTES_MAX
 from kvstore.testing import Cluster
 from tests.raft.support.waits import eventually
 
@@ -51,7 +53,8 @@ class Wire:
 
 def simplified(reply: Any) -> Any:
     if isinstance(reply, KVError):
-        return "-" + (reply.resp_code or str(reply).split()[0])
+        code = "-" + (reply.resp_code or str(reply).split()[0])
+        return f"{code} executed" if "was executed once" in str(reply) else code
     if isinstance(reply, list):
         return [*map(simplified, reply)]
     if isinstance(reply, bytes):
@@ -220,7 +223,37 @@ def test_reply_that_is_too_large_to_keep_is_reported_as_lost(connect):
     batch = Batch(wire, "GETDEL big", "INCR n")
     assert len(batch.run(wire)[0]) == 1100001
 
-    assert batch.resume(connect()) == ["-REPLYLOST", 1]
+    assert batch.resume(connect()) == ["-REPLYLOST executed", 1]
+
+
+@pytest.mark.parametrize("last", ["INCR n", INCR_SCRIPT], ids=["in the log", "beside a script"])
+def test_error_is_kept_although_the_replies_before_it_are_at_the_limit(connect, last):
+    wire = connect()
+    Batch(wire, f"SETRANGE big {BATCH_REPLIES_BYTES_MAX - 150} x", "SET s " + "x" * 100).run(wire)
+    batch = Batch(wire, "GETDEL big", "GETSET s x", "LPUSH s a", last)
+    assert batch.run(wire)[2:] == ["-WRONGTYPE", 1]
+
+    assert batch.resume(connect(), position=2) == ["-WRONGTYPE", 1]
+
+
+def test_replay_without_kept_replies_claims_only_what_the_state_knows():
+    with Cluster(1, args=["--max-memory=32MiB"]) as cluster, ExitStack() as stack:
+        wire, other = (Wire(cluster.primary().port) for _ in range(2))
+        stack.enter_context(wire.sock), stack.enter_context(other.sock)
+        Batch(wire, "SETRANGE big 900000 x", "RPUSH q a").run(wire)
+        pop = Batch(wire, "BLPOP q 0")
+        pop.run(wire)
+        ack = Batch(wire, f"ONCE ACK {pop.session} {pop.number}", after=pop)
+        batch = Batch(wire, "SET k v EX 0", "MULTI", "NOSUCH", "EXEC", "INCR n")
+        assert ack.run(wire) == [1]
+        assert batch.run(wire) == ["-ERR", "OK", "-ERR", "-EXECABORT", 1]
+        for _ in range(3):  # their replies displace the others
+            Batch(other, "GET big", "DEL nothing").run(other)
+
+        assert batch.resume(other) == ["-REPLYLOST", "OK", "-ERR", "-REPLYLOST", "-REPLYLOST"]
+        assert ack.resume(other) == [1]
+        assert pop.nack(other) == 1
+        assert ack.resume(other) == [0]
 
 
 def test_refused_write_is_not_executed_after_the_writes_that_followed_it(connect):
