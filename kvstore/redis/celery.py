@@ -1,4 +1,4 @@
-"""Celery's broker transport and result backend on ``kvstore.redis``: Celery takes no client or pool.
+"""Celery on ``kvstore.redis``: an application class, its broker transport and its result backend.
 
 kombu polls the sockets of its BRPOP and its subscription itself. A failover replaces a socket, and
 that of a frozen node never becomes readable. The classes here handle both by overriding private
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
+import ssl
 import time
 from contextlib import suppress
 from queue import Empty
@@ -16,16 +17,24 @@ from typing import Any, Final
 
 import celery
 import kombu
+import redis
+from celery.app import backends
 from celery.backends import redis as redis_backend
 from celery.states import READY_STATES
 from kombu.transport import redis as redis_transport
+from kombu.utils.url import as_url, parse_url
 
 from kvstore.redis import Connection, ConnectionPool, SSLConnection
+from kvstore.redis.celery_tools import hook_redbeat, hook_reports, own_options, url_for_flower
+from kvstore.redis.nodes import split_url
+from kvstore.redis.options import OWN_OPTIONS
+from kvstore.redis.urls import join_urls
 
-__all__ = ["Backend", "Transport"]
+__all__ = ["Backend", "Celery", "Transport"]
 
 TESTED_RELEASES: Final = ("5.4", "5.5", "5.6", "5.7")
 _CHECK_INTERVAL_S: Final = 1.0
+_VERIFY: Final = {"ssl_cert_reqs": ssl.CERT_REQUIRED}
 
 
 def _require_tested_release(package: Any) -> None:
@@ -46,8 +55,31 @@ _require_tested_release(kombu)
 # ---- The broker ----------------------------------------------------------------------------------
 
 
+def _apply_urls(client: Any) -> None:
+    """Turn the URLs of a kombu connection into its first node, TLS settings and transport options.
+
+    kombu would choose TLS by the transport's name, and its own transport for the next URL of a list.
+    """
+    is_tls = False
+    if client.alt or "://" in (client.hostname or ""):
+        first, others = split_url(join_urls([client.hostname, *client.alt]))
+        given = {name: value for name, value in parse_url(first).items() if value is not None}
+        is_tls = given.pop("transport") == "rediss"
+        options = own_options(client.transport_options, given, {"nodes": others})
+        given = {name: value for name, value in given.items() if name not in OWN_OPTIONS}
+        if unknown := sorted(given.keys() - client._initial_params.keys()):
+            raise ValueError(f"give {', '.join(unknown)} in broker_transport_options, not the URL")
+        if isinstance(client.ssl, dict):
+            given["ssl"] = {**client.ssl, **given.get("ssl", {})}
+        client._init_params(**{**client._initial_params, "hostname": None, **given})
+        client.transport_options = {**client.transport_options, **options}
+        client.alt, client.cycle = [], None
+    if is_tls or client.ssl:  # kombu takes neither True nor an empty dictionary for TLS
+        client.ssl = {**_VERIFY, **(client.ssl if isinstance(client.ssl, dict) else {})}
+
+
 class _Channel(redis_transport.Channel):
-    """A channel whose connections fail over to the transport option ``nodes``."""
+    """A channel whose connections fail over to the other nodes."""
 
     connection_class = Connection
     connection_class_ssl = SSLConnection
@@ -55,13 +87,23 @@ class _Channel(redis_transport.Channel):
     _in_listen: Any  # the connection that has subscribed
     keyprefix_fanout: str
 
+    def __init__(self, *args: Any, **options: Any) -> None:
+        try:
+            super().__init__(*args, **options)
+        except redis.ConnectionError as error:
+            if "CERTIFICATE_VERIFY_FAILED" not in str(error):
+                raise
+            # Celery's own transport accepts any certificate unless it is told otherwise.
+            raise redis.ConnectionError(
+                f"{error} Name the cluster's CA with ssl_ca_certs, in the URL or in broker_use_ssl"
+            ) from error
+
     def _get_pool(self, asynchronous: bool = False) -> ConnectionPool:
         options = self._connparams()
         self.keyprefix_fanout = self.keyprefix_fanout.format(db=options["db"])
         if asynchronous:
             options["connection_class"] = self._polled_class(options["connection_class"])
-        nodes = self.connection.client.transport_options.get("nodes", ())
-        return ConnectionPool(nodes=nodes, **options)
+        return ConnectionPool(**own_options(self.connection.client.transport_options), **options)
 
     def _polled_class(self, base: Any) -> type:
         """A connection class that unregisters its socket before closing it.
@@ -133,14 +175,31 @@ class _Poller(redis_transport.MultiChannelPoller):
 
 
 class Transport(redis_transport.Transport):
-    """The class for ``broker_transport``. ``broker_transport_options`` names the other ``nodes``."""
+    """The class for ``broker_transport``. Options come from the URL and ``broker_transport_options``."""
 
     Channel = _Channel
+    can_parse_url = True
     _check_timer: Any = None
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
+        _apply_urls(self.client)
         self.cycle = _Poller()
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        """The first node's URL, with a scheme that other tools know."""
+        client = self.client
+        url: str = as_url(
+            "rediss" if client.ssl else "redis",
+            client.hostname or "localhost",
+            client.port or self.default_port,
+            client.userid,
+            client.password,
+            client.virtual_host,
+            sanitize=not include_password,
+            mask=mask,
+        )
+        return url_for_flower(url, client) if include_password else url
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
         super().register_with_event_loop(connection, loop)
@@ -175,7 +234,57 @@ class _ResultConsumer(redis_backend.ResultConsumer):
 
 
 class Backend(redis_backend.RedisBackend):
-    """The class for ``result_backend``. The query of its URL names the other ``nodes``."""
+    """The class for ``result_backend``. Options come from the URL and its transport options."""
 
     ConnectionPool = ConnectionPool
     ResultConsumer = _ResultConsumer
+
+    def _params_from_url(self, url: str, defaults: dict[str, Any]) -> dict[str, Any]:
+        first, others = split_url(join_urls(url))
+        if first.startswith("rediss:"):
+            defaults = {**_VERIFY, **defaults}
+        params = super()._params_from_url(first, defaults)
+        return {**params, **own_options(params, {"nodes": others})}
+
+    def _get_pool(self, **params: Any) -> Any:
+        given = self.app.conf.get("result_backend_transport_options") or {}
+        return super()._get_pool(**{**params, **own_options(given, params)})
+
+
+# ---- The application -----------------------------------------------------------------------------
+
+
+class Celery(celery.Celery):
+    """A ``celery.Celery`` that uses ``kvstore.redis`` for each ``redis://`` and ``rediss://`` URL."""
+
+    def _connection(self, url: Any, *args: Any, **options: Any) -> Any:
+        first = url if isinstance(url, str) or not url else url[0]
+        scheme = (first or "").partition("://")[0].lower()
+        name = options.get("transport") or self.conf.broker_transport or scheme
+        if name == "sentinel" or scheme == "redis+socket":
+            raise _no_failover("broker_url")
+        if name in ("redis", "rediss"):
+            options["transport"] = f"{__name__}:Transport"
+        if name == "rediss":
+            options["ssl"] = self.either("broker_use_ssl", options.get("ssl")) or True
+        return super()._connection(url, *args, **options)
+
+    def _get_backend(self) -> Any:
+        backend, url = backends.by_url(self.backend_cls or self.conf.result_backend, self.loader)
+        if backend is redis_backend.RedisBackend:
+            backend = Backend
+        result = backend(app=self, url=url)
+        if isinstance(result, redis_backend.RedisBackend) and not isinstance(result, Backend):
+            raise _no_failover("result_backend")
+        return result
+
+
+def _no_failover(setting: str) -> ValueError:
+    return ValueError(
+        f"this {setting} would bypass kvstore.redis: give a URL such as"
+        f" redis://a:6379,b:6379,c:6379/0, and derive your own classes from those of {__name__}"
+    )
+
+
+hook_reports()
+hook_redbeat(Celery, Transport)

@@ -12,6 +12,7 @@ from typing import Any, Final
 from redis.credentials import CredentialProvider
 
 from kvstore.redis.nodes import parse_nodes, split_url
+from kvstore.redis.urls import django_cache_nodes
 
 OWN_OPTIONS: Final[tuple[str, ...]] = (
     "nodes",
@@ -139,7 +140,7 @@ class ConnectionClasses:
                 raise ValueError(
                     f"rediss:// needs a connection class with TLS, not {given.__name__}"
                 )
-        for nodes in (parsed.get("nodes", ()), options.get("nodes", ())):
+        for nodes in (parsed.get("nodes", ()), options.get("nodes", ()), django_cache_nodes()):
             others += [nodes] if isinstance(nodes, str) else nodes
         return {**merged, "nodes": ",".join(others)} if others else merged
 

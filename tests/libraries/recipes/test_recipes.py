@@ -1,6 +1,7 @@
 """The recipes of docs/REDIS_PY.md, run as written while their node is killed and the next is frozen.
 
-All recipes run at once on one cluster, each in its own processes.
+All recipes run at once on one cluster, each in its own processes. A second cluster has TLS and the
+page's restricted users, and there each URL is rewritten as a list with a URL for each node.
 """
 
 from __future__ import annotations
@@ -15,12 +16,16 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import cache, partial
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
+from kvstore.redis import Redis
 from kvstore.testing import Cluster, Node
 from tests.libraries.queues.projects import Process
+from tests.libraries.recipes.servers import secure_server
 from tests.support.program import run_program
 
 ROOT = Path(__file__).parents[3]
@@ -29,6 +34,7 @@ PAGE = (ROOT / "docs" / "REDIS_PY.md").read_text(encoding="utf-8").partition("\n
 FILES = {name: code for code, name in re.findall(r"```python\n(# (\S+)\n.*?)```", PAGE, re.DOTALL)}
 STEPS = 3  # of each recipe, before and after each fault
 GIVE_UP_S = 120.0
+PASSWORD = "p@ss,w;rd/"
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(600)]
 pytest.importorskip("celery")
@@ -43,6 +49,8 @@ class Recipe:
     flags: Sequence[str] = ()  # added to the page's command
     packages: Sequence[str] = ()  # for this recipe alone: they need an older redis-py
     has_jobs: bool = False
+    subcommand: str = "worker"
+    commands: Sequence[str] = ()  # in place of the page's
 
 
 def celery_recipe(*packages: str) -> Recipe:
@@ -52,7 +60,11 @@ def celery_recipe(*packages: str) -> Recipe:
 RECIPES = {
     "django": Recipe("settings.py", "use_django"),
     "django-redis": Recipe("settings.py", "use_django_redis"),
+    "django-sessions": Recipe("settings.py", "use_django_sessions"),
+    "secure": Recipe("secure.py", "use_secure"),
     "rq": Recipe("rq_app.py", "use_rq", has_jobs=True),
+    # The pool makes a worker's client from its own client's arguments, and the worker a scheduler's.
+    "rq-pool": Recipe("rq_app.py", "use_rq_scheduler", has_jobs=True, subcommand="worker-pool"),
     "dramatiq": Recipe("dramatiq_app.py", "use_dramatiq", ["--processes=1"], has_jobs=True),
     "arq": Recipe(
         "arq_app.py", "use_arq", packages=["arq>=0.26,<1", "redis==5.2.*"], has_jobs=True
@@ -61,10 +73,34 @@ RECIPES = {
     "celery-5.5": celery_recipe("celery==5.5.*", "kombu==5.5.*", "redis==5.2.*"),
     "celery-5.6": celery_recipe("celery==5.6.*", "kombu==5.6.*", "redis==6.4.*"),
     "celery-5.7": celery_recipe(),
+    "tools-of-celery": Recipe(
+        "celery_app.py",
+        "use_celery_tools",
+        has_jobs=True,
+        commands=[
+            "celery --app celery_tools_app worker --pool=solo --task-events",
+            "celery --app celery_tools_app beat",
+            "celery --app celery_tools_app --quiet beat --scheduler=redbeat.RedBeatScheduler",
+            "celery --app celery_tools_app flower --unix_socket=http.sock",
+        ],
+    ),
     "limits": Recipe("rate_limits.py", "use_limits"),
     "lock": Recipe("accounts.py", "use_lock"),
     "fastapi": Recipe("web.py", "use_fastapi", ["--uds=http.sock"]),
 }
+# Which recipes run together, and whether with TLS and users. The first two runs have each one once.
+_SECURED = {"secure", "django-sessions", "rq-pool", "celery-5.7", "tools-of-celery"}
+RUNS = {
+    "as-written": (RECIPES.keys() - _SECURED, False),
+    "secured": (_SECURED, True),
+    "rest-as-written": (_SECURED - {"secure"}, False),
+    "rest-secured": (RECIPES.keys() - _SECURED, True),
+}
+CASES = [
+    pytest.param(run, name, marks=[pytest.mark.exhaustive] if index > 1 else [])
+    for index, (run, (names, _)) in enumerate(RUNS.items())
+    for name in sorted(names)
+]
 
 
 class Application:
@@ -77,10 +113,11 @@ class Application:
             pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile")
             run_program((*pip, "--target=.", *recipe.packages), directory, os.environ)
         environ = {**os.environ, "PYTHONPATH": f"{directory}{os.pathsep}{ROOT}"}
+        environ |= {"REDIS_PASSWORD": PASSWORD, "FLOWER_UNAUTHENTICATED_API": "true"}
         environ.pop("DJANGO_SETTINGS_MODULE", None)  # of other tests: Celery would look for it
         commands = [["workloads", recipe.workload]]
-        for line in re.findall(r"^# \$ (.*)", code, re.MULTILINE):
-            program, *args = shlex.split(line)
+        for line in recipe.commands or re.findall(r"^# \$ (.*)", code, re.MULTILINE):
+            program, *args = shlex.split(line.replace(" worker ", f" {recipe.subcommand} "))
             commands.append([{"rq": "rq.cli"}.get(program, program), *args, *recipe.flags])
         self.workload, *self.servers = [
             stack.enter_context(
@@ -110,8 +147,28 @@ class Outcome:
 def for_cluster(code: str, nodes: Sequence[Node], first_database: int) -> str:
     """The code with real addresses, and with databases that no other recipe uses."""
     code = re.sub(r"(?<=:6379/)\d", lambda found: str(first_database + int(found[0])), code)
+    code = re.sub(r"&failover_timeout=\d+", "", code)  # a busy machine may need longer
     addresses = {name: f"{node.host}:{node.port}" for name, node in zip("abc", nodes, strict=True)}
     return re.sub(r"\b([abc]):6379", lambda found: addresses[found[1]], code)
+
+
+def secured(code: str, authority: Path) -> str:
+    """The code with TLS, a user of the page, and a URL for each node."""
+    user = "celery" if "celery" in code else "app"
+    separator = '", "' if "LOCATION" in code else ";"
+
+    def urls(found: re.Match[str]) -> str:
+        login, rest = f"{user}:{quote(PASSWORD, safe='')}", f"{found[1]}&ssl_ca_certs=ca.pem"
+        return separator.join(f"rediss://{login}@{node}:6379{rest}" for node in "abc")
+
+    code = re.sub(r"redis://a:6379,b:6379,c:6379([^'\"]*)", urls, code)
+    return code.replace("ca.pem", str(authority))
+
+
+def create_users(cluster: Cluster) -> None:
+    with Redis.from_url(cluster.url) as admin:
+        for line in re.findall(r"^ACL SETUSER .*", PAGE, re.MULTILINE):
+            admin.execute_command(*line.replace("PASSWORD", PASSWORD).split())
 
 
 def wait_for_each(running: list[Application], is_done: Callable[[Application], bool]) -> None:
@@ -128,18 +185,29 @@ def wait_for_steps(running: list[Application]) -> None:
 
 
 @pytest.fixture(scope="module")
-def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, Outcome]:
-    with Cluster(3) as cluster, ExitStack() as stack:
+def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Mapping[str, Outcome]]:
+    return cache(partial(run_recipes, tmp_path_factory))
+
+
+def run_recipes(tmp_path_factory: pytest.TempPathFactory, run: str) -> Mapping[str, Outcome]:
+    names, is_secured = RUNS[run]
+    recipes = {name: recipe for name, recipe in RECIPES.items() if name in names}
+    files, args = FILES, []
+    if is_secured:
+        authority, args = secure_server(tmp_path_factory.mktemp("tls"))
+        files = {name: secured(code, authority) for name, code in FILES.items()}
+    with Cluster(3, args=args) as cluster, ExitStack() as stack:
+        create_users(cluster)
         primary = cluster.primary()
         nodes = sorted(cluster.nodes, key=lambda node: node is not primary)
         applications = {
             name: Application(
                 recipe,
-                for_cluster(FILES[recipe.file], nodes, 0 if name.startswith("django") else number),
+                for_cluster(files[recipe.file], nodes, 0 if name.startswith("django") else number),
                 tmp_path_factory.mktemp(name),
                 stack,
             )
-            for number, (name, recipe) in enumerate(RECIPES.items())
+            for number, (name, recipe) in enumerate(recipes.items())
         }
         running = list(applications.values())
         wait_for_steps(running)
@@ -165,16 +233,16 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Mapping[str, Outcome]:
         }
 
 
-@pytest.mark.parametrize("name", RECIPES)
+@pytest.mark.parametrize(("run", "name"), CASES)
 def test_recipe_when_its_node_fails_then_it_has_no_error_loss_or_duplicate(
-    name: str, outcomes: Mapping[str, Outcome]
+    run: str, name: str, outcomes: Callable[[str], Mapping[str, Outcome]]
 ) -> None:
-    outcome = outcomes[name]
+    outcome = outcomes(run)[name]
     workload_status, *server_statuses = outcome.exit_statuses
 
     assert workload_status == 0, outcome.log
     assert all(status is None for status in server_statuses), outcome.log
-    assert not re.search("Error|Traceback|NotExactlyOnce", outcome.log), outcome.log
+    assert not re.search("Error|Traceback|NotExactlyOnce|p@ss|p%40ss", outcome.log), outcome.log
     assert outcome.steps == list(range(1, len(outcome.steps) + 1))
     assert outcome.jobs == (outcome.steps if RECIPES[name].has_jobs else [])
 
@@ -192,7 +260,7 @@ def test_every_celery_release_that_the_adapter_accepts_is_run() -> None:
 
     oldest, *_, newest = TESTED_RELEASES
 
-    assert [name for name in RECIPES if "celery" in name] == [
+    assert [name for name in RECIPES if name.startswith("celery")] == [
         f"celery-{r}" for r in TESTED_RELEASES
     ]
     assert f"Celery and kombu {oldest} to {newest}" in PAGE

@@ -8,14 +8,18 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import importlib
 import itertools
+import json
 import os
 import select
 import socket
 import sys
 import time
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
+from typing import Any
 
 import mail
 
@@ -39,11 +43,39 @@ def use_django_redis() -> Iterator[int]:
     return _count_in_cache("django-redis")
 
 
+def use_django_sessions() -> Iterator[int]:
+    os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+    from django.conf import settings
+
+    store = importlib.import_module(settings.SESSION_ENGINE).SessionStore
+    session = store()
+    while True:
+        session["count"] = session.get("count", 0) + 1
+        session.save()
+        session = store(session.session_key)
+        yield session["count"]
+
+
+def use_secure() -> Iterator[int]:
+    from secure import r
+
+    while True:
+        yield r.incr("count")
+
+
 def use_rq() -> Iterator[int]:
     from rq_app import queue
 
     for number in itertools.count(1):
         yield queue.enqueue(mail.send, number).latest_result(timeout=600).return_value
+
+
+def use_rq_scheduler() -> Iterator[int]:
+    from rq_app import queue
+
+    for number in itertools.count(1):
+        job = queue.enqueue_in(timedelta(0), mail.send, number)
+        yield job.latest_result(timeout=600).return_value
 
 
 def use_dramatiq() -> Iterator[int]:
@@ -74,7 +106,7 @@ def use_celery() -> Iterator[int]:
     assert result.get(on_interval=lambda: app.backend.client.set(key, stored)) == 0
 
     # A consumer without an event loop, as in a worker with gevent.
-    with app.connection() as connection, connection.SimpleQueue("simple") as queue:
+    with app.connection() as connection, connection.SimpleQueue("celery-simple") as queue:
         for number in itertools.count(1):
             queue.put(send.delay(number).get())
             message = queue.get()
@@ -82,6 +114,26 @@ def use_celery() -> Iterator[int]:
             while not app.control.ping(limit=1):  # pub/sub may lose it, but not for ever
                 pass
             yield message.payload
+
+
+def use_celery_tools() -> Iterator[int]:
+    """RedBeat sends each job, and Flower must see a new task that beat has sent."""
+    from celery_tools_app import app
+    from redbeat import RedBeatSchedulerEntry
+
+    seen: set[str] = set()
+    for number in itertools.count(1):
+        entry = RedBeatSchedulerEntry(str(number), "mail.send", 3600, args=[number], app=app)
+        entry.last_run_at = None  # so it is due at once
+        entry.save()
+        while str(number) not in Path("sent").read_text().split():
+            time.sleep(PAUSE_S)
+        seen |= _http("GET", "/api/tasks?taskname=tick").keys()
+        while _http("GET", "/api/tasks?taskname=tick").keys() <= seen:
+            time.sleep(PAUSE_S)
+        (queue,) = _http("GET", "/api/queues/length")["active_queues"]
+        assert queue["name"] == "celery"
+        yield number
 
 
 def use_limits() -> Iterator[int]:
@@ -102,16 +154,21 @@ def use_lock() -> Iterator[int]:
 
 def use_fastapi() -> Iterator[int]:
     while True:
+        yield _http("POST", "/visits")
+
+
+def _http(method: str, path: str) -> Any:
+    while True:
         client = http.client.HTTPConnection("localhost")
         with socket.socket(socket.AF_UNIX) as client.sock:
-            if client.sock.connect_ex("http.sock"):  # the server is starting
-                time.sleep(PAUSE_S)
-                continue
-            client.request("POST", "/visits")
-            yield int(client.getresponse().read())
+            if not client.sock.connect_ex("http.sock"):
+                client.request(method, path)
+                return json.loads(client.getresponse().read())
+        time.sleep(PAUSE_S)  # the server is starting
 
 
 def main() -> None:
+    Path("sent").touch()
     with Path("steps").open("a", buffering=1) as steps:
         for number in globals()[sys.argv[1]]():
             steps.write(f"{number}\n")

@@ -1,0 +1,145 @@
+"""Hooks in the tools that bypass Celery's transport: ``celery report``, Flower and RedBeat.
+
+Each reads the broker's URL itself, and has no setting for another client. So ``celery.py`` replaces
+one function in each. The broker and RedBeat client of any other application stay as they are.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Any, Final
+
+import celery
+from celery.app import utils as celery_utils
+from kombu.utils import url as kombu_url
+
+from kvstore.redis import Redis, SSLConnection
+from kvstore.redis.nodes import DEFAULT_PORT, Address, Node, parse_nodes, split_url
+from kvstore.redis.options import OWN_OPTIONS
+from kvstore.redis.urls import is_redis_url, join_urls, mask_passwords
+
+_MASK: Final = "*" * 8  # as in Celery's reports
+
+
+def own_options(*sources: Mapping[str, Any]) -> dict[str, Any]:
+    """The options of ``kvstore.redis`` in the sources. Later ones win, but ``nodes`` add up."""
+    options = {name: each[name] for each in sources for name in OWN_OPTIONS if name in each}
+    given = [each.get("nodes") or () for each in reversed(sources)]
+    nodes = [text for each in given for text in ([each] if isinstance(each, str) else each)]
+    return {**options, "nodes": ",".join(nodes)}
+
+
+# ---- celery report, and the banners --------------------------------------------------------------
+
+
+def hook_reports() -> None:
+    """Mask the passwords in URLs that kombu can't parse: with several nodes, or a class's name."""
+    sanitize_url, filter_settings = kombu_url.sanitize_url, celery_utils.filter_hidden_settings
+
+    def sanitize(url: str, mask: str = "**") -> Any:
+        return mask_passwords(url, mask) if is_redis_url(url) else sanitize_url(url, mask)
+
+    def filter_hidden_settings(settings: Mapping[Any, Any]) -> dict[Any, Any]:
+        urls = {name: value for name, value in settings.items() if is_redis_url(value)}
+        shown = filter_settings({**settings, **dict.fromkeys(urls, "redis://")})
+        masked = {name: mask_passwords(urls[name], _MASK) for name in urls if shown[name] != _MASK}
+        return {**shown, **masked}
+
+    kombu_url.sanitize_url = sanitize
+    celery_utils.filter_hidden_settings = filter_hidden_settings
+
+
+# ---- Flower --------------------------------------------------------------------------------------
+
+
+class BrokerUrl(str):
+    """The URL of the broker's first node, which also leads Flower to the other nodes."""
+
+    connection: Any  # kombu's
+
+
+class _FlowerBroker:
+    """Counts the messages in queues through the application's own transport."""
+
+    def __init__(self, connection: Any) -> None:
+        self._connection = connection
+
+    async def queues(self, names: Iterable[str]) -> list[dict[str, Any]]:
+        return await asyncio.to_thread(self._count, list(names))
+
+    def _count(self, names: list[str]) -> list[dict[str, Any]]:
+        with self._connection.clone() as connection, connection.channel() as channel:
+            return [{"name": name, "messages": channel._size(name)} for name in names]
+
+
+def url_for_flower(url: str, connection: Any) -> BrokerUrl:
+    """The URL, for which Flower's factory ``Broker`` from now on uses the connection."""
+    module = sys.modules.get("flower.utils.broker")
+    if module is not None and module.Broker.__new__.__module__ != __name__:
+        flower_broker = module.Broker.__new__
+
+        def new(cls: type, broker_url: str, *args: Any, **options: Any) -> Any:
+            if isinstance(broker_url, BrokerUrl):
+                return _FlowerBroker(broker_url.connection)
+            return flower_broker(cls, broker_url, *args, **options)
+
+        module.Broker.__new__ = staticmethod(new)
+    result = BrokerUrl(url)
+    result.connection = connection
+    return result
+
+
+# ---- RedBeat -------------------------------------------------------------------------------------
+
+
+def hook_redbeat(app_class: type, transport_class: type) -> None:
+    """Give applications ``redbeat_redis``. RedBeat makes a plain client only while that is None."""
+
+    class Client:
+        def __get__(self, app: Any, owner: type | None = None) -> Any:
+            redbeat = sys.modules.get("redbeat.schedulers")
+            if app is None or redbeat is None:
+                return None
+            conf = redbeat.ensure_conf(app)
+            if not is_redis_url(conf.redis_url) or conf.redbeat_redis_options.get("cluster"):
+                return None
+            url = join_urls(conf.redis_url)
+            with app.connection_for_write() as broker:
+                is_ours = isinstance(broker.transport, transport_class)
+            is_shared = is_ours and _first_node(url) in _broker_nodes(broker)
+            if not is_shared and not issubclass(type(app), app_class):
+                return None
+            app.redbeat_redis = _redbeat_client(redbeat, conf, url, broker if is_shared else None)
+            return app.redbeat_redis
+
+    celery.Celery.redbeat_redis = Client()
+
+
+def _first_node(url: str) -> Address:
+    parts = kombu_url.url_to_parts(split_url(url)[0])
+    return parts.hostname, parts.port or DEFAULT_PORT
+
+
+def _broker_nodes(broker: Any) -> list[Address]:
+    others = parse_nodes(broker.transport_options.get("nodes", ()))
+    return [(broker.hostname, broker.port or DEFAULT_PORT), *others]
+
+
+def _redbeat_client(redbeat: Any, conf: Any, url: str, broker: Any) -> Any:
+    """RedBeat's client. In the cluster of ``broker``, it has the broker's nodes and TLS."""
+    given = dict(conf.redbeat_redis_options)
+    retry_period_s = given.pop("retry_period", None)
+    if not conf.is_key_in_conf("redbeat_redis_options"):
+        given = {}  # they are the transport's, and mean nothing to a client
+    options = {**given, "decode_responses": True}
+    tls = (broker and broker.ssl) or {}
+    if broker is not None:
+        nodes = [str(Node(*address)) for address in _broker_nodes(broker)]
+        options |= own_options({**broker.transport_options, "nodes": nodes}, given)
+    if tls or url.startswith("rediss:"):
+        own_tls = conf.redis_use_ssl if isinstance(conf.redis_use_ssl, dict) else {}
+        options = {**tls, **own_tls, **options, "connection_class": SSLConnection}
+    client = Redis.from_url(url, **options)
+    return client if retry_period_s is None else redbeat.RetryingConnection(retry_period_s, client)

@@ -1,0 +1,90 @@
+"""Lists with a URL for each node, as Celery and Django write them, and the masking of passwords."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterable
+from typing import Final
+from urllib.parse import parse_qsl, quote, urlencode
+
+# The scheme, login, nodes, database and query. The login ends at the last "@".
+_PARTS: Final = re.compile(r"(?:([^/]*)://)?(?:([^/?#]*)@)?([^/?#]*)/?([^?#]*)\??([^#]*)")
+_REDIS_URL: Final = re.compile(r"([\w.:]+\+)?rediss?://", re.IGNORECASE)
+# The methods that make a pool for one URL of a cache's LOCATION, and the attribute with all URLs.
+_DJANGO_CALLERS: Final = {
+    ("django.core.cache.backends.redis", "_get_connection_pool"): "_servers",
+    ("django_redis.client.default", "connect"): "_server",
+}
+
+
+def _parts(url: str) -> tuple[str, ...]:
+    match = _PARTS.match(url.strip())
+    assert match is not None  # every part is optional
+    return match.groups("")
+
+
+def _split_list(urls: str | Iterable[str]) -> list[str]:
+    if isinstance(urls, str):  # a password may contain a semicolon
+        urls = re.split(r";(?![^/]*@)", urls)
+    return [url for url in urls if url.strip()]
+
+
+def is_redis_url(urls: object) -> bool:
+    """Whether a setting is a ``redis://`` or ``rediss://`` URL, or a list that begins with one."""
+    first = urls[0] if isinstance(urls, list | tuple) and urls else urls
+    return isinstance(first, str) and _REDIS_URL.match(first) is not None
+
+
+def join_urls(urls: str | Iterable[str]) -> str:
+    """Turn ``redis://a/0;redis://b/0``, or a list of URLs, into ``redis://a,b/0``.
+
+    A part that some URLs leave out is taken from the others. Raises ValueError if they disagree.
+    """
+    schemes, logins, nodes, databases, queries = zip(*map(_parts, _split_list(urls)), strict=True)
+    scheme = _common("scheme", map(str.lower, schemes)) or "redis"
+    login = _common("user and password", logins)
+    pairs = [pair for query in queries for pair in parse_qsl(query)]
+    options = {
+        name: _common(name, (value for key, value in pairs if key == name)) for name, _ in pairs
+    }
+    return (
+        f"{scheme}://{login and login + '@'}{','.join(dict.fromkeys(nodes))}"
+        f"/{_common('database', databases)}{'?' if options else ''}"
+        + urlencode(options, quote_via=quote)
+    )
+
+
+def _common(part: str, values: Iterable[str]) -> str:
+    given = set(values) - {""}
+    if len(given) > 1:
+        raise ValueError(f"the URLs of a list name the nodes of one cluster: give all one {part}")
+    return given.pop() if given else ""
+
+
+def mask_passwords(urls: str | Iterable[str], mask: str) -> str:
+    """A URL or a list of URLs, with ``mask`` in place of each password."""
+    text = urls if isinstance(urls, str) else ";".join(urls)
+    text = re.sub(r"(://[^:/@]*:)(?:(?!://).)*@", lambda found: f"{found[1]}{mask}@", text)
+    return re.sub(r"([?&]\w*password=)[^&]*", lambda found: found[1] + mask, text)
+
+
+def django_cache_nodes() -> list[str]:
+    """The nodes of all URLs in ``LOCATION``, if a Django cache is making a pool for one of them.
+
+    Django and django-redis write only to the first URL, and tell a pool nothing of the others. They
+    have no hook for it, so this finds the cache's client among the callers.
+    """
+    frame = inspect.currentframe()
+    while frame := frame and frame.f_back:
+        caller = frame.f_globals.get("__name__", ""), frame.f_code.co_name
+        if attribute := _DJANGO_CALLERS.get(caller):
+            urls = getattr(frame.f_locals["self"], attribute)
+            if not all("://" in url for url in urls):
+                raise ValueError(
+                    "the cache has split LOCATION at its commas: put the URL in a list,"
+                    ' as in ["redis://a:6379,b:6379,c:6379/0"]'
+                )
+            lists = [url for url in urls if len(urls) > 1 and is_redis_url(url.strip())]
+            return [_parts(join_urls(url))[2] for url in lists]
+    return []

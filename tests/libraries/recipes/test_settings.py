@@ -1,0 +1,237 @@
+"""Celery's and Django's settings as people write them. The first node is dead, and the second has TLS."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import socket
+import ssl
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("celery")
+
+import celery
+import redis
+from django.core.cache.backends.redis import RedisCache
+from django_redis.cache import RedisCache as DjangoRedisCache
+from flower.utils.broker import Broker
+from kombu.utils.url import maybe_sanitize_url
+from redbeat.schedulers import get_redis
+
+from kvstore.redis import Connection
+from kvstore.redis.celery import Backend, Celery, Transport
+from kvstore.testing import Cluster
+from tests.libraries.recipes.servers import ADMIN_PASSWORD, secure_server
+
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.slow,
+    pytest.mark.filterwarnings("ignore:RedBeat will stop falling back"),
+]
+
+TRANSPORT = "kvstore.redis.celery:Transport"
+BACKEND = "kvstore.redis.celery:Backend+"
+TLS = {"ssl_ca_certs": "{ca}"}
+# A URL, the transport options, and the TLS settings.
+FORMS = {
+    "commas": ("rediss://{login}{dead},{live}/3?ssl_ca_certs={ca}&discover=true", {}, None),
+    "semicolons": ("rediss://{login}{dead}/3;rediss://{login}{live}/3", {}, TLS),
+    "query-once": ("rediss://{login}{dead}/3;rediss://{live}/3?ssl_ca_certs={ca};", {}, None),
+    "nodes-in-query": ("rediss://{login}{dead}/3?nodes={live}", {}, TLS),
+    "nodes-in-options": ("rediss://{login}{dead}/3?ssl_ca_certs={ca}", {"nodes": "{live}"}, None),
+    "nodes-in-both": ("rediss://{login}{dead}/3?nodes={dead}", {"nodes": ["{live}"]}, TLS),
+    "tls-by-setting": (
+        "redis://{login}{dead},{live}/3",
+        {},
+        {**TLS, "ssl_cert_reqs": ssl.CERT_REQUIRED},
+    ),
+}
+
+
+@pytest.fixture(scope="module")
+def fill(tmp_path_factory):
+    """A function that replaces the placeholders in a setting."""
+    authority, args = secure_server(tmp_path_factory.mktemp("tls"))
+    with Cluster(1, args=args) as cluster, socket.socket() as dead:
+        dead.bind(("127.0.0.1", 0))
+        values = {
+            "login": f":{ADMIN_PASSWORD}@",
+            "dead": f"127.0.0.1:{dead.getsockname()[1]}",
+            "live": f"127.0.0.1:{cluster.nodes[0].port}",
+            "ca": authority,
+        }
+
+        def fill(setting):
+            if isinstance(setting, dict):
+                return {name: fill(value) for name, value in setting.items()}
+            if isinstance(setting, list):
+                return [fill(each) for each in setting]
+            return setting.format(**values) if isinstance(setting, str) else setting
+
+        yield fill
+
+
+@pytest.fixture(params=["by-class", "by-settings"])
+def make_app(request):
+    """Makes an application as the manual does, or as that of 0.7.0 did."""
+
+    def make_app(url, **settings):
+        settings = {"broker_url": url, "result_backend": url, **settings}
+        app = (Celery if request.param == "by-class" else celery.Celery)(
+            set_as_current=False, fixups=[]
+        )
+        if request.param == "by-settings":
+            backend = BACKEND + settings["result_backend"]
+            settings |= {"broker_transport": TRANSPORT, "result_backend": backend}
+        app.conf.update(settings)
+        return app
+
+    return make_app
+
+
+def is_protected(client):
+    return issubclass(client.connection_pool.connection_class, Connection)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_broker_backend_flower_and_redbeat_reach_the_second_node(fill, make_app, form):
+    url, options, tls = map(fill, FORMS[form])
+    options["silence_timeout"] = 7
+    app = make_app(
+        url,
+        broker_transport_options={**options, "global_keyprefix": "app:"},
+        result_backend_transport_options=options,
+        broker_use_ssl=tls,
+        redis_backend_use_ssl=tls,
+    )
+
+    with app.connection() as connection:
+        connection.connect()
+        connection.maybe_switch_next()  # as kombu does after an error
+        channel = connection.clone().channel()
+        channel.client.flushdb()
+        app.send_task("job", connection=connection, priority=6, ignore_result=True)
+        flower_url = connection.as_uri(include_password=True)
+
+        for client in (channel.client, app.backend.client, get_redis(app)):
+            assert is_protected(client)
+            assert client.connection_pool.connection_kwargs["silence_timeout"] == 7
+            assert client.client_info()["db"] == 3
+        assert isinstance(connection.transport, Transport)
+        assert flower_url == fill("rediss://{login}{dead}/3")
+        assert asyncio.run(Broker(flower_url).queues(["celery"])) == [
+            {"name": "celery", "messages": 1}
+        ]
+        stats = {**connection.info(), "password": None}  # as in `celery inspect stats`
+        shown = app.bugreport(), app.backend.as_uri(), connection, stats, maybe_sanitize_url(url)
+        assert ADMIN_PASSWORD not in repr(shown)
+        channel.close()
+
+
+def test_broker_url_may_be_a_python_list(fill, make_app):
+    urls = fill(["rediss://{login}{dead}", "rediss://{login}{live}"])
+    app = make_app(urls, result_backend="redis://", broker_use_ssl=fill(TLS))
+
+    with app.connection() as connection:
+        assert is_protected(connection.channel().client)
+    assert ADMIN_PASSWORD not in app.bugreport()
+
+
+@pytest.mark.parametrize(
+    ("scheme", "tls"), [("rediss", None), ("rediss", {}), ("rediss", True), ("redis", True)]
+)
+def test_broker_without_a_ca_begins_with_tls_and_says_what_to_set(fill, make_app, scheme, tls):
+    app = make_app(scheme + fill("://{login}{live}"), broker_use_ssl=tls)
+
+    with pytest.raises(redis.ConnectionError, match="Name the cluster's CA with ssl_ca_certs"):
+        app.connection().transport.establish_connection()
+
+
+@pytest.mark.parametrize(
+    ("url", "cure"),
+    [
+        ("redis://a/0;rediss://b/0", "give all one scheme"),
+        ("redis://a/0;redis://b/1", "give all one database"),
+        ("redis://:x@a;redis://:y@b", "give all one user and password"),
+        ("redis://a?discover=true;redis://b?discover=false", "give all one discover"),
+        ("redis://a?socket_timeout=1", "give socket_timeout in broker_transport_options"),
+    ],
+)
+def test_broker_url_that_cannot_work_is_refused_with_the_cure(make_app, url, cure):
+    with pytest.raises(ValueError, match=cure):
+        make_app(url).connection().as_uri()
+
+
+@pytest.mark.parametrize(
+    ("setting", "url"),
+    [
+        ("broker", "sentinel://a;sentinel://b"),
+        ("broker", "redis+socket:///kv.sock"),
+        ("backend", "sentinel://a;sentinel://b"),
+    ],
+)
+def test_url_that_would_bypass_the_client_is_refused(setting, url):
+    app = Celery(set_as_current=False, fixups=[], **{setting: url})
+
+    with pytest.raises(ValueError, match=r"would bypass kvstore\.redis"):
+        app.connection() if setting == "broker" else app.backend
+
+
+def test_other_brokers_backends_and_applications_stay_as_they_are():
+    ours = Celery(set_as_current=False, fixups=[], broker="memory://", backend="cache+memory://")
+    plain = celery.Celery(set_as_current=False, fixups=[], broker="redis://127.0.0.1:1")
+
+    assert not isinstance(ours.connection().transport, Transport)
+    assert not isinstance(ours.backend, Backend)
+    assert not is_protected(get_redis(plain))
+    assert not is_protected(Broker("redis://127.0.0.1:1").redis)
+
+
+def test_application_keeps_its_backend_when_a_spawned_worker_rebuilds_it():
+    app = Celery(set_as_current=False, fixups=[], backend="redis://a,b/0")
+
+    rebuilt = copy.copy(app)  # by __reduce__
+
+    assert rebuilt.backend.client.connection_pool.connection_kwargs["nodes"] == "b"
+
+
+def test_redbeat_with_a_url_and_options_of_its_own(fill):
+    app = Celery(set_as_current=False, fixups=[], broker="memory://")
+    app.conf.update(
+        redbeat_redis_url=fill("rediss://{login}{dead}/4"),
+        redbeat_redis_use_ssl=fill(TLS),
+        redbeat_redis_options={"nodes": fill("{live}"), "retry_period": 1},
+    )
+
+    assert get_redis(app).client_info()["db"] == 4
+    assert is_protected(get_redis(app).wrapped_connection)
+
+
+@pytest.fixture(params=["django", "django-redis"])
+def make_cache(request, monkeypatch):
+    settings = SimpleNamespace()  # Django's own are configured once for a process
+    for module in ("django_redis.pool", "django_redis.cache"):
+        monkeypatch.setattr(f"{module}.settings", settings)
+    backend, option = {
+        "django": (RedisCache, "pool_class"),
+        "django-redis": (DjangoRedisCache, "CONNECTION_POOL_CLASS"),
+    }[request.param]
+    return lambda urls: backend(urls, {"OPTIONS": {option: "kvstore.redis.ConnectionPool"}})
+
+
+@pytest.mark.parametrize("order", [("dead", "live"), ("live", "dead")])
+@pytest.mark.parametrize("as_setting", [list, ",".join])
+def test_cache_with_a_url_for_each_node_writes_and_reads(fill, make_cache, order, as_setting):
+    urls = [f"rediss://{{login}}{{{node}}}/5?ssl_ca_certs={{ca}}" for node in order]
+    cache = make_cache(as_setting(fill(urls)))
+
+    cache.set("order", order)
+
+    assert cache.get("order") == order
+
+
+def test_cache_whose_url_was_split_at_its_commas_is_refused(fill, make_cache):
+    with pytest.raises(ValueError, match="put the URL in a list"):
+        make_cache(fill("rediss://{login}{live},{dead}/5")).set("key", 1)
