@@ -4,7 +4,8 @@
 
 Four libraries share a cluster. Each has six workers, and a program that sends 10,000 tasks while
 the primary is killed ten times, and started again after each. ``queue_celery.py`` and its like are
-these programs, set up as the documentation of the libraries says.
+these programs, set up as the documentation of the libraries says. With ``kvstore.redis``, the three
+Python libraries follow docs/REDIS_PY.md, and the node that is killed is their own.
 
 A task adds a line to a file, of which no server under test knows. **Lost** is one whose call has
 returned without an error, and that was not done: all nodes ran again, the workers had nothing to
@@ -37,6 +38,7 @@ import psutil
 
 from benchmarks.harness import doc_tables
 from benchmarks.harness.failing_clusters import (
+    ClientsNodeLeads,
     FailingCluster,
     LastNodeLeads,
     RedisWithSentinel,
@@ -66,6 +68,7 @@ class Setup(NamedTuple):
     name: str
     cluster: Callable[[], FailingCluster]
     urls: Callable[[FailingCluster], Sequence[str]]  # of a producer, then of its workers
+    is_for_python: bool = False  # only the libraries that use redis-py take part
 
 
 def _one_node_each(cluster: FailingCluster) -> Sequence[str]:
@@ -81,6 +84,12 @@ def _all_nodes(cluster: FailingCluster) -> Sequence[str]:
     return [";".join(urls[first:] + urls[:first]) for first in firsts]
 
 
+def _one_url(cluster: FailingCluster) -> Sequence[str]:
+    """A URL for ``kvstore.redis``. All clients begin at the primary."""
+    nodes = ",".join(map(str, cluster.addresses_for_client("kvstore.redis", 0)))
+    return [f"redis://{nodes}/0?discover=true"] * (1 + WORKERS)
+
+
 def _sentinels(cluster: FailingCluster) -> Sequence[str]:
     return [";".join(f"sentinel://{each}" for each in cluster.sentinels)] * (1 + WORKERS)
 
@@ -89,6 +98,9 @@ SETUPS: Final = {
     "kv": Setup("KV Store", LastNodeLeads, _one_node_each),
     "kv-all-nodes": Setup("KV Store, at all nodes", ThisStore, _all_nodes),
     "kv-sentinel": Setup("KV Store, by Sentinel", ThisStore, _sentinels),
+    "kvstore.redis": Setup(
+        "KV Store, kvstore.redis", ClientsNodeLeads, _one_url, is_for_python=True
+    ),
     "redis": Setup("Redis with Sentinel", RedisWithSentinel, _sentinels),
 }
 
@@ -119,7 +131,8 @@ def _celery(_: Path) -> Library:
 def _rq(_: Path) -> Library:
     # By default an idle worker looks for abandoned tasks every seven minutes.
     often = ("--worker-ttl", "20", "--maintenance-interval", "10", "--job-monitoring-interval", "5")
-    worker = ("rq.cli", "worker", "--config", "benchmarks.clients.queue_rq", *often)
+    module = "benchmarks.clients.queue_rq"
+    worker = ("rq.cli", "worker", "--config", module, f"--connection-class={module}.Redis", *often)
     return _python("RQ", "rq", *worker)
 
 
@@ -129,6 +142,7 @@ def _dramatiq(_: Path) -> Library:
 
 
 def _bullmq(directory: Path) -> Library:
+    require_programs("npm")
     npm = ("npm", "install", "--silent", "--no-audit", "--no-fund", "bullmq", "ioredis")
     subprocess.run(npm, cwd=directory, check=True)
     # A program finds only packages that lie beside it.
@@ -342,15 +356,21 @@ def main() -> None:
     parser.add_argument("--kills", type=int, default=10)
     add_record_option(parser)
     args = parser.parse_args()
-    require_programs("npm", "redis-server")
+    if "redis" in args.system:
+        require_programs("redis-server")
+    names = {
+        system: [
+            each for each in args.library if each != "bullmq" or not SETUPS[system].is_for_python
+        ]
+        for system in args.system
+    }
     with scratch_directory() as directory:
         machine = machine_facts(directory)
-        libraries = [LIBRARIES[name](directory) for name in args.library]
-        runs = [
-            run
-            for name in args.system
-            for run in measure(SETUPS[name], libraries, args.tasks, args.kills, directory / name)
-        ]
+        libraries = {name: LIBRARIES[name](directory) for name in set().union(*names.values())}
+        runs: list[Run] = []
+        for system in filter(names.get, names):
+            chosen = [libraries[name] for name in names[system]]
+            runs += measure(SETUPS[system], chosen, args.tasks, args.kills, directory / system)
     figures = {"runs": merge_with_recorded(runs) if args.record else runs}
     report("queues", machine, figures, is_recorded=args.record)
 

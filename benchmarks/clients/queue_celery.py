@@ -1,8 +1,11 @@
 """The tasks of ``queues.py`` for Celery, and a program that sends them."""
 
-from celery import Celery
-
 from benchmarks.clients import queue_tasks
+
+if queue_tasks.IS_PROTECTED:
+    from kvstore.redis.celery import Celery
+else:
+    from celery import Celery
 
 app = Celery("queues", broker=queue_tasks.URLS)
 app.conf.broker_transport_options = {

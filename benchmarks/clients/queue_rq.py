@@ -4,6 +4,7 @@ from rq import Queue, Retry
 
 from benchmarks.clients import queue_tasks
 
+Redis = queue_tasks.Redis  # for `rq worker --connection-class`
 # `rq worker --config` reads one of these.
 if sentinels := queue_tasks.sentinel_addresses():
     SENTINEL = {"INSTANCES": sentinels, "MASTER_NAME": queue_tasks.SERVICE}

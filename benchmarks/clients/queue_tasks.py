@@ -1,8 +1,8 @@
 """Code shared by the Python producers and workers of ``queues.py``.
 
 ``QUEUE_URLS`` names the servers: ``sentinel://HOST:PORT`` for each Sentinel, or
-``redis://HOST:PORT``
-for each node, with semicolons between them. ``QUEUE_DONE`` is the file that says what was done.
+``redis://HOST:PORT`` for each node, with semicolons between them. One URL with commas between the
+nodes selects ``kvstore.redis``. ``QUEUE_DONE`` is the file that says what was done.
 """
 
 from __future__ import annotations
@@ -14,11 +14,15 @@ from collections.abc import Callable
 from typing import Any, Final
 from urllib.parse import urlsplit
 
-from redis import Redis
+import redis
 from redis.sentinel import Sentinel
+
+import kvstore.redis
 
 URLS: Final = os.environ["QUEUE_URLS"]
 SERVICE: Final = "mymaster"
+IS_PROTECTED: Final = "," in URLS
+Redis: Final = kvstore.redis.Redis if IS_PROTECTED else redis.Redis
 
 
 def sentinel_addresses() -> list[tuple[str, int]]:
@@ -28,7 +32,7 @@ def sentinel_addresses() -> list[tuple[str, int]]:
 
 
 def connect() -> Any:
-    """Return a redis-py client with default settings. A plain client uses only the first URL."""
+    """Return a client with default settings. A plain client uses only the first URL."""
     if found := sentinel_addresses():
         return Sentinel(found).master_for(SERVICE)
     return Redis.from_url(URLS.partition(";")[0])
