@@ -5,7 +5,8 @@
 
 In reading order: ``session.py`` cuts requests into batches, ``connection_state.py`` records what to
 restore, and ``nodes.py`` chooses a node, all without I/O. ``failover.py`` drives them, through the
-sockets of ``client.py`` or the streams of ``asyncio.py``.
+sockets of ``client.py`` or the streams of ``asyncio.py``. ``silence.py`` tells a slow request from
+a dead connection. ``retry.py``, ``interruptions.py`` and ``pops.py`` end a call that has raised.
 """
 
 from __future__ import annotations

@@ -7,7 +7,9 @@ r = Redis.from_url("redis://a:6379,b:6379,c:6379/0")
 from __future__ import annotations
 
 import asyncio
-import time
+import sys
+from asyncio import CancelledError
+from collections.abc import Awaitable
 from functools import partial
 from typing import Any, ClassVar, Final, Self
 
@@ -15,7 +17,8 @@ import redis.asyncio
 from redis.asyncio.retry import Retry
 from redis.backoff import NoBackoff
 
-from kvstore.redis.commands import Request, command_name, split_requests
+from kvstore.redis.clock import now_s
+from kvstore.redis.commands import BLOCKING_POPS, Request, command_name, split_requests
 from kvstore.redis.errors import (
     NoNodeError,
     NotExactlyOnceWarning,
@@ -26,7 +29,9 @@ from kvstore.redis.errors import (
 )
 from kvstore.redis.failover import FailoverConnection
 from kvstore.redis.failures import Deadline
+from kvstore.redis.interruptions import raise_if_swallowed
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
+from kvstore.redis.pops import Call, requeue
 from kvstore.redis.retry import AsyncGuardedRetry
 from kvstore.redis.session import PENDING
 
@@ -46,12 +51,59 @@ __all__ = [
 ]
 
 
+class _TimedReader(asyncio.StreamReader):
+    """A stream with a timeout like a socket's: it limits each wait for more bytes, not a reply.
+
+    ``asyncio.timeout`` would cancel the application's task. Before Python 3.11.3 it takes that for
+    the application's own cancellation if there was one earlier.
+    """
+
+    timeout_s: float | None = None
+    timeout_count = 0  # since the last byte
+    _buffer: bytearray
+    _eof: bool
+    _loop: asyncio.AbstractEventLoop
+    _wakeup_waiter: Any
+
+    def feed_data(self, data: Any) -> None:
+        self.timeout_count = 0
+        super().feed_data(data)
+
+    async def _wait_for_data(self, func_name: str) -> None:
+        size_bytes, timer = len(self._buffer), None
+        try:
+            if self.timeout_s is not None:
+                timer = self._loop.call_later(self.timeout_s, self._wakeup_waiter)
+            await super()._wait_for_data(func_name)  # type: ignore[misc]
+        finally:
+            if timer is not None:
+                timer.cancel()
+        # Bytes that arrived while the event loop was blocked count, however late this is.
+        if len(self._buffer) == size_bytes and not self._eof:
+            self.timeout_count += 1
+            raise redis.TimeoutError("no data")
+
+
+async def _keeping_cancellation(awaitable: Awaitable[None]) -> None:
+    """Await one of redis-py's steps. Its ``wait_for`` can swallow a cancellation before 3.12."""
+    task = asyncio.current_task()
+    count = task.cancelling() if task else 0
+    try:
+        await awaitable
+    except Exception:
+        if not (task and task.cancelling() > count):
+            raise
+    if task and task.cancelling() > count:
+        raise CancelledError
+
+
 class Connection(FailoverConnection, redis.asyncio.Connection):
     """A ``redis.asyncio.Connection`` with failover and exactly-once writes."""
 
     _no_retry: ClassVar[Any] = Retry(NoBackoff(), 0)
     _retry_class: ClassVar[Any] = AsyncGuardedRetry
     _probe_class: ClassVar[Any] = redis.asyncio.Connection
+    _reader: Any
 
     async def connect(self) -> None:
         if self._is_ready or self._is_plain:
@@ -75,6 +127,7 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
         finally:
             if probe is not None:
                 await probe.disconnect(nowait=True)
+        raise_if_swallowed(sys.exception())
 
     async def send_command(self, *args: Any, **options: Any) -> None:
         request = command_name(args[0]), b"".join(self.pack_command(*args))
@@ -95,7 +148,14 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
                 return
         if self.health_check_interval and check_health and not self.awaits_reply:
             await self.check_health()
-        if not self._send_now(requests):
+        try:
+            is_sent = self._send_now(requests)
+        except redis.DataError:
+            raise
+        except BaseException:  # an interrupt: the requests may be half recorded
+            await self.disconnect(nowait=True)
+            raise
+        if not is_sent:
             await self._send_rest()
 
     async def read_response(
@@ -104,11 +164,11 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
         session = self._session
         if options or timeout is not None or not (self._is_ready and session.in_flight):
             return await self._read_with_options(disable_decoding, timeout, options)
-        started_s, failure = time.monotonic(), None
+        started_s, failure, self._silence = now_s(), None, None
         try:
-            async with asyncio.timeout(self._first_wait_s):
-                reply = await super().read_response(disable_decoding, disconnect_on_error=False)
-            reply = session.on_reply(reply)
+            reply = session.on_reply(
+                await super().read_response(disable_decoding, disconnect_on_error=False)
+            )
             if reply is not PENDING and (session.in_flight or not session.queued):
                 return reply
         except BaseException as error:  # noqa: BLE001 - ``_read`` handles or raises it
@@ -146,33 +206,44 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
             return None
 
     def _io_set_timeout(self, timeout_s: float | None) -> None:
-        # In session mode this class times each read itself.
-        self.socket_timeout = timeout_s if self._is_plain else None
+        self._reader.__class__ = _TimedReader  # redis-py has opened the stream
+        is_plain = self._is_plain
+        self.socket_timeout = timeout_s if is_plain else None
+        self._reader.timeout_s = None if is_plain else timeout_s
 
     def _io_write(self, data: bytes | memoryview) -> int:
         if self._writer is None or self._writer.transport.is_closing():
-            raise ConnectionError("the connection is closed")
+            return len(data)  # the next read fails
         self._writer.write(data)  # no drain: the wait for the replies limits the buffer
         return len(data)
 
     async def _io_read(self, timeout_s: float, **options: Any) -> Any:
-        async with asyncio.timeout(timeout_s):
+        if (reader := self._reader) is None:
+            raise redis.ConnectionError("another task has closed the connection")
+        try:
+            reader.timeout_s = timeout_s
             return await super().read_response(disconnect_on_error=False, **options)
+        finally:
+            reader.timeout_s = self._first_wait_s
+            if reader.timeout_count <= 1:
+                self._silence = None
 
     async def _io_connect(self) -> None:
-        await super().connect()
+        await _keeping_cancellation(super().connect())
 
     async def _io_disconnect(self) -> None:
         await self.disconnect(nowait=True)
 
-    async def _io_probe(self, request: bytes, timeout_s: float) -> None:
-        probe = self._probe or self._probe_class(
-            host=self.host, port=self.port, **self._probe_options
-        )
-        self._probe = probe
+    def _io_address_count(self) -> int:
+        return 1  # one timeout covers all of a host's addresses
+
+    async def _io_probe(self, probe: Any, request: bytes, timeout_s: float) -> Any:
         probe.socket_timeout = probe.socket_connect_timeout = timeout_s
-        await probe.send_packed_command([request])
-        await probe.read_response()
+        await _keeping_cancellation(probe.send_packed_command([request]))
+        return await probe.read_response()
+
+    async def _io_close_probe(self, probe: Any) -> None:
+        await probe.disconnect(nowait=True)
 
     async def _io_sleep(self, duration_s: float) -> None:
         await asyncio.sleep(duration_s)
@@ -182,6 +253,7 @@ class SSLConnection(Connection, redis.asyncio.SSLConnection):
     """A ``Connection`` with TLS. Each node's certificate must have that node's host name."""
 
     _probe_class: ClassVar[Any] = redis.asyncio.SSLConnection
+    _blocking_class_name: ClassVar[str] = "SSLConnection"
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**with_hostname_check(options))
@@ -190,7 +262,16 @@ class SSLConnection(Connection, redis.asyncio.SSLConnection):
 _CLASSES: Final = ConnectionClasses(redis.asyncio, Connection, SSLConnection)
 
 
-class ConnectionPool(redis.asyncio.ConnectionPool):
+class _CleanPool(redis.asyncio.ConnectionPool):
+    """A pool that closes a returned connection on which a reply is still due."""
+
+    async def release(self, connection: Any) -> None:
+        if connection.awaits_reply:
+            await connection.disconnect(nowait=True)
+        await super().release(connection)
+
+
+class ConnectionPool(_CleanPool):
     """A pool of protected connections. Its URL may name several nodes."""
 
     def __init__(
@@ -207,7 +288,7 @@ class ConnectionPool(redis.asyncio.ConnectionPool):
         return cls(**_CLASSES.url_options(url, options))
 
 
-class BlockingConnectionPool(redis.asyncio.BlockingConnectionPool):
+class BlockingConnectionPool(_CleanPool, redis.asyncio.BlockingConnectionPool):
     """A pool of protected connections that waits for a free one. Its URL may name several nodes."""
 
     def __init__(
@@ -220,6 +301,18 @@ class BlockingConnectionPool(redis.asyncio.BlockingConnectionPool):
         return cls(**_CLASSES.url_options(url, options))
 
 
+class _Pipeline(redis.asyncio.client.Pipeline):
+    """A pipeline that requeues the elements of its blocking pops if it fails to return them."""
+
+    async def execute(self, raise_on_error: bool = True) -> list[Any]:
+        call = Call()
+        try:
+            return await super().execute(raise_on_error)
+        except BaseException:
+            requeue(call)
+            raise
+
+
 class Redis(redis.asyncio.Redis):
     """A ``redis.asyncio.Redis`` whose connections are protected, whichever constructor made it."""
 
@@ -227,6 +320,22 @@ class Redis(redis.asyncio.Redis):
         super().__init__(**_CLASSES.client_options((), dict(options)))
         if options.get("connection_pool") is None:
             self.auto_close_connection_pool = options.get("auto_close_connection_pool") is not False
+            self.connection_pool.__class__ = ConnectionPool  # redis-py has built it
+
+    async def execute_command(self, *args: Any, **options: Any) -> Any:
+        if command_name(args[0]) not in BLOCKING_POPS:
+            return await super().execute_command(*args, **options)
+        call = Call()
+        try:
+            return await super().execute_command(*args, **options)
+        except BaseException:
+            requeue(call)
+            raise
+
+    def pipeline(self, *args: Any, **options: Any) -> redis.asyncio.client.Pipeline:
+        pipeline = super().pipeline(*args, **options)
+        pipeline.__class__ = _Pipeline
+        return pipeline
 
     @classmethod
     def from_url(

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import select
 import socket
+import sys
 import threading
 import time
 from collections.abc import Coroutine
-from contextlib import suppress
 from functools import partial
 from typing import Any, ClassVar, Final, Self, TypeVar
 
@@ -14,16 +15,17 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from kvstore.redis.commands import Request, command_name, split_requests
-from kvstore.redis.failover import FailoverConnection
+from kvstore.redis.clock import now_s
+from kvstore.redis.commands import BLOCKING_POPS, Request, command_name, split_requests
+from kvstore.redis.failover import TIMEOUT_MIN_S, FailoverConnection
 from kvstore.redis.failures import Deadline
+from kvstore.redis.interruptions import raise_if_swallowed, raise_interruption
 from kvstore.redis.options import ConnectionClasses, with_hostname_check
+from kvstore.redis.pops import Call, requeue
 from kvstore.redis.retry import GuardedRetry
 from kvstore.redis.session import PENDING
 
 T = TypeVar("T")
-
-_TIMEOUT_MIN_S: Final = 0.001  # 0 would make the socket non-blocking
 
 
 def _complete(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -33,6 +35,15 @@ def _complete(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         return end.value  # type: ignore[no-any-return]
     raise AssertionError("a coroutine of the blocking client has suspended")
+
+
+def _is_readable(sock: socket.socket, timeout_s: float) -> bool:
+    """Wait until bytes have arrived, or the socket has failed."""
+    if not hasattr(select, "poll"):  # Windows and eventlet
+        return bool(select.select([sock], [], [], timeout_s)[0])
+    poller = select.poll()
+    poller.register(sock, select.POLLIN)
+    return bool(poller.poll(timeout_s * 1000))
 
 
 class Connection(FailoverConnection, redis.Connection):
@@ -59,6 +70,7 @@ class Connection(FailoverConnection, redis.Connection):
         if probe is not None:
             probe.disconnect()
         super().disconnect(*args, **options)
+        raise_if_swallowed(sys.exception())
 
     def send_command(self, *args: Any, **options: Any) -> None:
         request = command_name(args[0]), b"".join(self.pack_command(*args))
@@ -93,7 +105,7 @@ class Connection(FailoverConnection, redis.Connection):
         session = self._session
         if options or not (self._is_ready and session.in_flight) or self._unsent:
             return self._read_with_options(disable_decoding, options)
-        started_s, failure = time.monotonic(), None
+        started_s, failure, self._silence = now_s(), None, None
         try:
             reply = session.on_reply(
                 super().read_response(disable_decoding, disconnect_on_error=False)
@@ -127,11 +139,11 @@ class Connection(FailoverConnection, redis.Connection):
             return bool(super().can_read(timeout))  # type: ignore[arg-type]
         deadline = Deadline.after(timeout, is_poll=True)
         wait = partial(self._receive, self._await_data, deadline)
-        return _complete(self._run(wait, deadline)) is not PENDING
+        return _complete(self._run(wait, deadline, closes=False)) is not PENDING
 
     async def _await_data(self, timeout_s: float) -> None:
         if not self._parser.can_read(timeout_s):
-            raise TimeoutError
+            raise redis.TimeoutError("no data")
 
     # ---- I/O for ``FailoverConnection`` ----
 
@@ -144,21 +156,29 @@ class Connection(FailoverConnection, redis.Connection):
         self._parser.on_connect(self)  # it keeps a copy of the timeout
 
     def _io_write(self, data: bytes | memoryview) -> int:
-        return self._open_socket().send(data)
+        if (sock := self._sock) is None:
+            return len(data)  # the next read fails
+        return int(sock.send(data))
 
     async def _io_read(self, timeout_s: float, **options: Any) -> Any:
         sock = self._open_socket()
-        sock.settimeout(max(timeout_s, _TIMEOUT_MIN_S))
+        if self._silence is not None:  # redis-py would parse a partial reply anew after each wait
+            if not _is_readable(sock, timeout_s):
+                raise redis.TimeoutError("no data")
+            self._on_heard()
         try:
+            sock.settimeout(max(timeout_s, TIMEOUT_MIN_S))
             return super().read_response(disconnect_on_error=False, **options)
         finally:
-            with suppress(OSError):  # another thread may have closed it
+            try:
                 sock.settimeout(self.socket_timeout)
+            except OSError as error:  # another thread may have closed it
+                raise_interruption(error)
 
     def _open_socket(self) -> socket.socket:
         sock: socket.socket | None = self._sock
         if sock is None:
-            raise ConnectionError("another thread has closed the connection")
+            raise redis.ConnectionError("another thread has closed the connection")
         return sock
 
     async def _io_connect(self) -> None:
@@ -167,16 +187,22 @@ class Connection(FailoverConnection, redis.Connection):
     async def _io_disconnect(self) -> None:
         self.disconnect()
 
-    async def _io_probe(self, request: bytes, timeout_s: float) -> None:
-        probe = self._probe or self._probe_class(
-            host=self.host, port=self.port, **self._probe_options
-        )
-        self._probe = probe
-        probe.socket_timeout = probe.socket_connect_timeout = max(timeout_s, _TIMEOUT_MIN_S)
+    def _io_address_count(self) -> int:
+        """redis-py gives each of a host's addresses the whole timeout."""
+        try:
+            return len(socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM))
+        except socket.gaierror:
+            return 1
+
+    async def _io_probe(self, probe: Any, request: bytes, timeout_s: float) -> Any:
+        probe.socket_timeout = probe.socket_connect_timeout = timeout_s
         probe.connect()
-        probe._sock.settimeout(probe.socket_timeout)
+        probe._sock.settimeout(timeout_s)
         probe.send_packed_command([request])
-        probe.read_response()
+        return probe.read_response()
+
+    async def _io_close_probe(self, probe: Any) -> None:
+        probe.disconnect()
 
     async def _io_sleep(self, duration_s: float) -> None:
         time.sleep(duration_s)
@@ -186,6 +212,7 @@ class SSLConnection(Connection, redis.SSLConnection):
     """A ``Connection`` with TLS. Each node's certificate must have that node's host name."""
 
     _probe_class: ClassVar[Any] = redis.SSLConnection
+    _blocking_class_name: ClassVar[str] = "SSLConnection"
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**with_hostname_check(options))
@@ -194,7 +221,16 @@ class SSLConnection(Connection, redis.SSLConnection):
 _CLASSES: Final = ConnectionClasses(redis, Connection, SSLConnection)
 
 
-class ConnectionPool(redis.ConnectionPool):
+class _CleanPool(redis.ConnectionPool):
+    """A pool that closes a returned connection on which a reply is still due."""
+
+    def release(self, connection: Any) -> None:
+        if connection.awaits_reply:
+            connection.disconnect()
+        super().release(connection)
+
+
+class ConnectionPool(_CleanPool):
     """A pool of protected connections. Its URL may name several nodes."""
 
     def __init__(
@@ -211,7 +247,7 @@ class ConnectionPool(redis.ConnectionPool):
         return cls(**_CLASSES.url_options(url, options))
 
 
-class BlockingConnectionPool(redis.BlockingConnectionPool):
+class BlockingConnectionPool(_CleanPool, redis.BlockingConnectionPool):
     """A pool of protected connections that waits for a free one. Its URL may name several nodes."""
 
     def __init__(
@@ -224,6 +260,18 @@ class BlockingConnectionPool(redis.BlockingConnectionPool):
         return cls(**_CLASSES.url_options(url, options))
 
 
+class _Pipeline(redis.client.Pipeline):
+    """A pipeline that requeues the elements of its blocking pops if it fails to return them."""
+
+    def execute(self, raise_on_error: bool = True) -> list[Any]:
+        call = Call()
+        try:
+            return super().execute(raise_on_error)
+        except BaseException:
+            requeue(call)
+            raise
+
+
 class Redis(redis.Redis):
     """A ``redis.Redis`` whose connections are protected, whichever constructor made it."""
 
@@ -232,6 +280,23 @@ class Redis(redis.Redis):
         super().__init__(**arguments)
         given = (*args, options.get("connection_pool"))
         self.auto_close_connection_pool = not any(each is self.connection_pool for each in given)
+        if self.auto_close_connection_pool:
+            self.connection_pool.__class__ = ConnectionPool  # redis-py has built it
+
+    def execute_command(self, *args: Any, **options: Any) -> Any:
+        if command_name(args[0]) not in BLOCKING_POPS:
+            return super().execute_command(*args, **options)
+        call = Call()
+        try:
+            return super().execute_command(*args, **options)
+        except BaseException:
+            requeue(call)
+            raise
+
+    def pipeline(self, *args: Any, **options: Any) -> redis.client.Pipeline:
+        pipeline = super().pipeline(*args, **options)
+        pipeline.__class__ = _Pipeline
+        return pipeline
 
     @classmethod
     def from_url(cls, url: str, **options: Any) -> Self:

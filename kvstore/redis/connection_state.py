@@ -34,6 +34,11 @@ class ConnectionState:
         self.transaction: list[Request] = []  # MULTI and the queued requests
         self.is_tracking = False  # CLIENT TRACKING ON
 
+    @property
+    def logins(self) -> list[bytes]:
+        """The requests that give another connection the same user."""
+        return [data for key, data in self.settings.items() if key[0] in (b"AUTH", b"HELLO")]
+
     def record(self, request: Request, reply: Any) -> Any:
         """Note what an answered request has changed. Returns the reply for the caller."""
         name, has_failed = request[0], isinstance(reply, Exception)

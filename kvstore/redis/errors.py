@@ -21,6 +21,10 @@ class ReplyLostError(exceptions.ResponseError):
     """The request was executed once. Its reply was too large to keep, and was lost in a failover."""
 
 
+class UnknownReplyError(OutcomeUnknownError, exceptions.ResponseError):
+    """A failover has lost the reply, and with it whether the request was executed or refused."""
+
+
 class NoNodeError(exceptions.ConnectionError):
     """No node served the request in time. Nothing was written, so it is safe to send again."""
 

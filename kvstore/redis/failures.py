@@ -4,21 +4,28 @@ from __future__ import annotations
 
 import math
 import ssl
-import time
 from dataclasses import dataclass
 from typing import Final
 
 from redis import exceptions
 
+from kvstore.redis.clock import now_s
+
 TIMEOUTS: Final = (exceptions.TimeoutError, TimeoutError)
 CONNECTION_ERRORS: Final = (exceptions.ConnectionError, exceptions.TimeoutError, OSError)
 PAUSE_S: Final = 0.05  # after each round through all nodes
 PAUSE_MAX_S: Final = 0.2
+LATE_FACTOR: Final = 1.25  # a wait that ends so much later shows that the client did not run
+_BETWEEN_WAITS_S: Final = 0.1  # the client's own work
 _TLS_CLOSED: Final = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ssl.SSLSyscallError)
 
 
 class NodeUnavailableError(exceptions.ConnectionError):
     """The node is silent, or says that it can't serve now. It never reaches the caller."""
+
+
+class DeadConnectionError(exceptions.ConnectionError):
+    """The node works, but this connection carries no data. It never reaches the caller."""
 
 
 class DeadlineError(Exception):
@@ -27,7 +34,7 @@ class DeadlineError(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Deadline:
-    """The end of a caller's timeout, on the clock of ``time.monotonic``."""
+    """The end of a caller's timeout, on the clock of ``now_s``."""
 
     at_s: float
     # A poll leaves the connection open when its time is up. It lets a probe or a connection attempt
@@ -40,18 +47,18 @@ class Deadline:
     ) -> Deadline:
         if timeout_s is None:
             return cls(math.inf, is_poll)
-        return cls((started_s or time.monotonic()) + timeout_s, is_poll)
+        return cls((started_s or now_s()) + timeout_s, is_poll)
 
     def limit(self, duration_s: float) -> float:
         """``duration_s``, or the time left if that is less."""
-        return max(0.0, min(duration_s, self.at_s - time.monotonic()))
+        return max(0.0, min(duration_s, self.at_s - now_s()))
 
     def for_step(self) -> Deadline:
         """The deadline of a probe or a connection attempt."""
         return Deadline(math.inf) if self.is_poll else self
 
     def check(self) -> None:
-        if time.monotonic() >= self.at_s:
+        if now_s() >= self.at_s:
             raise DeadlineError
 
 
@@ -59,15 +66,28 @@ class Outage:
     """The failures of one connection since it last worked."""
 
     def __init__(self, node_count: int) -> None:
-        self.started_s = time.monotonic()
         self.last_error: BaseException | None = None
         self.refusal: BaseException | None = None  # the last one: see ``is_refusal``
         self.has_logged_in = False  # at some node with data
+        self.dead_connections = 0
         self._node_count = node_count
         self._failures = self._timeouts = 0
+        self._elapsed_s = self._wait_s = 0.0
+        self._wait_began_s = now_s()
+
+    @property
+    def elapsed_s(self) -> float:
+        """The duration so far, without the time in which the client did not run."""
+        wait_max_s = self._wait_s * LATE_FACTOR + _BETWEEN_WAITS_S
+        return self._elapsed_s + min(now_s() - self._wait_began_s, wait_max_s)
+
+    def begin_wait(self, timeout_s: float) -> None:
+        """Count the time from now on as that of a wait with this timeout."""
+        self._elapsed_s, self._wait_s, self._wait_began_s = self.elapsed_s, timeout_s, now_s()
 
     def add(self, error: BaseException) -> None:
         self.last_error = error
+        self.dead_connections += isinstance(error, DeadConnectionError)
         self._failures += 1
         self._timeouts += isinstance(error, TIMEOUTS)
 

@@ -9,10 +9,12 @@ from __future__ import annotations
 import os
 import re
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 from urllib.parse import unquote, urlsplit
+
+from kvstore.redis.silence import Probes
 
 DEFAULT_PORT: Final = 6379
 IDLE_SESSIONS_MAX: Final = 1000
@@ -25,12 +27,12 @@ Address = tuple[str, int]
 
 @dataclass(eq=False, slots=True)
 class Node:
-    """One address. Times are those of ``time.monotonic``."""
+    """One address. Times are those of ``now_s``."""
 
     host: str
     port: int
     failed_s: float = float("-inf")  # when a connection to it last failed
-    probed_s: dict[bytes, float] = field(default_factory=dict)  # when it last answered each probe
+    probes: Probes = field(default_factory=Probes)
     # Replaced at each outage. A connection from an earlier epoch reconnects before it sends.
     epoch: object = field(default_factory=object)
 
@@ -41,6 +43,14 @@ class Node:
         self.epoch = object()
 
 
+class IdleSession(NamedTuple):
+    """A session that no connection uses."""
+
+    id: int
+    batch: int  # its last one
+    last_pop: Callable[[], object]  # a weak reference: see ``pops.py``, rule 2
+
+
 class Cluster:
     """The nodes that one URL names."""
 
@@ -49,9 +59,8 @@ class Cluster:
         self.nodes = nodes  # in order of preference; discovery replaces the list
         self.has_sessions: bool | None = None  # as of the last connection; None before the first
         self.has_warned = False
-        # The id and last batch number of sessions whose connections were closed with all replies
-        # read. Reusing them keeps short connections from filling the cluster's session table.
-        self.idle_sessions: deque[tuple[int, int]] = deque(maxlen=IDLE_SESSIONS_MAX)
+        # Reusing sessions keeps short connections from filling the cluster's session table.
+        self.idle_sessions: deque[IdleSession] = deque(maxlen=IDLE_SESSIONS_MAX)
 
     def best_node(self) -> Node:
         """The first node that has never failed, or else the one whose last failure is oldest."""

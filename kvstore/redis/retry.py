@@ -1,4 +1,4 @@
-"""Keeps redis-py's ``retry`` from sending a write again as a new request.
+"""The scope of one call: ends it in a clean state, and keeps redis-py from repeating a write.
 
 redis-py runs each command, or whole pipeline, inside ``connection.retry.call_with_retry``, and
 calls ``fail`` before each retry. An error from ``fail`` ends the retries.
@@ -6,24 +6,33 @@ calls ``fail`` before each retry. An error from ``fail`` ends the retries.
 
 from __future__ import annotations
 
+import weakref
 from contextlib import suppress
+from copy import deepcopy
 from typing import Any
 
 from redis import RedisError
 
 from kvstore.redis.errors import NoNodeError, OutcomeUnknownError
+from kvstore.redis.interruptions import find_interruption, raise_interruption
+from kvstore.redis.pops import requeue
 from kvstore.redis.session import Session
 
 
 class GuardedRetry:
     """Stands in for the caller's ``Retry``, and lets it repeat only calls that sent no write."""
 
-    def __init__(self, policy: Any, session: Session) -> None:
+    def __init__(self, policy: Any, connection: Any, session: Session) -> None:
         self.policy: Any = policy.policy if isinstance(policy, GuardedRetry) else policy
+        self._connection = weakref.ref(connection)  # which closes when it is dropped
         self._session = session
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "policy"), name)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Any:
+        """redis-py copies the policy that a new connection is given."""
+        return deepcopy(self.policy, memo)
 
     def call_with_retry(self, do: Any, fail: Any, *args: Any, **options: Any) -> Any:
         batch_count = self._session.batch_count
@@ -31,28 +40,53 @@ class GuardedRetry:
         def on_failure(error: Exception, *details: Any) -> Any:
             if self._may_retry(error, batch_count):
                 return fail(error, *details)
-            return self._give_up(fail, error, details)
+            # ``fail`` cleans up, but its WatchError would claim that nothing was written.
+            with suppress(RedisError):
+                fail(error, *details)
+            raise error
 
-        return self.policy.call_with_retry(do, on_failure, *args, **options)
+        try:
+            return self.policy.call_with_retry(do, on_failure, *args, **options)
+        except BaseException as error:
+            if (connection := self._abandon(error, batch_count)) is not None:
+                connection.disconnect()
+            raise
 
     def _may_retry(self, error: Exception, batch_count: int) -> bool:
+        raise_interruption(error)
         has_written = self._session.batch_count != batch_count
         has_used_failover_timeout = type(error) is NoNodeError
         return not (
             has_written or has_used_failover_timeout or isinstance(error, OutcomeUnknownError)
         )
 
-    def _give_up(self, fail: Any, error: Exception, details: tuple[Any, ...]) -> Any:
-        # ``fail`` cleans up, but its WatchError would claim that nothing was written.
-        with suppress(RedisError):
-            fail(error, *details)
-        raise error
+    def _abandon(self, error: BaseException, batch_count: int) -> Any:
+        """End a call that has raised. Returns the connection if it must be closed."""
+        session, connection = self._session, self._connection()
+        if session.batch_count != batch_count:
+            requeue(session.pops)
+        # A subscriber counts no replies, and reads on after an interruption, as in redis-py.
+        if connection is None or connection._is_subscriber():
+            return None
+        return connection if connection.awaits_reply or find_interruption(error) else None
 
 
 class AsyncGuardedRetry(GuardedRetry):
-    """A ``GuardedRetry`` for ``redis.asyncio``, whose ``fail`` is awaited."""
+    """A ``GuardedRetry`` for ``redis.asyncio``, whose ``do`` and ``fail`` are awaited."""
 
-    async def _give_up(self, fail: Any, error: Exception, details: tuple[Any, ...]) -> Any:
-        with suppress(RedisError):
-            await fail(error, *details)
-        raise error
+    async def call_with_retry(self, do: Any, fail: Any, *args: Any, **options: Any) -> Any:
+        batch_count = self._session.batch_count
+
+        async def on_failure(error: Exception, *details: Any) -> Any:
+            if self._may_retry(error, batch_count):
+                return await fail(error, *details)
+            with suppress(RedisError):
+                await fail(error, *details)
+            raise error
+
+        try:
+            return await self.policy.call_with_retry(do, on_failure, *args, **options)
+        except BaseException as error:
+            if (connection := self._abandon(error, batch_count)) is not None:
+                await connection.disconnect(nowait=True)
+            raise

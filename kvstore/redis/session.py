@@ -3,19 +3,22 @@
 Rule 1: one batch is in flight at a time. Requests that the caller sends meanwhile are queued.
 Rule 2: a request is kept until its reply is read, so that another node can resume its batch.
 Rule 3: the caller gets a popped element only after the cluster has committed its acknowledgment.
+If the call fails after that, ``pops.py`` returns the element.
 """
 
 from __future__ import annotations
 
 import os
 import secrets
-import time
+import weakref
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 from redis.exceptions import DataError
 
+from kvstore.redis.clock import now_ns
 from kvstore.redis.commands import (
     BLOCKING,
     BLOCKING_POPS,
@@ -28,8 +31,9 @@ from kvstore.redis.commands import (
     unpack,
 )
 from kvstore.redis.connection_state import ConnectionState
-from kvstore.redis.errors import OutcomeUnknownError, ReplyLostError
-from kvstore.redis.nodes import Cluster
+from kvstore.redis.errors import OutcomeUnknownError, ReplyLostError, UnknownReplyError
+from kvstore.redis.nodes import Cluster, IdleSession
+from kvstore.redis.pops import Pop, requeue
 
 # The server's limits.
 BATCH_REQUESTS_MAX: Final = 1000
@@ -54,11 +58,14 @@ PENDING: Final = object()
 class Session:
     """The requests of one connection, from ``submit`` until their replies are read."""
 
-    def __init__(self, cluster: Cluster, database: int) -> None:
+    def __init__(self, cluster: Cluster, database: int, make_connection: Callable[[], Any]) -> None:
         self._cluster, self._database = cluster, database
+        self._make_connection = make_connection  # for ``Pop``
+        self.pops: list[Pop] = []  # since the caller last began to send
+        self._last_pop: Callable[[], object] = _no_pop  # a weak reference
         self._id = self._number = 0  # the session and its last batch; 0 until the first write
         self._pid = os.getpid()
-        self._clock_offset_ns = 0  # the cluster's time minus this process' monotonic time
+        self._clock_offset_ns = 0  # the cluster's time minus ``now_ns``
         self.batch_count = 0  # batches with a header, ever
         self._clear()
 
@@ -68,21 +75,42 @@ class Session:
         self.in_flight: deque[Request] = deque()  # the unanswered rest of the batch
         self._batch_size = self._attempt = 0
         self._has_header = False
-        self._popped: tuple[Request, Any] | None = (
-            None  # a pop and its reply, until the ACK's reply
-        )
+        self._popped: tuple[Request, Any, Pop] | None = None  # with its reply, until the ACK's
         self.may_have_written = False  # since the caller last had all its replies
         self.is_streaming = False  # after SUBSCRIBE and the like: replies are no longer counted
+        self._awaits_message = False  # none has come since the last request
 
     def close(self) -> None:
         """Drop all requests and state. Another connection may reuse a session that is at rest."""
-        if self._id and self._pid == os.getpid() and not (self.in_flight or self._popped):
-            self._cluster.idle_sessions.append((self._id, self._number))
+        popped, self._popped = self._popped, None
+        if self._pid == os.getpid():
+            if popped:
+                requeue([popped[2]])
+            elif self._id and not self.in_flight:
+                self._cluster.idle_sessions.append(self._leave())
         self._id = 0
         self._clear()
 
+    def _leave(self) -> IdleSession:
+        idle, self._id = IdleSession(self._id, self._number, self._last_pop), 0
+        return idle
+
+    def _choose_session(self) -> None:
+        """Take an idle session that holds no element, or else a new one."""
+        idle_sessions = self._cluster.idle_sessions
+        if self._id:
+            idle_sessions.appendleft(self._leave())
+        self._last_pop = _no_pop
+        with suppress(IndexError):
+            idle = idle_sessions.pop()
+            if idle.last_pop() is None:
+                self._number, self._id = idle.batch, idle.id
+                return
+            idle_sessions.appendleft(idle)
+        self._number, self._id = 0, _new_id()
+
     def on_hello(self, cluster_time_ns: int) -> None:
-        self._clock_offset_ns = cluster_time_ns - time.monotonic_ns()
+        self._clock_offset_ns = cluster_time_ns - now_ns()
         if self._pid != os.getpid() and not self.in_flight:
             self._id, self._pid = 0, os.getpid()  # the parent goes on with its session
 
@@ -90,6 +118,11 @@ class Session:
     def is_blocked(self) -> bool:
         """Whether a healthy node may stay silent for long."""
         return not self.in_flight or self.in_flight[0][0] in BLOCKING
+
+    @property
+    def is_reply_due(self) -> bool:
+        """Whether the node has been sent a request that it has not answered."""
+        return bool(self.in_flight) or self._awaits_message
 
     @property
     def can_resume(self) -> bool:
@@ -103,7 +136,7 @@ class Session:
             if name in _CHECKED:
                 self._check(name, data, requests)
         if not (self.in_flight or self.queued):
-            self.may_have_written = False
+            self.may_have_written, self.pops = False, []
         self.queued += requests
 
     def _check(self, name: bytes, data: bytes, requests: list[Request]) -> None:
@@ -123,6 +156,7 @@ class Session:
     def next_batch(self) -> bytes:
         """The bytes to send now. Empty while a batch is in flight, or if nothing is queued."""
         if self.is_streaming:
+            self._awaits_message |= bool(self.queued)
             return self.take_queued()
         if self.in_flight:
             return b""
@@ -130,12 +164,9 @@ class Session:
         self._batch_size, self._attempt = len(pieces), 0
         if not self._has_header:
             return b"".join(pieces)
-        if not self._id:
-            try:
-                self._id, self._number = self._cluster.idle_sessions.pop()
-            except IndexError:
-                self._id, self._number = _new_id(), 0
-        self._number = max(self._number + 1, self._clock_offset_ns + time.monotonic_ns())
+        if not self._id or (self._last_pop() is not None and self._popped is None):
+            self._choose_session()
+        self._number = max(self._number + 1, self._clock_offset_ns + now_ns())
         self.may_have_written = True
         self.batch_count += 1
         return b"".join([_BATCH % (self._id, self._number, len(pieces)), *pieces])
@@ -151,7 +182,8 @@ class Session:
     def on_reply(self, reply: Any) -> Any:
         """Match a reply, or an error reply, to its request. Returns the caller's reply or PENDING."""
         if not self.in_flight:
-            return reply  # a message
+            self._awaits_message = False
+            return reply
         request = self.in_flight.popleft()
         name = request[0]
         if self.state.transaction:
@@ -164,13 +196,15 @@ class Session:
             return self._on_pop_reply(request, reply)
         return self.state.record(request, reply)
 
-    def _on_pop_reply(self, pop: Request, reply: Any) -> Any:
-        if isinstance(reply, ReplyLostError):
-            self.queued.appendleft(pop)  # without an ACK, the cluster requeues the element
+    def _on_pop_reply(self, request: Request, reply: Any) -> Any:
+        if isinstance(reply, ReplyLostError | UnknownReplyError):
+            self.queued.appendleft(request)  # without an ACK, the cluster requeues the element
         elif reply is None or isinstance(reply, Exception):
             return reply
         else:
-            self._popped = pop, reply
+            pop = Pop(self._id, self._number, self._make_connection, self.state.logins)
+            self.pops.append(pop)
+            self._last_pop, self._popped = weakref.ref(pop), (request, reply, pop)
             ack = pack(b"ONCE", b"ACK", b"%d" % self._id, b"%d" % self._number)
             self.queued.appendleft((_ACK, ack))
         return PENDING
@@ -179,10 +213,10 @@ class Session:
         assert self._popped is not None
         if isinstance(is_ours, Exception):
             raise OutcomeUnknownError(f"an element was popped, but not acknowledged: {is_ours}")
-        (pop, reply), self._popped = self._popped, None
+        (request, reply, _), self._popped = self._popped, None
         if is_ours:
             return reply
-        self.queued.appendleft(pop)  # the element was requeued meanwhile
+        self.queued.appendleft(request)  # the element was requeued meanwhile
         return PENDING
 
     # ---- On a new connection ----
@@ -195,7 +229,7 @@ class Session:
         requests = deque(self.state.transaction)
         while requests:
             pieces, _ = _take_batch(requests, deque())
-            number = self._clock_offset_ns + time.monotonic_ns()
+            number = self._clock_offset_ns + now_ns()
             yield b"".join([_BATCH % (_new_id(), number, len(pieces)), *pieces]), len(pieces)
 
     def resume(self) -> bytes:
@@ -253,6 +287,10 @@ def _can_restart(request: Request) -> bool:
         options = {argument.upper() for argument in unpack(data)[4:]}
         return b"BLOCK" in options and b"NOACK" not in options
     return name in REPEATABLE or name in BLOCKING_POPS
+
+
+def _no_pop() -> None:
+    return None
 
 
 def _new_id() -> int:

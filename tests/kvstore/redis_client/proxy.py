@@ -31,6 +31,8 @@ class Proxy:
         self.received: list[bytes] = []  # each read from a client
         self.is_silent = False  # like a frozen node
         self.connection_count = 0
+        self.on_reply: Callable[[socket.socket, bytes], object] = socket.socket.sendall
+        self._dead: set[socket.socket] = set()
         self._held: list[tuple[socket.socket, bytes, threading.Event]] = []
         self._sockets: list[socket.socket] = []
         self._listener = socket.create_server((HOST, 0))
@@ -53,6 +55,10 @@ class Proxy:
         for node, data, has_answered in self._held:
             node.sendall(data)
             assert has_answered.wait(WAIT_TIMEOUT_S)
+
+    def forget_connections(self) -> None:
+        """Drop all that the open connections carry, like a NAT that has lost its table."""
+        self._dead.update(self._sockets)
 
     def break_connections(self) -> None:
         while self._sockets:
@@ -96,9 +102,10 @@ class Proxy:
                     client.sendall(fault.reply)
                     _close(client)
                     return
-                if not self.is_silent:
+                if not (self.is_silent or client in self._dead):
                     node.sendall(data)
-        _close(node)
+        if client not in self._dead:
+            _close(node)
 
     def _to_client(
         self,
@@ -111,10 +118,10 @@ class Proxy:
             while data := node.recv(1 << 21):
                 if is_muted.is_set():
                     has_answered.set()
-                elif not self.is_silent:
-                    client.sendall(data)
+                elif not (self.is_silent or client in self._dead):
+                    self.on_reply(client, data)
         has_answered.set()
-        if not is_muted.is_set():
+        if not (is_muted.is_set() or client in self._dead):
             _close(client)
 
 

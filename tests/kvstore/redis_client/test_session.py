@@ -14,7 +14,7 @@ from kvstore.redis.session import PENDING, Session
 
 
 def session_with(*lines: str) -> Session:
-    session = Session(shared_cluster("a", 1, ()), 0)
+    session = Session(shared_cluster("a", 1, ()), 0, make_connection=object)
     session.submit(split_requests([pack(*line.encode().split()) for line in lines]))
     return session
 

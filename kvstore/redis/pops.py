@@ -1,0 +1,77 @@
+"""Returns the element of a blocking pop to the cluster if the application did not get it.
+
+The cluster requeues an element by itself until it is acknowledged. But a call can be interrupted
+after that, at any line up to its return. So each layer that the exception passes calls ``requeue``.
+
+Rule 1: a call that succeeds does nothing more: there is no last step that could be interrupted.
+Rule 2: the cluster keeps an acknowledged element until its session's next batch. So a session is
+not used while its last ``Pop`` object is alive.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import weakref
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Any, Final
+
+from redis import RedisError
+
+from kvstore.redis.commands import pack
+
+log = logging.getLogger(__name__)
+
+
+class Pop:
+    """One element that a blocking pop has taken."""
+
+    __slots__ = ("__weakref__", "is_requeued", "make_connection", "requests")
+
+    def __init__(
+        self, session: int, batch: int, make_connection: Callable[[], Any], logins: list[bytes]
+    ) -> None:
+        self.make_connection = make_connection  # a blocking one, with failover
+        self.requests = [*logins, pack(b"ONCE", b"NACK", b"%d" % session, b"%d" % batch)]
+        self.is_requeued = False
+        if (reference := _current_call.get()) and (call := reference()) is not None:
+            call.append(self)
+
+
+class Call(list[Pop]):
+    """The pops of one call of a client or pipeline, which outlasts its use of a connection."""
+
+    def __init__(self) -> None:
+        _current_call.set(weakref.ref(self))
+
+
+_current_call: Final[ContextVar[weakref.ref[Call] | None]] = ContextVar("call", default=None)
+
+
+def requeue(pops: Iterable[Pop]) -> None:
+    """Requeue these elements in the background, so that the caller's exception is not delayed.
+
+    The thread is no daemon: a process that ends on the exception waits for it.
+    """
+    if due := [pop for pop in pops if not pop.is_requeued]:
+        with suppress(RuntimeError):  # the interpreter is shutting down
+            threading.Thread(
+                target=_send, args=(due,), name="kvstore-requeue", daemon=False
+            ).start()
+        for pop in due:
+            pop.is_requeued = True
+
+
+def _send(pops: list[Pop]) -> None:
+    for pop in reversed(pops):  # each goes back to the front
+        connection = pop.make_connection()
+        try:
+            for request in pop.requests:
+                connection.send_packed_command([request])
+                connection.read_response()
+        except RedisError as error:
+            log.warning("the element of an interrupted blocking pop may be lost: %s", error)
+        finally:
+            connection.disconnect()

@@ -1,0 +1,90 @@
+"""Why a connection is silent: its request is slow, or the connection is dead. No I/O.
+
+A probe on a second connection shows that the node works. It also asks what the node knows of each
+silent connection of this process, so a thousand blocked clients need no more probes than one.
+
+Rule 1: a connection is dead if its node owes it nothing, twice in a row, while the client waits.
+Rule 2: every byte that arrives ends the silence.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import Any, Final
+
+from kvstore.redis.clock import now_s
+from kvstore.redis.commands import pack
+
+TOKENS_MAX: Final = 10_000  # in one probe
+
+
+class Silence:
+    """What the probes have said about one connection since a byte last arrived on it."""
+
+    def __init__(self, *, awaits_reply: bool, grace_s: float) -> None:
+        self.started_s = now_s()
+        self.has_report = False
+        self.is_dead = False
+        self._awaits_reply = awaits_reply  # a subscriber does not
+        self._grace_s = grace_s  # for bytes that are in flight
+        self._counters: tuple[int, int] | None = None  # bytes that the node has received and sent
+        self._suspect_since_s: float | None = None
+
+    @property
+    def is_suspect(self) -> bool:
+        return self._suspect_since_s is not None
+
+    def add(self, report: list[int] | None) -> None:
+        """Take this connection's item of a reply to ONCE PROBE."""
+        if report is None:  # a load balancer has led the probe to another node
+            return
+        self.has_report = True
+        if not report:  # the node has closed the connection, and that news was lost
+            self._suspect()
+            return
+        is_executing, received_bytes, sent_bytes = report
+        previous = self._counters or (received_bytes, sent_bytes)
+        self._counters = received_bytes, sent_bytes
+        if self._awaits_reply:
+            if is_executing or received_bytes != previous[0]:  # a long request may be arriving
+                self._suspect_since_s = None
+            if not is_executing:
+                self._suspect()
+        elif self.is_suspect or sent_bytes != previous[1]:
+            self._suspect()
+
+    def _suspect(self) -> None:
+        if self._suspect_since_s is None:
+            self._suspect_since_s = now_s()
+        elif now_s() - self._suspect_since_s >= self._grace_s:
+            self.is_dead = True
+
+
+class Probes:
+    """The probes of one node, shared by the threads of a process without a lock."""
+
+    def __init__(self) -> None:
+        self._silent: dict[bytes, Silence] = {}  # by token, until the next probe
+        self._answered_s = {False: -math.inf, True: -math.inf}  # by ``needs_majority``
+
+    def ask_about(self, token: bytes, silence: Silence) -> None:
+        """Have the next probe, by whichever connection, report on this one."""
+        self._silent[token] = silence
+
+    def age_s(self, *, needs_majority: bool) -> float:
+        """The time since the node last answered such a probe."""
+        return now_s() - self._answered_s[needs_majority]
+
+    def begin(self, *, needs_majority: bool) -> tuple[bytes, list[Silence]]:
+        """The request of a probe, and the connections that it asks about."""
+        silent, self._silent = self._silent, {}
+        asked = list(silent.copy().items())[-TOKENS_MAX:]
+        mode = b"READ" if needs_majority else b"LOCAL"
+        request = pack(b"ONCE", b"PROBE", mode, *(token for token, _ in asked))
+        return request, [silence for _, silence in asked]
+
+    def on_reply(self, asked: list[Silence], reply: Any, *, needs_majority: bool) -> None:
+        self._answered_s[needs_majority] = now_s()
+        if isinstance(reply, list):
+            for silence, report in zip(asked, reply, strict=False):
+                silence.add(report)

@@ -1,0 +1,62 @@
+"""A call of ``kvstore.redis`` can be interrupted anywhere. ``interruptions.py`` has the checks."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from contextlib import closing
+from importlib.util import find_spec
+
+import pytest
+
+from kvstore.testing import Cluster
+from tests.kvstore.redis_client import interruptions
+from tests.kvstore.redis_client.interruptions import CALLS, Sweep, TimeLimitError
+from tests.support.program import ROOT
+
+pytestmark = [pytest.mark.cluster, pytest.mark.filterwarnings("ignore:coroutine .* never awaited")]
+
+KINDS = [TimeoutError, KeyboardInterrupt, TimeLimitError]
+
+
+@pytest.fixture(scope="module")
+def port():
+    with Cluster(1) as cluster:
+        yield cluster.nodes[0].port
+
+
+@pytest.fixture(params=CALLS)
+def make_sweep(request, port, make_proxy):
+    return lambda **options: closing(Sweep(port, make_proxy(port), request.param, **options))
+
+
+@pytest.mark.parametrize("is_asyncio", [False, True], ids=["sync", "asyncio"])
+def test_signal_at_a_sample_of_lines(make_sweep, is_asyncio):
+    with make_sweep(is_asyncio=is_asyncio) as sweep:
+        assert sweep.at_lines(KINDS, samples=30) >= 30
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("is_asyncio", [False, True], ids=["sync", "asyncio"])
+def test_signal_at_every_line(make_sweep, is_asyncio, kind):
+    with make_sweep(is_asyncio=is_asyncio) as sweep:
+        assert sweep.at_lines([kind]) > 100
+
+
+@pytest.mark.parametrize("call", ["write", "pop"])
+def test_signal_to_a_client_without_a_pool(port, make_proxy, call):
+    sweep = Sweep(port, make_proxy(port), call, is_asyncio=False, single_connection_client=True)
+
+    with closing(sweep):
+        assert sweep.at_lines(KINDS, samples=30) >= 30
+
+
+def test_cancellation_at_every_await(make_sweep):
+    with make_sweep(is_asyncio=True) as sweep:
+        assert sweep.at_awaits() > 0
+
+
+@pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
+def test_kill_of_a_greenlet_at_every_wait(port):
+    subprocess.run([sys.executable, "-m", interruptions.__name__, str(port)], cwd=ROOT, check=True)

@@ -1,0 +1,222 @@
+"""Whom ``kvstore.redis`` blames for a silence: the node, the connection, or nobody."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from unittest import mock
+
+import pytest
+import redis
+
+import kvstore.redis.asyncio
+from kvstore.redis import Redis, failures, nodes, silence
+from kvstore.redis.failures import Outage
+from kvstore.redis.silence import Probes, Silence
+from kvstore.testing import Cluster
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
+
+SILENCE_S = 0.2
+IDLE, BUSY, GONE = [0, 10, 10], [1, 10, 10], []
+
+
+# ---- Without I/O ----
+
+
+class Clock:
+    """Stands in for ``now_s``."""
+
+    def __init__(self):
+        self.time_s = 0.0
+
+    def __call__(self):
+        return self.time_s
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    clock = Clock()
+    monkeypatch.setattr(silence, "now_s", clock)
+    monkeypatch.setattr(failures, "now_s", clock)
+    return clock
+
+
+@pytest.mark.parametrize(
+    ("awaits_reply", "reports", "is_dead"),
+    [
+        (True, [IDLE], False),  # the reply may be in flight
+        (True, [IDLE, IDLE], True),
+        (True, [GONE, GONE], True),
+        (True, [BUSY, BUSY, BUSY], False),
+        (True, [BUSY, [0, 10, 20], [0, 10, 20]], True),
+        (True, [IDLE, BUSY, IDLE], False),
+        (True, [IDLE, [0, 20, 10], [0, 30, 10]], False),  # a long request is arriving
+        (True, [None, None, None], False),  # another node behind a load balancer
+        (False, [IDLE, IDLE, IDLE], False),  # a subscriber without messages
+        (False, [IDLE, [0, 10, 20], [0, 10, 20]], True),
+        (False, [GONE, GONE], True),
+    ],
+)
+def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, reports, is_dead):
+    watched = Silence(awaits_reply=awaits_reply, grace_s=1)
+    for report in reports:
+        clock.time_s += 1
+        watched.add(report)
+
+    assert watched.is_dead is is_dead
+
+
+def test_one_probe_asks_about_all_silent_connections(clock):
+    probes = Probes()
+    first, second = (Silence(awaits_reply=True, grace_s=1) for _ in range(2))
+    probes.ask_about(b"first", first)
+    probes.ask_about(b"second", second)
+
+    _, asked = probes.begin(needs_majority=False)
+    probes.on_reply(asked, [BUSY, IDLE], needs_majority=False)
+
+    assert (first.is_suspect, second.is_suspect) == (False, True)
+    assert probes.begin(needs_majority=False)[1] == []
+
+
+def test_outage_does_not_count_the_time_in_which_the_process_was_stopped(clock):
+    outage = Outage(3)
+    for took_s in (1, 3600, 1):
+        outage.begin_wait(1)
+        clock.time_s += took_s
+
+    assert 3 <= outage.elapsed_s < 3.5
+
+
+# ---- On a real node ----
+
+
+@pytest.fixture(scope="module")
+def port():
+    with Cluster(1) as cluster:
+        yield cluster.nodes[0].port
+
+
+@pytest.fixture
+def direct(port):
+    with redis.Redis(port=port, protocol=2, socket_timeout=None) as client:
+        client.flushall()
+        client.execute_command("ACL", "LOG", "RESET")
+        yield client
+
+
+@pytest.fixture
+def proxy(port, direct, make_proxy):
+    return make_proxy(port)
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("login", ["", "minimal:secret@"])
+def test_dead_connection_is_replaced(connect, proxy, direct, login):
+    direct.execute_command("ACL", "SETUSER", "minimal", "on", ">secret", "~n", "+incrby", "+get")
+    r = connect(f"redis://{login}{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
+    assert r.incr("n") == 1
+
+    for call, reply in ((lambda: r.incr("n"), 2), (lambda: r.get("n"), b"2")):
+        proxy.forget_connections()
+        assert call() == reply
+    denied = {entry["object"].split("|")[0] for entry in direct.acl_log()}
+    assert not denied & {"once", "exists"}
+
+
+@pytest.mark.cluster
+def test_blocked_pop_gets_the_element_that_went_to_a_dead_connection(connect, proxy, direct):
+    r = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S, failover_timeout=1e6)
+
+    def push():
+        eventually(lambda: direct.info("clients")["blocked_clients"], "the pop blocks")
+        proxy.forget_connections()
+        direct.rpush("queue", "job")
+
+    with ThreadPoolExecutor() as threads:
+        threads.submit(push)
+        assert r.blpop("queue", 0)[1] == b"job"
+
+
+@pytest.mark.cluster
+def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy, direct):
+    pubsub = connect(f"redis://{proxy.address}", silence_timeout=SILENCE_S).pubsub()
+    pubsub.subscribe("news")
+    assert pubsub.get_message(timeout=WAIT_TIMEOUT_S)["type"] == "subscribe"
+    proxy.forget_connections()
+
+    while (message := pubsub.get_message(timeout=0.05)) is None:
+        direct.publish("news", "lost")
+    assert message["type"] == "subscribe"
+
+
+@pytest.mark.cluster
+def test_long_reply_that_keeps_arriving_is_not_asked_for_again(connect, proxy, direct):
+    direct.rpush("list", *range(1000))
+    r = connect(f"redis://{proxy.address}", silence_timeout=1)
+    r.ping()
+
+    def trickle(client, data):
+        for start in range(0, len(data), 200):
+            client.sendall(data[start : start + 200])
+            time.sleep(0.06)  # a slow link: 2.7 s in all
+
+    proxy.on_reply = trickle
+    assert len(r.lrange("list", 0, -1)) == 1000
+    assert sum(b"LRANGE" in data for data in proxy.received) == 1
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("time_s", [0, 2e9])
+def test_mocked_clock_changes_nothing(proxy, time_s):
+    r = Redis.from_url(f"redis://{proxy.address}", silence_timeout=SILENCE_S)
+    assert r.incr("n") == 1
+
+    with r, mock.patch.multiple(time, monotonic=lambda: time_s, monotonic_ns=lambda: time_s * 1e9):
+        assert r.incr("n") == 2
+        proxy.forget_connections()
+        assert r.incr("n") == 3
+
+
+@pytest.mark.cluster
+def test_blocked_event_loop_is_not_held_against_the_node(proxy):
+    """The loop is blocked past the timeout of the first attempt to connect."""
+
+    async def call():
+        url = f"redis://{proxy.address}"
+        async with kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=0.5) as r:
+            proxy.is_silent = True
+            write = asyncio.create_task(r.incr("n"))
+            await asyncio.to_thread(eventually, lambda: proxy.received, "it logs in")
+            threading.Event().wait(0.8)
+            proxy.is_silent = False
+            return await write
+
+    assert asyncio.run(call()) == 1
+    assert nodes.shared_node(("127.0.0.1", proxy.port)).failed_s < 0
+
+
+@pytest.mark.cluster
+def test_task_that_has_caught_its_cancellation_can_block(proxy):
+    async def call():
+        url = f"redis://{proxy.address}"
+        async with kvstore.redis.asyncio.Redis.from_url(url, silence_timeout=SILENCE_S) as r:
+            asyncio.current_task().cancel()
+            with pytest.raises(asyncio.CancelledError):
+                await asyncio.sleep(WAIT_TIMEOUT_S)
+            return await r.blpop("queue", 2 * SILENCE_S)
+
+    assert asyncio.run(call()) is None
+
+
+@pytest.mark.cluster
+def test_connection_that_is_returned_with_a_reply_due_is_closed(connect, proxy):
+    r = connect(f"redis://{proxy.address}")
+    r.set("a", "A")
+    connection = r.connection_pool.get_connection()
+    connection.send_command("INCR", "n")
+
+    r.connection_pool.release(getattr(connection, "_target", connection))
+    assert r.get("a") == b"A"
