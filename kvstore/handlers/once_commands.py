@@ -2,7 +2,7 @@
 
     ONCE ID                          a token for this connection
     ONCE PROBE READ|LOCAL token...   whether this node works, and what those connections are doing
-    ONCE NODES                       the client addresses of the members with data
+    ONCE NODES                       the cluster's id, and the addresses of the members with data
     ONCE FROM token                  WAIT is to cover the batches of that connection too
 
 They run on the client's thread, and never take the store lock: a busy node must answer too.
@@ -120,9 +120,12 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
 
 
 def _nodes(client: Client, argv: Argv) -> Reply:
-    """The advertised client addresses of all members but a witness, voters first."""
-    members = sorted(client.service.node.membership.members, key=lambda each: not each.voter)
-    return [str(Address(each.host, each.port)).encode() for each in members if not each.witness]
+    """The cluster's id, then the client addresses of this node, the other voters and the learners."""
+    node = client.service.node
+    own_id = node.identity.member_id
+    members = sorted(node.membership.members, key=lambda m: (m.member_id != own_id, not m.voter))
+    addresses = [str(Address(each.host, each.port)) for each in members if not each.witness]
+    return [text.encode() for text in (node.identity.cluster_id, *addresses)]
 
 
 _SUBCOMMANDS: Final[Mapping[bytes, Callable[[Client, Argv], Reply]]] = {

@@ -97,10 +97,9 @@ class DiscoveringCluster(Cluster):
         }
         self._update_nodes()
 
-    def parse(self, source: Node, reply: Any) -> tuple[str | None, list[Node]]:
+    def parse(self, source: Node, reply: Any) -> tuple[str, list[Node]]:
         """The cluster's id and the nodes to dial. Raises ConnectionError for another cluster's."""
-        texts = [each.decode() if isinstance(each, bytes) else each for each in reply]
-        cluster_id = texts.pop(0) if texts and ":" not in texts[0] else None
+        cluster_id, *texts = (each.decode() if isinstance(each, bytes) else each for each in reply)
         if self._id not in (None, cluster_id):
             raise redis.ConnectionError(f"{source} belongs to another cluster now")
         addresses = [each for each in parse_nodes(texts) if _may_dial(each[0], source.host)]

@@ -138,7 +138,7 @@ def test_nothing_is_held_by_a_pause(connect):
         probed = Probed(connect)
         probed.wire.send("GET k")
         probed.until(lambda is_executing, *_: is_executing)
-        assert len(probed.prober.ask("ONCE NODES")[0]) == 3
+        assert len(probed.prober.ask("ONCE NODES")[0]) == 1 + 3
     finally:
         operator.ask("CLIENT UNPAUSE")
 
@@ -152,7 +152,8 @@ def test_restricted_user_may_send_every_subcommand(cluster, connect):
 
     probed.until(lambda *_: True, "LOCAL")
     probed.until(lambda *_: True, "READ")
-    assert sorted(wire.ask("ONCE NODES")[0]) == sorted(f"127.0.0.1:{n.port}" for n in cluster.nodes)
+    _, *addresses = wire.ask("ONCE NODES")[0]
+    assert sorted(addresses) == sorted(f"127.0.0.1:{node.port}" for node in cluster.nodes)
     assert wire.ask("ONCE FAILWATCH", f"ONCE FROM {probed.token}") == ["OK", "OK"]
     pop = Batch(wire, "BLPOP app:q 0")
     assert pop.run(wire) == pop.resume(probed.prober) == [["app:q", "a"]]

@@ -313,6 +313,47 @@ def test_plain_redis_works_if_given_but_not_at_a_learned_address(
                 client.incr("stray")
 
 
+@pytest.fixture(scope="module")
+def stranger():
+    """The node of another cluster, which accepts the same login."""
+    with testing.Cluster(1) as running:
+        yield running.nodes[0]
+
+
+@pytest.mark.cluster
+def test_learned_address_of_another_cluster_gets_no_request(connect, single, stranger, make_proxy):
+    with (
+        stranger_at_a_learned_address(connect, single, make_proxy, stranger.port) as client,
+        pytest.raises(redis.ConnectionError),
+    ):
+        client.incr("stray")
+
+
+@pytest.mark.cluster
+def test_given_address_of_another_cluster_is_the_last_resort(connect, single, stranger, make_proxy):
+    """The cluster may have been rebuilt at the same addresses."""
+    first, second = make_proxy(single.port), make_proxy(single.port)
+    with mock.patch.object(discovery.DiscoveringCluster, "start_refresher"):
+        client = connect(f"redis://{first.address},{second.address}", discover=True)
+        client.set("where", "old")
+        cluster = cluster_of(client)
+        cluster.given[1].failed_s = cluster.learned[0].failed_s = time.monotonic()
+        first.node_port = stranger.port
+        client.connection_pool.disconnect()
+        assert client.get("where") == b"old"
+
+        cluster.set_reachable(cluster.learned[0], False)
+        second.close()
+        assert client.get("where") is None
+
+
+@pytest.mark.cluster
+def test_node_names_itself_first(three):
+    for node in three.nodes:
+        with redis.from_url(node.url) as r:
+            assert r.execute_command("ONCE", "NODES")[1].decode() == f"127.0.0.1:{node.port}"
+
+
 @contextmanager
 def application(address, mode):
     module = "tests.kvstore.redis_client.discovering_application"
