@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import ClassVar, Final, overload
 
+from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag, tagged
+
 CRLF: Final = b"\r\n"
 SET_ARGC: Final = 3
 # Between the CRLFs: *3, $3, SET, $ and length, key, $ and length, value; or *2, $3, GET...
@@ -54,7 +56,7 @@ class FastPathCommands(Sequence[list[bytes]]):
 class FastPathSets(FastPathCommands):
     """``SET key value`` requests, both in wire format and in columns."""
 
-    __slots__ = ("data", "values")
+    __slots__ = ("data", "tag", "values")
     name = "SET"
     kind = "write"
 
@@ -65,6 +67,19 @@ class FastPathSets(FastPathCommands):
         self._names = names  # set here to save a call of ``super().__init__``
         self.keys = keys
         self.values = values
+        self.tag: BatchTag | None = None  # of the first, if they are a whole batch of a session
+
+    def __iter__(self) -> Iterator[list[bytes]]:
+        rows = zip(self._names, self.keys, self.values, strict=True)
+        if self.tag is None:
+            return map(list, rows)
+        session, batch, attempt, _, flags = self.tag
+        last = len(self.keys) - 1
+        tags = (
+            BatchTag(session, batch, attempt, at, flags | PRECEDES_WRITE if at < last else flags)
+            for at in range(last + 1)
+        )
+        return map(tagged, rows, tags)
 
     @property
     def _columns(self) -> Sequence[list[bytes]]:

@@ -9,9 +9,10 @@ from typing import Final
 
 from kvstore.access.users import NO_PERMISSIONS_USER, User
 from kvstore.errors import KVError
+from kvstore.protocol.batch_tag import PRECEDES_WRITE
 from kvstore.protocol.replies import Argv, EncodedReply, Reply
 from kvstore.state.batch_sessions import BATCH_REPLIES_BYTES_MAX, is_always_kept
-from kvstore.state.entry_payload import PRECEDES_WRITE, Envelope, Write
+from kvstore.state.entry_payload import Envelope, Write
 from kvstore.state.transactions import Watched
 from raft.core.errors import RaftError
 

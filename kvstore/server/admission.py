@@ -19,6 +19,7 @@ from kvstore.protocol.arguments import SubcommandError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
+from kvstore.service.batch_session import precedes_write
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.function_libraries import find_function, split_shebang
@@ -67,7 +68,7 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
         return spec.node_spec
     if "write" in spec.flags and not registry.only_reads(spec, item):
         return spec
-    if client.session_mode is not None and client.session_mode.precedes_write(item):
+    if client.session_mode is not None and precedes_write(item):
         return spec.logged_spec
     return spec.read_only_spec
 

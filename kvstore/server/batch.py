@@ -89,7 +89,7 @@ class Batch:
         if may_join and client.queue is None and self._try_add_fast_path(connection, commands):
             connection.state = _BATCHED
             return True
-        connection.items += connection.as_items(commands)
+        connection.items += commands
         return may_join and self._try_add_admitted(connection)
 
     def _try_add_fast_path(self, connection: Connection, commands: Sequence[Argv]) -> bool:

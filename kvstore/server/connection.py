@@ -52,7 +52,7 @@ from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
 from kvstore.protocol import resp
-from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
+from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
@@ -257,7 +257,7 @@ class Connection:
                     self._answer([self.items.pop(0)])
             if self.state is ConnectionState.RETURNED:
                 self._loop.unregister(self.fd)
-                self.items[:0] = self.as_items(self._returned)
+                self.items[:0] = cast("Sequence[list[bytes]]", self._returned)
                 self._returned = ()
                 self.state = ConnectionState.AWAKE
                 self._send_unsent()
@@ -307,7 +307,6 @@ class Connection:
     def _answer(self, items: Sequence[ParsedRequest]) -> None:
         for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
-        self._end_session_batch()
         if items:
             self._service.request_budget.on_idle(self.client, keeps=self.client.queue is not None)
 
@@ -399,18 +398,6 @@ class Connection:
             record_arrival(self.client, items)
             self.items += items
 
-    def _end_session_batch(self) -> None:
-        """Free the requests of a batch session, unless some of them have yet to run."""
-        if self.client.session_mode is not None and not self.items:
-            self.client.session_mode.end()
-
-    def as_items(self, commands: Sequence[Argv]) -> list[ParsedRequest]:
-        """Return received commands as a list. They are not copied: a batch session tags them by identity."""
-        items = cast("list[ParsedRequest]", [*commands])
-        if self.client.session_mode is not None and type(commands) is FastPathSets:
-            self.client.session_mode.unpack_columns(self.client, commands, items)
-        return items
-
     # ---- Thread raft-loop ----
 
     def read(
@@ -447,7 +434,7 @@ class Connection:
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True
         if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
-            self.items += self.as_items(commands)
+            self.items += commands
             return False
         # Continues in ``Batch.try_add``, or in ``ClientReader._try_run_local``.
         return add_to_batch(self, commands) or run_local(self)
@@ -626,7 +613,6 @@ class Connection:
 
     def send_batch_reply(self, data: bytes) -> None:
         """Send encoded replies without blocking, and finish the batch."""
-        self._end_session_batch()
         cache, outbox = self.client.cache, self.client.output_buffer
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)

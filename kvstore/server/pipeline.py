@@ -233,7 +233,7 @@ class _RequestBuilder:
         item = self._items[at]
         if (
             self._is_unrestricted
-            and type(item) is list
+            and not isinstance(item, KVError)
             and len(item) == 1
             and item[0] in _MULTI_EXEC_SPECS
         ):

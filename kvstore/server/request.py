@@ -14,19 +14,13 @@ from typing import Final, Literal, Protocol
 from kvstore.commands import registry
 from kvstore.errors import KVError, MovedAwayError, StaleAdmissionError
 from kvstore.feeds.blocking.pop_acks import Delivery
+from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
-from kvstore.service.batch_session import BatchSessionMode
+from kvstore.service.batch_session import precedes_write, tags_of
 from kvstore.service.client import Client
 from kvstore.state.batch_sessions import ResumeError
-from kvstore.state.entry_payload import (
-    IN_DATABASE,
-    NO_ENVELOPE,
-    PRECEDES_WRITE,
-    BatchTag,
-    Write,
-    with_batch_tag,
-)
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, with_batch_tag
 from kvstore.state.store import Result
 from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
 
@@ -90,7 +84,7 @@ class Request:
         # In a batch session, the tags that make its commands execute once: see ``_find_tags``.
         self.tags: Sequence[BatchTag | None] = ()
         if client.session_mode is not None and kind != "read":
-            self.tags = self._find_tags(client.session_mode)
+            self.tags = self._find_tags()
         self.size = len(argvs)  # the number of log commands, and of results
         self.size_bytes = 0  # in a batch: an upper bound on what it adds to the log
         # For a prefix of the commands; the rest have yet to run.
@@ -102,9 +96,9 @@ class Request:
         self.was_monitored = False  # already sent to MONITOR clients
         self.delivery: Delivery | None = None  # the element that a blocking pop received
 
-    def _find_tags(self, session: BatchSessionMode) -> Sequence[BatchTag | None]:
+    def _find_tags(self) -> Sequence[BatchTag | None]:
         """Return a tag for each of ``argvs``. Raises ProtocolError rather than leave a write without."""
-        return session.tags_of(self.argvs, self.client.protocol)
+        return tags_of(self.argvs, self.client.protocol)
 
     def enveloped_commands(self) -> list[Write]:
         """Return each command with its envelope, as the log and the script worker expect."""
@@ -290,7 +284,7 @@ class TransactionPipeline(Request):
         self.members = members
         self.size = sum(member.size for member in members)
 
-    def _find_tags(self, session: BatchSessionMode) -> Sequence[BatchTag | None]:
+    def _find_tags(self) -> Sequence[BatchTag | None]:
         return ()  # the members have them
 
     def enveloped_commands(self) -> list[Write]:
@@ -365,7 +359,7 @@ class Transaction(Request):
     ) -> None:
         """``exec_argv`` is the EXEC as the client sent it. In a batch session it has the tag."""
         self._exec_argv = exec_argv
-        is_kept = client.session_mode is not None and client.session_mode.precedes_write(exec_argv)
+        is_kept = client.session_mode is not None and precedes_write(exec_argv)
         kind: RequestKind = "write" if is_kept else "read"
         for each in queued:
             if "script" in each.command.flags:
@@ -380,8 +374,8 @@ class Transaction(Request):
         self.size = 1
         self.watch_failed = False  # a watched key changed, so nothing ran
 
-    def _find_tags(self, session: BatchSessionMode) -> Sequence[BatchTag | None]:
-        return session.tags_of([self._exec_argv], self.client.protocol)
+    def _find_tags(self) -> Sequence[BatchTag | None]:
+        return tags_of([self._exec_argv], self.client.protocol)
 
     def enveloped_commands(self) -> list[Write]:
         writes = [each.write for each in self.queued]

@@ -38,7 +38,7 @@ def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
     last = client.last_request
     if type(requests) in FAST_PATH_TYPES:
         last.command = requests.name  # type: ignore[attr-defined]
-    elif type(item := requests[-1]) is list:
+    elif isinstance(item := requests[-1], list):
         last.command = registry.full_command_name(item)
     last.at_s = time.monotonic()
     last.leader_changes = client.service.node.driver.leader_changes

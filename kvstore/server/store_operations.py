@@ -18,13 +18,14 @@ from typing import Final
 from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.errors import KVError, OutOfMemoryError
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.replies import OK, Argv
 from kvstore.scripts.script_request import OnDone, Outcome, ScriptRequest, StepFailedError
 from kvstore.server.admission import admit
 from kvstore.server.request import Request, Watch
 from kvstore.service.service import Service
-from kvstore.state.entry_payload import BatchTag, Write
+from kvstore.state.entry_payload import Write
 from kvstore.state.state_machine import needs_new_admission, write_results
 from kvstore.state.store import KeyValueStore, Result
 from raft.core.errors import RaftError

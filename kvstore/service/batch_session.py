@@ -27,12 +27,12 @@ from typing import Final, NamedTuple, Protocol
 
 from kvstore.commands import registry
 from kvstore.errors import BadRequestError, KVError, ProtocolError
+from kvstore.protocol.batch_tag import IS_RESP3, PRECEDES_WRITE, BatchTag, TaggedArgv, tagged
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.fast_path import FastPathGets, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
 from kvstore.state.batch_sessions import SESSION_ID_MAX
-from kvstore.state.entry_payload import IS_RESP3, PRECEDES_WRITE, BatchTag
 from kvstore.state.transactions import CommandQueue, queued_command_size_bound
 
 REQUESTS_MAX: Final = 1000  # in a batch
@@ -117,16 +117,24 @@ def _parse_header(argv: Argv) -> BatchHeader | None:
     return header if header.is_valid else None
 
 
+class ResumeRequest(list[bytes]):
+    """A valid ONCE RESUME. Unlike ONCE BATCH it is a request too, which precedes those of its batch."""
+
+    def __init__(self, header: BatchHeader, *, has_writes: bool) -> None:
+        super().__init__((b"ONCE", b"RESUME"))
+        self.header = header
+        self.has_writes = has_writes  # whether the requests that follow may change anything
+
+
 class ConnectionState(Protocol):
     """The part of ``Client`` that this module needs."""
 
     protocol: int
-    database: int
     queue: CommandQueue | None
 
 
 class BatchSessionMode:
-    """The batches of a connection that has sent ONCE HELLO."""
+    """Collects and tags the batches of a connection that has sent ONCE HELLO."""
 
     def __init__(self) -> None:
         self.is_broken = False  # by an invalid batch: the connection closes after its error
@@ -134,19 +142,6 @@ class BatchSessionMode:
         self._next_header: BatchHeader | None = None
         self._held: list[ParsedRequest] = []
         self._held_bytes = 0
-        # The batch in flight.
-        self.header = BatchHeader(0, 0, 0, 0, 0)
-        self.resume_request: Argv | None = None  # its ONCE RESUME, which is a request too
-        self._requests: Sequence[ParsedRequest] = ()  # keeps the ids in ``_positions`` unique
-        self._positions: dict[int, int] = {}  # of the requests that get a tag, by their ``id``
-        self._last_write = -1  # its position
-
-    @property
-    def has_writes(self) -> bool:
-        """Whether the batch in flight may change anything."""
-        return self._last_write >= 0
-
-    # ---- Receiving ----
 
     def parse_fast_path(
         self, client: ConnectionState, data: bytes, parse: Callable[[bytes], Sequence[list[bytes]]]
@@ -167,11 +162,12 @@ class BatchSessionMode:
             return []
         if type(requests) is FastPathGets:
             return requests
-        if type(requests) is FastPathSets and not client.database:
-            self.header, self._requests, self._positions = header, requests, {}
-            self._last_write = len(requests) - 1
+        if type(requests) is FastPathSets:
+            flags = IS_RESP3 if client.protocol == 3 else 0
+            requests.tag = BatchTag(header.session, header.batch, 0, 0, flags)
             return requests
-        self._begin(client, header, requests := [*requests])
+        requests = [*requests]
+        _tag_commands(client, header, requests)
         return requests
 
     def take(self, client: ConnectionState, items: Sequence[ParsedRequest]) -> list[ParsedRequest]:
@@ -195,16 +191,13 @@ class BatchSessionMode:
         return ready
 
     def release_held(self, client: ConnectionState) -> list[ParsedRequest]:
-        """Begin the batch with the items that have arrived, and return what is to execute."""
+        """End the batch with the items that have arrived, and return what is to execute."""
         header, items = self._next_header, self._held
         self._next_header, self._held, self._held_bytes = None, [], 0
         if header is None:
             return []
-        self._begin(client, header, items)
-        if not header.attempt:
-            return items
-        resume = self.resume_request = [b"ONCE", b"RESUME"]
-        return [resume, *items]
+        has_writes = _tag_commands(client, header, items)
+        return [ResumeRequest(header, has_writes=has_writes), *items] if header.attempt else items
 
     def _hold(
         self, client: ConnectionState, header: BatchHeader, item: ParsedRequest
@@ -222,68 +215,65 @@ class BatchSessionMode:
         self._next_header, self._held = None, []
         return ProtocolError(f"Protocol error: {reason}")
 
-    def _begin(
-        self, client: ConnectionState, header: BatchHeader, items: Sequence[ParsedRequest]
-    ) -> None:
-        """Make these the batch in flight, and find the requests that get a tag."""
-        positions: dict[int, int] = {}
-        last_write = -1
-        is_queued, exec_writes = client.queue is not None, True
-        for position, item in enumerate(items, header.position):
-            role = _role_of(item)
-            if role is _WRITE:
-                positions[id(item)], last_write, exec_writes = position, position, True
-            elif role is _READ:
-                if not is_queued:  # a transaction has one tag, that of its EXEC
-                    positions[id(item)] = position
-            elif role is _Role.MULTI and not is_queued:
-                is_queued, exec_writes = True, False
-            elif role is _Role.EXEC:
-                positions[id(item)] = position
-                last_write = position if exec_writes else last_write
-                is_queued, exec_writes = False, True
-            elif role is _Role.DISCARD:
-                is_queued, exec_writes = False, True
-        self.header, self._requests = header, items
-        self._positions, self._last_write = positions, last_write
 
-    def end(self) -> None:
-        """Forget the requests of the batch in flight, which have all been executed.
+def _tag_commands(
+    client: ConnectionState, header: BatchHeader, items: list[ParsedRequest] | list[list[bytes]]
+) -> bool:
+    """Tag the store commands of a batch up to its last write, in place. Returns whether it has one."""
+    found: list[tuple[int, _Role]] = []
+    last_write = -1
+    is_queued, exec_writes = client.queue is not None, True
+    for at, item in enumerate(items):
+        role = _role_of(item)
+        if role is _WRITE:
+            found.append((at, role))
+            last_write, exec_writes = at, True
+        elif role is _READ:
+            if not is_queued:  # a transaction has one tag, that of its EXEC
+                found.append((at, role))
+        elif role is _Role.MULTI and not is_queued:
+            is_queued, exec_writes = True, False
+        elif role is _Role.EXEC:
+            found.append((at, role))
+            last_write = at if exec_writes else last_write
+            is_queued, exec_writes = False, True
+        elif role is _Role.DISCARD:
+            is_queued, exec_writes = False, True
+    session, batch, attempt, first, _ = header
+    flags = IS_RESP3 if client.protocol == 3 else 0
+    for at, role in found:
+        argv: Argv = items[at]  # type: ignore[assignment]  # an error has no such role
+        if at <= last_write:
+            precedes = PRECEDES_WRITE if at < last_write else 0
+            items[at] = tagged(
+                argv, BatchTag(session, batch, attempt, first + at, flags | precedes)
+            )
+        elif role is not _READ:
+            items[at] = tagged(argv, None)
+    return last_write >= 0
 
-        Call it before the client can see the last reply, unless this thread reads its next batch.
-        """
-        self._requests, self._positions = (), {}
 
-    def unpack_columns(
-        self, client: ConnectionState, commands: Sequence[Argv], items: Sequence[ParsedRequest]
-    ) -> None:
-        """Let ``items`` stand for ``commands``, if those are the batch in flight in columnar form."""
-        if commands is self._requests:
-            self._begin(client, self.header, items)
+def precedes_write(argv: Argv) -> bool:
+    """Whether a write follows this store command in its batch, so that its reply must be kept."""
+    tag = argv.tag if type(argv) is TaggedArgv else None
+    return tag is not None and bool(tag.flags & PRECEDES_WRITE)
 
-    # ---- Tags ----
 
-    def precedes_write(self, item: Argv) -> bool:
-        """Whether a write follows this store request in its batch, so that its reply must be kept."""
-        return self._positions.get(id(item), REQUESTS_MAX) < self._last_write
+def tags_of(commands: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
+    """The tag of each command in session mode, or None if it needs none. Fast-path SETs have one for all.
 
-    def tags_of(self, requests: Sequence[Argv], protocol: int) -> list[BatchTag | None]:
-        """The tag of each request, or None if it needs none. Fast-path SETs have one for all.
-
-        Raises ProtocolError for a write that is not one of the batch's own argument lists.
-        """
-        session, batch, attempt, _, _ = self.header
-        flags = IS_RESP3 if protocol == 3 else 0
-        if type(requests) is FastPathSets and requests is self._requests:
-            return [BatchTag(session, batch, attempt, 0, flags)]
-        tags: list[BatchTag | None] = []
-        for argv in requests:
-            position = self._positions.get(id(argv))
-            if position is None and _role_of(argv) in (_WRITE, _Role.EXEC):
-                raise ProtocolError("a write is not part of the batch in flight")
-            if position is None or position > self._last_write:
-                tags.append(None)
-            else:
-                precedes = PRECEDES_WRITE if position < self._last_write else 0
-                tags.append(BatchTag(session, batch, attempt, position, flags | precedes))
-        return tags
+    Raises ProtocolError for a write without a tag.
+    """
+    if type(commands) is FastPathSets and commands.tag is not None:
+        return [commands.tag]
+    tags: list[BatchTag | None] = []
+    for argv in commands:
+        tag = None
+        if type(argv) is TaggedArgv:
+            tag = argv.tag
+        elif _role_of(argv) in (_WRITE, _Role.EXEC):
+            raise ProtocolError("a write is not part of a batch")
+        if tag is not None and bool(tag.flags & IS_RESP3) != (protocol == 3):
+            tag = tag._replace(flags=tag.flags ^ IS_RESP3)  # the batch had a HELLO
+        tags.append(tag)
+    return tags

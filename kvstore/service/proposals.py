@@ -12,6 +12,7 @@ from typing import Final, Literal
 
 from kvstore.errors import KVError, NotYetKnownError
 from kvstore.protocol.arguments import DATABASES
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client_pause import ClientPause
@@ -19,7 +20,6 @@ from kvstore.service.memory_limit import MemoryLimit
 from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,
-    BatchTag,
     Write,
     batch_fast_path_sets,
     batch_tagged_sets,

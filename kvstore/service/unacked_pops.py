@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.feeds.blocking.pop_acks import Delivery, PopAcks
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import reply_size_bytes
 from kvstore.service.client_socket import ClientSocket
-from kvstore.state.entry_payload import BatchTag
 from kvstore.state.unacked_pops import batch_of_delivery
 
 COUNTED_BYTES_MIN: Final = 16 * 1024  # a shorter element takes less than its connection

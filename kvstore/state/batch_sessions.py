@@ -36,9 +36,10 @@ from zlib import crc32
 
 from kvstore.data.engine.dirty_rows import DirtyTracker, SessionRow
 from kvstore.errors import KVError, OutcomeUnknownError
+from kvstore.protocol.batch_tag import IS_RESP3, BatchTag
 from kvstore.protocol.replies import Argv, Reply, reply_size_bytes
 from kvstore.protocol.resp import encode_reply
-from kvstore.state.entry_payload import IS_RESP3, BatchTag, decode_argvs, encode_argvs
+from kvstore.state.entry_payload import decode_argvs, encode_argvs
 
 # A session is dropped this long after its last command: far longer than a client tries to resume.
 BATCH_SESSION_TTL_MS: Final = 600_000

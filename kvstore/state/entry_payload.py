@@ -26,6 +26,7 @@ from itertools import accumulate, chain, pairwise, repeat
 from typing import Any, Final, NamedTuple
 
 from kvstore.protocol.arguments import DATABASES_MAX, INT64_MAX
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, SET_ARGC, FastPathSets, parse_fast_path_sets
 from kvstore.protocol.keyless_command_checks import SESSION_PREFIX_ARGS
 from kvstore.protocol.replies import Argv
@@ -35,23 +36,6 @@ from kvstore.version import ENVELOPES_LEVEL
 # seen yet.
 SessionTag = tuple[int, int, int]
 
-
-class BatchTag(NamedTuple):
-    """A command's place in a batch session: see ``kvstore/state/batch_sessions.py``."""
-
-    session: int
-    batch: int
-    attempt: int
-    position: int
-    flags: int
-
-
-# The flags of a BatchTag. Its reply is kept in RESP3;
-IS_RESP3: Final = 1
-# a write follows it in its batch, so a script's reply is kept even if the script only reads;
-PRECEDES_WRITE: Final = 2
-# it is tried for a blocked client, and does not count as executed unless it gets an element.
-IS_BLOCKING: Final = 4
 
 # Batches of fast-path SETs: the tag of each batch's first SET, and the number of its SETs.
 TaggedRuns = Sequence[tuple[BatchTag, int]]

@@ -45,6 +45,7 @@ from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
 from kvstore.data.engine.memory_constants import RECORD_OVERHEAD_BYTES
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
 from kvstore.protocol.arguments import DATABASES, parse_int
+from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
 from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import (
     NULL_ARRAY,
@@ -61,9 +62,7 @@ from kvstore.slot_map import Shard
 from kvstore.state.batch_sessions import KeptReply, encode_kept
 from kvstore.state.entry_payload import (
     BATCH_BYTES_MAX,
-    IS_BLOCKING,
     NO_ENVELOPE,
-    BatchTag,
     Envelope,
     SessionTag,
     TaggedRuns,

@@ -49,6 +49,7 @@ from kvstore.data.engine.execution_context import ExpiredKeysError
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.errors import KVError
 from kvstore.manager.ports import find_free_ports
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.replies import OK, Reply
 from kvstore.protocol.resp import encode_reply, encode_request
@@ -57,7 +58,6 @@ from kvstore.settings.address import Address
 from kvstore.state import batch_sessions, snapshots
 from kvstore.state.batch_sessions import FLOOR_ROW, BatchSession
 from kvstore.state.entry_payload import (
-    BatchTag,
     Envelope,
     decode_payload,
     decode_set_commands,

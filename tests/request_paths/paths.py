@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, suppress
-from itertools import chain
+from itertools import chain, count
 from typing import Any, ClassVar, Final
 
 from kvstore.client import KVStoreClient
@@ -24,6 +24,7 @@ from kvstore.client.login import Login
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
 from kvstore.protocol.resp import encode_request
+from kvstore.service.batch_session import REQUESTS_MAX as BATCH_REQUESTS_MAX
 from tests.request_paths.nodes import PASSWORD, Nodes
 from tests.support.cluster import ANSWER_S, LineConnection, eventually
 
@@ -32,6 +33,8 @@ Args = Sequence[str]
 LIBRARY: Final = """#!lua name=request_paths
 redis.register_function('by_path', function(keys, args) return redis.call(unpack(args)) end)"""
 SCRIPT: Final = "return redis.call(unpack(ARGV))"
+
+_batch_sessions = count(1)
 
 
 class ClosedError(KVError):
@@ -315,6 +318,50 @@ class Blocking(BasicPath):
         self.nodes.ask("XADD", key, "*", "field", value, database=self.database)
 
 
+class Once(BasicPath):
+    """In a batch session, as ``kvstore.redis`` sends it: each call of ``send`` is one batch."""
+
+    def connect(self, user: str) -> None:
+        self._session = 0
+        super().connect(user)
+        self._batch = self.ask("ONCE", "HELLO")
+        self._session = next(_batch_sessions)
+
+    def execute_all(self, requests: Sequence[Args]) -> list[Reply]:
+        size = BATCH_REQUESTS_MAX // len(self.requests(requests[0]))
+        batches = [requests[at : at + size] for at in range(0, len(requests), size)]
+        return [reply for batch in batches for reply in BasicPath.execute_all(self, batch)]
+
+    def send(self, *requests: Args) -> None:
+        if self._session:
+            self._batch += 1
+            numbers = self._session, self._batch, len(requests)
+            requests = (("ONCE", "BATCH", *map(str, numbers)), *requests)
+        super().send(*requests)
+
+
+class OnceMixed(Once, Mixed):
+    """Before a write of its batch, so that a read goes through the log."""
+
+
+class OnceTransaction(Once, Transaction):
+    """A transaction in a batch."""
+
+
+class OnceScript(Once, Script):
+    """A script in a batch."""
+
+
+class OnceBlocking(Once, Blocking):
+    """A blocking request in a batch, with the ONCE ACK that keeps a move in effect."""
+
+    def reply(self) -> Reply:
+        reply = super().reply()
+        if self._begun[0][0] == self.writes and isinstance(reply, bytes):
+            assert self.ask("ONCE", "ACK", str(self._session), str(self._batch)) == 1
+        return reply
+
+
 class PlainText(BasicPath):
     """Text, as with ``nc``. The answer is JSON."""
 
@@ -433,6 +480,12 @@ REQUEST_PATHS: Final[Sequence[tuple[type[BasicPath], str]]] = (
     (ScriptInTransaction, SECONDARY),
     (Blocking, PRIMARY),
     (Blocking, SECONDARY),
+    (Once, PRIMARY),
+    (Once, SECONDARY),
+    (OnceMixed, SECONDARY),
+    (OnceTransaction, PRIMARY),
+    (OnceScript, SECONDARY),
+    (OnceBlocking, PRIMARY),
     (PlainText, PRIMARY),
     (Http, PRIMARY),
     (Http, SECONDARY),

@@ -20,6 +20,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 from unittest.mock import patch
 
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.protocol.resp import encode_reply, encode_request
@@ -27,7 +28,6 @@ from kvstore.state import batch_sessions
 from kvstore.state.batch_sessions import BatchExpiredError, ResumeError
 from kvstore.state.entry_payload import (
     NO_ENVELOPE,
-    BatchTag,
     Envelope,
     Write,
     encode_batch,

@@ -51,8 +51,9 @@ from kvstore.feeds.blocking.pop_acks import Delivery, OnOutcome, PopAcks
 from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, clients_to_serve
 from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache
+from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
 from kvstore.protocol.replies import NULL_ARRAY, Argv
-from kvstore.state.entry_payload import IN_DATABASE, IS_BLOCKING, BatchTag, Write, with_batch_tag
+from kvstore.state.entry_payload import IN_DATABASE, Write, with_batch_tag
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import StoreMachine, needs_new_admission, write_results
 from kvstore.state.store import Result

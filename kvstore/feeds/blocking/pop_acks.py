@@ -34,8 +34,9 @@ from functools import partial
 from typing import Final, TypeVar
 
 from kvstore.commands.undo_blocking_pop import undo_pop_command
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.replies import Argv, Reply
-from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, BatchTag, Write
+from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name, delivery_owner
 from raft.core.errors import RaftError

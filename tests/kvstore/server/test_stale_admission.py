@@ -9,11 +9,11 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.errors import StaleAdmissionError
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import parse_fast_path_sets
 from kvstore.protocol.resp import encode_request
 from kvstore.state.entry_payload import (
     IN_DATABASE,
-    BatchTag,
     decode_payload,
     encode_batch,
     encode_payload,

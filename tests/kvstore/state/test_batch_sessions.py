@@ -11,13 +11,13 @@ import pytest
 from benchmarks.blocks import new_store
 from kvstore.commands.registry import required_cluster_level
 from kvstore.errors import KVError
+from kvstore.protocol.batch_tag import BatchTag
 from kvstore.protocol.fast_path import CRLF, parse_fast_path_sets
 from kvstore.protocol.resp import encode_request
 from kvstore.state import batch_sessions, memory_budget
 from kvstore.state.batch_sessions import BATCH_SESSION_TTL_MS
 from kvstore.state.entry_payload import (
     NO_ENVELOPE,
-    BatchTag,
     Envelope,
     decode_payload,
     encode_batch,

@@ -11,7 +11,8 @@ from contextlib import closing
 
 import pytest
 
-from kvstore.state.entry_payload import BatchTag, Envelope, encode_batch
+from kvstore.protocol.batch_tag import BatchTag
+from kvstore.state.entry_payload import Envelope, encode_batch
 from kvstore.state.local.local_state import LocalState
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
