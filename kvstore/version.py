@@ -61,5 +61,5 @@ MEMORY_GUARD_LEVEL: Final = 9  # entries carry the memory limit for what their c
 BATCH_SESSIONS_LEVEL: Final = 8  # ONCE, and the tags of its commands in the log
 ACL_REVISION_LEVEL: Final = 9  # the ACL revision is saved, and entries of client writes carry it
 PAUSE_LEVEL: Final = 9  # CLIENT PAUSE is replicated
-NACK_LEVEL: Final = 9  # ONCE NACK, and the undo records that batch sessions keep for it
+NACK_LEVEL: Final = 9  # ONCE NACK with its undo records; ACL rules for the new subcommands
 REDIS_8_8_LEVEL: Final = 9  # SET IFEQ ... XX, the error of DELEX IFEQ, entries-read after a trim

@@ -87,6 +87,10 @@ _COVERED: Final[Mapping[str, frozenset[str]]] = _build_rule_target_table()
 _CONTAINERS: Final = frozenset(name.partition("|")[0] for name in _COVERED if "|" in name)
 # Version 0.6.0 ignores a rule with one of these targets, and the whole selector around it.
 _NEWER_TARGETS: Final = frozenset(("@array", *map(str.lower, NEWER_COMMANDS)))
+# Version 0.7.0 does the same with these.
+_TARGETS_OF_0_8: Final = frozenset(
+    f"once|{name}" for name in ("from", "id", "nack", "nodes", "probe")
+)
 # By convention the commands of a module have a prefix with a dot: json.get, _ft.config|get.
 _MODULE_COMMAND: Final = re.compile(r"\w+\.[\w.|-]+")
 
@@ -116,6 +120,11 @@ def parse_rule(arg: bytes) -> str | None:
 def is_rule_unknown_to_0_6(rule: str) -> bool:
     """Whether a rule names something that version 0.6.0 does not know."""
     return rule[1:] in _NEWER_TARGETS or rule[1:].partition("|")[0] in _NEWER_TARGETS
+
+
+def is_rule_unknown_to_0_7(rule: str) -> bool:
+    """Whether a rule names something that version 0.7.0 does not know."""
+    return rule[1:] in _TARGETS_OF_0_8
 
 
 def simplify_rules(rules: Sequence[str]) -> tuple[str, ...]:

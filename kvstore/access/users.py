@@ -31,6 +31,7 @@ from kvstore.access.command_rules import (
     commands_allowed_by,
     is_allowed,
     is_rule_unknown_to_0_6,
+    is_rule_unknown_to_0_7,
     parse_rule,
     simplify_rules,
 )
@@ -45,7 +46,7 @@ from kvstore.protocol.glob_patterns import Matcher, compile_glob, split_at_stars
 from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
 from kvstore.protocol.replies import Argv
 from kvstore.settings.passwords import DEFAULT_USER
-from kvstore.version import NEWER_RULES_LEVEL, SELECTORS_LEVEL, USERS_LEVEL
+from kvstore.version import NACK_LEVEL, NEWER_RULES_LEVEL, SELECTORS_LEVEL, USERS_LEVEL
 
 USER_BYTES_MAX: Final = 64 * 1024  # of a user's text
 
@@ -220,11 +221,10 @@ class User:
     @property
     def level(self) -> int:
         """The cluster level from which all members understand ``stored_text``."""
-        if any(
-            is_rule_unknown_to_0_6(rule)
-            for each in (self, *self.selectors)
-            for rule in each.command_rules
-        ):
+        rules = [rule for each in (self, *self.selectors) for rule in each.command_rules]
+        if any(map(is_rule_unknown_to_0_7, rules)):
+            return NACK_LEVEL
+        if any(map(is_rule_unknown_to_0_6, rules)):
             return NEWER_RULES_LEVEL
         return SELECTORS_LEVEL if self.selectors else USERS_LEVEL
 

@@ -153,6 +153,14 @@ MUTANTS: Final = (
         "            return 1\n",
         "tests/kvstore/server/test_resume.py::test_pop_without_ack_is_requeued_and_a_late_ack_says_so",
     ),
+    Mutant(
+        "nack-requeues-twice",
+        "the undo record of an acknowledged pop outlasts its ONCE NACK",
+        "kvstore/state/store.py",
+        "        self.sessions.batches.set_settled_pop(session, 0 if is_undone else batch)\n",
+        "",
+        "tests/kvstore/state/test_batch_sessions.py::test_nack_and_unack_together_requeue_once",
+    ),
     # ---- A witness ----
     Mutant(
         "witness-votes-for-any-log",
