@@ -27,7 +27,7 @@ from tests.offered.make_names import (
 from tests.raft.support.released import RELEASED
 
 ROWS: Final = NAMES.read_text().splitlines()[1:]
-NEEDS_LIBRARIES: Final = re.compile(r"kvstore\.(django|redis\.celery)")
+NEEDS_LIBRARIES: Final = re.compile(r"kvstore\.(django|redis\.celery|redis\.rq)")
 # What was gone before this list existed, and why it can't come back. No page named any of it.
 GONE: Final = {
     r"0\.1\.0 pickle (cluster_nodes|kv_types|raft_status|raft_types)\.": "0.1.0 had no packages",
@@ -100,7 +100,7 @@ def holds(row: str) -> bool:
 @pytest.mark.slow
 @pytest.mark.parametrize("needs_libraries", [False, True])
 def test_names_of_all_releases_are_there(needs_libraries: bool) -> None:
-    for library in ("django", "celery") if needs_libraries else ():
+    for library in ("django", "celery", "rq") if needs_libraries else ():
         pytest.importorskip(library)
     rows = [row for row in ROWS if bool(NEEDS_LIBRARIES.search(row)) == needs_libraries]
 

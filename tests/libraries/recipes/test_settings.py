@@ -1,11 +1,13 @@
-"""Celery's and Django's settings as people write them. The first node is dead, and the second has TLS."""
+"""Libraries' settings as people write them. The first node is dead, and the second has TLS."""
 
 from __future__ import annotations
 
 import asyncio
 import copy
+import os
 import socket
 import ssl
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -14,16 +16,18 @@ pytest.importorskip("celery")
 
 import celery
 import redis
+import rq
 from django.core.cache.backends.redis import RedisCache
 from django_redis.cache import RedisCache as DjangoRedisCache
 from flower.utils.broker import Broker
 from kombu.utils.url import maybe_sanitize_url
 from redbeat.schedulers import get_redis
 
-from kvstore.redis import Connection
+from kvstore.redis import Connection, Redis
 from kvstore.redis.celery import Backend, Celery, Transport
 from kvstore.testing import Cluster
 from tests.libraries.recipes.servers import ADMIN_PASSWORD, secure_server
+from tests.support.program import ROOT, run_program
 
 pytestmark = [
     pytest.mark.cluster,
@@ -235,3 +239,20 @@ def test_cache_with_a_url_for_each_node_writes_and_reads(fill, make_cache, order
 def test_cache_whose_url_was_split_at_its_commas_is_refused(fill, make_cache):
     with pytest.raises(ValueError, match="put the URL in a list"):
         make_cache(fill("rediss://{login}{live},{dead}/5")).set("key", 1)
+
+
+def test_job_of_a_spawning_rq_worker_has_a_protected_client(fill, tmp_path):
+    url = fill("rediss://{login}{dead},{live}/6?ssl_ca_certs={ca}&discover=true")
+    (tmp_path / "jobs.py").write_text(
+        "import rq\ndef client(): return type(rq.get_current_job().connection).__module__"
+    )
+    command = [
+        *(sys.executable, "-m", "rq.cli", "worker", "--burst", f"--url={url}"),
+        *("--connection-class=kvstore.redis.Redis", "--worker-class=kvstore.redis.rq.SpawnWorker"),
+    ]
+
+    with Redis.from_url(url) as client:
+        job = rq.Queue(connection=client).enqueue("jobs.client")
+        run_program(command, tmp_path, {**os.environ, "PYTHONPATH": str(ROOT)})
+
+        assert job.return_value() == Redis.__module__

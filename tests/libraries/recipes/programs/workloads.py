@@ -131,8 +131,8 @@ def use_celery_tools() -> Iterator[int]:
         seen |= _http("GET", "/api/tasks?taskname=tick").keys()
         while _http("GET", "/api/tasks?taskname=tick").keys() <= seen:
             time.sleep(PAUSE_S)
-        (queue,) = _http("GET", "/api/queues/length")["active_queues"]
-        assert queue["name"] == "celery"
+        queues = _http("GET", "/api/queues/length")["active_queues"]
+        assert "celery" in [queue["name"] for queue in queues]
         yield number
 
 
