@@ -45,11 +45,9 @@ class SpawnWorker(rq.SpawnWorker):
     def find_by_key(cls, worker_key: str, connection: Any, *args: Any, **options: Any) -> Any:
         """In the job's process, the worker with a protected client in place of the plain one."""
         if _VARIABLE in os.environ and not isinstance(connection, Redis):
-            own = parse_qs(os.environ[_VARIABLE])
-            pool = ConnectionPool(
-                connection.connection_pool.connection_class,
-                **get_connection_kwargs(connection),
-                **{name: ",".join(texts) for name, texts in own.items()},
-            )
+            arguments = get_connection_kwargs(connection)
+            for name, texts in parse_qs(os.environ[_VARIABLE]).items():
+                arguments[name] = ",".join(texts)
+            pool = ConnectionPool(connection.connection_pool.connection_class, **arguments)
             connection = Redis(connection_pool=pool)
         return super().find_by_key(worker_key, connection, *args, **options)
