@@ -10,7 +10,9 @@ They run on the client's thread, and never take the store lock: a busy node must
 
 from __future__ import annotations
 
+import math
 import secrets
+import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -115,8 +117,10 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
     if found is None or found.activity.token != text:
         return []
     activity = found.activity
+    pushed_s = activity.pushed_s
+    push_age_ms = -1 if pushed_s is None else math.ceil((time.monotonic() - pushed_s) * 1000)
     # In this order, a reply that is produced meanwhile shows in one of the two.
-    return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes]
+    return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
 
 
 def _nodes(client: Client, argv: Argv) -> Reply:

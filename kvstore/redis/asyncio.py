@@ -51,6 +51,9 @@ __all__ = [
 ]
 
 
+_TIMEOUT_CANCELS: Final = sys.version_info < (3, 11, 3)  # see ``_run_step``
+
+
 class _TimedReader(asyncio.StreamReader):
     """A stream with a timeout like a socket's: it limits each wait for more bytes, not a reply.
 
@@ -84,17 +87,27 @@ class _TimedReader(asyncio.StreamReader):
             raise redis.TimeoutError("no data")
 
 
-async def _keeping_cancellation(awaitable: Awaitable[None]) -> None:
-    """Await one of redis-py's steps. Its ``wait_for`` can swallow a cancellation before 3.12."""
+async def _run_step(step: Awaitable[Any]) -> Any:
+    """Await a step that uses redis-py's timeouts, and raise CancelledError only if it was cancelled.
+
+    Before Python 3.12, ``wait_for`` can swallow a cancellation. Before 3.11.3, a timeout in a task
+    that has caught one ends in another.
+    """
     task = asyncio.current_task()
-    count = task.cancelling() if task else 0
+    assert task is not None
+    count = task.cancelling()
     try:
-        await awaitable
+        result = await step
+    except CancelledError:
+        if _TIMEOUT_CANCELS and 0 < task.cancelling() <= count:
+            raise redis.TimeoutError("timed out") from None
+        raise
     except Exception:
-        if not (task and task.cancelling() > count):
+        if task.cancelling() <= count:
             raise
-    if task and task.cancelling() > count:
+    if task.cancelling() > count:
         raise CancelledError
+    return result
 
 
 class Connection(FailoverConnection, redis.asyncio.Connection):
@@ -165,10 +178,12 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
         if options or timeout is not None or not (self._is_ready and session.in_flight):
             return await self._read_with_options(disable_decoding, timeout, options)
         started_s, failure, self._silence = now_s(), None, None
+        closes = self._closes
         try:
-            reply = session.on_reply(
-                await super().read_response(disable_decoding, disconnect_on_error=False)
-            )
+            reply = await super().read_response(disable_decoding, disconnect_on_error=False)
+            if closes != self._closes:  # the request has gone with the connection
+                raise self._closed_error()
+            reply = session.on_reply(reply)
             if reply is not PENDING and (session.in_flight or not session.queued):
                 return reply
         except BaseException as error:  # noqa: BLE001 - ``_read`` handles or raises it
@@ -229,7 +244,7 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
                 self._silence = None
 
     async def _io_connect(self) -> None:
-        await _keeping_cancellation(super().connect())
+        await _run_step(super().connect())
 
     async def _io_disconnect(self) -> None:
         await self.disconnect(nowait=True)
@@ -239,8 +254,8 @@ class Connection(FailoverConnection, redis.asyncio.Connection):
 
     async def _io_probe(self, probe: Any, request: bytes, timeout_s: float) -> Any:
         probe.socket_timeout = probe.socket_connect_timeout = timeout_s
-        await _keeping_cancellation(probe.send_packed_command([request]))
-        return await probe.read_response()
+        await _run_step(probe.send_packed_command([request]))
+        return await _run_step(probe.read_response())
 
     async def _io_close_probe(self, probe: Any) -> None:
         await probe.disconnect(nowait=True)
@@ -308,8 +323,8 @@ class _Pipeline(redis.asyncio.client.Pipeline):
         call = Call()
         try:
             return await super().execute(raise_on_error)
-        except BaseException:
-            requeue(call)
+        except BaseException as error:
+            requeue(call, error)
             raise
 
 
@@ -328,13 +343,14 @@ class Redis(redis.asyncio.Redis):
         call = Call()
         try:
             return await super().execute_command(*args, **options)
-        except BaseException:
-            requeue(call)
+        except BaseException as error:
+            requeue(call, error)
             raise
 
     def pipeline(self, *args: Any, **options: Any) -> redis.asyncio.client.Pipeline:
         pipeline = super().pipeline(*args, **options)
-        pipeline.__class__ = _Pipeline
+        if type(pipeline) is redis.asyncio.client.Pipeline:  # and not that of another base class
+            pipeline.__class__ = _Pipeline
         return pipeline
 
     @classmethod

@@ -106,10 +106,12 @@ class Connection(FailoverConnection, redis.Connection):
         if options or not (self._is_ready and session.in_flight) or self._unsent:
             return self._read_with_options(disable_decoding, options)
         started_s, failure, self._silence = now_s(), None, None
+        closes = self._closes
         try:
-            reply = session.on_reply(
-                super().read_response(disable_decoding, disconnect_on_error=False)
-            )
+            reply = super().read_response(disable_decoding, disconnect_on_error=False)
+            if closes != self._closes:  # the request has gone with the connection
+                raise self._closed_error()
+            reply = session.on_reply(reply)
             if reply is not PENDING and (session.in_flight or not session.queued):
                 return reply
         except BaseException as error:  # noqa: BLE001 - ``_read`` handles or raises it
@@ -267,8 +269,8 @@ class _Pipeline(redis.client.Pipeline):
         call = Call()
         try:
             return super().execute(raise_on_error)
-        except BaseException:
-            requeue(call)
+        except BaseException as error:
+            requeue(call, error)
             raise
 
 
@@ -289,13 +291,14 @@ class Redis(redis.Redis):
         call = Call()
         try:
             return super().execute_command(*args, **options)
-        except BaseException:
-            requeue(call)
+        except BaseException as error:
+            requeue(call, error)
             raise
 
     def pipeline(self, *args: Any, **options: Any) -> redis.client.Pipeline:
         pipeline = super().pipeline(*args, **options)
-        pipeline.__class__ = _Pipeline
+        if type(pipeline) is redis.client.Pipeline:  # and not that of another base class
+            pipeline.__class__ = _Pipeline
         return pipeline
 
     @classmethod

@@ -255,6 +255,8 @@ class FailoverConnection:
         The subclass may have tried already, and got a ``failure``, or a ``reply`` that ends a batch.
         """
 
+        close_count = self._closes
+
         async def read_reply() -> Any:
             nonlocal failure
             first, failure = failure, None
@@ -263,6 +265,7 @@ class FailoverConnection:
             except exceptions.ResponseError as error:
                 self._on_heard()
                 received = self._error_reply(error)
+            self._check_not_closed(close_count)  # the request has gone with the connection
             self._outage = None
             return self._session.on_reply(received)
 
@@ -338,7 +341,7 @@ class FailoverConnection:
         # The grace period grows with each new connection, in case the link is merely slow.
         grace_s = 0.4 * self._options.silence_s * self._grace_factor()
         awaits_reply = self._session.is_reply_due or not self._is_ready
-        return Silence(awaits_reply=awaits_reply, grace_s=grace_s)
+        return Silence(self._heard_s, awaits_reply=awaits_reply, grace_s=grace_s)
 
     def _grace_factor(self) -> int:
         return 1 << (self._outage.dead_connections if self._outage else 0)
@@ -348,10 +351,11 @@ class FailoverConnection:
             return silence.is_dead
         # Without a report, a slow request looks the same. To resume it is safe, but costs time.
         waited_s = now_s() - silence.started_s
-        if self._is_ready:
-            limit_s = self._options.failover_s * self._grace_factor()
-            return waited_s >= limit_s and not self._session.is_blocked
-        return waited_s >= self._options.silence_s * self._grace_factor() and not self._token
+        limit_s = self._options.failover_s
+        if not (self._is_ready or self._token):  # it has yet to answer HELLO
+            limit_s = self._options.silence_s
+        may_block = self._is_ready and self._session.is_blocked
+        return waited_s >= limit_s * self._grace_factor() and not may_block
 
     async def _probe_node(self, silence: Silence, deadline: Deadline) -> None:
         """Raise unless the node says, on a second connection, that it can serve."""
@@ -368,7 +372,7 @@ class FailoverConnection:
         request, asked = _READ if needs_majority else HELLO, list[Silence]()
         if self._token:
             request, asked = probes.begin(needs_majority=needs_majority)
-        reply = None
+        reply, asked_s = None, now_s()
         try:
             reply = await self._step(partial(self._send_probe, request), deadline)
         except (exceptions.RedisError, OSError) as error:
@@ -378,7 +382,7 @@ class FailoverConnection:
                 raise exceptions.TimeoutError("the node is silent") from None
             if not (is_refusal(error) or "max number of clients" in str(error)):
                 raise NodeUnavailableError(str(error)) from None
-        probes.on_reply(asked, reply, needs_majority=needs_majority)
+        probes.on_reply(asked, asked_s, reply, needs_majority=needs_majority)
 
     async def _send_probe(self, request: bytes, timeout_s: float) -> Any:
         """The reply, on the probe connection. That is kept only after a success."""

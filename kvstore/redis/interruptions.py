@@ -7,18 +7,18 @@ after an error calls ``raise_interruption`` first.
 
 from __future__ import annotations
 
-from types import TracebackType
+import re
+import ssl
+from types import FrameType, TracebackType
 from typing import Final
 
 from redis import RedisError
 
-_ASYNCIO_MODULES: Final = ("asyncio.", "async_timeout.", "uvloop.")
+_CLIENT_MODULES: Final = ("kvstore.redis.", "redis.")
+_GREENLET_MODULES: Final = ("gevent.", "eventlet.")
 # The modules that run during a call, and whose exceptions are about the connection.
-_IO_MODULES: Final = (
-    *_ASYNCIO_MODULES,
-    *("kvstore.redis.", "redis.", "socket.", "ssl.", "select.", "selectors.", "encodings."),
-    *("contextlib.", "concurrent.", "gevent.", "eventlet."),
-)
+_IO_MODULES: Final = (*_CLIENT_MODULES, "asyncio.", "socket.", "ssl.", "encodings.")
+_SOCKET_TIMEOUT: Final = re.compile(r"(.*The \w+ operation )?timed out")
 
 
 def find_interruption(error: BaseException) -> BaseException | None:
@@ -27,7 +27,7 @@ def find_interruption(error: BaseException) -> BaseException | None:
         return error
     each: BaseException | None = error
     while each is not None and (traceback := each.__traceback__) is not None:
-        if each is not error and not _module_of(traceback).startswith(_IO_MODULES):
+        if each is not error and not _module_of(traceback).startswith(_CLIENT_MODULES):
             break  # the application was handling it when it made the call
         if _is_from_application(each, traceback):
             return each
@@ -48,7 +48,8 @@ def raise_if_swallowed(error: BaseException | None) -> None:
     """
     if error is None or (traceback := error.__traceback__) is None:
         return
-    if traceback.tb_frame.f_code.co_name in ("get_connection", "ensure_connection"):
+    is_pool = traceback.tb_frame.f_code.co_name in ("get_connection", "ensure_connection")
+    if is_pool and _module_of(traceback).startswith("redis."):
         interruption = find_interruption(error)
         if isinstance(interruption, OSError):
             raise interruption
@@ -57,16 +58,29 @@ def raise_if_swallowed(error: BaseException | None) -> None:
 def _is_from_application(error: BaseException, traceback: TracebackType) -> bool:
     if isinstance(error, RedisError) or not isinstance(error, Exception):
         return False  # asyncio's timeouts follow a CancelledError
-    if isinstance(error, OSError) and error.errno and not isinstance(error, TimeoutError):
-        return False  # from a system call, whoever has wrapped it
-    while traceback.tb_next is not None:
-        traceback = traceback.tb_next
+    while (inner := traceback.tb_next) is not None:
+        if _is_signal_handler(inner, traceback.tb_frame):
+            return True
+        traceback = inner
     module = _module_of(traceback)
-    if not module.startswith(_IO_MODULES):
-        return True  # a signal handler has a frame of its own
-    # An exception that is thrown into a greenlet or a thread has none.
-    is_timeout = isinstance(error, TimeoutError)
-    return is_timeout and not (module.startswith(_ASYNCIO_MODULES) or "timed out" in str(error))
+    if not isinstance(error, OSError):
+        return not module.startswith(_IO_MODULES)
+    if error.errno or isinstance(error, ssl.SSLError):
+        return False
+    if module.startswith(_GREENLET_MODULES):  # where a greenlet gets what is thrown into it
+        return not _SOCKET_TIMEOUT.fullmatch(str(error))
+    # One that is thrown into a thread has no arguments. Nor have asyncio's timeouts.
+    return not (error.args or module.startswith(("asyncio.", "async_timeout.")))
+
+
+def _is_signal_handler(traceback: TracebackType, caller: FrameType) -> bool:
+    """Whether this function was given the frame that it has interrupted."""
+    if _module_of(traceback).startswith(_IO_MODULES):
+        return False
+    return any(
+        value is caller or (type(value) is tuple and any(each is caller for each in value))
+        for value in traceback.tb_frame.f_locals.values()
+    )
 
 
 def _module_of(traceback: TracebackType) -> str:

@@ -90,7 +90,10 @@ def login_options(options: dict[str, Any]) -> dict[str, Any]:
     login = {name: value for name, value in options.items() if name.startswith("ssl_")}
     login |= {name: options[name] for name in ("username", "password") if options.get(name)}
     if (provider := options.get("credential_provider")) is not None:
-        login["credential_provider"] = _BlockingCredentials(provider)
+        is_blocking = isinstance(provider, _BlockingCredentials)
+        login["credential_provider"] = provider if is_blocking else _BlockingCredentials(provider)
+    if (log_in := options.get("redis_connect_func")) and not inspect.iscoroutinefunction(log_in):
+        login["redis_connect_func"] = log_in
     return login
 
 

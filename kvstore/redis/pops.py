@@ -18,7 +18,7 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any, Final
 
-from redis import RedisError
+from redis import RedisError, ResponseError
 
 from kvstore.redis.commands import pack
 
@@ -50,11 +50,13 @@ class Call(list[Pop]):
 _current_call: Final[ContextVar[weakref.ref[Call] | None]] = ContextVar("call", default=None)
 
 
-def requeue(pops: Iterable[Pop]) -> None:
+def requeue(pops: Iterable[Pop], error: BaseException | None = None) -> None:
     """Requeue these elements in the background, so that the caller's exception is not delayed.
 
     The thread is no daemon: a process that ends on the exception waits for it.
     """
+    if isinstance(error, ResponseError):
+        return  # as in redis-py, one command's error reply undoes no other command of a pipeline
     if due := [pop for pop in pops if not pop.is_requeued]:
         with suppress(RuntimeError):  # the interpreter is shutting down
             threading.Thread(

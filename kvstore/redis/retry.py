@@ -64,7 +64,7 @@ class GuardedRetry:
         """End a call that has raised. Returns the connection if it must be closed."""
         session, connection = self._session, self._connection()
         if session.batch_count != batch_count:
-            requeue(session.pops)
+            requeue(session.pops, error)
         # A subscriber counts no replies, and reads on after an interruption, as in redis-py.
         if connection is None or connection._is_subscriber():
             return None

@@ -4,6 +4,7 @@ A probe on a second connection shows that the node works. It also asks what the 
 silent connection of this process, so a thousand blocked clients need no more probes than one.
 
 Rule 1: a connection is dead if its node owes it nothing, twice in a row, while the client waits.
+A subscriber's is dead if its node has sent a message that does not arrive.
 Rule 2: every byte that arrives ends the silence.
 """
 
@@ -21,20 +22,20 @@ TOKENS_MAX: Final = 10_000  # in one probe
 class Silence:
     """What the probes have said about one connection since a byte last arrived on it."""
 
-    def __init__(self, *, awaits_reply: bool, grace_s: float) -> None:
-        self.started_s = now_s()
+    def __init__(self, started_s: float, *, awaits_reply: bool, grace_s: float) -> None:
+        self.started_s = started_s
         self.has_report = False
         self.is_dead = False
         self._awaits_reply = awaits_reply  # a subscriber does not
         self._grace_s = grace_s  # for bytes that are in flight
-        self._counters: tuple[int, int] | None = None  # bytes that the node has received and sent
+        self._received_bytes: int | None = None  # by the node
         self._suspect_since_s: float | None = None
 
     @property
     def is_suspect(self) -> bool:
         return self._suspect_since_s is not None
 
-    def add(self, report: list[int] | None) -> None:
+    def add(self, report: list[int] | None, asked_s: float) -> None:
         """Take this connection's item of a reply to ONCE PROBE."""
         if report is None:  # a load balancer has led the probe to another node
             return
@@ -42,15 +43,14 @@ class Silence:
         if not report:  # the node has closed the connection, and that news was lost
             self._suspect()
             return
-        is_executing, received_bytes, sent_bytes = report
-        previous = self._counters or (received_bytes, sent_bytes)
-        self._counters = received_bytes, sent_bytes
+        is_executing, received_bytes, _, push_age_ms = report
+        previous_bytes, self._received_bytes = self._received_bytes, received_bytes
         if self._awaits_reply:
-            if is_executing or received_bytes != previous[0]:  # a long request may be arriving
+            if is_executing or received_bytes != previous_bytes:  # a long request may be arriving
                 self._suspect_since_s = None
             if not is_executing:
                 self._suspect()
-        elif self.is_suspect or sent_bytes != previous[1]:
+        elif push_age_ms >= 0 and asked_s - push_age_ms / 1000 > self.started_s:
             self._suspect()
 
     def _suspect(self) -> None:
@@ -83,8 +83,10 @@ class Probes:
         request = pack(b"ONCE", b"PROBE", mode, *(token for token, _ in asked))
         return request, [silence for _, silence in asked]
 
-    def on_reply(self, asked: list[Silence], reply: Any, *, needs_majority: bool) -> None:
+    def on_reply(
+        self, asked: list[Silence], asked_s: float, reply: Any, *, needs_majority: bool
+    ) -> None:
         self._answered_s[needs_majority] = now_s()
         if isinstance(reply, list):
             for silence, report in zip(asked, reply, strict=False):
-                silence.add(report)
+                silence.add(report, asked_s)

@@ -41,12 +41,13 @@ class LastRequest:
 class Activity:
     """What ONCE PROBE reports about a connection. Any thread may read it."""
 
-    __slots__ = ("is_executing", "received_bytes", "sent_bytes", "token")
+    __slots__ = ("is_executing", "pushed_s", "received_bytes", "sent_bytes", "token")
 
     def __init__(self) -> None:
         self.token = b""  # set by ONCE ID
         # Whether the node owes a reply that it has not produced yet.
         self.is_executing: Callable[[], bool] = lambda: False
+        self.pushed_s: float | None = None  # when it was last given a push message
         self.received_bytes = 0
         self.sent_bytes = 0  # counted when they are produced, which may be long before they leave
 
@@ -250,6 +251,7 @@ class Client:
         """Queue a push message without blocking."""
         assert self.output_buffer is not None
         self.activity.sent_bytes += len(message)
+        self.activity.pushed_s = time.monotonic()
         self.output_buffer.push(message)
 
     def record_write(self, index: int) -> None:

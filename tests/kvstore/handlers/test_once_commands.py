@@ -50,7 +50,7 @@ class Probed:
 
         def probe() -> Any:
             [[found]] = self.prober.ask(f"ONCE PROBE {mode} {self.token}")
-            return found if holds(*found) else None
+            return found if holds(*found[:3]) else None
 
         return eventually(probe, "the expected activity")
 

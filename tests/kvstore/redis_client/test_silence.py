@@ -19,7 +19,7 @@ from kvstore.testing import Cluster
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 SILENCE_S = 0.2
-IDLE, BUSY, GONE = [0, 10, 10], [1, 10, 10], []
+IDLE, BUSY, GONE = [0, 10, 10, -1], [1, 10, 10, -1], []
 
 
 # ---- Without I/O ----
@@ -50,32 +50,33 @@ def clock(monkeypatch):
         (True, [IDLE, IDLE], True),
         (True, [GONE, GONE], True),
         (True, [BUSY, BUSY, BUSY], False),
-        (True, [BUSY, [0, 10, 20], [0, 10, 20]], True),
+        (True, [BUSY, [0, 10, 20, -1], [0, 10, 20, -1]], True),
         (True, [IDLE, BUSY, IDLE], False),
-        (True, [IDLE, [0, 20, 10], [0, 30, 10]], False),  # a long request is arriving
+        (True, [IDLE, [0, 20, 10, -1], [0, 30, 10, -1]], False),  # a long request is arriving
         (True, [None, None, None], False),  # another node behind a load balancer
         (False, [IDLE, IDLE, IDLE], False),  # a subscriber without messages
-        (False, [IDLE, [0, 10, 20], [0, 10, 20]], True),
+        (False, [[0, 10, 20, 1500], [0, 10, 20, 2500]], False),  # its last message has arrived
+        (False, [[0, 10, 20, 500], [0, 10, 20, 1500]], True),
         (False, [GONE, GONE], True),
     ],
 )
 def test_connection_is_dead_if_its_node_owes_it_nothing(clock, awaits_reply, reports, is_dead):
-    watched = Silence(awaits_reply=awaits_reply, grace_s=1)
+    watched = Silence(0, awaits_reply=awaits_reply, grace_s=1)
     for report in reports:
         clock.time_s += 1
-        watched.add(report)
+        watched.add(report, clock())
 
     assert watched.is_dead is is_dead
 
 
 def test_one_probe_asks_about_all_silent_connections(clock):
     probes = Probes()
-    first, second = (Silence(awaits_reply=True, grace_s=1) for _ in range(2))
+    first, second = (Silence(0, awaits_reply=True, grace_s=1) for _ in range(2))
     probes.ask_about(b"first", first)
     probes.ask_about(b"second", second)
 
     _, asked = probes.begin(needs_majority=False)
-    probes.on_reply(asked, [BUSY, IDLE], needs_majority=False)
+    probes.on_reply(asked, 0, [BUSY, IDLE], needs_majority=False)
 
     assert (first.is_suspect, second.is_suspect) == (False, True)
     assert probes.begin(needs_majority=False)[1] == []
@@ -147,8 +148,11 @@ def test_subscriber_notices_that_messages_go_to_a_dead_connection(connect, proxy
     assert pubsub.get_message(timeout=WAIT_TIMEOUT_S)["type"] == "subscribe"
     proxy.forget_connections()
 
+    # The node's time for a message is a lower bound, so let it differ from that of the last byte.
+    assert pubsub.get_message(timeout=SILENCE_S / 2) is None
+    direct.publish("news", "lost")
     while (message := pubsub.get_message(timeout=0.05)) is None:
-        direct.publish("news", "lost")
+        pass
     assert message["type"] == "subscribe"
 
 
