@@ -12,6 +12,7 @@ import socket
 import ssl
 import time
 from contextlib import suppress
+from difflib import get_close_matches
 from queue import Empty
 from typing import Any, Final
 
@@ -68,6 +69,8 @@ def _apply_urls(client: Any) -> None:
         options = own_options(client.transport_options, given, {"nodes": others})
         given = {name: value for name, value in given.items() if name not in OWN_OPTIONS}
         if unknown := sorted(given.keys() - client._initial_params.keys()):
+            if meant := get_close_matches(unknown[0], OWN_OPTIONS, cutoff=0.85):
+                raise ValueError(f"unknown option {unknown[0]}: did you mean {meant[0]}?")
             raise ValueError(f"give {', '.join(unknown)} in broker_transport_options, not the URL")
         if isinstance(client.ssl, dict):
             given["ssl"] = {**client.ssl, **given.get("ssl", {})}
