@@ -10,6 +10,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from importlib.util import find_spec
+from pathlib import Path
 
 import psutil
 import pytest
@@ -20,6 +21,7 @@ from kvstore.client.login import Login
 from kvstore.manager.node_client import use_login
 from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
+from tests.support.times import TimeRecorder
 
 # Nodes that compile their source at each start would take twice as long.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -86,6 +88,12 @@ def has_no_login() -> Iterator[None]:
     """The manager's functions remember their login for the whole process."""
     yield
     use_login(Login())
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Record times if ``KV_TEST_TIMES`` names a file. A pytest that a test starts counts for that test."""
+    if (times := os.environ.get("KV_TEST_TIMES")) and "PYTEST_CURRENT_TEST" not in os.environ:
+        config.pluginmanager.register(TimeRecorder(Path(times).absolute()))
 
 
 def pytest_collection_finish() -> None:
