@@ -305,8 +305,9 @@ class BatchSessions:
         The undo record of the previous pop is discarded.
         """
         if session := self._sessions.get(session_id):
+            self._discard_undo_record(session)  # first: a save in progress needs the old row
             session.settled_pop = batch
-            self._discard_undo_record(session)
+            self._update_hash(session)
 
     def keep_undo_record(
         self, session_id: int, record: bytes, now_ms: int, *, bytes_max: int | None
@@ -321,6 +322,7 @@ class BatchSessions:
         room_bytes = min(UNDO_RECORDS_BYTES_MAX, bytes_max or math.inf) - len(record)
         while self._with_undo_record and self._undo_records_bytes > room_bytes:
             self._discard_undo_record(next(iter(self._with_undo_record.values())))
+        self._dirty.touch(FLOOR_ROW + session_id)
         session.undo_record = record
         self._with_undo_record[session_id] = session
         self._undo_records_bytes += len(record)

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import struct
+from contextlib import nullcontext
 from pathlib import Path
+from random import Random
 from zlib import crc32
 
 import pytest
@@ -30,6 +32,7 @@ from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import PROGRAM
 from tests.kvstore.commands.test_undo_blocking_pop import BEFORE, TAKES, contents
 from tests.support.states import flush, load, open_db, read_one
+from tests.support.stored_rows import StoredRows
 
 NOW = 1_700_000_000_000
 FIRST = NOW * 10**6
@@ -318,3 +321,42 @@ def test_ack_below_level_9_leaves_the_state_of_version_0_7():
     assert node.store.sessions.batches.hash == crc32(head)
     assert required_cluster_level(b"ONCE ACK 1 1".split()) == 8
     assert required_cluster_level(b"once nack 1 1".split()) == 9
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_save_has_the_sessions_as_they_were_when_it_began(seed, monkeypatch):
+    """Every change of a session must be announced before it is made, or a restart finds damage."""
+    monkeypatch.setattr(batch_sessions, "UNDO_RECORDS_BYTES_MAX", 200)
+    node, stored, random = Node(), StoredRows(), Random(seed)
+    node.write([b"RPUSH", b"q", *[b"x" * 50] * 60])
+    batches, pops = dict.fromkeys((1, 2, 3), 0), dict.fromkeys((1, 2, 3), FIRST)
+
+    def step():
+        session = random.choice([*batches])
+        batch = batches[session] = batches[session] + 1
+        pop = pops[session]
+        match random.choice(["pop", "pop", "ack", "ack", "nack", "unack", "fence", "expire"]):
+            case "pop":
+                pop = pops[session] = FIRST + batch
+                node.do(f"DELIVER {session}{batch}:{session}:{pop} BLPOP q 0", session, batch)
+            case "ack":
+                node.do(f"ONCE ACK {session} {pop}", session, batch)
+            case "nack":
+                node.write([b"ONCE", b"NACK", *numbers(session, pop)])
+            case "unack":
+                node.write(
+                    [b"UNACK", *numbers(session, FIRST + batch, 0, pop), b"LPUSH", b"q", b"x"]
+                )
+            case "fence":
+                node.fence(session, batch)
+            case _:
+                node.now_ms += BATCH_SESSION_TTL_MS // 3
+
+    for _ in range(30):
+        begun = node.store.begin_flush()
+        for _ in range(random.randint(1, 3)):
+            step()
+        stored = stored.with_slices(begun, begun.slices(nullcontext(), rows_max=1))
+        node.store.end_flush(saved=True)
+
+        assert stored.load(1).state_hash == stored.state_hash
