@@ -1,6 +1,6 @@
 """The SCRIPT command, and helpers that run a request in the script worker synchronously.
 
-EVAL, EVALSHA and FCALL take the normal request path: ``kvstore/server/store_operations.py``.
+EVAL, EVALSHA and FCALL take the normal request path: ``kvstore/server/engine.py``.
 """
 
 from __future__ import annotations

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from functools import partial
-from queue import SimpleQueue
 
 
 class WriteGate:
@@ -25,11 +23,6 @@ class WriteGate:
             if self.is_closed:
                 self._deferred.append(propose)
             return self.is_closed
-
-    def wait_until_open(self) -> None:
-        opened: SimpleQueue[None] = SimpleQueue()
-        if self.defer_if_closed(partial(opened.put, None)):
-            opened.get()
 
     def close(self) -> None:
         with self._lock:

@@ -11,35 +11,28 @@ import itertools
 import math
 import time
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
 from kvstore.commands.dispatch import simple_request_kind
 from kvstore.commands.registry import SPECS_BY_NAME
-from kvstore.errors import KVError, NoPrimaryError, from_raft
+from kvstore.errors import KVError
 from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
-from kvstore.scripts.script_request import Outcome
-from kvstore.server import request_stats, store_operations
+from kvstore.server import request_stats
 from kvstore.server.admission import admit
-from kvstore.server.connection import (
-    LOOP_REQUEST_BYTES_MAX,
-    RECEIVE_BYTES,
-    Connection,
-    ConnectionState,
-)
+from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, RECEIVE_BYTES, Connection
+from kvstore.server.engine import Attempt, clock_entry_for, track_reads
 from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, next_request
 from kvstore.server.request import Request
-from kvstore.server.retrying_runner import BLOCKING_ARGS_MAX, PRIMARY_WAIT_S
-from kvstore.server.store_operations import ReadRetryReason
+from kvstore.server.retrying_runner import BLOCKING_ARGS_MAX, final_error
 from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.state.transactions import queued_command_size_bound
 from raft.core.entries import DATA_BYTES_MAX
-from raft.core.errors import AskAgainError, OutdatedError, RaftError
-from raft.requests.pending import PendingRequest
+from raft.core.errors import AskAgainError
 
 # A whole batch must fit in one message to the primary. A request on the fast path came from one recv.
 _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // LOOP_REQUEST_BYTES_MAX
@@ -47,7 +40,6 @@ _ALWAYS_FITTING_COUNT: Final = DATA_BYTES_MAX // LOOP_REQUEST_BYTES_MAX
 # arrival. If the network alone takes longer than the second time, it waits only that.
 LATE_S: Final = 0.1
 DISTANT_LATE_S: Final = 0.003
-_BATCHED: Final = ConnectionState.BATCHED
 
 
 class Batch:
@@ -87,7 +79,7 @@ class Batch:
         if client.cache is not None and client.cache.mode.no_loop:
             may_join = False  # NOLOOP needs the client's writes in entries of their own
         if may_join and client.queue is None and self._try_add_fast_path(connection, commands):
-            connection.state = _BATCHED
+            connection.transition("begin_batch")
             return True
         connection.items += commands
         return may_join and self._try_add_admitted(connection)
@@ -107,10 +99,9 @@ class Batch:
         if kind == "read":
             if self._fast_reads_allowed is None:
                 self._fast_reads_allowed = self._service.store.migrated_error is None
-            is_stale = client.is_readonly and connection.executor.runner.allows_stale_reads
-            if is_stale or not self._fast_reads_allowed:
+            if (client.is_readonly and client.allows_stale_reads) or not self._fast_reads_allowed:
                 return False
-            self._add_read(connection, request)
+            self._add_read(request)
             return True
         if not is_fast_path and request.size > 1:
             pipeline = self._service.blocked_clients.pipeline_splitter(client.database)
@@ -119,7 +110,7 @@ class Batch:
         if self._fast_writes_allowed is None:
             self._fast_writes_allowed = self._service.allows_fast_path_writes()
         if self._fast_writes_allowed:
-            self._add_write(connection, request)
+            self._add_write(request)
         return self._fast_writes_allowed
 
     def _try_add_admitted(self, connection: Connection) -> bool:
@@ -144,40 +135,41 @@ class Batch:
         # The client's thread reads a long pipeline in larger pieces, and makes fewer requests of it.
         if request is None or (end < len(items) and connection.has_partial_request):
             return False
-        if not _can_run_on_loop(connection, request):
+        if not _can_run_on_loop(request):
             return False
         request.reply_target = connection
-        connection.items, connection.state = items[end:], _BATCHED
+        connection.items = items[end:]
+        connection.transition("begin_batch")
         if request.kind == "wait":
-            connection.start_blocking(request)
+            Attempt([request], partial(_answer, time.monotonic())).start()
         elif request.kind == "read":
-            self._add_read(connection, request)
+            self._add_read(request)
         elif request.kind == "write":
-            self._add_write(connection, request)
+            self._add_write(request)
         else:
-            connection.executor.track_reads(request)
+            track_reads(request)
             self._scripts.append(request)
         return True
 
-    def _add_write(self, connection: Connection, request: Request) -> None:
+    def _add_write(self, request: Request) -> None:
         if request.client.cache is not None:
-            connection.executor.track_reads(request)
-        ack_before_apply = self._is_async and connection.executor.can_ack_before_apply(request)
-        self._writes.setdefault(ack_before_apply, []).append(request)
+            track_reads(request)
+        request.ack_before_apply = self._is_async and request.can_ack_before_apply()
+        self._writes.setdefault(request.ack_before_apply, []).append(request)
 
-    def _add_read(self, connection: Connection, request: Request) -> None:
+    def _add_read(self, request: Request) -> None:
         """Queue a read, after any blocked clients that are being served from its keys."""
         blocked_clients = self._service.blocked_clients
         if blocked_clients.has_pops_in_flight:
-            read = partial(self._queue_read, connection, request)
+            read = partial(self._queue_read, request)
             blocked_clients.call_after_pops(request.commands_with_databases(), read)
         else:
-            self._queue_read(connection, request)
+            self._queue_read(request)
 
-    def _queue_read(self, connection: Connection, request: Request) -> None:
+    def _queue_read(self, request: Request) -> None:
         client = request.client
         if client.cache is not None:
-            connection.executor.track_reads(request)
+            track_reads(request)
         forward_to_leader = client.is_readonly or client.is_served_by_any_node
         self._reads.setdefault(forward_to_leader, []).append(request)
 
@@ -191,24 +183,25 @@ class Batch:
     def start(self) -> float | None:
         """Submit the collected reads, writes and scripts. Returns the seconds until more are due.
 
-        Continues in ``_finish_reads``, ``_finish_writes`` and ``_finish_script``. Requests that
-        Raft refuses go back to their clients' threads.
+        Continues in ``_answer``.
         """
         self._fast_reads_allowed = self._fast_writes_allowed = None
         if self._leader_changes != self._service.node.driver.leader_changes:
             self._leader_changes = self._service.node.driver.leader_changes
             for ack_before_apply in [*self._writes]:
-                self._requeue_writes(self._writes.pop(ack_before_apply), ack_before_apply)
+                self._requeue_writes(self._writes.pop(ack_before_apply))
         now_s = time.monotonic()
         for forward_to_leader in [*self._reads]:
             if now_s < self._reads_in_flight.get(forward_to_leader, -math.inf) + LATE_S:
                 continue
             self._reads_in_flight[forward_to_leader] = now_s
-            self._start_reads(self._reads.pop(forward_to_leader), forward_to_leader, now_s)
-        gate, late_s = self._service.scripts.gate, LATE_S
+            on_done = partial(self._on_reads_done, forward_to_leader, now_s)
+            Attempt(self._reads.pop(forward_to_leader), on_done).start()
+        late_s = LATE_S
         for ack_before_apply in [*self._writes]:
             if (began_s := self._writes_in_flight.get(ack_before_apply)) is not None:
-                late_s = DISTANT_LATE_S if self._is_distant else LATE_S
+                is_distant = self._service.node.network_delay_s >= DISTANT_LATE_S
+                late_s = DISTANT_LATE_S if is_distant else LATE_S
                 if now_s < began_s + late_s:
                     continue
             self._writes_in_flight[ack_before_apply] = now_s
@@ -216,10 +209,7 @@ class Batch:
             count = _fitting_count(writes)
             if rest := writes[count:]:
                 self._writes[ack_before_apply] = rest
-            propose = partial(self._propose_writes, writes[:count], now_s, ack_before_apply)
-            # Continues in ``_propose_writes``: now, or from ``WriteGate.open`` if it is deferred.
-            if not (gate.is_closed and gate.defer_if_closed(propose)):
-                propose()
+            Attempt(writes[:count], partial(self._on_writes_done, ack_before_apply, now_s)).start()
             self._service.blocked_clients.start_early_pops(
                 (request.database, request.argvs[0])
                 for request in writes[:count]
@@ -228,65 +218,33 @@ class Batch:
         while self._scripts:
             count = _fitting_count(self._scripts)
             scripts, self._scripts = self._scripts[:count], self._scripts[count:]
-            store_operations.submit_scripts(self._service, scripts, partial(_finish_script, now_s))
+            Attempt(scripts, partial(_answer, now_s)).start()
         return late_s if self._writes or self._reads else None
 
-    @property
-    def _is_distant(self) -> bool:
-        return self._service.node.network_delay_s >= DISTANT_LATE_S
-
-    def _start_reads(self, reads: list[Request], forward_to_leader: bool, began_s: float) -> None:
-        """Start a read barrier. Continues in ``_finish_reads``."""
-
-        def end(pending: PendingRequest) -> None:
-            _end_flight(self._reads_in_flight, forward_to_leader, began_s)
-            _finish_reads(self._service, reads, began_s, pending)
-
-        try:
-            self._service.node.read_later(end, forward_to_leader=forward_to_leader)
-        except RaftError:
-            _end_flight(self._reads_in_flight, forward_to_leader, began_s)
-            _return_to_client_threads(reads)
-
-    def _propose_writes(
-        self, writes: list[Request], began_s: float, ack_before_apply: bool
+    def _on_reads_done(
+        self, forward_to_leader: bool, began_s: float, reads: Sequence[Request], last_index: int
     ) -> None:
-        """Propose the writes. Continues in ``_finish_writes`` once they are answered."""
-        service = self._service
+        _end_flight(self._reads_in_flight, forward_to_leader, began_s)
+        _answer(began_s, reads, last_index)
 
-        def end(pending: PendingRequest) -> None:
-            _end_flight(self._writes_in_flight, ack_before_apply, began_s)
-            if isinstance(pending.error, AskAgainError):
-                self._retry_writes(writes, ack_before_apply)
+    def _on_writes_done(
+        self, ack_before_apply: bool, began_s: float, writes: Sequence[Request], last_index: int
+    ) -> None:
+        _end_flight(self._writes_in_flight, ack_before_apply, began_s)
+        if isinstance(writes[0].failure, AskAgainError):  # ahead of those that arrived since
+            self._requeue_writes([*writes, *self._writes.pop(ack_before_apply, [])])
+            self._service.node.loop.wake()
+        else:
+            _answer(began_s, writes, last_index)
+
+    def _requeue_writes(self, writes: list[Request]) -> None:
+        """Queue writes for a new primary. Threads redirect or refuse those that must not go there."""
+        for request in writes:
+            client, request.failure, request.was_proposed = request.client, None, False
+            if client.is_served_by_any_node and not client.disconnected_while_waiting:
+                self._writes.setdefault(request.ack_before_apply, []).append(request)
             else:
-                _finish_writes(service, writes, began_s, pending)
-
-        try:
-            store_operations.propose_writes(service, writes, end, ack_before_apply=ack_before_apply)
-        except RaftError:
-            _end_flight(self._writes_in_flight, ack_before_apply, began_s)
-            _return_to_client_threads(writes)
-            service.node.loop.wake()  # more writes may be queued, and this may be another thread
-
-    def _retry_writes(self, writes: list[Request], ack_before_apply: bool) -> None:
-        """Requeue writes that waited for a primary, ahead of those that arrived since."""
-        waiting = writes + self._writes.pop(ack_before_apply, [])
-        self._requeue_writes(waiting, ack_before_apply)
-        self._service.node.loop.wake()
-
-    def _requeue_writes(self, writes: list[Request], ack_before_apply: bool) -> None:
-        """Queue writes for the next proposal, and fail those whose clients have given up."""
-        # The proposal may be forwarded now. A client that only the primary serves must be redirected.
-        _return_to_client_threads(
-            [each for each in writes if not each.client.is_served_by_any_node]
-        )
-        writes = [each for each in writes if each.client.is_served_by_any_node]
-        gave_up = [request.client.disconnected_while_waiting for request in writes]
-        if waiting := [each for each, left in zip(writes, gave_up, strict=True) if not left]:
-            self._writes[ack_before_apply] = waiting
-        for request in itertools.compress(writes, gave_up):
-            request.error = NoPrimaryError()
-            _send_replies([request])
+                _return_to_client_thread(request)
 
 
 def _end_flight(in_flight: dict[bool, float], key: bool, began_s: float) -> None:
@@ -312,9 +270,9 @@ def _fitting_count(requests: Sequence[Request]) -> int:
     return bisect_right([*sizes], DATA_BYTES_MAX)
 
 
-def _can_run_on_loop(connection: Connection, request: Request) -> bool:
+def _can_run_on_loop(request: Request) -> bool:
     """Whether the request is quick enough for the event loop. Otherwise the client's thread runs it."""
-    client, state = connection.client, connection.executor.runner
+    client = request.client
     if request.calls_count:
         return False
     if request.kind in ("write", "script"):
@@ -330,78 +288,35 @@ def _can_run_on_loop(connection: Connection, request: Request) -> bool:
         case "script":
             return client.language == "resp"
         case "read":
-            return not state.allows_stale_reads and all(
+            return not client.allows_stale_reads and all(
                 spec.is_brief_read or spec.name == "WATCH"
                 for spec, _ in request.commands_with_specs()
             )
-    return not state.clock_entry_for(request)
+    return not clock_entry_for(request)
 
 
-def _return_to_client_threads(requests: Sequence[Request]) -> None:
+def _return_to_client_thread(request: Request) -> None:
+    assert request.reply_target is not None
+    request.reply_target.retry_on_client_thread(request.sent_commands())
+
+
+def _answer(began_s: float, requests: Sequence[Request], last_index: int) -> None:
+    """Answer the requests of an attempt, or hand those that may be retried to their threads."""
+    service, is_read = requests[0].client.service, requests[0].kind == "read"
+    answered, done = [], []
     for request in requests:
+        if request.failure is not None:
+            request.error = final_error(request, time.monotonic() - began_s)
+            if request.error is None:
+                _return_to_client_thread(request)
+                continue
+        answered.append(request)
+        if request.error is None:
+            done.append(request)
+    if not is_read:
+        request_stats.record_completion(service, done, began_s, last_index)
+    for request in answered:
         assert request.reply_target is not None
-        request.reply_target.retry_on_client_thread(request.sent_commands())
-
-
-def _send_replies(requests: Iterable[Request]) -> None:
-    for request in requests:
-        assert request.reply_target is not None
-        if request.is_fast_path:
-            request.reply_target.send_fast_path_results(request)
-            continue
-        if request.error is not None:
-            request_stats.record_rejection(request.client, request.failed_commands(), request.error)
-        request.reply_target.send_results(request.sent_commands(), request.replies())
-
-
-def _finish_writes(
-    service: Service, writes: Sequence[Request], began_s: float, pending: PendingRequest
-) -> None:
-    if isinstance(pending.error, OutdatedError):
-        _return_to_client_threads(writes)
-        return
-    done = store_operations.assign_write_results(writes, pending)
-    if len(done) < len(writes):  # the others are admitted again
-        _return_to_client_threads([request for request in writes if request not in done])
-    request_stats.record_completion(service, done, began_s, pending.last_index)
-    for request in done:
-        request.client.record_proposal(pending)
-    _send_replies(done)
-
-
-def _finish_reads(
-    service: Service, reads: Sequence[Request], began_s: float, pending: PendingRequest
-) -> None:
-    """Execute and answer the reads after their barrier, or handle the barrier's failure."""
-    if pending.error is not None:
-        if time.monotonic() - began_s < PRIMARY_WAIT_S:
-            _return_to_client_threads(reads)  # their own threads wait for a primary
-            return
-        for request in reads:
-            request.error = from_raft(pending.error)
-        _send_replies(reads)
-        return
-    now_ms = pending.cluster_ms or service.node.cluster_clock.now_ms()
-    retry_reason = store_operations.execute_reads(
-        service, reads, now_ms=now_ms, barrier=pending, is_on_loop=True
-    )
-    if retry_reason is ReadRetryReason.STALE_ADMISSION:
-        _return_to_client_threads(reads)  # each is admitted again
-        return
-    # This thread must not block, and a large value may keep the store busy. ``send_results`` hands
-    # reads without a result to the client's thread, including those that hit a just-expired key or
-    # need a new barrier.
-    _send_replies(reads)
-    request_stats.record_completion(service, reads, began_s)
-
-
-def _finish_script(began_s: float, request: Request, outcome: Outcome, last_index: int) -> None:
-    """Answer a finished script, or hand it to the client's thread if this node could not run it."""
-    if error := store_operations.assign_script_replies(request, outcome, last_index):
-        request.error = from_raft(error)
-        if request.error.definite and not request.client.disconnected_while_waiting:
-            _return_to_client_threads([request])
-            return
-    if request.error is None:
-        request_stats.record_completion(request.client.service, [request], began_s, last_index)
-    _send_replies([request])
+        request.reply_target.send_results(request)
+    if is_read:
+        request_stats.record_completion(service, done, began_s)

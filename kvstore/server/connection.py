@@ -6,22 +6,7 @@ all sleeping connections, and answers every request that can't block (``kvstore/
 docs/adr/0018).
 
 The client thread does whatever may be slow: a long pipeline, a long command, a large value, or
-waiting for a primary. Then it sleeps again. The state says who owns the client's requests:
-
-| state | requests are with | reader | the client thread wakes |
-|---|---|---|---|
-| IDLE | nobody: there are none | raft-loop | when a request could block |
-| BATCHED | a batch, or the event loop | raft-loop | likewise, after the batch: BACKLOGGED |
-| BACKLOGGED | a batch, and more are queued | nobody | when the batch has answered |
-| RETURNED | nobody: the batch failed, or left replies unsent | nobody | now, to finish them |
-| LISTENING | nobody: there are none | raft-loop | on any input |
-| AWAKE | the client thread | the client thread | |
-| CLOSED | nobody | nobody | for another connection |
-
-A client is LISTENING instead of IDLE if it receives push messages or has turned replies off. A
-reply must not split a push, so all its output goes through its output buffer. A client that only
-receives invalidations can be IDLE: they are held while a reply is due
-(``kvstore/feeds/tracking/tracker.py``).
+waiting for a primary. Then it sleeps again. ``connection_states.py`` says who owns the requests.
 
 A connection ends in one of these ways. In the first three, received requests are answered first.
 1. The client sends QUIT or closes its side. If it is blocked, the element goes to another client.
@@ -41,7 +26,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
-from enum import Enum, auto
 from functools import partial
 from typing import Final, Protocol, TypeVar, TypeVarTuple, cast
 
@@ -49,7 +33,6 @@ from kvstore.client_sockets import half_close_and_detect_unread, receive_some, w
 from kvstore.commands import registry
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
-from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
 from kvstore.protocol import resp
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
@@ -62,9 +45,19 @@ from kvstore.protocol.replies import (
     join_encoded,
     reply_size_bytes,
 )
-from kvstore.server import admission, request_stats, store_operations
+from kvstore.server import admission, engine, request_stats
 from kvstore.server.client_threads import ClientThread
 from kvstore.server.connection_limit import log_connection_error
+from kvstore.server.connection_states import (
+    AWAKE,
+    BATCHED,
+    CLOSED,
+    IDLE,
+    LISTENING,
+    RETURNED,
+    TRANSITIONS,
+    ConnectionState,
+)
 from kvstore.server.executor import Executor
 from kvstore.server.pipeline import REQUEST_COMMANDS_MAX, unfinished_multi_length
 from kvstore.server.request import Request
@@ -97,23 +90,6 @@ FINAL_ACK_WAIT_S: Final = 0.2
 # Plain-text replies check values for JSON, at 0.3 s per MiB. The event loop encodes no more than
 # this, because it also reads from peers, and a peer that seems silent is presumed dead.
 TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
-
-
-class ConnectionState(Enum):
-    """Which thread owns a connection's requests: see the module docstring."""
-
-    IDLE = auto()
-    BATCHED = auto()
-    BACKLOGGED = auto()
-    RETURNED = auto()
-    LISTENING = auto()
-    AWAKE = auto()
-    CLOSED = auto()
-
-
-# Each request reads these several times, and enum attribute access is five times slower in Python
-# 3.11.
-_IDLE, _BATCHED, _RETURNED = ConnectionState.IDLE, ConnectionState.BATCHED, ConnectionState.RETURNED
 
 
 class Reader(Protocol):
@@ -155,17 +131,25 @@ class Connection:
         self.items: list[ParsedRequest] = []  # received, but not yet answered or batched
         self._at_eof = False
         self._was_reset = False  # the client left data unread
-        self._delivery: Delivery | None = None  # the popped element in the batch reply being sent
+        self._watches_disconnect = False  # instead of reading, while it is blocked
         # Set by ``stop_reading``. The last line may then be truncated, so an unterminated line is
         # not executed.
         self._reading_stopped = False
-        # Guards ``state`` while a batch holds requests, when several threads may change it.
-        self._lock = threading.Lock()
-        self.state = ConnectionState.AWAKE
+        self._lock = threading.Lock()  # guards ``state``
+        self.state = AWAKE
         # The work that a batch has handed back, in state RETURNED.
         self._returned: Sequence[Argv] = ()
         self._unsent: Iterator[Encoded] | None = None
         self._failure: Exception | None = None  # a bug on the event loop, for the client thread
+
+    def transition(self, event: str) -> ConnectionState:
+        """Change the state as TRANSITIONS says, and return the previous one. Any thread."""
+        with self._lock:
+            previous = self.state
+            following = TRANSITIONS[event].get(previous)
+            assert following is not None, f"{event} in state {previous.name}"
+            self.state = following
+        return previous
 
     def stop_reading(self) -> None:
         """Answer what has arrived, then close. From any thread."""
@@ -176,13 +160,13 @@ class Connection:
     def disconnect_if_stalled(self, now_s: float) -> None:
         """Disconnect a client that has stopped in mid-request while the event loop reads. Any thread."""
         # Every request is partial while it is parsed, so read the time afterwards.
-        is_partial = self.state is _IDLE and self._parser.has_partial
+        is_partial = self.state is IDLE and self._parser.has_partial
         if is_partial and now_s > self.client.last_request.at_s + STALL_S:
             self._disconnect()
 
     def _is_executing(self) -> bool:
         """Whether the client has to wait for this node, and not the reverse. Any thread."""
-        is_at_rest = self.state in (_IDLE, ConnectionState.LISTENING, ConnectionState.CLOSED)
+        is_at_rest = self.state in (IDLE, LISTENING, CLOSED)
         return not (is_at_rest or self._awaits_client)
 
     # ---- Opening and closing, by the thread that owns the connection ----
@@ -217,16 +201,16 @@ class Connection:
     def _close(self, error: Exception | None = None) -> None:
         """Release everything. Blocks only if the client has an output buffer."""
         client, service = self.client, self._service
-        self.state = ConnectionState.CLOSED
+        self.transition("close")
         if error is not None:
             log_connection_error(client.socket.address, error)
         try:
             was_reset = self._was_reset or isinstance(error, ConnectionError)
+            client.end_transaction()
+            engine.finish(client)
             client.unacked_pops.on_disconnect(was_reset=was_reset)
-            service.request_budget.release(client)
             del service.clients[client.id]
             service.blocked.pop(client.id, None)
-            client.unwatch()
             # Break the reference cycles.
             client.wake_for_pushes, self._activity.is_executing = lambda: None, lambda: False
             if client.output_buffer is not None:
@@ -241,8 +225,9 @@ class Connection:
         """Let the event loop read until there is work for the client thread."""
         client = self.client
         client.update_output_buffer()
+        self._watches_disconnect = False
         is_idle = not (client.receives_pushes or client.replies_to_skip)
-        self.state = ConnectionState.IDLE if is_idle else ConnectionState.LISTENING
+        self.transition("sleep" if is_idle else "listen")
         self._reader.register(self)
         if self._service.feeds.tracking.is_target(client):  # it may have just become one
             client.wake_for_pushes()
@@ -255,11 +240,11 @@ class Connection:
             if config_set is not None:
                 with config_set:
                     self._answer([self.items.pop(0)])
-            if self.state is ConnectionState.RETURNED:
+            if self.state is RETURNED:
                 self._loop.unregister(self.fd)
                 self.items[:0] = cast("Sequence[list[bytes]]", self._returned)
                 self._returned = ()
-                self.state = ConnectionState.AWAKE
+                self.transition("take_back")
                 self._send_unsent()
             if self._failure is not None:
                 raise self._failure
@@ -289,8 +274,7 @@ class Connection:
         except OSError:
             self._was_reset = True
             self._disconnect()  # the client stalled for STALL_S
-        finally:
-            self._on_replies_sent()
+        engine.finish(self.client)
 
     def _execute_items(self, *, is_sending: bool = True) -> None:
         """Execute and answer ``items``. ``is_sending`` means that the rest of a partial request is
@@ -308,7 +292,7 @@ class Connection:
         for replies in coalesce_replies(self.executor.execute(items)):
             self._send(replies)
         if items:
-            self._service.request_budget.on_idle(self.client, keeps=self.client.queue is not None)
+            engine.finish(self.client)
 
     def _drain_partial_requests(self) -> None:
         """Keep reading and answering until no partial request remains."""
@@ -407,7 +391,7 @@ class Connection:
         run_local: Callable[[Connection], bool],
     ) -> bool:
         """Read from the socket and route the requests. Returns False if the event loop must let go."""
-        if self.state is _RETURNED:
+        if self.state is RETURNED:
             return False  # the client thread is about to read
         try:
             data = receiver.receive(self._sock)
@@ -417,7 +401,7 @@ class Connection:
             data, self._was_reset = b"", isinstance(error, ConnectionError)
         parser = self._parser
         commands: Sequence[list[bytes]]
-        if self.state is not _IDLE:
+        if self.state is not IDLE:
             commands = []
         elif (session := self.client.session_mode) is None:
             commands = parser.parse_resp_fast_path(data)
@@ -433,7 +417,7 @@ class Connection:
             self._feed_parser(data)
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True
-        if self.state is not _IDLE or self._at_eof or parser.broken or parser.is_paused:
+        if self.state is not IDLE or self._at_eof or parser.broken or parser.is_paused:
             self.items += commands
             return False
         # Continues in ``Batch.try_add``, or in ``ClientReader._try_run_local``.
@@ -447,12 +431,7 @@ class Connection:
     @property
     def _may_await_rest(self) -> bool:
         """Whether all that has arrived is part of a request that the event loop may read to its end."""
-        if (
-            self.items
-            or self.state is not _IDLE
-            or self._should_close()
-            or self.client.user is None
-        ):
+        if self.items or self.state is not IDLE or self._should_close() or self.client.user is None:
             return False
         return self._parser.has_partial_within(LOOP_REQUEST_BYTES_MAX, REQUEST_COMMANDS_MAX)
 
@@ -481,31 +460,28 @@ class Connection:
 
     def end_batch(self) -> bool:
         """Become IDLE after a batch. Returns False if the client thread is woken instead."""
-        with self._lock:
-            if self.state is _BATCHED:
-                self.state = _IDLE
-                return True
-            assert self.state is ConnectionState.BACKLOGGED
-            self._wake_thread()
-            return False
+        if self.transition("end_batch") is BATCHED:
+            return True
+        if self._watches_disconnect:
+            self.client.socket.unwatch_disconnect()
+        self._wake_thread()
+        return False
 
     def leave_loop(self, failure: Exception | None = None) -> None:
         """Stop reading on the event loop. Close the connection, or wake its thread after any batch."""
         self._loop.unregister(self.fd)
-        if self.state is _IDLE and failure is None and self._can_close_on_loop:
+        if self.state is IDLE and failure is None and self._can_close_on_loop:
             self._close()
             return
-        blocked = None
-        with self._lock:
-            self._failure = failure
-            if self.state is ConnectionState.BATCHED:
-                self.state, blocked = ConnectionState.BACKLOGGED, self.client.blocked
-            elif self.state in (ConnectionState.IDLE, ConnectionState.LISTENING):
-                self._wake_thread()
-        if blocked is not None:  # it sent more or disconnected: keep watching for a disconnect
-            self.client.socket.watch_disconnect(
-                partial(self._service.blocked_clients.unblock, blocked)
-            )
+        self._failure = failure
+        previous = self.transition("leave_loop")
+        if previous in (IDLE, LISTENING):
+            self._wake_thread()
+        elif previous is BATCHED and (blocked := self.client.blocked):
+            # It sent more or disconnected: keep watching for a disconnect.
+            self._watches_disconnect = True
+            unblock = partial(self._service.blocked_clients.unblock, blocked)
+            self.client.socket.watch_disconnect(unblock)
 
     @property
     def _can_close_on_loop(self) -> bool:
@@ -516,7 +492,6 @@ class Connection:
         return has_ended and not must_linger and client.output_buffer is None
 
     def _wake_thread(self) -> None:
-        self.state = ConnectionState.AWAKE
         # Here, and not on the thread: an INFO that arrives later must find it.
         pending = self._service.runtime_config.pending_config_sets
         config_set = PendingConfigSet(pending) if self._executes_config_set_next else None
@@ -535,29 +510,9 @@ class Connection:
 
     def _wake_for_pushes(self) -> None:
         """Wake the client thread so that it sets up for push messages."""
-        sleeps = self.state in (_IDLE, _BATCHED, ConnectionState.LISTENING)
+        sleeps = self.state in (IDLE, BATCHED, LISTENING)
         if sleeps and not self.client.receives_pushes and self._loop.unregister(self.fd):
             self.leave_loop()
-
-    def start_blocking(self, request: Request) -> None:
-        """Start a blocking command, which counts as batched. Continues in ``_finish_blocking``."""
-        begin_reply = partial(self.executor.track_reads, request)
-        store_operations.start_blocking(
-            request, begin_reply, partial(self._finish_blocking, request, time.monotonic())
-        )
-
-    def _finish_blocking(
-        self, request: Request, began_s: float, result: Result | None, last_index: int
-    ) -> None:
-        if self.state is ConnectionState.BACKLOGGED:
-            self.client.socket.unwatch_disconnect()
-        if not store_operations.finish_blocking(request, result, last_index):
-            self.client.close_after_reply = True
-            self._finish_batch()
-            return
-        self._delivery = request.delivery
-        request_stats.record_completion(self._service, [request], began_s, last_index)
-        self.send_results(request.argvs, request.results)
 
     # ---- The thread that completes a batch: it must not block ----
 
@@ -572,44 +527,46 @@ class Connection:
         self._return_to_thread()
 
     def _return_to_thread(self) -> None:
-        with self._lock:
-            self.state = ConnectionState.RETURNED
-            self._thread.submit(self._serve)
+        self.transition("return")
+        self._thread.submit(self._serve)
 
-    def send_results(self, commands: Sequence[Argv], results: Sequence[Result]) -> None:
-        """Send the replies. Commands without a result have yet to run.
+    def send_results(self, request: Request) -> None:
+        """Send a batched request's replies. Commands without a result have yet to run.
 
         A client that does not read can't block this thread: anything slow, and anything that the
         socket does not accept immediately, goes to the client thread.
         """
-        client = self.client
-        data = b""
-        if client.language == "resp" and len(results) == len(commands):
-            data = resp.encode_short_replies(results, client.protocol)
-        if not data:
-            self.executor.runner.reset_pipeline_timeout()  # the remaining commands get a fresh timeout
-            replies = self.executor.encode_results(commands, results)
-            limit_bytes = TEXT_REPLY_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
-            size_bytes = sum(reply_size_bytes(reply) for reply, _ in results)
-            refusal = _first_refusal(results)
-            if refusal is not None and self.items:
-                self.executor.runner.refuse_rest_of_pipeline(refusal)
-                self._defer_replies(replies)
-                return
-            if len(results) < len(commands) or size_bytes > limit_bytes:
-                self._defer_replies(replies)
-                return
-            data = join_encoded(replies)
-        self.send_batch_reply(data)
-
-    def send_fast_path_results(self, request: Request) -> None:
-        """Like ``send_results``, for successful fast-path SETs or GETs."""
-        if request.kind == "write":
-            self.send_batch_reply(resp.OK_LINE * request.size)
-        elif data := resp.encode_strings(request.strings, self.client.protocol):
+        client, data = self.client, b""
+        if request.is_fast_path:
+            if request.kind == "write":
+                data = resp.OK_LINE * request.size
+            elif not (data := resp.encode_strings(request.strings, client.protocol)):
+                request.results = [(value, 0) for value in request.strings]
+        data = data or self._encode_or_defer(request)
+        if data:
             self.send_batch_reply(data)
-        else:
-            self.send_results(request.argvs, [(value, 0) for value in request.strings])
+
+    def _encode_or_defer(self, request: Request) -> bytes:
+        """Return the encoded replies, or nothing if the client thread is to send them."""
+        client, commands = self.client, request.sent_commands()
+        results = request_stats.replies_of(request)
+        is_complete = len(results) == len(commands)
+        is_resp = client.language == "resp"
+        if (
+            is_complete
+            and is_resp
+            and (data := resp.encode_short_replies(results, client.protocol))
+        ):
+            return data
+        self.executor.runner.reset_pipeline_timeout()  # the remaining commands get a fresh timeout
+        replies = self.executor.encode_results(commands, results)
+        limit_bytes = TEXT_REPLY_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
+        if self.items and (refusal := _first_refusal(results)):
+            self.executor.runner.refuse_rest_of_pipeline(refusal)
+        elif is_complete and sum(reply_size_bytes(reply) for reply, _ in results) <= limit_bytes:
+            return join_encoded(replies)
+        self._defer_replies(replies)
+        return b""
 
     def send_batch_reply(self, data: bytes) -> None:
         """Send encoded replies without blocking, and finish the batch."""
@@ -629,22 +586,8 @@ class Connection:
             self._was_reset = True
         if count < len(data):
             self._defer_replies(iter((data[count:],)))
-        else:
-            self._finish_batch()
-
-    def _on_replies_sent(self) -> None:
-        """Record that all replies of a batch are sent."""
-        if self.client.cache is not None:
-            self._service.feeds.tracking.stop_holding_invalidations(self.client.cache)
-        if self._delivery is not None:
-            self.client.unacked_pops.on_sent(self._delivery)
-            self._delivery = None
-        if (budget := self._service.request_budget).is_limited:
-            budget.on_idle(self.client, keeps=self.client.queue is not None)
-
-    def _finish_batch(self) -> None:
-        """Go on with the client's next requests, if any."""
-        self._on_replies_sent()
+            return
+        engine.finish(self.client)
         if self.items or self.client.close_after_reply:
             self._reader.resume(self)
         else:

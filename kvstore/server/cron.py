@@ -13,7 +13,8 @@ from typing import Final
 
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
 from kvstore.server.client_threads import ClientThreadPool
-from kvstore.server.connection import Connection, ConnectionState
+from kvstore.server.connection import Connection
+from kvstore.server.connection_states import ConnectionState
 from kvstore.service.service import Service
 from raft.util.fatal import FatalErrorGuard
 

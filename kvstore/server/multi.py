@@ -18,7 +18,7 @@ from kvstore.protocol.resp import error_text
 from kvstore.protocol.would_block import CatchUpNeededError, WouldBlockError
 from kvstore.server import admission, request_stats
 from kvstore.server.reply_encoding import is_resumable
-from kvstore.server.request import QueuedTransaction, Request
+from kvstore.server.request import QueuedTransaction
 from kvstore.server.retrying_runner import RequestRunner
 from kvstore.service.client import Client
 from kvstore.service.proposals import with_session_id
@@ -42,9 +42,6 @@ class TransactionExecutor(Protocol):
 
     def call_handler(self, name: str, argv: Argv) -> tuple[Reply, float]:
         """Run a local command's handler. Returns the reply and the CPU time spent."""
-
-    def track_reads(self, request: Request) -> None:
-        """Register the keys that the request reads, for client-side caching."""
 
 
 class ExecAbortError(BadRequestError):
@@ -73,8 +70,7 @@ class TransactionHandler:
             case "DISCARD":
                 if client.queue is None:
                     raise BadRequestError("DISCARD without MULTI")
-                client.queue = None
-                client.unwatch()
+                client.end_transaction()
             case "WATCH":  # one without an error is a request for the store
                 raise watch_error(client, argv) or AssertionError
             case "UNWATCH":
@@ -118,8 +114,7 @@ class TransactionHandler:
             self._client.queue.abort()
         if isinstance(item, KVError) or item[0].upper() != b"EXEC":
             return error
-        self._client.queue = None
-        self._client.unwatch()
+        self._client.end_transaction()
         return _exec_abort_error(error)
 
     def _check_queueable(self, spec: CommandSpec) -> KVError | None:
@@ -157,12 +152,10 @@ class TransactionHandler:
                 request.watch_failed = watched.is_touched
             if (request.argvs or request.watched) and not request.watch_failed:
                 self._preload_scripts(client.queue)
-                caller.track_reads(request)
                 self._runner.execute(request)
             return self._finish(caller, request)
         finally:
-            client.queue = None
-            client.unwatch()
+            client.end_transaction()
 
     @property
     def _awaits_catch_up(self) -> bool:
@@ -254,9 +247,8 @@ class TransactionHandler:
         return self._run_queue(queue, iter(()), caller)
 
     def _end_transaction(self) -> CommandQueue:
-        queue, self._client.queue = self._client.queue, None
+        queue = self._client.end_transaction()
         assert queue is not None
-        self._client.unwatch()
         return queue
 
     def _run_queue(

@@ -20,7 +20,7 @@ from functools import partial
 
 from kvstore.protocol.would_block import CatchUpNeededError
 from kvstore.server.batch import Batch
-from kvstore.server.connection import RECEIVE_BYTES, Connection, ConnectionState
+from kvstore.server.connection import RECEIVE_BYTES, Connection
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.service.service import Service
 from raft.core.errors import RaftError
@@ -66,9 +66,8 @@ class ClientReader:
     def _on_iteration(self) -> float | None:
         next_s = self._blocked_clients.before_sleep()  # first: blocked clients precede new requests
         if self._deferred:
-            for _ in range(
-                len(self._deferred)
-            ):  # later ones wait, so that no pipeline starves others
+            # Later ones wait, so that no pipeline starves others.
+            for _ in range(len(self._deferred)):
                 self._deferred.popleft()()
         if self._new_logins or self._waiting_logins:
             next_s = earliest_timeout(next_s, self._advance_logins())
@@ -117,7 +116,7 @@ class ClientReader:
             return self._try_catch_up(connection, may_time_out=needed.may_time_out)
         if not replies:
             return False
-        connection.state = ConnectionState.BATCHED
+        connection.transition("begin_batch")
         if self._feeds.has_deferred_messages:
             # A publisher is answered after its message has left.
             self._feeds.call_after_flush(partial(connection.send_batch_reply, replies))
@@ -136,14 +135,14 @@ class ClientReader:
             else:
                 connection.retry_on_client_thread(())
 
-        connection.state = ConnectionState.BATCHED
+        connection.transition("begin_batch")
         if may_time_out:
             self._new_logins.append(connection)
             return True
         try:
             self._service.proposer.catch_up_later(on_done)
         except RaftError:
-            connection.state = ConnectionState.IDLE
+            connection.end_batch()
             return False
         return True
 

@@ -1,6 +1,6 @@
 """``Request``: the commands of one client that execute together, on either request path.
 
-``pipeline.py`` builds requests from received commands, ``store_operations.py`` executes them, and the
+``pipeline.py`` builds requests from received commands, ``engine.py`` executes them, and the
 caller sends the replies.
 """
 
@@ -12,8 +12,8 @@ from types import MappingProxyType
 from typing import Final, Literal, Protocol
 
 from kvstore.commands import registry
+from kvstore.commands.dispatch import can_ack_before_apply
 from kvstore.errors import KVError, MovedAwayError, StaleAdmissionError
-from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.protocol.batch_tag import PRECEDES_WRITE, BatchTag
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import OK, Argv, LazyReply, Reply, SimpleString
@@ -23,6 +23,7 @@ from kvstore.state.batch_sessions import ResumeError
 from kvstore.state.entry_payload import IN_DATABASE, NO_ENVELOPE, Write, with_batch_tag
 from kvstore.state.store import Result
 from kvstore.state.transactions import QueuedCommand, Watched, encode_exec
+from raft.core.errors import RaftError
 
 # Where a request goes: to the log, the store, the script worker, or the wait queues. A "call" is a
 # local command, which does not touch the store.
@@ -42,11 +43,8 @@ NOT_DONE: Final[Result] = LazyReply(lambda: None), 0
 class ReplyTarget(Protocol):
     """The connection that receives a batched request's results. Called on any thread; must not block."""
 
-    def send_results(self, argvs: Sequence[Argv], results: Sequence[Result]) -> None:
+    def send_results(self, request: Request) -> None:
         """Send the replies. Commands without a result have yet to run: see ``NOT_DONE``."""
-
-    def send_fast_path_results(self, request: Request) -> None:
-        """Like ``send_results``, for a request with ``is_fast_path`` set."""
 
     def retry_on_client_thread(self, argvs: Sequence[Argv]) -> None:
         """Hand commands that did not run to the client's thread."""
@@ -60,8 +58,9 @@ class Request:
     """
 
     __slots__ = (
-        *("client", "database", "delivery", "error", "results", "argvs", "size", "reply_target"),
+        *("client", "database", "failure", "error", "results", "argvs", "size", "reply_target"),
         *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags", "acl_revision"),
+        *("ack_before_apply", "has_expired_key", "was_proposed"),
     )
     watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
     reads_count = calls_count = 0  # reads and local commands between the writes
@@ -94,11 +93,27 @@ class Request:
         # The values that fast-path GETs found. They have no ``results``.
         self.strings: Sequence[bytes | None] = ()
         self.was_monitored = False  # already sent to MONITOR clients
-        self.delivery: Delivery | None = None  # the element that a blocking pop received
+        self.failure: RaftError | KVError | None = None  # why the last attempt gave no results
+        self.ack_before_apply = False  # see ``can_ack_before_apply``
+        self.was_proposed = False  # Raft has accepted it, whatever came of it
+        self.has_expired_key = False  # the last attempt at a read found one
 
     def _find_tags(self) -> Sequence[BatchTag | None]:
         """Return a tag for each of ``argvs``. Raises ProtocolError rather than leave a write without."""
         return tags_of(self.argvs, self.client.protocol)
+
+    def can_ack_before_apply(self) -> bool:
+        """Whether, with asynchronous replication, these writes may be answered before they are applied."""
+        return (
+            self.kind == "write"
+            and type(self) is Request
+            and not self.tags  # its session may refuse it
+            # A plain-text reply has the revision, which is known only once the write is applied.
+            and self.client.language != "lines"
+            # A tracking client gets the invalidation for its own write with the reply.
+            and self.client.cache is None
+            and all(map(can_ack_before_apply, self.argvs))
+        )
 
     def enveloped_commands(self) -> list[Write]:
         """Return each command with its envelope, as the log and the script worker expect."""

@@ -30,6 +30,7 @@ from kvstore.server.reply_encoding import error_for_client
 from kvstore.server.request import NOT_DONE, Request
 from kvstore.service.client import Client
 from kvstore.service.service import Service
+from kvstore.state.store import Result
 
 
 def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
@@ -149,9 +150,8 @@ def _flatten_groups(requests: Iterable[Request]) -> Iterator[Request]:
 def _count_results(request: Request, names: list[bytes]) -> None:
     """Append the names of simple successful commands to ``names``, and count the rest directly."""
     commands, results = request.argvs, request.results
-    for argv, result in zip(
-        commands, results, strict=False
-    ):  # commands without a result are recorded later
+    # Commands without a result are recorded later.
+    for argv, result in zip(commands, results, strict=False):
         reply = result[0]
         is_success = type(reply) in _SUCCESS_TYPES
         if type(reply) is EncodedReply:
@@ -200,6 +200,13 @@ def record_rejection(client: Client, items: Iterable[ParsedRequest | Argv], erro
             client.feed_monitors([item])
         else:
             client.service.statistics.record_error(_stats_name(item), code, was_rejected=True)
+
+
+def replies_of(request: Request) -> Sequence[Result]:
+    """Return the request's replies, and record its rejection if it has an error."""
+    if request.error is not None:
+        record_rejection(request.client, request.failed_commands(), request.error)
+    return request.replies()
 
 
 def _count_reply(client: Client, name: str, reply: Reply) -> None:

@@ -1,11 +1,9 @@
-"""Runs requests on a thread that may block, retrying while there is no primary.
+"""The retry policy, and the runner that applies it on a thread that may block.
 
 Rule 1: a write gets a definite error only if it was not proposed (promise G4).
 Rule 2: while no primary is known, a request is held briefly instead of refused. So a failover is a
 pause, not an error.
-
-The operations are in ``store_operations.py``. Here the thread sleeps between their two halves, and
-retries.
+Rule 3: the event loop never waits to retry. It hands the request to its client's thread.
 """
 
 from __future__ import annotations
@@ -13,7 +11,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from itertools import islice
 from queue import SimpleQueue
 from typing import Final
@@ -28,16 +26,13 @@ from kvstore.errors import (
     from_raft,
 )
 from kvstore.protocol.would_block import WouldBlockError
-from kvstore.scripts.script_request import Outcome
-from kvstore.server import admission, request_stats, store_operations
-from kvstore.server.request import PopAck, Request, Transaction
-from kvstore.server.store_operations import ReadRetryReason
+from kvstore.server import admission, request_stats
+from kvstore.server.engine import Attempt, track_reads
+from kvstore.server.reads import ReadAgainError
+from kvstore.server.request import Request, Transaction
 from kvstore.service.client import Client
-from kvstore.state.internal_entries import due_clock_entry
-from kvstore.state.store import Result
 from kvstore.version import USERS_LEVEL
 from raft.core.errors import AskAgainError, NoLeaderError, NotLeaderError, RaftError
-from raft.requests.pending import PendingRequest
 
 PRIMARY_WAIT_S: Final = 1.5
 STALE_ADMISSION_RETRY_S: Final = 0.02
@@ -45,6 +40,19 @@ PAUSE_POLL_S: Final = 5.0  # how often to check that a paused client is still co
 # The most arguments of a blocking command. The event loop handles each of its keys and must not
 # stall: with a million keys, a primary was presumed dead.
 BLOCKING_ARGS_MAX: Final = 10_000
+
+
+def final_error(request: Request, waited_s: float) -> KVError | None:
+    """The error for a request whose batch has failed, or None if its client's thread is to retry."""
+    failure = request.failure
+    error = from_raft(failure) if isinstance(failure, RaftError) else failure
+    if error is None or isinstance(error, StaleAdmissionError | ReadAgainError):
+        return None
+    if request.kind == "read":
+        return None if waited_s < PRIMARY_WAIT_S else error
+    if request.kind == "script":
+        return None if error.definite else error
+    return error if request.was_proposed else None  # Raft has done the waiting
 
 
 class RequestRunner:
@@ -74,23 +82,78 @@ class RequestRunner:
         """Give the next commands the error that a batch gave to the first of their pipeline."""
         self._refusal, self._is_mid_pipeline = error, True
 
-    def execute(self, request: Request, *, ack_before_apply: bool = False) -> None:
-        """Execute a non-blocking request, and set its results or its error."""
+    def execute(self, request: Request) -> None:
+        """Execute a request for the store, and set its results or its error."""
         began_s = time.monotonic()
-        while True:
-            if request.kind == "read":
-                error = self.execute_read(request)
-            elif request.kind == "script":
-                error = self._run_script(request)
+        if request.kind != "wait":
+            track_reads(request)
+        is_async = self._service.settings.replication == "async"
+        request.ack_before_apply = is_async and request.can_ack_before_apply()
+        error = self._prepare(request)
+        while error is None:
+            # A node without a primary can still answer from its own state, or wait for an element.
+            is_local = request.kind in ("read", "wait") and self._reads_locally(request)
+            error = self.run_with_retry(partial(self._attempt, request), needs_primary=not is_local)
+            if isinstance(error, StaleAdmissionError):
+                error = self._admit_again(request)
+            elif isinstance(error, ReadAgainError):
+                error = None
             else:
-                error = self._write(request, ack_before_apply=ack_before_apply)
-            if not isinstance(error, StaleAdmissionError) or (error := self._admit_again(request)):
                 break
-        request.error = error or request.error
+        if error is not None and request.has_expired_key:  # which concerns only that command
+            request.set_results([(error, 0)])
+        elif error is not None:
+            request.error = error
         if request.error is None:
-            request_stats.record_completion(
-                self._service, [request], began_s, self._client.last_write_index
-            )
+            last_index = self._client.last_write_index
+            request_stats.record_completion(self._service, [request], began_s, last_index)
+
+    def _prepare(self, request: Request) -> KVError | None:
+        """Do the slow work that precedes the first attempt. Returns the error, if any."""
+        if request.kind == "write" and isinstance(request, Transaction):
+            return self.cluster_level_error(USERS_LEVEL)
+        if request.kind == "wait" and len(request.argvs[0]) > BLOCKING_ARGS_MAX:
+            text = f"a blocking command can have {BLOCKING_ARGS_MAX} arguments at most"
+            return TooLargeError(text)
+        if request.kind == "read":
+            if any("sorted" in spec.flags for spec, _ in islice(request.commands_with_specs(), 1)):
+                self._machine.sort_keys(request.database)
+            if self._reads_locally(request) and (reason := self._node.halt_reason):
+                return NoPrimaryError(reason)
+        return None
+
+    def _reads_locally(self, request: Request) -> bool:
+        if request.kind == "wait":
+            return self._client.is_readonly and "read" in registry.lookup(request.argvs[0]).flags
+        return self._client.allows_stale_reads and not self._node.is_leader
+
+    def _attempt(self, request: Request) -> None:
+        """Make one attempt, with all its steps on this thread. Raises its failure."""
+        client, blocked_clients = self._client, self._service.blocked_clients
+        steps: SimpleQueue[Callable[[], None]] = SimpleQueue()
+        done: list[object] = []
+
+        def run(step: Callable[..., None], *args: object) -> None:
+            steps.put(partial(step, *args))
+
+        request.failure, kind = None, request.kind
+        attempt = Attempt([request], lambda *outcome: done.append(outcome), run)
+        if kind == "wait" and not (client.is_served_by_any_node or self._reads_locally(request)):
+            self._node.check_leading()
+        if kind == "read" and not self._reads_locally(request):
+            start = partial(run, attempt.start)
+            blocked_clients.call_after_pops(request.commands_with_databases(), start)
+        else:
+            attempt.start()
+        if kind == "wait" and (blocked := client.blocked):
+            client.socket.watch_disconnect(partial(blocked_clients.unblock, blocked))
+        while not done:
+            step = steps.get()
+            if kind == "wait":
+                client.socket.unwatch_disconnect()
+            step()
+        if request.failure is not None:
+            raise request.failure
 
     # ---- Pauses, and permissions that change while a request is in flight ----
 
@@ -101,9 +164,7 @@ class RequestRunner:
             return error
         error = admission.recheck_permissions(client, request.commands_with_specs())
         if request.acl_revision == client.acl_revision:
-            time.sleep(
-                STALE_ADMISSION_RETRY_S
-            )  # this node, or its clock, may be behind the primary
+            time.sleep(STALE_ADMISSION_RETRY_S)  # this node, or its clock, may be behind
         request.acl_revision = client.acl_revision
         return error
 
@@ -203,143 +264,3 @@ class RequestRunner:
             return error
         level = self._machine.store.cluster_level.level
         return None if level >= needed else NotYetKnownError.at(level, needed)
-
-    # ---- Writes ----
-
-    def _write(self, request: Request, *, ack_before_apply: bool) -> KVError | None:
-        if isinstance(request, Transaction) and (error := self.cluster_level_error(USERS_LEVEL)):
-            return error
-        done: list[PendingRequest] = []
-
-        def propose() -> None:
-            # Built again for each attempt: the timestamp may be known only once there is a primary.
-            gate = self._service.scripts.gate
-            if gate.is_closed:
-                gate.wait_until_open()
-            if not self._client.is_served_by_any_node:
-                self._node.check_leading()
-            if clock := self.clock_entry_for(request):
-                with suppress(RaftError):  # the write itself will meet the same error
-                    self._node.propose_later(clock, lambda _: None)
-            done.append(
-                self._service.proposer.propose(
-                    request.log_commands(),
-                    ack_before_apply=ack_before_apply,
-                    # An element that was popped before a pause must reach its client.
-                    acl_revision=None if type(request) is PopAck else request.acl_revision,
-                )
-            )
-
-        if error := self.run_with_retry(propose):
-            return error
-        if not store_operations.assign_write_results([request], done[-1]):
-            return StaleAdmissionError()
-        self._client.record_proposal(done[-1])
-        if self._client.cache is not None:
-            last = done[-1].last_index
-            own = range(last - len(done[-1].commands) + 1, last + 1)
-            self._service.feeds.tracking.skip_own_writes(self._client.cache, own)
-        return None
-
-    def clock_entry_for(self, request: Request) -> list[bytes]:
-        """Return the clock-offset entry that must precede the request, if any.
-
-        Only a write with an absolute (Unix time) expiry needs one.
-        """
-        if not any(map(registry.has_absolute_expiry, request.argvs)):
-            return []
-        return due_clock_entry(self._node, self._machine.store)
-
-    # ---- Reads ----
-
-    @property
-    def allows_stale_reads(self) -> bool:
-        """Whether a secondary answers this client from local state, without a read barrier."""
-        return self._client.is_readonly and self._service.settings.replica_reads == "stale"
-
-    def execute_read(self, request: Request) -> KVError | None:
-        """Execute at least the first command of a read request. Returns the error, if any."""
-        if any("sorted" in spec.flags for spec, _ in islice(request.commands_with_specs(), 1)):
-            self._machine.sort_keys(request.database)
-        is_stale = self.allows_stale_reads and not self._node.is_leader
-        if is_stale and (reason := self._node.halt_reason):
-            return NoPrimaryError(reason)
-        if not is_stale:
-            self._service.blocked_clients.wait_for_pops(request.commands_with_databases())
-        has_expired = False
-        while True:
-            barrier = None if is_stale else self._read_barrier(needs_timestamp=has_expired)
-            if isinstance(barrier, KVError):
-                if not has_expired:
-                    return barrier
-                request.set_results([(barrier, 0)])
-                return None
-            # With time 0, only keys that the log has expired count as gone, which is permanent.
-            known_ms = barrier.cluster_ms if barrier else 0
-            now_ms = 0 if has_expired else known_ms or self._service.node.cluster_clock.now_ms()
-            retry_reason = store_operations.execute_reads(
-                self._service, [request], now_ms=now_ms, barrier=barrier
-            )
-            if retry_reason is None:
-                return None
-            has_expired |= retry_reason is ReadRetryReason.KEY_EXPIRED
-            if retry_reason is ReadRetryReason.STALE_ADMISSION:
-                return StaleAdmissionError()
-
-    def _read_barrier(self, *, needs_timestamp: bool) -> PendingRequest | KVError:
-        """Wait until the store may be read; see ``RaftNode.read_later``."""
-        done: list[PendingRequest] = []
-
-        def wait() -> None:
-            # A node that has just started may learn meanwhile that it can serve this client.
-            forward_to_leader = self._client.is_readonly or self._client.is_served_by_any_node
-            done.append(
-                self._node.read_barrier(
-                    forward_to_leader=forward_to_leader, needs_timestamp=needs_timestamp
-                )
-            )
-
-        return self.run_with_retry(wait) or done[0]
-
-    # ---- Scripts ----
-
-    def _run_script(self, request: Request) -> KVError | None:
-        def run() -> None:
-            done: SimpleQueue[tuple[Outcome, int]] = SimpleQueue()
-            store_operations.submit_scripts(self._service, [request], lambda _, *end: done.put(end))
-            if error := store_operations.assign_script_replies(request, *done.get()):
-                raise error
-
-        return self.run_with_retry(run)
-
-    # ---- Blocking commands ----
-
-    def execute_blocking(self, request: Request, on_read: Callable[[], None]) -> None:
-        """Run a blocking command until it is served, times out, or the client disconnects."""
-        client = self._client
-        (argv,) = request.argvs
-        if len(argv) > BLOCKING_ARGS_MAX:
-            text = f"a blocking command can have {BLOCKING_ARGS_MAX} arguments at most"
-            request.error = TooLargeError(text)
-            return
-        forward_to_leader = client.is_readonly and "read" in registry.lookup(argv).flags
-        if not forward_to_leader and (error := self.run_with_retry(self._check_can_serve_client)):
-            request.error = error
-            return
-        began_s = time.monotonic()
-        done: SimpleQueue[tuple[Result | None, int]] = SimpleQueue()
-        blocked = store_operations.start_blocking(request, on_read, lambda *end: done.put(end))
-        client.socket.watch_disconnect(lambda: self._service.blocked_clients.unblock(blocked))
-        result = done.get()
-        client.socket.unwatch_disconnect()
-        if store_operations.finish_blocking(request, *result):
-            request_stats.record_completion(
-                self._service, [request], began_s, client.last_write_index
-            )
-        else:
-            client.close_after_reply = True
-
-    def _check_can_serve_client(self) -> None:
-        """Raise a RaftError if this node can't serve the client."""
-        if not self._client.is_served_by_any_node:
-            self._node.check_leading()

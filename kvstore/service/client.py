@@ -12,6 +12,7 @@ from kvstore.access.users import User
 from kvstore.commands.request_parser import ClientProtocol
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.feeds.change_feed import Watcher
 from kvstore.feeds.output_buffers import BufferLimit, DuplexSocket, OutputBuffer
 from kvstore.feeds.psync.replica_server import RdbFilter, RedisReplica
@@ -103,6 +104,7 @@ class Client:
         self.blocked_by = ""  # "PAUSE" or "WAIT", while blocked on that
         self.unblocked_with = ""  # "TIMEOUT" or "ERROR": CLIENT UNBLOCK ended its WAIT
         self.blocked: BlockedClient | None = None  # set during a blocking command
+        self.delivery: Delivery | None = None  # the popped element in the reply that is being sent
         self.watcher: Watcher | None = None  # set by FOLLOW
         self.unacked_pops = UnackedPops(self.socket, service.pop_acks, service.memory.popped_bytes)
         self.replication = ReplicationState()
@@ -161,6 +163,12 @@ class Client:
         else:
             self.service.blocked.pop(self.id, None)
 
+    def end_transaction(self) -> CommandQueue | None:
+        """End any open transaction, and unwatch all keys. Returns the commands that it had queued."""
+        queue, self.queue = self.queue, None
+        self.unwatch()
+        return queue
+
     def unwatch(self) -> None:
         """Unwatch all keys."""
         if self.watched.versions:
@@ -180,8 +188,7 @@ class Client:
         self.is_readonly = False
         self.touches_keys = True
         self.database = 0
-        self.queue = None
-        self.unwatch()
+        self.end_transaction()
         self.replies_to_skip = 0
         self.service.access.log_in_as_default(self)
 
@@ -258,6 +265,11 @@ class Client:
         """Record the log index of its latest write. 0 means that it wrote nothing."""
         if index:
             self.last_write_index, self.has_lost_write = index, False
+
+    @property
+    def allows_stale_reads(self) -> bool:
+        """Whether a secondary answers it from local state, without a read barrier."""
+        return self.is_readonly and self.service.settings.replica_reads == "stale"
 
     def record_proposal(self, pending: PendingRequest) -> None:
         """``record_write`` for a proposal, which may have been answered before its commit."""

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
+from functools import partial
 from typing import Final, Literal
 
 from kvstore.errors import KVError, NotYetKnownError
@@ -34,7 +35,7 @@ from kvstore.version import ACL_REVISION_LEVEL, DATABASES_LEVEL
 from raft.core.errors import OutdatedError, RaftError
 from raft.core.membership import MemberId
 from raft.node import RaftNode
-from raft.requests.pending import PendingRequest
+from raft.requests.pending import PendingRequest, wait_for
 
 _OPEN: Final = [b"SESSION", b"OPEN"]
 SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold no more exactly
@@ -151,26 +152,10 @@ class Proposer:
         )
 
     def propose(
-        self,
-        writes: Sequence[Write],
-        *,
-        ack_before_apply: bool = False,
-        acl_revision: int | None = None,
-        forward_to_leader: bool | None = None,
+        self, writes: Sequence[Write], *, forward_to_leader: bool | None = None
     ) -> PendingRequest:
-        """Like ``propose_later``, but wait until the writes are applied."""
-        forward_to_leader = (
-            self._forward_to_leader() if forward_to_leader is None else forward_to_leader
-        )
-        now_ms = self._timestamp_ms(forward_to_leader)
-        acl_revision, admitted_index = self._proof_of_admission(acl_revision)
-        return self._node.propose(
-            self._encode_payloads(now_ms, acl_revision, writes),
-            ack_before_apply=ack_before_apply,
-            forward_to_leader=forward_to_leader,
-            needs_timestamp=not now_ms,
-            admitted_index=admitted_index,
-        )
+        """Propose this node's own writes, and wait until they are applied. Raises a RaftError."""
+        return wait_for(partial(self.propose_later, writes, forward_to_leader=forward_to_leader))
 
     def _proof_of_admission(self, acl_revision: int | None) -> tuple[int | None, int | None]:
         """Return the ACL revision for the entries, and the ``admitted_index`` for Raft.

@@ -1451,9 +1451,9 @@ MUTANTS: Final = (
     Mutant(
         "results-of-another-client",
         "all clients that share an entry get the results of the first one",
-        "kvstore/server/store_operations.py",
-        "        found = results[begin : begin + request.size]\n",
-        "        found = results[: request.size]\n",
+        "kvstore/server/engine.py",
+        "            found = results[begin : begin + request.size]\n",
+        "            found = results[: request.size]\n",
         "tests/kvstore/server/test_pipelines.py::test_writes_of_several_clients_then_each_gets_its_own_results",
     ),
     Mutant(

@@ -165,6 +165,8 @@ class PromptNode(RaftNode):
         forward_to_leader: bool = False,
         needs_timestamp: bool = False,
     ) -> None:
+        if needs_timestamp:
+            self.propose([encode_payload(self.stamp_ms(), purge_request(()))])
         pending = self._pending(0, on_done)
         pending.error = self.read_errors.pop() if self.read_errors else None
         pending.finish()

@@ -33,7 +33,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
-from queue import SimpleQueue
 from typing import Final, Protocol
 from weakref import ref
 
@@ -270,13 +269,6 @@ class BlockedClients(ApplyObserver):
                     in_flight.deferred_reads.append(begin)
                     return
         begin()
-
-    def wait_for_pops(self, reads: Iterable[tuple[int, Argv]]) -> None:
-        """Block until these reads may start: see ``call_after_pops``."""
-        if self._in_flight:
-            served: SimpleQueue[None] = SimpleQueue()
-            self.call_after_pops(reads, partial(served.put, None))
-            served.get()
 
     def _call_on_loop(self, callback: Callable[[], None]) -> None:
         self._inbox.append(callback)

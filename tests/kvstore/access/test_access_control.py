@@ -6,7 +6,7 @@ import os
 import socket
 import ssl
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -20,12 +20,11 @@ from kvstore.access.access_control import AUTH_FAILURES_FREE, AuthThrottle, is_l
 from kvstore.access.users import User, parse_stored_user
 from kvstore.errors import ForbiddenError, WrongPasswordError
 from kvstore.protocol.resp import encode_request
-from kvstore.server import store_operations
+from kvstore.server.engine import Attempt
 from kvstore.server.listener import TCPServer
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.service.client_socket import ClientSocket
-from kvstore.service.service import Service
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
@@ -400,13 +399,13 @@ def test_script_when_its_user_is_deleted_after_the_check_then_it_may_do_nothing(
 ) -> None:
     pytest.importorskip("lupa")
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+set", "+eval")
-    run_scripts = store_operations.submit_scripts
+    convert = Attempt._to_script_request
 
-    def delete_then_run(service: Service, requests: Sequence[Request], on_done: Any) -> None:
-        requests[0].client.user = None
-        run_scripts(service, requests, on_done)
+    def delete_then_convert(attempt: Attempt, request: Request) -> Any:
+        request.client.user = None
+        return convert(attempt, request)
 
-    monkeypatch.setattr(store_operations, "submit_scripts", delete_then_run)
+    monkeypatch.setattr(Attempt, "_to_script_request", delete_then_convert)
 
     with pytest.raises(redis.ResponseError, match="can't run this command"):
         client(server, "ann", "pw").eval("return redis.call('SET', 'a:1', 'x')", 0)

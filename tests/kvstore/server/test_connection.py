@@ -28,10 +28,12 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.protocol.resp import encode_request
-from kvstore.server.connection import Connection, ConnectionState
+from kvstore.server.connection import Connection
 from kvstore.server.connection_limit import ACCEPT_PAUSE_S
+from kvstore.server.connection_states import ConnectionState
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
+from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import StoreMachine, write_results
@@ -107,14 +109,14 @@ def test_read_when_a_node_learns_meanwhile_that_it_serves_all_then_it_is_answere
     """It has just started, and does not know yet on which level the members have agreed."""
     asked = []
 
-    def read_barrier(*, forward_to_leader: bool, needs_timestamp: bool) -> PendingRequest:
+    def read_later(on_done: Any, *, forward_to_leader: bool, needs_timestamp: bool) -> None:
         asked.append(forward_to_leader)
         if not forward_to_leader:
             agree_on(node.store, FORWARDING_LEVEL)
             raise NoLeaderError
-        return PendingRequest(0, 0.0, lambda _: None)
+        PendingRequest(0, 0.0, on_done).finish()
 
-    monkeypatch.setattr(node, "read_barrier", read_barrier)
+    monkeypatch.setattr(node, "read_later", read_later)
     monkeypatch.setattr(node, "wait_for_leader", lambda _: Member("m", "n", "h", 1, 2, True))
     with connect(server) as client:
         client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
@@ -129,7 +131,7 @@ def test_read_when_a_node_needs_a_snapshot_first_then_a_non_cluster_client_is_as
     """The client could not handle MOVED. The reply in the plain-text protocol is unchanged."""
     node.has_caught_up = False
     error = NotLeaderError(Member("m", "node2", "h", 1, 2, True))
-    monkeypatch.setattr(node, "read_barrier", Mock(side_effect=error))
+    monkeypatch.setattr(node, "read_later", Mock(side_effect=error))
     with connect(server) as client:
         client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\na\r\n")
         answer = client.recv(1000)
@@ -137,7 +139,6 @@ def test_read_when_a_node_needs_a_snapshot_first_then_a_non_cluster_client_is_as
             b"-LOADING This node is not primary; the primary is node2 at h:1. To"
         )
     with connect(server) as client:
-        monkeypatch.setattr(node, "read_later", Mock(side_effect=error))
         client.sendall(b"GET a\n")
         assert b"NOT_PRIMARY" in client.recv(1000)
 
@@ -181,10 +182,10 @@ class ElectedNode(PromptNode):
         super().assemble(disk, machine, listener)
         self.cluster_clock = ClusterClock(*("a" * 16, 0, 0), steady=lambda: 0, wall=lambda: HOUR_MS)
 
-    def propose(self, commands: Sequence[bytes], **options: Any) -> PendingRequest:
+    def propose_later(self, commands: Sequence[bytes], on_done: Any, **options: Any) -> None:
         if not self.cluster_clock.is_synchronized:
             raise NoLeaderError
-        return super().propose(commands)
+        super().propose_later(commands, on_done)
 
     def wait_for_leader(self, timeout_s: float) -> Member:
         self.cluster_clock.on_report(ClockReport("b" * 16, "a" * 16, 1, 5, 5, is_synchronized=True))
@@ -214,16 +215,16 @@ def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
 ) -> None:
     """A thousand KEYS would hold the store for as long as a thousand times one."""
     barriers: list[int] = []
-    read_barrier = node.read_barrier
+    read_later = node.read_later
 
-    def count(**options: bool) -> PendingRequest:
+    def count(on_done: Any, **options: bool) -> None:
         barriers.append(1)
-        return read_barrier(**options)
+        read_later(on_done, **options)
 
-    monkeypatch.setattr(node, "read_barrier", count)
+    monkeypatch.setattr(node, "read_later", count)
     with connect(server) as client, client.makefile("rb") as replies:
         for limit_s, expected in ((60, 1), (-1, 10)):
-            monkeypatch.setattr("kvstore.server.store_operations.READS_S_MAX", limit_s)
+            monkeypatch.setattr("kvstore.server.reads.READS_S_MAX", limit_s)
             barriers.clear()
             client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\n*\r\n" * 10)
             assert [replies.readline() for _ in range(10)] == [b"*0\r\n"] * 10
@@ -285,7 +286,9 @@ def test_short_pipeline_that_replaces_large_values_then_their_replies_are_made_i
 
         connection.state = ConnectionState.BATCHED
         pending = node.propose([encode_payload(1, argv) for argv in run])
-        connection.send_results(run, write_results(pending, len(run)))
+        request = Request(connection.client, run, "write")
+        request.set_results(write_results(pending, len(run)))
+        connection.send_results(request)
         assert connection.state is ConnectionState.RETURNED
         connection._send_unsent()  # as its own thread does
 

@@ -25,7 +25,8 @@ from kvstore.feeds.pubsub import SubscriptionKind
 from kvstore.protocol.replies import join_encoded
 from kvstore.protocol.resp import encode_request
 from kvstore.server.batch import Batch
-from kvstore.server.connection import Connection, ConnectionState
+from kvstore.server.connection import Connection
+from kvstore.server.connection_states import ConnectionState
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
 from kvstore.server.retrying_runner import PRIMARY_WAIT_S
@@ -224,10 +225,9 @@ def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
     def wait_for_leader(timeout_s: float) -> None:
         clock_s[0] += timeout_s
 
-    propose = Mock(side_effect=error)
-    monkeypatch.setattr(node, "propose", propose)
-    monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
-    monkeypatch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError))
+    propose = Mock(side_effect=[NoLeaderError, error])  # the event loop's, and the thread's
+    monkeypatch.setattr(node, "propose_later", propose)
+    monkeypatch.setattr(node, "read_later", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
     monkeypatch.setattr(
         "kvstore.server.retrying_runner.time", Mock(wraps=time, monotonic=lambda: clock_s[0])
@@ -238,7 +238,7 @@ def test_reads_between_writes_while_there_is_no_primary_wait_once_for_all(
 
     is_unknown = isinstance(error, OutcomeUnknownError)
     assert codes == [b"-UNKNOWN" if is_unknown else b"-LOADING"] * 100
-    assert propose.call_count == 1
+    assert propose.call_count == 2
     assert clock_s[0] == (0 if is_unknown else PRIMARY_WAIT_S)
 
 
@@ -248,12 +248,10 @@ def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_prima
     """A client's requests are executed in order. The next pipeline starts afresh."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.server.pipeline.REQUEST_COMMANDS_MAX", 1)
-    monkeypatch.setattr(node, "propose", Mock(side_effect=[NoLeaderError], wraps=node.propose))
-    node.refusals = 1  # so that the client's thread takes over
+    node.refusals = 2  # of the event loop, and of the client's thread
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PING", "SET a 2", "PING")))
         answers = [replies.readline() for _ in range(4)]
-        node.propose.side_effect = None  # type: ignore[attr-defined]
         client.sendall(b"".join(requests("SET a 3", "PING", "SET a 4", "PING")))
         later = [replies.readline() for _ in range(4)]
 
@@ -267,11 +265,9 @@ def test_read_of_what_has_expired_when_an_earlier_request_was_refused_then_has_i
     """Such a read begins on the loop, and is left to a thread that may wait."""
     agree_on(node.store, PROGRAM.level)
     client = RawClient(server)
-    node.read_errors = [NoLeaderError()]
-    with monkeypatch.context() as patch:
-        patch.setattr(node, "read_barrier", Mock(side_effect=NoLeaderError))
-        client.send_lines("GET a")
-        assert client.file.readline().startswith(b"-LOADING")
+    node.read_errors = [NoLeaderError(), NoLeaderError()]
+    client.send_lines("GET a")
+    assert client.file.readline().startswith(b"-LOADING")
 
     client.send_lines("SET a 1 PX 1")
     client.expect("+OK")
@@ -286,15 +282,16 @@ def test_pipeline_when_the_node_stops_reading_from_its_client_then_all_of_it_is_
     """Another node leads by then, and this one forwards the writes. The client has not left."""
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr("kvstore.server.pipeline.REQUEST_COMMANDS_MAX", 1)
-    propose = node.propose
+    propose = node.propose_later
 
-    def stop_reading(*args: Any, **options: Any) -> PendingRequest:
-        monkeypatch.setattr(node, "propose", propose)
-        server.close_clients()
-        node.driver.leader_changes = 7
-        return propose(*args, **options)
+    def stop_reading(*args: Any, **options: Any) -> None:
+        if not node.refusals:
+            monkeypatch.setattr(node, "propose_later", propose)
+            server.close_clients()
+            node.driver.leader_changes = 7
+        propose(*args, **options)
 
-    monkeypatch.setattr(node, "propose", stop_reading)
+    monkeypatch.setattr(node, "propose_later", stop_reading)
     node.refusals = 1  # so that the client's thread takes over
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("INCR a", "PING") * 20))
@@ -308,7 +305,6 @@ def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
 ) -> None:
     """``nc`` would wait for ever after a QUIT that is refused. And SELECT must not be left out."""
     agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr(node, "propose", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr(node, "propose_later", Mock(side_effect=NoLeaderError))
     monkeypatch.setattr("kvstore.server.retrying_runner.PRIMARY_WAIT_S", -1.0)
     lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
@@ -437,7 +433,7 @@ def clients(server: TCPServer) -> Iterator[list[tuple[Connection, socket.socket]
         ours, theirs = socket.socketpair()
         theirs.settimeout(WAIT_TIMEOUT_S)
         connection = Connection(ours, "a test", server.service, server.reader, Mock(), Mock())
-        connection.state, connection.client.language = ConnectionState.BATCHED, "resp"
+        connection.state, connection.client.language = ConnectionState.IDLE, "resp"
         connection.client.user = default_user()
         made.append((connection, theirs))
     yield made

@@ -15,9 +15,10 @@ import pytest
 from kvstore.commands import registry
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.protocol.resp import ReplyParser, encode_request
-from kvstore.server import connection, store_operations
+from kvstore.server import connection, reads
 from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
-from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, Connection, ConnectionState
+from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, Connection
+from kvstore.server.connection_states import ConnectionState
 from kvstore.server.listener import TCPServer
 from kvstore.service.feeds import Feeds
 from kvstore.state.store import READ_MAX
@@ -39,8 +40,8 @@ def _current_level(server: TCPServer, node: PromptNode) -> None:
 def wakeups(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the client threads that were woken, once for each time."""
     # On a slow machine these limits would hand a read to its client thread.
-    monkeypatch.setattr(store_operations, "STORE_WAIT_S", WAIT_TIMEOUT_S)
-    monkeypatch.setattr(store_operations, "READS_S_MAX", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(reads, "STORE_WAIT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(reads, "READS_S_MAX", WAIT_TIMEOUT_S)
     woken: list[str] = []
     submit = ClientThread.submit
 
@@ -270,14 +271,7 @@ def test_pipeline_when_a_batch_finds_no_primary_then_the_later_writes_are_refuse
 def test_pipeline_when_a_stall_of_the_log_ends_within_it_then_the_later_writes_are_refused_too(
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    propose = node.propose
-
-    def refuse(*_: object, **__: object) -> None:
-        monkeypatch.setattr(node, "propose", propose)
-        raise NoLeaderError
-
-    node.refusals = 1  # so the client's thread takes over
-    monkeypatch.setattr(node, "propose", refuse)
+    node.refusals = 2  # of the event loop, and of the client's thread
     monkeypatch.setattr(PromptNode, "stall_reason", "this node is catching up")
     monkeypatch.setattr(node, "wait_for_leader", Mock(side_effect=AssertionError("it waits")))
     first, selected, second = ask(sock, "SET a 1", "SELECT 0", "SET b 2")
@@ -504,9 +498,8 @@ def test_exec_when_an_earlier_pipeline_found_no_primary_then_it_publishes_all_th
     sock: socket.socket, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A refusal ends with its pipeline. Otherwise only half of the transaction would run."""
-    monkeypatch.setattr(node, "refusals", 1)
+    node.refusals = 2  # of the event loop, and of the client's thread
     with monkeypatch.context() as patch:
-        patch.setattr(node, "propose", Mock(side_effect=NoLeaderError))
         patch.setattr(node, "wait_for_leader", lambda _: None)
         refusal, *queued = ask(sock, "SET a 1", "UNWATCH", "MULTI", "INCR n", "PUBLISH c m")
 

@@ -288,12 +288,12 @@ def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
     proposed, stale = [], node.store.acl_revision
     set_user(node, "ann", "+get")
-    monkeypatch.setattr(node, "propose", lambda payloads, **how: proposed.append((payloads, how)))
+    monkeypatch.setattr(node, "propose_later", lambda data, _, **how: proposed.append((data, how)))
     writes = [(IN_DATABASE[0], [b"INCR", b"n"])]
 
     with pytest.raises(OutdatedError):
-        server.service.proposer.propose(writes, acl_revision=stale)
-    server.service.proposer.propose(writes, acl_revision=node.store.acl_revision)
+        server.service.proposer.propose_later(writes, print, acl_revision=stale)
+    server.service.proposer.propose_later(writes, print, acl_revision=node.store.acl_revision)
 
     [([payload], how)] = proposed
     assert payload_acl_revision(payload) is None

@@ -14,7 +14,7 @@ from select import select
 
 import pytest
 
-from kvstore.server.connection import ConnectionState
+from kvstore.server.connection_states import ConnectionState
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually

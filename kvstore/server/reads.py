@@ -1,0 +1,151 @@
+"""Executes read requests under the store lock, after their read barrier. Any thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from operator import attrgetter
+from typing import Final
+
+from kvstore.data.engine.execution_context import ExpiredKeysError
+from kvstore.errors import KVError, NoPrimaryError, StaleAdmissionError
+from kvstore.protocol.fast_path import FastPathGets
+from kvstore.protocol.replies import Argv
+from kvstore.server.request import Request, Watch
+from kvstore.state.store import KeyValueStore, Result
+from raft.requests.pending import PendingRequest
+
+# Batched reads hold the store lock for about this long before yielding it.
+READS_S_MAX: Final = 0.05
+STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
+FAST_GET_S_MAX: Final = 0.001  # an upper bound for a fast-path GET, which therefore needs no timing
+LOOKUP_KEYS_MAX: Final = 4096  # keys per bulk lookup: about 2 ms
+_acl_revision_of: Final = attrgetter("acl_revision")
+
+
+class ReadAgainError(NoPrimaryError):
+    """Nothing was read, but another attempt can follow at once. It never reaches a client."""
+
+
+def execute_reads(
+    requests: Sequence[Request], barrier: PendingRequest | None, *, is_on_loop: bool
+) -> KVError | None:
+    """Execute as many of the reads as fit in READS_S_MAX, or return why none can be.
+
+    ``barrier`` is the completed read barrier, or None for a stale read of the local state.
+    """
+    service = requests[0].client.service
+    machine = service.machine
+    now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
+    if requests[0].has_expired_key:
+        now_ms = 0  # only keys that the log has expired count as gone, which is permanent
+    if not machine.lock.acquire(timeout=STORE_WAIT_S if is_on_loop else -1):
+        return ReadAgainError("the store is busy")
+    try:
+        if barrier is not None and service.node.is_outdated(barrier):
+            return ReadAgainError("another node may have led since the read barrier")
+        acl_revision = min(map(_acl_revision_of, requests))
+        if acl_revision < machine.store.acl_revision or service.pause.pauses_all:
+            return StaleAdmissionError()
+        store, is_stale, slow_s = machine.store, barrier is None, machine.slow_log.slower_than_s
+        until_s = time.monotonic() + READS_S_MAX
+        remaining = (
+            _read_fast_path_gets(store, requests, now_ms, until_s)
+            if slow_s >= FAST_GET_S_MAX
+            else requests
+        )
+        now_s = time.monotonic()
+        for request in remaining:
+            results: list[Result] = []
+            began_s, commands = now_s, request.read_commands()
+            is_quick = len(commands) == 1 or (
+                type(commands) is FastPathGets and slow_s >= FAST_GET_S_MAX
+            )
+            reads = commands if is_quick else _timed_commands(request, commands, until_s)
+            try:
+                store.read_commands(
+                    reads,
+                    now_ms,
+                    results,
+                    database=request.database,
+                    stale=is_stale,
+                    is_on_loop=is_on_loop,
+                )
+            except ExpiredKeysError:
+                if len(requests) == 1 and not results:
+                    request.has_expired_key = True
+                    return ReadAgainError("a key seems expired, which only the log can confirm")
+            if results:
+                request.set_results(results)
+            now_s = time.monotonic()
+            if now_s - began_s >= slow_s and len(commands) == 1:
+                shown = request.argvs if type(request) is Watch else commands
+                _log_if_slow(request, shown[0], now_s - began_s)
+            if now_s > until_s:
+                break
+    finally:
+        machine.lock.release()
+    return None
+
+
+def _read_fast_path_gets(
+    store: KeyValueStore, requests: Sequence[Request], now_ms: int, until_s: float
+) -> list[Request]:
+    """Look up all fast-path GETs in bulk until ``until_s``. Returns the requests to read one by one."""
+    remaining: list[Request] = []
+    gets: list[Request] = []
+    names: list[bytes] = []
+    for request in requests:
+        commands = request.argvs
+        if type(commands) is not FastPathGets:
+            remaining.append(request)
+            continue
+        if gets and (request.database != gets[0].database or len(names) >= LOOKUP_KEYS_MAX):
+            remaining += _bulk_lookup(store, gets, names, now_ms)
+            if time.monotonic() > until_s:
+                return remaining
+            gets, names = [], []
+        gets.append(request)
+        names += commands.keys
+    return remaining + _bulk_lookup(store, gets, names, now_ms) if gets else remaining
+
+
+def _bulk_lookup(
+    store: KeyValueStore, gets: list[Request], names: list[bytes], now_ms: int
+) -> list[Request]:
+    """Set each request's ``strings``. Returns those with an expired key or a value that is not a
+    short string.
+    """
+    values = store.get_strings(gets[0].database, names, now_ms)
+    if values is None and len(gets) == 1:
+        return gets
+    remaining, begin = [], 0
+    for request in gets:
+        end = begin + request.size
+        if values is None:
+            remaining += _bulk_lookup(store, [request], names[begin:end], now_ms)
+        else:
+            request.strings, request.is_fast_path = values[begin:end], True
+        begin = end
+    return remaining
+
+
+def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
+    """Yield a request's commands until ``until_s``, timing each for the slow log."""
+    now_s = time.monotonic()
+    for argv in commands:
+        began_s = now_s
+        try:
+            yield argv
+        finally:  # also if a large reply makes this the last command
+            now_s = time.monotonic()
+            _log_if_slow(request, argv, now_s - began_s)
+        if now_s > until_s:
+            return
+
+
+def _log_if_slow(request: Request, argv: Argv, took_s: float) -> None:
+    client = request.client
+    slow_log = client.service.machine.slow_log
+    if took_s >= slow_log.slower_than_s:
+        slow_log.record(took_s, [argv], client.socket.address, client.name)
