@@ -208,7 +208,7 @@ def _measure_write(store: KeyValueStore, copied: Iterable[str], argv: list[bytes
     return _thread_time_ms(lambda: store.apply(store.applied_index + 1, data))
 
 
-def _rebuild_in_blocks(store: KeyValueStore, server: redis.Redis | None, name: str) -> None:
+def _fill(store: KeyValueStore, server: redis.Redis | None, name: str) -> None:
     pipe = server.pipeline(transaction=False) if server else None
     for at, argv in enumerate(_FILLS[name]()):
         write(store, *argv)
@@ -237,7 +237,7 @@ def main() -> None:
         [*filter(is_asked, re.split(r"; |\n", text.strip()))] for text in (READS, WRITES)
     )
     for name in sorted({name for request in (*reads, *writes) for name in _keys(request)}):
-        _rebuild_in_blocks(store, server, name)
+        _fill(store, server, name)
     gc.freeze()
     print("| milliseconds | Redis | store | interpreter |\n|---|--:|--:|--:|")
     for request in reads:

@@ -124,7 +124,7 @@ class Replica:
             ],
             directory / "log",
         )
-        self._get_replicaof, self._copy = redis.Redis(HOST, primary.port), redis.Redis(HOST, port)
+        self._primary, self._copy = redis.Redis(HOST, primary.port), redis.Redis(HOST, port)
         self._stopping = threading.Event()
         self._lags_ms: list[float] = []
         self._thread = threading.Thread(target=self._run)
@@ -145,7 +145,7 @@ class Replica:
         for number in itertools.count():
             if self._stopping.wait(LAG_EVERY_S):
                 return
-            self._get_replicaof.set("written", number)
+            self._primary.set("written", number)
             answered_s = time.monotonic()
             while self._copy.get("written") != b"%d" % number:
                 time.sleep(0.001)

@@ -214,7 +214,7 @@ class NodeDirectory:
         self.seeds = tuple(seeds)  # never changed: still tried when later news turns out to be bad
         self._view: ClusterView | None = None  # the cluster's latest; None: no node was reached yet
         self._learned_s = -math.inf  # when (monotonic)
-        self._get_replicaof: Address | None = None  # a guess: only the node's own answer counts
+        self._primary: Address | None = None  # a guess: only the node's own answer counts
         # Nodes that did not answer when last tried, and until when (monotonic) each is skipped.
         self._unreachable: dict[Address, float] = {}
         self._answer_s: dict[Address, float] = {}  # how long each node's last first answer took
@@ -229,13 +229,11 @@ class NodeDirectory:
         """All addresses in random order, with the primary and unreachable nodes last."""
         nodes = self.nodes()
         random.shuffle(nodes)
-        return sorted(
-            nodes, key=lambda node: (node in self._unreachable, node == self._get_replicaof)
-        )
+        return sorted(nodes, key=lambda node: (node in self._unreachable, node == self._primary))
 
     def pick_node(self, asked: Container[Address]) -> Address:
         """The node to try next, given that those in ``asked`` have failed."""
-        primary, nodes = self._get_replicaof, self.nodes()
+        primary, nodes = self._primary, self.nodes()
         if primary is not None and primary not in self._unreachable:
             return primary
         # A redirect to a silent address can wait: another node may be the primary, or the same node
@@ -299,14 +297,14 @@ class NodeDirectory:
 
     def on_served(self, address: Address) -> None:
         """Send the next request to this node too, whatever address others name."""
-        self._get_replicaof = address
+        self._primary = address
 
     def on_redirect(self, primary: Address) -> None:
-        self._get_replicaof = primary
+        self._primary = primary
 
     def on_failure(self, address: Address) -> None:
-        if self._get_replicaof == address:
-            self._get_replicaof = None
+        if self._primary == address:
+            self._primary = None
 
 
 class ConnectionPool:

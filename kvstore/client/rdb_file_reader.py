@@ -145,7 +145,7 @@ class _RdbParser:
         self._last_type = 22 if self._is_valkey else 255 if is_new else 28
         # The slot ranges (first, last) that the server was importing.
         self._importing_slots: list[tuple[int, int]] = []
-        self._field_expiry_commands = b""  # of the next key
+        self._field_expiry = b""  # of the next key
 
     def records(self, start: int, database: int) -> Iterator[Record]:
         reader, number, expires_ms, key = self._reader, 0, 0, b""
@@ -155,14 +155,14 @@ class _RdbParser:
                     # The header before the first key applies to all keys, and has been read. Resume
                     # at ``start``.
                     reader.at, number, expires_ms = start, database, 0
-                    self._field_expiry_commands = b""
+                    self._field_expiry = b""
                 elif code < _FIRST_OPCODE:
                     key = reader.read_string()
                     content = self._read_content(code, key)
                     dropped = frozenset(reader.dropped)
                     reader.dropped.clear()
                     yield Record(reader.at, number, key, content, expires_ms, dropped)
-                    expires_ms, self._field_expiry_commands = 0, b""
+                    expires_ms, self._field_expiry = 0, b""
                 elif code == DATABASE:
                     number = reader.read_length()
                 elif code == EXPIRES_MS:
@@ -196,8 +196,8 @@ class _RdbParser:
             return str(error)
         if self._importing_slots and self._is_in_importing_slot(key):
             return "its slot was being imported from another shard, whose file has it"
-        if self._field_expiry_commands and isinstance(content, HashValue):
-            content = _with_field_expiry(key, content, self._field_expiry_commands)
+        if self._field_expiry and isinstance(content, HashValue):
+            content = _with_field_expiry(key, content, self._field_expiry)
         is_empty = isinstance(content, list) and not content
         return "it is empty, as old versions of Redis left some" if is_empty else content
 
@@ -212,7 +212,7 @@ class _RdbParser:
         elif code == _AUX:
             name, value = reader.read_strings(2)
             if name == _FIELD_EXPIRY:
-                self._field_expiry_commands = value
+                self._field_expiry = value
         elif code == _MODULE:
             reader.read_length()
             skip_module(reader)

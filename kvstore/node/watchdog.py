@@ -68,7 +68,7 @@ class HealthChecks:
         self._service = service
         self._settings = service.settings
         self._node = service.node
-        self._find_files_named = files
+        self._files = files
         self._admin_client = admin_client
         self._auth_policy = auth_policy
         self._secret = secret
@@ -93,7 +93,7 @@ class HealthChecks:
     def run(self) -> None:
         """Run all checks periodically. Raises DataFilesDeletedError."""
         while not self._stopping.wait(INTERVAL_S):
-            if path := self._find_files_named.missing_file():
+            if path := self._files.missing_file():
                 raise DataFilesDeletedError(path)
             self._check_memory()
             self._check_witness()

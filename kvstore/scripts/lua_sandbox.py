@@ -81,9 +81,7 @@ class Sandbox:
             max_memory=MEMORY_BYTES_MAX,
         )
         self._memory_error = lua51.LuaMemoryError
-        self._encode_failure_outcome: BaseException | None = (
-            None  # a command hit a bug or ran out of memory
-        )
+        self._failure: BaseException | None = None  # a command hit a bug or ran out of memory
         major, minor, patch = map(int, version.split("."))
         prelude = self._lua.compile(_PRELUDE, b"=prelude")
         self._compile, self._run, self._load = prelude(
@@ -152,7 +150,7 @@ class Sandbox:
             )
         except self._memory_error:
             reply = b"-ERR not enough memory script: %b\r\n" % name
-        failure, self._encode_failure_outcome = self._encode_failure_outcome, None
+        failure, self._failure = self._failure, None
         if failure is not None:
             raise failure
         return reply
@@ -170,7 +168,7 @@ class Sandbox:
         """
         if not args:
             return b"ERR Please specify at least one argument for this redis lib call", b"err"
-        if self._encode_failure_outcome is not None:
+        if self._failure is not None:
             return b"ERR the script has failed", b"err"
         try:
             argv = [arg if type(arg) is bytes else _to_argument(arg) for arg in args]
@@ -188,7 +186,7 @@ class Sandbox:
         except KVError as error:
             return error_text(error).encode("utf-8", "backslashreplace"), b"failed"
         except BaseException as failure:  # noqa: BLE001  # re-raised by ``run``
-            self._encode_failure_outcome = failure
+            self._failure = failure
             return b"ERR the script has failed", b"err"
 
     def _fits_in_memory(self, reply: Reply) -> bool:

@@ -61,7 +61,7 @@ class CommandQueue:
         # reply.
         self.commands: list[QueuedCommand | KVError] = []
         self.is_aborted = False  # a command was refused
-        self._parse_database_index = database  # selected for the next command
+        self._database = database  # selected for the next command
         self._check = check
         self.size_bytes = 0
 
@@ -84,13 +84,13 @@ class CommandQueue:
             return
         if command.name == "SELECT":
             try:
-                self._parse_database_index = self._check(parse_database(argv[1]))
+                self._database = self._check(parse_database(argv[1]))
             except BadRequestError as error:  # by EXEC there may be more databases
                 self.commands.append(error)
                 return
         envelope = NO_ENVELOPE
         if command.is_for_store:
-            envelope, argv = split_envelope(argv, self._parse_database_index)
+            envelope, argv = split_envelope(argv, self._database)
         self.commands.append(QueuedCommand(command, envelope, argv))
 
     def store_commands(self) -> list[QueuedCommand]:

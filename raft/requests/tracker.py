@@ -87,7 +87,7 @@ class RequestTracker:
         self._links = links
         self._applier = applier
         self._clock = clock
-        self._hold_lease = lease
+        self._lease = lease
         self._hash_check = hash_check
         self._disk_health = disk_health
         self._callbacks = callbacks
@@ -248,7 +248,7 @@ class RequestTracker:
             raise NoLeaderError(self._hash_check.halt_reason)
         if not self._core.is_serving_leader:
             raise self._core.not_leader_error()
-        if self._hold_lease.must_wait():
+        if self._lease.must_wait():
             raise NoLeaderError("the last leader's lease has not run out; try again")
 
     def _check_can_serve(self) -> None:
@@ -312,7 +312,7 @@ class RequestTracker:
         core = self._core
         if core.role is not Role.LEADER:
             return core.serving_id is not None and self.forwarder.is_open
-        is_ready = self._clock.is_synchronized and not self._hold_lease.must_wait()
+        is_ready = self._clock.is_synchronized and not self._lease.must_wait()
         return is_ready and core.leadership.transferee is None and not core.leadership.is_full
 
     def _propose(self, pending: PendingRequest) -> None:
@@ -441,7 +441,7 @@ class RequestTracker:
 
     def complete_applied_writes(self) -> None:
         """Acknowledge the applied writes, unless an earlier leader's lease may still be valid."""
-        if self._held_for_lease and not self._hold_lease.must_wait():
+        if self._held_for_lease and not self._lease.must_wait():
             done, self._held_for_lease = self._held_for_lease, []
             self.finish(done)
 
@@ -469,7 +469,7 @@ class RequestTracker:
         least = core.log.last_index if self._config.async_replication else core.read_index()
         reader.last_index = max(reader.last_index, least)
         # A follower's request may be as good as a round: see raft/requests/follower_reads.py.
-        needs_round = not self._hold_lease.is_valid() and (
+        needs_round = not self._lease.is_valid() and (
             asked_by is None or not core.membership.has_quorum((core.member_id, asked_by))
         )
         reader.read_round = core.leadership.round_for_read() if needs_round else 0

@@ -230,7 +230,7 @@ class Certificates:
 
     def __init__(self, files: TlsFiles, *, hint: str = "") -> None:
         """Read the files. Raises CertificateError. ``hint`` tells people how to create a CA."""
-        self._find_files_named = files
+        self._files = files
         self._hint = hint
         self._contents: object = None
         self._contexts: dict[_Kind, ssl.SSLContext] = {}
@@ -309,7 +309,7 @@ class Certificates:
             if name in own:
                 yield text
             elif left_s > 0:
-                yield f"{text}, or remove it from {self._find_files_named.authority} if it is not needed"
+                yield f"{text}, or remove it from {self._files.authority} if it is not needed"
         for each in self._authorities:
             if (
                 each is not latest[each["subject"]]
@@ -317,7 +317,7 @@ class Certificates:
             ):
                 yield (
                     f"the old CA certificate expires at {each['notAfter']}: clients that have no other can't "
-                    f"connect after that. Give them {self._find_files_named.authority}, then remove the old certificate "
+                    f"connect after that. Give them {self._files.authority}, then remove the old certificate "
                     "from it"
                 )
 
@@ -328,7 +328,7 @@ class Certificates:
 
     def _refresh(self) -> None:
         """Read the files if they have changed. Raises CertificateError."""
-        files = self._find_files_named
+        files = self._files
         try:
             paths = filter(None, (files.certificate, files.key, files.authority))
             contents = [_read_pem_file(Path(path)) for path in paths]
@@ -342,7 +342,7 @@ class Certificates:
     def _build_context(
         self, protocol: int, mode: ssl.VerifyMode, issues_tickets: bool
     ) -> ssl.SSLContext:
-        files = self._find_files_named
+        files = self._files
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.options |= ssl.OP_NO_RENEGOTIATION
@@ -358,9 +358,7 @@ class Certificates:
     def _read_authorities(self) -> list[dict[str, Any]]:
         """All CA certificates in the files. Some may follow the node's own certificate."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        for path in filter(
-            None, (self._find_files_named.certificate, self._find_files_named.authority)
-        ):
+        for path in filter(None, (self._files.certificate, self._files.authority)):
             context.load_verify_locations(path)
         return context.get_ca_certs()
 

@@ -302,7 +302,7 @@ class Network:
             if isinstance(error, ConnectionRefusedError):
                 self._close_port(connection.port)
             self.broken.append((time.monotonic(), connection.port))
-            self._remove_from_pattern_group(connection)
+            self._drop_connection(connection)
             return
         connection.callee = _End(sock)
 
@@ -327,12 +327,12 @@ class Network:
         except BlockingIOError:
             return
         except OSError:
-            self._remove_from_pattern_group(connection)
+            self._drop_connection(connection)
             return
         other = connection.callee if end is connection.caller else connection.caller
         if not data:
             if other is None:
-                self._remove_from_pattern_group(connection)
+                self._drop_connection(connection)
                 return
             other.ended = True
         elif connection.link is None:
@@ -365,11 +365,11 @@ class Network:
             assert isinstance(hello, Hello)
         except Exception:
             log.exception("no node's connection to %s", connection.node_id)
-            self._remove_from_pattern_group(connection)
+            self._drop_connection(connection)
             return
         connection.link = hello.node_id, connection.node_id
         if hello.node_id in self._refused:
-            self._remove_from_pattern_group(connection)
+            self._drop_connection(connection)
             return
         self._dial(connection)
         if connection.callee is not None:
@@ -429,7 +429,7 @@ class Network:
                     wait_s = min(wait_s, 0.005)
                     break
                 except OSError:
-                    self._remove_from_pattern_group(connection)
+                    self._drop_connection(connection)
                     return wait_s
                 end.waiting_bytes -= sent
                 if sent < len(data):
@@ -439,14 +439,12 @@ class Network:
             if end.waiting:
                 wait_s = min(wait_s, max(0.001, end.waiting[0][0] - now))
             elif end.ended:
-                self._remove_from_pattern_group(connection, with_reset=False)
+                self._drop_connection(connection, with_reset=False)
                 return wait_s
         self._watch(connection)
         return wait_s
 
-    def _remove_from_pattern_group(
-        self, connection: _Connection, *, with_reset: bool = True
-    ) -> None:
+    def _drop_connection(self, connection: _Connection, *, with_reset: bool = True) -> None:
         self._connections.discard(connection)
         for end in connection.ends:
             if end.events:
@@ -460,7 +458,7 @@ class Network:
     def _drop_all(self, wanted: Callable[[_Connection], bool]) -> None:
         for connection in [c for c in self._connections if wanted(c)]:
             self.broken.append((time.monotonic(), connection.port))
-            self._remove_from_pattern_group(connection)
+            self._drop_connection(connection)
 
 
 def _listening_ports() -> set[int]:

@@ -74,7 +74,7 @@ class PipelineGenerator:
         elif rng < 0.8:
             yield from self._transaction()
         elif rng < 0.9:
-            yield self._elements_in_name_range()
+            yield self._local_command()
         else:
             yield self._other()
 
@@ -127,7 +127,7 @@ class PipelineGenerator:
             )
         )
 
-    def _elements_in_name_range(self) -> Args:
+    def _local_command(self) -> Args:
         return self._random.choice(
             (("PING",), ("PING", self._value()), ("ECHO", self._value()), ("PUBLISH", "news", "x"))
         )
@@ -168,7 +168,7 @@ class PipelineGenerator:
             elif rng < 0.85:
                 yield self._script()
             elif rng < 0.95:
-                yield self._elements_in_name_range()
+                yield self._local_command()
             else:
                 yield self._random.choice((("MULTI",), self._other()))
         if self._random.random() < 0.95:

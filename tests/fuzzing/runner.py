@@ -56,7 +56,7 @@ class Coverage:
     """Counts the lines of some files that this thread reaches while it is ``watching``."""
 
     def __init__(self, files: Iterable[str] = PRODUCT) -> None:
-        self._find_files_named = frozenset(files)
+        self._files = frozenset(files)
         self._missing: dict[CodeType, set[int]] = {}  # by function: lines not reached yet
         self.lines = 0
 
@@ -73,7 +73,7 @@ class Coverage:
         code = frame.f_code
         missing = self._missing.get(code)
         if missing is None:
-            if code.co_filename not in self._find_files_named:
+            if code.co_filename not in self._files:
                 return None
             missing = self._missing[code] = {line for _, _, line in code.co_lines() if line}
             missing.discard(code.co_firstlineno)

@@ -30,7 +30,7 @@ READS_WITHOUT_A_LEASE: Final = Mutant(
     "reads-without-a-lease",
     "a primary answers reads by itself, though it has no lease",
     "raft/requests/tracker.py",
-    "        needs_round = not self._hold_lease.is_valid() and (\n",
+    "        needs_round = not self._lease.is_valid() and (\n",
     "        needs_round = False and (\n",
 )
 

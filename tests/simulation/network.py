@@ -97,8 +97,8 @@ class Network:
             *(
                 self._one_way,
                 self._deaf,
-                self._split_converted_batch,
-                self._split_converted_batch,
+                self._split,
+                self._split,
                 self._chain,
                 self._ring,
             ),
@@ -119,7 +119,7 @@ class Network:
         first, *others = names
         self.silence(first, others, ticks, is_deaf=self._world.chance(0.5))
 
-    def _split_converted_batch(self, names: list[MemberId], ticks: float) -> None:
+    def _split(self, names: list[MemberId], ticks: float) -> None:
         """Separate a minority from the majority."""
         left, right = names[: len(names) // 2], names[len(names) // 2 :]
         self._trace_cut("split", left, ticks)

@@ -14,7 +14,7 @@ class RecordedEffects(ApplyObserver):
     """Observes a store, and records the commands for replicas."""
 
     def __init__(self, store: KeyValueStore) -> None:
-        self._parse_database_index = 0  # that a replica has selected
+        self._database = 0  # that a replica has selected
         self._heard: list[Argv] = []
         self.follow(store)
 
@@ -41,7 +41,7 @@ class RecordedEffects(ApplyObserver):
         self._add(database, self._effects.rewrite(database, argv, reply, touched))
 
     def _add(self, database: int, commands: list[Argv]) -> None:
-        if commands and database != self._parse_database_index:
+        if commands and database != self._database:
             self._heard.append([b"SELECT", b"%d" % database])
-            self._parse_database_index = database
+            self._database = database
         self._heard += commands

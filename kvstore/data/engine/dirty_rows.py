@@ -266,7 +266,7 @@ class TableFlush(Generic[_K]):
         self.dropped = dropped
         self.clear = clear
         self._table = table
-        self._parse_database_index = database
+        self._table_number = database
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
         self._left = chain(keys, also_gone)
@@ -294,7 +294,7 @@ class TableFlush(Generic[_K]):
     def batches(self, lock: AbstractContextManager[object], rows_max: int) -> Iterator[RowBatch]:
         """Yield all changes in batches. Each batch is read under ``lock``."""
         if self.clear:
-            yield RowBatch(self._table, (), (), clear=True, database=self._parse_database_index)
+            yield RowBatch(self._table, (), (), clear=True, database=self._table_number)
         while True:
             with lock:
                 part = self._next_batch(rows_max)
@@ -326,7 +326,7 @@ class TableFlush(Generic[_K]):
         if not rows and not gone:
             self._is_taken = True
             return None
-        return RowBatch(self._table, rows, gone, database=self._parse_database_index)
+        return RowBatch(self._table, rows, gone, database=self._table_number)
 
 
 def _copy_bytes(row: KeyRow | SessionRow | None) -> int:

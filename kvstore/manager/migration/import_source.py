@@ -42,7 +42,7 @@ class ImportSource(ShardRouter, KeyReader):
         self.address = first.address
         self.cluster_id = first.cluster_id()  # None: a Redis
         self._report = report
-        self._parse_database_index = 0
+        self._database = 0
         self._is_interrupted = False  # whether a scan stopped before it had seen all keys
         # Only a master deletes expired keys when SCAN meets them. Others go on to count them.
         self._counts_expired = self.cluster_id is not None
@@ -59,7 +59,7 @@ class ImportSource(ShardRouter, KeyReader):
         return super()._query_shards() if self.cluster_id is None else self._single_shard()
 
     def _on_connect(self, redis: RedisConnection) -> None:
-        redis.select(self._parse_database_index)
+        redis.select(self._database)
 
     def _check_replica(self, redis: RedisConnection) -> None:
         """Raises ManagerError for a replica that has lost its master; warns about any other."""
@@ -109,7 +109,7 @@ class ImportSource(ShardRouter, KeyReader):
 
     def select(self, database: int) -> None:
         """Select a database on all masters."""
-        self._parse_database_index = database
+        self._database = database
         for redis in self.masters():
             redis.select(database)
 
@@ -157,7 +157,7 @@ class ImportSource(ShardRouter, KeyReader):
                 self._is_interrupted = True
                 self._drop_connection(address, error)
 
-        title = f"{address}" if self.is_cluster else f"database {self._parse_database_index}"
+        title = f"{address}" if self.is_cluster else f"database {self._database}"
         yield ShardScan(title, count, pages())
         if self._is_interrupted:
             return
@@ -173,7 +173,7 @@ class ImportSource(ShardRouter, KeyReader):
     def _key_count(self, address: Address) -> int:
         """A master's key count in this database; 0 if it does not answer now."""
         try:
-            return self._connection_to(address).databases().get(self._parse_database_index, 0)
+            return self._connection_to(address).databases().get(self._database, 0)
         except (OSError, KVError) as error:
             self._is_interrupted = True
             self._drop_connection(address, error)

@@ -34,7 +34,7 @@ class ShardRouter:
     def __init__(self, first: RedisConnection, title: str) -> None:
         """``first`` is any node, and ``title`` what errors call them all. Raises ManagerError or OSError."""
         self._title = title
-        self._backlog_start_offset = first
+        self._seed_connection = first
         self._connections: dict[Address, RedisConnection] = {first.address: first}
         self.is_cluster = False
         self.shards: list[Shard] = []
@@ -78,13 +78,13 @@ class ShardRouter:
 
     def _query_shards(self) -> list[Shard]:
         """Raises ManagerError or OSError."""
-        (reply,) = self._backlog_start_offset.pipeline([[b"CLUSTER", b"SLOTS"]])
+        (reply,) = self._seed_connection.pipeline([[b"CLUSTER", b"SLOTS"]])
         is_refused = isinstance(reply, BadRequestError)  # as by a server without cluster support
-        if is_refused and self._backlog_start_offset.info("cluster").get("cluster_enabled") != "1":
+        if is_refused and self._seed_connection.info("cluster").get("cluster_enabled") != "1":
             return self._single_shard()
         if isinstance(reply, KVError):
             raise ManagerError(
-                f"{self._backlog_start_offset.address} does not report its slots: {reply}"
+                f"{self._seed_connection.address} does not report its slots: {reply}"
             )
         self.is_cluster = True
         shards = [
@@ -95,19 +95,19 @@ class ShardRouter:
             return parse_shards(json.dumps(shards).encode())
         except ValueError as error:
             raise ManagerError(
-                f"{self._backlog_start_offset.address} is not a complete cluster: {error}"
+                f"{self._seed_connection.address} is not a complete cluster: {error}"
             ) from error
 
     def _single_shard(self) -> list[Shard]:
         """One shard, which is the server that was asked."""
-        address = self._backlog_start_offset.address  # its name too: it has no other that stays
+        address = self._seed_connection.address  # its name too: it has no other that stays
         return [Shard(0, SLOTS - 1, [ShardNode(*address, str(address))])]
 
     def _node(self, host: object, port: object, node_id: object) -> ShardNode:
         """A node from CLUSTER SLOTS. An empty host means the node that was asked."""
         name = cast(bytes, host or b"").decode()
         return ShardNode(
-            name or self._backlog_start_offset.address.host,
+            name or self._seed_connection.address.host,
             cast(int, port),
             cast(bytes, node_id).decode(),
         )
@@ -116,7 +116,7 @@ class ShardRouter:
         """The connection to a node. Raises OSError or KVError."""
         if address not in self._connections:
             redis = self._connections[address] = RedisConnection(
-                address, self._backlog_start_offset.login
+                address, self._seed_connection.login
             )
             self._on_connect(redis)
         return self._connections[address]
@@ -176,9 +176,9 @@ class ShardRouter:
     def _refresh_slot_map(self) -> None:
         """Reload the slot map from any node that answers."""
         nodes = [address_of(node) for shard in self.shards for node in shard.nodes]
-        for address in dict.fromkeys([self._backlog_start_offset.address, *nodes]):
+        for address in dict.fromkeys([self._seed_connection.address, *nodes]):
             with suppress(OSError, KVError, ManagerError):
-                self._backlog_start_offset = self._connection_to(address)
+                self._seed_connection = self._connection_to(address)
                 self._load_slot_map()
                 return
 
