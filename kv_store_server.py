@@ -522,7 +522,7 @@ def _remove_stale_memory_dir(directory: Path) -> None:
         shutil.rmtree(directory)
 
 
-# ---- Waiting for host resources --------- ---------------------------------------------------------
+# ---- Waiting for host resources ------------------------------------------------------------------
 
 
 def wait_for_host(attempt: Callable[[], T]) -> T:

@@ -93,9 +93,8 @@ def explain_import_error(error: ImportError) -> str:
                 "it, or install this program into a virtual environment of its own"
             )
     if name == "raft" and not _is_source_checkout():
-        return _reinstall_advice(
-            error.name
-        )  # pip has put another version of the library in its place
+        # pip has put another version of the library in its place.
+        return _reinstall_advice(error.name)
     if find_spec(name) is not None:
         return ""
     if name in OWN_NAMES:

@@ -197,7 +197,7 @@ class RaftNode:
             if thread.is_alive() and thread is not threading.current_thread():
                 thread.join(timeout=STOP_TIMEOUT_S)
 
-    # ---- Hooks for an application with many clients -- ------------------------------------------
+    # ---- Hooks for an application with many clients ----------------------------------------------
 
     def call_each_turn(self, call: Callable[[], float | None]) -> None:
         """Have the event loop run ``call`` in each iteration, to propose accumulated writes.
@@ -505,7 +505,7 @@ class RaftNode:
 
         wait_for(begin)
 
-    # ---- Cluster time -- -----------------------------------------------------------------------
+    # ---- Cluster time ----------------------------------------------------------------------------
 
     def stamp_ms(self) -> int:
         """The cluster time to use as a command's timestamp. Raises NotLeaderError or NoLeaderError.
@@ -524,7 +524,7 @@ class RaftNode:
         with self._lock:
             return self.cluster_clock.due_offset_ms(self._core.membership.voters, agreed_ms)
 
-    # ---- Status -------- -----------------------------------------------------------------------
+    # ---- Status ----------------------------------------------------------------------------------
 
     def status(self) -> NodeStatus:
         """The current status of this node and its cluster."""

@@ -180,9 +180,8 @@ class ClusterView(NamedTuple):
             raise AccessError(f"{str(reply).rstrip('.')}. Set {needed}.")
         if isinstance(reply, AccessError):
             raise reply
-        if isinstance(
-            reply, BadRequestError
-        ):  # every node knows CLUSTER, and Redis wants a subcommand
+        # Every node knows CLUSTER, and Redis wants a subcommand.
+        if isinstance(reply, BadRequestError):
             raise ConnectionError(
                 f"no node of KV Store, maybe Redis: it answers {str(reply)!r:.80}"
             )

@@ -199,7 +199,7 @@ class TaskBackend(BaseTaskBackend):
         text = f"The task backend {self.alias!r} needs a list with the URL of each node."
         return [Error(text, hint=hint, id="kvstore.E001")]
 
-    # ---- For producers ---------- ----------------------------------------------------------------
+    # ---- For producers ---------------------------------------------------------------------------
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TaskResult:
         """Store a task. Raises ImportError or ValueError if no worker could find it by its name."""
@@ -262,9 +262,8 @@ class TaskBackend(BaseTaskBackend):
             except KeyboardInterrupt:
                 raise  # the worker is being stopped: the task has not failed
             except BaseException as error:  # noqa: BLE001  # SystemExit too, as in Django's backends
-                self._finish(
-                    claimed, _encode_failure_outcome(error)
-                )  # here, so that its traceback is logged
+                # Inside the handler, so that the traceback is logged.
+                self._finish(claimed, _encode_failure_outcome(error))
             else:
                 self._finish(claimed, outcome)
         return True

@@ -304,9 +304,8 @@ class ChangeFeed(ApplyObserver):
     def _enqueue_change_locked(self, revision: int, item: Item) -> None:
         if self._pending is not None:
             self._pending.append((revision, item))
-            if (
-                self._pending[0][0] <= self._recent.begin
-            ):  # don't retain what the history has dropped
+            # Don't retain what the history has dropped.
+            if self._pending[0][0] <= self._recent.begin:
                 self._pending = None
 
     # ---- Thread change-feed ----

@@ -228,9 +228,10 @@ class SwitchMasterNotifier:
             log.info("announced to Redis clients master=%s", master.node_id)
             name = service.settings.service_name
             self._publish(SWITCH_CHANNEL, name, *old, *new)
+            # node-redis needs an event for each replica too.
             for other in (
                 _replica_members(status) if service.full_nodes_serve_as_secondaries else ()
-            ):  # node-redis needs these
+            ):
                 address = Address(other.member.host, other.member.port)
                 self._publish(REPLICA_CHANNEL, "slave", address, *address, "@", name, *new)
         self._address = new

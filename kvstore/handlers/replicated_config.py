@@ -56,9 +56,8 @@ def start(service: Service) -> None:
     # It is added last, so the events of the entries before a change follow the old settings.
     service.machine.add_observer(SystemKeyObserver(partial(apply_changes, service), SETTINGS))
     apply_changes(service)
-    if (
-        cluster_values := service.runtime_config.cluster_values
-    ):  # including those of a restored backup
+    # The values include those of a restored backup.
+    if cluster_values := service.runtime_config.cluster_values:
         values = " ".join(f"{name}={printable(value)!r}" for name, value in cluster_values.items())
         log.info("CONFIG SET has set for all nodes: %s", values)
 

@@ -37,7 +37,7 @@ def run_in_worker(
 ) -> Sequence[Reply]:
     """Run commands as one script request, and wait for their replies.
 
-    ``submit`` replaces ``Service.submit_scripts``. Raises KVError or RaftError.
+    ``submit`` replaces ``Service.run_scripts``. Raises KVError or RaftError.
     """
     if client.language == "lines":
         raise BadRequestError(SCRIPTS_NEED_RESP)

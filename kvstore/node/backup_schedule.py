@@ -96,9 +96,8 @@ class BackupSchedule:
         while not self._stopping.wait(POLL_INTERVAL_S):
             if time.monotonic() - self._failed_s >= RETRY_S:
                 self.back_up_if_due()
-                with suppress(
-                    OSError
-                ):  # if the backups can't be reached, ``back_up_if_due`` has reported it
+                # If the backups can't be reached, ``back_up_if_due`` has reported it.
+                with suppress(OSError):
                     self.trim_log_archive()
             self.copy_if_due()
             self.update_state()

@@ -142,9 +142,8 @@ class AdminClient:
         answer = self.request(address, f"MEMBER JOIN {who}{role}")
         if answer is None:
             return None
-        if me.witness and "MEMBER LIST" in str(
-            answer.get("message")
-        ):  # the usage text of older versions
+        # Older versions answer with their usage text.
+        if me.witness and "MEMBER LIST" in str(answer.get("message")):
             return {"code": BusyError.code, "message": admin_commands.NO_WITNESS_YET}
         primary = answer.get("primary")
         if answer.get("code") == "NOT_PRIMARY" and isinstance(primary, dict) and redirects:

@@ -259,9 +259,8 @@ def discovering_cluster(
 
 def _comparable(value: object) -> object:
     """An option as part of a key. ``make_connection`` keeps an object alive, and so its id unique."""
-    value = getattr(
-        value, "provider", value
-    )  # of a connection that was made from ``login_options``
+    # The option has a provider if its connection was made from ``login_options``.
+    value = getattr(value, "provider", value)
     if isinstance(value, list | tuple):
         return tuple(value)
     return value if isinstance(value, str | bytes | int | os.PathLike | None) else (id, id(value))

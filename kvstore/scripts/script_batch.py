@@ -91,9 +91,8 @@ class ScriptBatch:
 
     def log_slow_steps(self, slow_log: SlowLog) -> None:
         """Add the slow steps and their commands to the slow log."""
-        for request, steps_s in zip(
-            self.requests, self.steps_s, strict=False
-        ):  # empty after a conflict
+        # ``steps_s`` is empty after a conflict.
+        for request, steps_s in zip(self.requests, self.steps_s, strict=False):
             for step, took_s in enumerate(steps_s):
                 if took_s >= slow_log.slower_than_s:
                     slow_log.record(

@@ -82,10 +82,8 @@ class ScriptWorker:
             self._process = subprocess.Popen(
                 [sys.executable, "-m", "kvstore.scripts.worker_process", *args],
                 cwd=_ROOT,
-                env={
-                    **os.environ,
-                    "PYTHONSAFEPATH": "",
-                },  # or Python would not search the working directory
+                # With PYTHONSAFEPATH set, Python would not search the working directory.
+                env={**os.environ, "PYTHONSAFEPATH": ""},
                 pass_fds=fds,
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,

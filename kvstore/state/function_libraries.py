@@ -81,7 +81,7 @@ def _function_from_args(args: Sequence[bytes]) -> Function:
     return Function(name, flags.split(), description[0] if description else None)
 
 
-# ---- Loading: the script worker runs a library, and reports its functions ------------- ------------
+# ---- Loading: the script worker runs a library, and reports its functions ------------------------
 
 
 def library_name(code: bytes) -> bytes:

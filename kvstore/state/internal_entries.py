@@ -168,9 +168,8 @@ def bootstrap_payloads(
         encode_payload(timestamp_ms, [b"RENEW", b"%d" % (now_ns // 1000)]),
         encode_payload(timestamp_ms, _PEER_AUTH_REQUEST),
     ]
-    if (
-        databases > DATABASES
-    ):  # a restored state may know how many there are, and then goes on with that
+    # A restored state may know how many databases there are, and then keeps that number.
+    if databases > DATABASES:
         request = [b"SYSTEM", DATABASE_COUNT, b"0", b"%d" % databases]
         payloads.append(encode_payload(timestamp_ms, request))
     return payloads

@@ -675,7 +675,7 @@ def _delete(table: Table, count: int) -> str:
     return f"DELETE FROM {table} WHERE {_KEY_COLUMN[table]} IN ({', '.join('?' * count)})"
 
 
-# ---- Compaction --------------- ----------------------------------------------------------------
+# ---- Compaction ----------------------------------------------------------------------------------
 
 
 def compact(connection: sqlite3.Connection, schema: str) -> None:

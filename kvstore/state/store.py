@@ -801,7 +801,7 @@ class KeyValueStore(ReleasedMembers):
         store._history[applied_index % HISTORY_ENTRIES] = store.state_hash
         return store
 
-    # ---- System keys -------------------------- ------------------------------------------------
+    # ---- System keys -----------------------------------------------------------------------------
 
     def user_names(self) -> list[bytes]:
         """The names of all ACL users that were set and not deleted."""
@@ -918,7 +918,7 @@ class KeyValueStore(ReleasedMembers):
             self._execute_transaction(keys, written)
         return 1
 
-    # ---- Unacknowledged pops (``kvstore/state/unacked_pops.py``) --------------- ------------------
+    # ---- Unacknowledged pops (``kvstore/state/unacked_pops.py``) ---------------------------------
 
     def _apply_tracked_pop(self, keys: Keyspace, argv: Argv) -> Reply:
         name, request = argv[1], argv[2:]
@@ -1025,7 +1025,7 @@ class KeyValueStore(ReleasedMembers):
                 self._notify_command(database, command, reply)
         return is_undone
 
-    # ---- Cluster level and clock - -------------------------------------------------------------
+    # ---- Cluster level and clock -----------------------------------------------------------------
 
     def check_version_supported(self) -> None:
         """Raise NewerProgramNeededError if the cluster level is above this version's.

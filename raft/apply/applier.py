@@ -183,7 +183,7 @@ class Applier:
         self.is_aborted = True
         self._handed_over.notify_all()
 
-    # ---- Exclusive access to the state machine, to save or to replace its state ----- -----------
+    # ---- Exclusive access to the state machine, to save or to replace its state ------------------
 
     @contextmanager
     def exclusive(self) -> Iterator[None]:

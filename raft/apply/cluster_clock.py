@@ -120,9 +120,8 @@ class ClusterClock:
     def report(self, to: MemberId, term: int) -> ClockReport:
         """The report for another member."""
         if not self.is_synchronized:
-            self._ahead_ms = (
-                self._estimate_cluster_offset_ms()
-            )  # the wall clock may have been set since
+            # The wall clock may have been set since the last estimate.
+            self._ahead_ms = self._estimate_cluster_offset_ms()
         now_ms, wall = self.now_ms(), self._wall()
         return ClockReport(self._member_id, to, term, now_ms, wall, self.is_synchronized)
 

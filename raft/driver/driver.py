@@ -322,7 +322,7 @@ class Driver:
         # results.
         self.tracker.fail_all(why)
 
-    # ---- Peer versions and cluster time --------------------------- ----------------------------
+    # ---- Peer versions and cluster time ----------------------------------------------------------
 
     def unfit_voters_locked(self) -> set[MemberId]:
         """The voters that can't lead: their version is below the cluster level, or their state differs."""

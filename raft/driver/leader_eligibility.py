@@ -71,9 +71,8 @@ class LeaderEligibility:
     def _update_disk_space_locked(self) -> None:
         core, tracker = self._core, self._driver.tracker
         refused = tracker.disk_space_alarm
-        if (
-            core.leadership.transferee is None
-        ):  # else writes are held, and the next leader has space
+        # During a transfer, writes are held instead, and the next leader has space.
+        if core.leadership.transferee is None:
             tracker.disk_space = (
                 core.leadership.effective_disk_space(core.disk_space)
                 if core.role is Role.LEADER

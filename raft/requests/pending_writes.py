@@ -128,7 +128,7 @@ class PendingWrites:
         ):
             self.requeue(*self._forwarded.pop().writes)
 
-    # ---- Outcomes ----------- ------------------------------------------------------------------
+    # ---- Outcomes --------------------------------------------------------------------------------
 
     def on_applied(
         self, entries: Sequence[Entry], results: Sequence[object], boot: bytes

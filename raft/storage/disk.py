@@ -138,7 +138,7 @@ def create_owner_only_file(path: Path) -> BinaryIO:
 
 
 def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:
-    """``create_owner_only_file`` a file with this content, and sync the content. Raises OSError."""
+    """Create an owner-only file with this content, and sync the content. Raises OSError."""
     with create_owner_only_file(path) as file:
         file.writelines(chunks)
         file.flush()

@@ -167,7 +167,8 @@ _SNAPSHOT_CHUNK = struct.Struct(">QQQ?")  # all but the data, which follows
 _chunk_numbers = attrgetter("term", "snapshot_id", "offset", "is_last")
 _LEGACY_CHUNK = struct.Struct(f">Q{DIGEST_BYTES}sQQ")  # all but the data, which follows
 _APP_MESSAGE = struct.Struct(">Q")  # the term; the data follows
-# Term, boot, stream, number, ACL index, count of commands. Their lengths and the commands follow.
+# Term, boot, stream, number, admitted index, count of commands. Their lengths and the commands
+# follow.
 _PROPOSAL = struct.Struct(">QQQQQI")
 _PING = struct.Struct(">QQQQH9?")  # all but the padding, which follows
 _IS_CHUNK: Final = 1 << 31  # added to such a length

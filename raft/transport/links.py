@@ -79,9 +79,8 @@ class _Connection:
         assert not self._unsent
         try:
             sent = send_nonblocking(self.sock, frame)
-        except (
-            OSError
-        ):  # the buffer is full, or the connection is broken, which ``flush`` will find too
+        except OSError:
+            # The buffer is full, or the connection is broken, which ``flush`` will find too.
             sent = 0
         if sent < len(frame):
             self._unsent = memoryview(frame)[sent:]

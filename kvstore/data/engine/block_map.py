@@ -417,9 +417,8 @@ class BlockMap(BlockCollection):
             bytes_max = min(len(block) / parts + len(block) / len(elements), BLOCK_BYTES_MAX)
         groups = [*group_by_size(elements, bytes_max)]
         _, *firsts = self._initial_boundaries(groups)
-        if (
-            firsts and firsts[0] <= directory.boundaries[at]
-        ):  # names from before the first one are here
+        if firsts and firsts[0] <= directory.boundaries[at]:
+            # The block also has names from before its first boundary.
             directory.boundaries[at] = b""
         return encode_blocks((directory.boundaries[at], *firsts), groups)
 

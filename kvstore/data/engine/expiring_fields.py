@@ -126,9 +126,8 @@ class ExpiringFields:
     def purge(self, count_max: int) -> Sequence[bytes]:
         """Remove fields that have expired; returns their names."""
         names: list[bytes] = []
-        for ranks in reversed(
-            self._expired_ranks(self._context.now_ms)
-        ):  # so that the others stay right
+        # From the end, so that the other ranks stay valid.
+        for ranks in reversed(self._expired_ranks(self._context.now_ms)):
             stop = min(ranks.stop, ranks.start + count_max - len(names))
             names += self._names(ranks.start, stop)
             self._order.delete(ranks.start, stop)

@@ -139,9 +139,8 @@ class RdbSnapshots:
         self._lock = threading.Lock()
         self._last: RdbSnapshot | None = None
         self.count = 0  # snapshots started
-        for folder in directory.glob(
-            f"{FOLDER}*"
-        ):  # left over if the node was killed during a snapshot
+        # Folders are left over if the node was killed during a snapshot.
+        for folder in directory.glob(f"{FOLDER}*"):
             shutil.rmtree(folder, ignore_errors=True)
 
     def get(self, stream: ReplicaStream | None, min_number: int, dialect: Dialect) -> RdbSnapshot:

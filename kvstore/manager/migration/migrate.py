@@ -130,10 +130,8 @@ class _Migration:
                 self._recopy_differing()
                 stopped_s = self._cut_over(processes)
                 break
-            except (
-                StaleComparisonError,
-                OSError,
-            ) as error:  # the latter comes from the target alone
+            except (StaleComparisonError, OSError) as error:
+                # An OSError can only come from the target.
                 why = f"the target fails: {error}" if isinstance(error, OSError) else error
                 self._report(f"All keys are compared again, as {why}.")
         self._report(
@@ -215,9 +213,8 @@ class _Migration:
                 stop = cast(bytes, self._source.ask("HANDOVER", "STOP", WRITE_PAUSE_MS))
                 self._copy(self._source.take_changed_keys())
                 self._target.restore_functions(cast(bytes, self._source.ask("FUNCTION", "DUMP")))
-                if others := other_databases_problem(
-                    self._source.migration_info()
-                ):  # they have come meanwhile
+                # Other databases may have got keys meanwhile.
+                if others := other_databases_problem(self._source.migration_info()):
                     raise ManagerError(others)
                 if self._target.run_ids() != processes:
                     raise StaleComparisonError("a shard has another master, which may lack some")
