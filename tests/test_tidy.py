@@ -73,6 +73,7 @@ SHARED: Final = (
     *(
         "kvstore.data.rdb_value_conversion",
         "kvstore.data.dump",
+        "kvstore.data.rdb.file_format",
         "kvstore.data.rdb.serialization",
     ),  # for exports of those, and imports from Redis
 )
@@ -225,6 +226,19 @@ def test_tools_import_nothing_that_runs_in_a_node() -> None:
         if _is_in(name, ["kvstore"]) and not _is_in(name, (*TOOLS, *SHARED))
     ]
     assert not inside
+
+
+def test_nodes_import_nothing_of_the_client_library() -> None:
+    """What both need, such as the RDB format, belongs in a package below both."""
+    for_clients = (*TOOLS, "kvstore.client")
+    imported = [
+        f"{module} imports {name}"
+        for module, path in MODULES.items()
+        if module == "kv_store_server" or (_layer(module) and not _is_in(module, for_clients))
+        for name in _imports(path)
+        if _is_in(name, for_clients)
+    ]
+    assert not imported
 
 
 def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None:

@@ -27,6 +27,7 @@ from kvstore.client.load_input_decoding import LoadError as LoadError
 from kvstore.client.load_input_decoding import open_input
 from kvstore.client.terminal_output import escaped_line, safe_console, safe_printer
 from kvstore.client.value_to_commands import Request, requests_to_set
+from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb.serialization import RdbError
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.arguments import DATABASES, printable
@@ -99,7 +100,7 @@ def load(client: KVStoreClient, path: Path, key_field: str | None, report: Print
     databases = database_count(status)
     with ExitStack() as to_close:
         file = to_close.enter_context(open_input(path))
-        is_dump = rdb_file_reader.has_rdb_magic(file.read(len(rdb_file_reader.MAGIC)))
+        is_dump = has_rdb_magic(file.read(len(MAGIC)))
         file.seek(0)
         if is_dump and (log := find_aof(path)):
             report(

@@ -1,17 +1,7 @@
 """Reads the keys of a ``dump.rdb``, Redis' snapshot file.
 
-    REDIS0010 | auxiliary fields, databases and keys, each behind an opcode | end | CRC-64
-
-Valkey uses the same format. From version 9 on its files begin with VALKEY080, and some opcodes mean
-other things there.
-
-Files of this store have the format of Redis 7.0, in which hash fields can't expire. An auxiliary
-field before such a hash has their expiry. Redis and Valkey skip it.
-
-    kvstore-field-expiry | the key, and for each field that expires: its name, 8 bytes of Unix time in ms
-
-The file is memory-mapped and read sequentially, so it may be larger than memory. Only one value at
-a time has to fit.
+``kvstore/data/rdb/file_format.py`` has the format. The file is memory-mapped and read sequentially,
+so it may be larger than memory. Only one value at a time has to fit.
 """
 
 from __future__ import annotations
@@ -24,10 +14,10 @@ from typing import Final, NamedTuple
 
 from kvstore.client.terminal_output import escaped_line
 from kvstore.commands.registry import crc16_slot
+from kvstore.data.rdb import file_format as rdb
 from kvstore.data.rdb.crc64 import crc64
 from kvstore.data.rdb.serialization import (
     KEY_METADATA,
-    ExpiringHashValue,
     HashValue,
     RdbError,
     RdbReader,
@@ -37,26 +27,14 @@ from kvstore.data.rdb.serialization import (
     read_value,
     skip_key_metadata,
     skip_module,
-    write_string,
 )
 from kvstore.protocol.arguments import printable
 
-MAGIC: Final = b"REDIS0"
-_VALKEY_MAGIC: Final = b"VALKEY"
 AOF_IMPORT_ADVICE: Final = (
     "import from the running Redis. If none runs, start one with a copy of that folder "
     "(redis-server --appendonly yes --dir FOLDER)"
 )
-_HEADER_BYTES: Final = 9
-_CHECKSUM_BYTES: Final = 8
 _CHUNK_BYTES: Final = 1 << 20
-
-# Opcodes. A lower number is the type of a value.
-_FIRST_OPCODE: Final = 200
-_TEMPLATE, _SLOT, _FUNCTIONS, _MODULE, _IDLE, _FREQUENCY = 242, 244, 245, 247, 248, 249
-_AUX, _RESIZE_DB, EXPIRES_MS, _EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
-_SLOT_IMPORT: Final = KEY_METADATA  # the opcode's meaning in a Valkey file
-_FIELD_EXPIRY: Final = b"kvstore-field-expiry"
 
 
 class LibraryCode(NamedTuple):
@@ -76,56 +54,28 @@ class Record(NamedTuple):
     dropped: frozenset[str] = frozenset()  # warnings about data that was dropped
 
 
-def has_rdb_magic(data: bytes) -> bool:
-    """Whether ``data`` begins like an RDB file."""
-    return data.startswith((MAGIC, _VALKEY_MAGIC))
-
-
 def verify_checksum(data: mmap) -> None:
     """Raises RdbError if the file's checksum is wrong."""
-    end = len(data) - _CHECKSUM_BYTES
+    end = len(data) - rdb.CHECKSUM_BYTES
     checksum = 0
     for start in range(0, end, _CHUNK_BYTES):
         checksum = crc64(data[start : min(start + _CHUNK_BYTES, end)], checksum)
     written = int.from_bytes(data[max(end, 0) :], "little")
     # Redis writes 0 if it is not to compute one, and before 2.6 it wrote none.
-    if written not in (0, checksum) and data[:_HEADER_BYTES] >= b"REDIS0005":
+    if written not in (0, checksum) and data[: rdb.HEADER_BYTES] >= b"REDIS0005":
         raise RdbError("it is damaged or cut off: its checksum is wrong")
 
 
 def creation_time_s(data: mmap) -> int:
     """When Redis began to write the file, in Unix time; 0 if it does not say so."""
     reader = RdbReader(data, sys.maxsize)
-    reader.at = _HEADER_BYTES
+    reader.at = rdb.HEADER_BYTES
     with suppress(IndexError, ValueError):
-        while reader.read_uint(1) == _AUX:
+        while reader.read_uint(1) == rdb.AUX:
             name, value = reader.read_strings(2)
             if name == b"ctime":
                 return int(value)
     return 0
-
-
-def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
-    """The auxiliary field that has the expiry of a hash's fields. The hash must be the next key."""
-    ends = (
-        write_string(name) + end_ms.to_bytes(8, "little") for name, _, end_ms in fields if end_ms
-    )
-    value = write_string(key) + b"".join(ends)
-    return bytes((_AUX,)) + write_string(_FIELD_EXPIRY) + write_string(value)
-
-
-def _with_field_expiry(key: bytes, fields: HashValue, data: bytes) -> RdbValue:
-    """Add the expiries of an auxiliary field to a hash, if they are for its key. Raises ValueError."""
-    reader, ends_ms = RdbReader(data, sys.maxsize), {}
-    try:
-        if reader.read_string() != key:  # a tool has removed the key that it was about
-            return fields
-        while reader.at < len(data):
-            name = reader.read_string()
-            ends_ms[name] = reader.read_uint(8)
-    except IndexError:
-        raise ValueError("the expiry of hash fields is incomplete") from None
-    return ExpiringHashValue((name, value, ends_ms.get(name, 0)) for name, value in fields)
 
 
 def read_records(data: mmap, start: int, database: int) -> Iterator[Record]:
@@ -138,10 +88,10 @@ class _RdbParser:
 
     def __init__(self, data: mmap) -> None:
         self._reader = RdbReader(data, sys.maxsize)
-        self._reader.at = _HEADER_BYTES
-        self._is_valkey = data[: len(MAGIC)] == _VALKEY_MAGIC
+        self._reader.at = rdb.HEADER_BYTES
+        self._is_valkey = data[: len(rdb.MAGIC)] == rdb.VALKEY_MAGIC
         # Higher type numbers belong to other servers, such as Dragonfly.
-        is_new = data[:_HEADER_BYTES] >= b"REDIS0015"
+        is_new = data[: rdb.HEADER_BYTES] >= b"REDIS0015"
         self._last_type = 22 if self._is_valkey else 255 if is_new else 28
         # The slot ranges (first, last) that the server was importing.
         self._importing_slots: list[tuple[int, int]] = []
@@ -150,26 +100,26 @@ class _RdbParser:
     def records(self, start: int, database: int) -> Iterator[Record]:
         reader, number, expires_ms, key = self._reader, 0, 0, b""
         try:
-            while (code := reader.read_uint(1)) != END:
-                if code < _FIRST_OPCODE and reader.at <= start:
+            while (code := reader.read_uint(1)) != rdb.END:
+                if code < rdb.FIRST_OPCODE and reader.at <= start:
                     # The header before the first key applies to all keys, and has been read. Resume
                     # at ``start``.
                     reader.at, number, expires_ms = start, database, 0
                     self._field_expiry = b""
-                elif code < _FIRST_OPCODE:
+                elif code < rdb.FIRST_OPCODE:
                     key = reader.read_string()
                     content = self._read_content(code, key)
                     dropped = frozenset(reader.dropped)
                     reader.dropped.clear()
                     yield Record(reader.at, number, key, content, expires_ms, dropped)
                     expires_ms, self._field_expiry = 0, b""
-                elif code == DATABASE:
+                elif code == rdb.DATABASE:
                     number = reader.read_length()
-                elif code == EXPIRES_MS:
+                elif code == rdb.EXPIRES_MS:
                     expires_ms = reader.read_uint(8)
-                elif code == _EXPIRES_S:
+                elif code == rdb.EXPIRES_S:
                     expires_ms = 1000 * reader.read_uint(4)
-                elif code == _FUNCTIONS:
+                elif code == rdb.FUNCTIONS:
                     library = LibraryCode(reader.read_string())
                     if reader.at > start:
                         yield Record(reader.at, number, b"", library)
@@ -178,7 +128,7 @@ class _RdbParser:
         except IndexError as error:
             raise RdbError("it is cut off") from error
         except UnknownTypeError as error:
-            position = "at" if code < _FIRST_OPCODE else "after"
+            position = "at" if code < rdb.FIRST_OPCODE else "after"
             raise RdbError(
                 f'reading stopped {position} "{escaped_line(printable(key))}": {error}, so there is no way to find where the next '
                 "key begins. Import from the running server, which sends each key separately"
@@ -197,7 +147,8 @@ class _RdbParser:
         if self._importing_slots and self._is_in_importing_slot(key):
             return "its slot was being imported from another shard, whose file has it"
         if self._field_expiry and isinstance(content, HashValue):
-            content = _with_field_expiry(key, content, self._field_expiry)
+            expiries = RdbReader(self._field_expiry, sys.maxsize)
+            content = rdb.with_field_expiry(key, content, expiries)
         is_empty = isinstance(content, list) and not content
         return "it is empty, as old versions of Redis left some" if is_empty else content
 
@@ -207,23 +158,23 @@ class _RdbParser:
     def _skip_opcode(self, code: int) -> None:
         """Skip an opcode's payload, but record what later keys need."""
         reader = self._reader
-        if code == _FREQUENCY:
+        if code == rdb.FREQUENCY:
             reader.take(1)
-        elif code == _AUX:
+        elif code == rdb.AUX:
             name, value = reader.read_strings(2)
-            if name == _FIELD_EXPIRY:
+            if name == rdb.FIELD_EXPIRY:
                 self._field_expiry = value
-        elif code == _MODULE:
+        elif code == rdb.MODULE:
             reader.read_length()
             skip_module(reader)
-        elif code == _SLOT_IMPORT and self._is_valkey:
+        elif code == rdb.SLOT_IMPORT and self._is_valkey:
             reader.read_string()  # the name of the migration job
             self._importing_slots += [
                 (reader.read_length(), reader.read_length()) for _ in range(reader.read_length())
             ]
         elif code == KEY_METADATA:
             skip_key_metadata(reader)
-        elif code == _TEMPLATE and not self._is_valkey:
+        elif code == rdb.TEMPLATE and not self._is_valkey:
             number, count = reader.read_length(), reader.read_length()
             reader.templates[number] = reader.read_strings(count)
         elif code in _LENGTHS:
@@ -233,4 +184,4 @@ class _RdbParser:
             raise UnknownTypeError(code)
 
 
-_LENGTHS: Final = {_SLOT: 3, _IDLE: 1, _RESIZE_DB: 2}  # how many lengths follow the opcode
+_LENGTHS: Final = {rdb.SLOT: 3, rdb.IDLE: 1, rdb.RESIZE_DB: 2}  # how many lengths follow the opcode

@@ -27,6 +27,7 @@ from kvstore.client.aof_detection import find_aof
 from kvstore.client.json_collections import to_json
 from kvstore.client.loader import LARGE_VALUE_TIMEOUT_S, LoadError, load
 from kvstore.client.login import Login
+from kvstore.data.rdb.file_format import MAGIC, has_rdb_magic
 from kvstore.data.rdb_value_conversion import export_value
 from kvstore.errors import KVError
 from kvstore.manager import acl_users, backups
@@ -150,7 +151,7 @@ def import_data(
 def _check_dump_is_current(path: Path) -> None:
     """Raises ManagerError for a dump of Redis that lacks what was written later. Raises OSError."""
     with path.open("rb") as file:
-        is_dump = rdb_file_reader.has_rdb_magic(file.read(len(rdb_file_reader.MAGIC)))
+        is_dump = has_rdb_magic(file.read(len(MAGIC)))
     if is_dump and (log := find_aof(path)) and log.seems_newer:
         raise ManagerError(
             f"{path} seems outdated: the append-only file {log.path} is newer, and Redis would read that. "

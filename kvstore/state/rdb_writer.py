@@ -8,7 +8,7 @@ holds no more than one value at a time.
 
 Redis 7.0 and later read the file, unless a hash field has an expiry. Then the ``Dialect`` decides:
 the file is for Redis 7.4 or Valkey 9, or it has the expiry in auxiliary fields that only this store
-reads (``kvstore/client/rdb_file_reader.py``).
+reads (``kvstore/data/rdb/file_format.py``).
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ from enum import StrEnum
 from pathlib import Path
 from typing import BinaryIO, Final
 
-from kvstore.client.rdb_file_reader import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
 from kvstore.data.dump import VERSION
 from kvstore.data.engine.blocks import Blocks, block_key_range, is_pointer
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
@@ -32,6 +31,7 @@ from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.value_types import unpack
+from kvstore.data.rdb.file_format import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
     RdbValue,

@@ -21,8 +21,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Final
 
-from kvstore.client.rdb_file_reader import END, MAGIC
 from kvstore.data.dump import VERSION
+from kvstore.data.rdb.file_format import END, MAGIC
 from kvstore.state import rdb_writer
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.rdb_writer import Dialect

@@ -1,0 +1,71 @@
+"""The layout of a ``dump.rdb``, Redis' snapshot file: its header and its opcodes.
+
+    REDIS0010 | auxiliary fields, databases and keys, each behind an opcode | end | CRC-64
+
+Valkey uses the same format. From version 9 on its files begin with VALKEY080, and some opcodes mean
+other things there.
+
+Files of this store have the format of Redis 7.0, in which hash fields can't expire. An auxiliary
+field before such a hash has their expiry. Redis and Valkey skip it.
+
+    kvstore-field-expiry | the key; for each field that expires: its name, 8 bytes of Unix ms
+
+``kvstore/state/rdb_writer.py`` writes such files, and ``kvstore/client/rdb_file_reader.py`` reads
+them. The values in them are encoded by ``kvstore/data/rdb/serialization.py``.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.data.rdb.serialization import (
+    KEY_METADATA,
+    ExpiringHashValue,
+    HashValue,
+    RdbReader,
+    RdbValue,
+    write_string,
+)
+
+MAGIC: Final = b"REDIS0"
+VALKEY_MAGIC: Final = b"VALKEY"
+HEADER_BYTES: Final = 9
+CHECKSUM_BYTES: Final = 8
+
+# Opcodes. A lower number is the type of a value.
+FIRST_OPCODE: Final = 200
+TEMPLATE, SLOT, FUNCTIONS, MODULE, IDLE, FREQUENCY = 242, 244, 245, 247, 248, 249
+AUX, RESIZE_DB, EXPIRES_MS, EXPIRES_S, DATABASE, END = 250, 251, 252, 253, 254, 255
+SLOT_IMPORT: Final = KEY_METADATA  # the opcode's meaning in a Valkey file
+FIELD_EXPIRY: Final = b"kvstore-field-expiry"  # the name of the auxiliary field
+
+
+def has_rdb_magic(data: bytes) -> bool:
+    """Whether ``data`` begins like an RDB file."""
+    return data.startswith((MAGIC, VALKEY_MAGIC))
+
+
+def field_expiry_record(key: bytes, fields: ExpiringHashValue) -> bytes:
+    """The auxiliary field that has the expiry of a hash's fields. The hash must be the next key."""
+    ends = (
+        write_string(name) + end_ms.to_bytes(8, "little") for name, _, end_ms in fields if end_ms
+    )
+    value = write_string(key) + b"".join(ends)
+    return bytes((AUX,)) + write_string(FIELD_EXPIRY) + write_string(value)
+
+
+def with_field_expiry(key: bytes, fields: HashValue, reader: RdbReader) -> RdbValue:
+    """Add the expiries of an auxiliary field to a hash, if they are for its key.
+
+    ``reader`` has the field's value. Raises ValueError.
+    """
+    ends_ms = {}
+    try:
+        if reader.read_string() != key:  # a tool has removed the key that it was about
+            return fields
+        while not reader.is_at_end:
+            name = reader.read_string()
+            ends_ms[name] = reader.read_uint(8)
+    except IndexError:
+        raise ValueError("the expiry of hash fields is incomplete") from None
+    return ExpiringHashValue((name, value, ends_ms.get(name, 0)) for name, value in fields)
