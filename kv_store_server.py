@@ -277,8 +277,8 @@ class Server:
             boot_id=self._boot_id,
             on_step_down=self._clients.step_down,
             on_fatal=self._crash,
-            on_notice=lambda message: self._service.on_app_message(message),
-            upkeep=lambda: self._service.proposer.cron_payloads(self._announcer.due_master),
+            on_app_message=lambda message: self._service.on_app_message(message),
+            cron=lambda: self._service.proposer.cron_payloads(self._announcer.due_master),
         )
         self._service = Service(settings, self._node, machine)
         replicated_config.start(self._service)

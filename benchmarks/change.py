@@ -102,10 +102,10 @@ def format_table(pairs: Mapping[Workload, Sequence[Pair]]) -> str:
 def _parse_args() -> argparse.Namespace:
     names = " ".join(workload.name for workload in ALL_WORKLOADS)
 
-    def matching_workloads(word: str) -> list[Workload]:
-        found = [workload for workload in ALL_WORKLOADS if word in workload.name]
+    def matching_workloads(text: str) -> list[Workload]:
+        found = [workload for workload in ALL_WORKLOADS if text in workload.name]
         if not found:
-            raise argparse.ArgumentTypeError(f"{word!r} is in none of: {names}")
+            raise argparse.ArgumentTypeError(f"{text!r} is in none of: {names}")
         return found
 
     parser = argparse.ArgumentParser(

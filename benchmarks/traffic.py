@@ -186,11 +186,11 @@ def _wait_until_idle(servers: Sequence[psutil.Process]) -> None:
 
 
 def _parse_args() -> argparse.Namespace:
-    def matching_loads(word: str) -> list[Load]:
-        if found := [load for load in LOADS if word in load.name]:
+    def matching_loads(text: str) -> list[Load]:
+        if found := [load for load in LOADS if text in load.name]:
             return found
         names = " ".join(load.name for load in LOADS)
-        raise argparse.ArgumentTypeError(f"{word!r} is in none of: {names}")
+        raise argparse.ArgumentTypeError(f"{text!r} is in none of: {names}")
 
     parser = argparse.ArgumentParser(
         prog="python -m benchmarks.traffic",

@@ -43,6 +43,7 @@ OPERATOR_MEMBERS: Final = {
     "rescue": "backup_from_survivor",
     "take_over": "import_from_redis",
 }
+OPERATOR_KEYWORDS: Final = {"only_look": "dry_run"}
 MANAGER_MEMBERS: Final = {"restore_past": "restore_to_time"}
 STORE_MEMBERS: Final = {
     "add_follower": "add_observer",

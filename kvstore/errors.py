@@ -125,7 +125,7 @@ class MovedAwayError(NotPrimaryError):
 
     def address_for_slot(self, slot: int) -> str:
         """The HOST:PORT of the shard that has this slot."""
-        return next(place for last, place in self.places if slot <= last)
+        return next(address for last, address in self.places if slot <= last)
 
 
 class NoPrimaryError(KVError):

@@ -41,7 +41,13 @@ from raft.status import NodeStatus, collect_status, stall_reason
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink, PeerLinks
 from raft.transport.listener import PeerListener
-from raft.util.aliases import NODE_KEYWORDS, NODE_MEMBERS, alias_members, old_keywords
+from raft.util.aliases import (
+    NODE_INIT_KEYWORDS,
+    NODE_KEYWORDS,
+    NODE_MEMBERS,
+    alias_members,
+    old_keywords,
+)
 from raft.util.fatal import FatalErrorGuard
 
 STOP_TIMEOUT_S: Final = 30.0  # the state is saved once more, which takes longest
@@ -70,6 +76,7 @@ _MOVED: Final[Mapping[str, Callable[[RaftNode], object]]] = {
 class RaftNode:
     """One server of the cluster. ``start`` it, then call it from any thread."""
 
+    @old_keywords(NODE_INIT_KEYWORDS)
     def __init__(
         self,
         config: NodeConfig,
@@ -82,8 +89,8 @@ class RaftNode:
         boot_id: str,
         on_step_down: Callable[[], None],
         on_fatal: Callable[[BaseException], None],
-        upkeep: Callable[[], Iterable[Sequence[bytes]]] = tuple,
-        on_notice: Callable[[bytes], None] = lambda data: None,
+        cron: Callable[[], Iterable[Sequence[bytes]]] = tuple,
+        on_app_message: Callable[[bytes], None] = lambda data: None,
     ) -> None:
         """``disk`` and ``machine`` hold this node's log and state. Close them after ``stop``.
 
@@ -94,9 +101,9 @@ class RaftNode:
 
         ``on_step_down`` is called when this node has lost the leadership. ``on_fatal`` is called
         with the error that killed a thread. The node can't continue, and its peers count on it: so
-        call ``abort`` there, or exit the process. ``upkeep`` is called ten times a second while
+        call ``abort`` there, or exit the process. ``cron`` is called ten times a second while
         this node leads, and returns batches of commands to propose: each is fetched once the
-        previous one is applied. ``on_notice`` receives the app messages that other nodes send
+        previous one is applied. ``on_app_message`` receives the app messages that other nodes send
         through their ``peers``.
         """
         self.config = config
@@ -120,8 +127,8 @@ class RaftNode:
         self._core = driver.core
         self.cluster_clock = driver.cluster_clock
         self.peers = Peers(driver, boot_id, listener.auth)
-        self._inbox = Inbox(driver, on_notice)
-        self._cron = Cron(driver, upkeep)
+        self._inbox = Inbox(driver, on_app_message)
+        self._cron = Cron(driver, cron)
         self._threads = [
             threading.Thread(target=FatalErrorGuard(on_fatal)(run), name=name, daemon=True)
             for name, run in (
@@ -268,7 +275,7 @@ class RaftNode:
         forward_to_leader: bool = False,
         needs_timestamp: bool = False,
         admitted_index: int | None = None,
-        keeps_place: bool = False,
+        preserve_order: bool = False,
     ) -> None:
         """Replicate commands without blocking. Continues in ``on_done``, normally on raft-loop.
 
@@ -276,7 +283,7 @@ class RaftNode:
         quick, because it may block the event loop. ``PendingRequest`` describes its argument.
 
         Long commands are chunked, and later writes overtake them
-        (``raft/requests/chunked_writes.py``). With ``keeps_place`` those wait instead.
+        (``raft/requests/chunked_writes.py``). With ``preserve_order`` those wait instead.
 
         ``ack_before_apply`` says that the results are known in advance. With
         ``NodeConfig.async_replication`` such commands complete once they are on this node's disk,
@@ -308,7 +315,7 @@ class RaftNode:
             needs_timestamp=needs_timestamp,
             admitted_index=sys.maxsize if admitted_index is None else admitted_index,
         )
-        pending.preserve_order = keeps_place
+        pending.preserve_order = preserve_order
         pending.ack_before_apply = ack_before_apply and self.config.async_replication
         with self._assertion_guard, driver.core_lock:
             driver.tracker.write(pending)

@@ -43,6 +43,7 @@ from raft.transport.listener import PeerListener
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import TCP, Transport
 from raft.transport.tls import Certificates, TlsFiles
+from raft.util.aliases import REPLICA_KEYWORDS, old_keywords
 
 log = logging.getLogger(__name__)
 
@@ -210,7 +211,7 @@ class Replica:
             boot_id=self._boot_id,
             on_step_down=lambda: None,
             on_fatal=self._fail,
-            upkeep=self._due_protocol_upgrade,
+            cron=self._due_protocol_upgrade,
         )
         self._members = MembershipChanger(node, self._auth, forward=self._forward)
         self._listener.on_admin_request = self._members.handle_request
@@ -345,10 +346,11 @@ class Replica:
             raise result.error
         return result
 
-    def read(self, look: Callable[[], T]) -> T:
-        """Linearizable read: call ``look``, which sees every command applied anywhere before.
+    @old_keywords(REPLICA_KEYWORDS)
+    def read(self, query: Callable[[], T]) -> T:
+        """Linearizable read: call ``query``, which sees every command applied anywhere before.
 
-        Returns its result. No command is applied while ``look`` runs, so make it quick. Raises
+        Returns its result. No command is applied while ``query`` runs, so make it quick. Raises
         NoLeaderError or NotLeaderError if no majority is reachable, or FailedError. Reading the
         state directly is possible too, but may be stale.
         """
@@ -359,7 +361,7 @@ class Replica:
             with self._machine.locked():
                 self._check_not_failed()
                 if not node.is_outdated(barrier):
-                    return look()
+                    return query()
 
     # ---- The cluster ---------------------------------------------------------------------------
 

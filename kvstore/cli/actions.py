@@ -212,7 +212,7 @@ def _migrate(operator: ClusterOperator, options: argparse.Namespace) -> None:
     if options.back:
         operator.move_back(options.to, print_line)
     else:
-        operator.move(options.to, print_line, only_look=options.dry_run)
+        operator.move(options.to, print_line, dry_run=options.dry_run)
 
 
 def _output_path(options: argparse.Namespace) -> Path:

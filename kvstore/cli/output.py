@@ -103,12 +103,12 @@ _print_stderr = safe_printer(print_error)
 
 def progress_printer() -> Report:
     """A callback that prints progress when it changes: on stderr, and on a terminal only."""
-    said = ""
+    last_text = ""
 
     def progress(text: str) -> None:
-        nonlocal said
-        if text != said:
+        nonlocal last_text
+        if text != last_text:
             _print_stderr(f"  {text}")
-        said = text
+        last_text = text
 
     return progress if sys.stderr.isatty() else silent

@@ -585,7 +585,7 @@ class KVStoreClient:
         # Why each node failed. It is tried again only after a backoff, because nodes may redirect
         # to each other, or to a dead one.
         failures: dict[Address, str] = {}
-        patience_s: dict[Address, float] = {}  # for the nodes that have not answered
+        wait_s_min: dict[Address, float] = {}  # for the nodes that have not answered
         waiting = deque(calls)
         while waiting:
             pool = self._pool_for_this_process()
@@ -618,7 +618,7 @@ class KVStoreClient:
                 address,
                 chunk,
                 deadline,
-                patience_s.get(address, 0.0),
+                wait_s_min.get(address, 0.0),
                 may_redirect=not failures,
             )
             if failure is None:  # no call is open
@@ -626,7 +626,7 @@ class KVStoreClient:
                 failures.clear()
                 continue
             is_silent = pool.directory.is_unreachable(address)
-            patience_s[address] = 2 * (patience_s.get(address) or PROBE_S_MAX) if is_silent else 0.0
+            wait_s_min[address] = 2 * (wait_s_min.get(address) or PROBE_S_MAX) if is_silent else 0.0
             fail_overtaken_reads(chunk)
             waiting.extendleft(call for call in reversed(chunk) if call.open)
             # An attempt that the deadline has cut short tells less than the one before it.
@@ -642,7 +642,7 @@ class KVStoreClient:
         address: Address,
         calls: Sequence[Call],
         deadline: float,
-        patience_s: float,
+        wait_s_min: float,
         *,
         may_redirect: bool,
     ) -> KVError | None:
@@ -654,7 +654,7 @@ class KVStoreClient:
         sent = 0  # how many calls may have reached the node
         must_wait = not all(call.repeatable for call in calls)
         try:
-            connection, primary = self._connect(caller, pool, address, deadline, patience_s)
+            connection, primary = self._connect(caller, pool, address, deadline, wait_s_min)
             if may_redirect and primary and not pool.directory.is_unreachable(primary):
                 self._release_connection(caller, pool)
                 pool.directory.on_redirect(primary)
@@ -667,8 +667,8 @@ class KVStoreClient:
                 connection.send(b"".join(call.data for call in calls), deadline)
             except ConnectionError:
                 # A node that closes because a request is too large says so first.
-                said = _final_replies(calls, connection.drain_replies())
-                for call, reply in zip(calls, said, strict=False):
+                final_replies = _final_replies(calls, connection.drain_replies())
+                for call, reply in zip(calls, final_replies, strict=False):
                     call.on_reply(reply)
                     answered += 1
                 raise
@@ -740,27 +740,27 @@ class KVStoreClient:
         pool: ConnectionPool,
         address: Address,
         deadline: float,
-        patience_s: float = 0.0,
+        wait_s_min: float = 0.0,
     ) -> tuple[NodeConnection, Address | None]:
         """A connection for the caller, to a node that lives and belongs to this cluster. Raises OSError.
 
         If the node was asked, and has said that another one is the primary, also where that is.
 
         The kernel accepts connections for a process that hangs. So the first request on a new
-        connection is one that can be repeated. ``patience_s`` extends the usual waits for both.
+        connection is one that can be repeated. ``wait_s_min`` extends the usual waits for both.
         """
         directory = pool.directory
         connection = pool.take_idle(caller, address)
         if connection is not None and not directory.is_stale:
             return connection, None
         begun_s = time.monotonic()
-        patience_s = min(max(patience_s, 2 * directory.answer_s(address)), self._idle_timeout_s)
-        connect_s = max(directory.connect_timeout_s(address), patience_s)
+        wait_s_min = min(max(wait_s_min, 2 * directory.answer_s(address)), self._idle_timeout_s)
+        connect_s = max(directory.connect_timeout_s(address), wait_s_min)
         try:
             connection = connection or pool.open(
                 caller, address, min(connect_s, seconds_until(deadline))
             )
-            hung_at = time.monotonic() + min(self._idle_timeout_s, max(PROBE_S_MAX, patience_s))
+            hung_at = time.monotonic() + min(self._idle_timeout_s, max(PROBE_S_MAX, wait_s_min))
             view = ClusterView.parse(connection.ask([b"CLUSTER"], min(deadline, hung_at)))
             if directory.is_replaced_by(view):
                 self._change_cluster(pool, view)

@@ -192,11 +192,11 @@ def _check_type(fields: dict[str, Any], kind: str, notes: set[str]) -> None:
         )
     if is_blank(fields.get("type")):
         return
-    said = str(fields["type"]).strip().lower().replace("zset", "sorted_set")
-    if said != "string" and said not in json_collections.COLLECTION_KINDS:
+    declared = str(fields["type"]).strip().lower().replace("zset", "sorted_set")
+    if declared != "string" and declared not in json_collections.COLLECTION_KINDS:
         notes.add(_ignored_field_note("type"))
-    elif _TYPES.get(said, said) != _TYPES[kind]:
-        wanted = "value" if said == "string" else said
+    elif _TYPES.get(declared, declared) != _TYPES[kind]:
+        wanted = "value" if declared == "string" else declared
         raise BadRequestError(
             f"type is {preview(fields['type'])}, but the field {kind} makes a {_TYPES[kind]}: rename that "
             f"field to {wanted}, or remove type"

@@ -133,13 +133,13 @@ def _check_xreadgroup(argv: Argv) -> None:
 
 # By command name: the simple argument count, the request kind, and the check that remains.
 _SIMPLE_COMMANDS: Final = {
-    word: (
+    spelling: (
         _fast_path_argc(command),
         "write" if "write" in command.flags else "read",
         command.check if "numbers" in command.flags else None,
     )
     for name, command in COMMANDS.items()
-    for word in (name.encode(), name.lower().encode())
+    for spelling in (name.encode(), name.lower().encode())
 }
 _SIMPLE_COMMANDS[b"XREADGROUP"] = 9, "write", _check_xreadgroup  # with COUNT
 # A write inside SESSION DO is simple if the write itself is.

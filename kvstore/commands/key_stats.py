@@ -32,8 +32,8 @@ def accessed_keys(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
 
 # The names of commands that access only the key in their first argument, as most do.
 _SINGLE_KEY_COMMANDS: Final = frozenset(
-    word
-    for word, row in SPECS_BY_NAME.items()
+    name
+    for name, row in SPECS_BY_NAME.items()
     if row.has_single_key
     and row.name not in _NO_TOUCH_COMMANDS
     and "script" not in row.flags

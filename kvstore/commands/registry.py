@@ -50,7 +50,7 @@ INTERNAL: Final = frozenset(row.name.encode() for row in INTERNAL_TABLE)
 
 # What a client may send. Both usual spellings of a name are keys, which saves most requests an upper().
 SPECS_BY_NAME: Final = {
-    word: row for row in TABLE for word in (row.name.encode(), row.name.lower().encode())
+    name: row for row in TABLE for name in (row.name.encode(), row.name.lower().encode())
 }
 # From this cluster level on, all members support every command.
 COMMANDS_LEVEL: Final = max(row.level for row in TABLE)
@@ -81,10 +81,10 @@ def _unknown_command_text(argv: Argv) -> str:
     return f"unknown command '{printable(argv[0])}', with args beginning with: {args}{hint}"
 
 
-_NAMES: Final = {word: command.name for word, command in SPECS_BY_NAME.items()}
+_NAMES: Final = {name: command.name for name, command in SPECS_BY_NAME.items()}
 _UNKNOWN: Final = "UNKNOWN"
 _FULL_NAMES: Final = {
-    row.name: {word.encode(): f"{row.name}|{word}" for word in row.subcommands}
+    row.name: {name.encode(): f"{row.name}|{name}" for name in row.subcommands}
     for row in TABLE
     if row.subcommands
 }

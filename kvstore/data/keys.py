@@ -405,14 +405,14 @@ PURGED_FIELDS_MAX: Final = 2000  # by one PURGE, as no command may take long
 
 
 @internal.write("PURGE [key deadline ...]", "kv-0.1")
-def purge(keys: Keyspace, words: Argv) -> Reply:
+def purge(keys: Keyspace, args: Argv) -> Reply:
     """Deletes keys whose expiry is still the given one and has passed.
 
     So a PURGE is harmless if it comes late, twice, or from a former primary. From hashes it removes
     the expired fields: if there are many, the next PURGE removes the rest.
     """
     count = fields = 0
-    for key, expires_at in zip(words[::2], words[1::2], strict=True):
+    for key, expires_at in zip(args[::2], args[1::2], strict=True):
         if keys.expiry_of(key) == int(expires_at) and not keys.is_alive(key):
             keys.delete(key, "expired")
             count += 1

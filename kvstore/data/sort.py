@@ -25,8 +25,8 @@ from kvstore.protocol.replies import Argv, LazyReply, Reply
 
 commands: Final = CommandGroup("generic", level=6)
 
-_LOOK_UP_COST: Final = 4  # elements that are read in the time that a pattern takes to find one key
-_COPIED_PER_LOOK_UP: Final = 20  # keys of a database that are copied in that time
+_LOOKUP_COST: Final = 4  # elements that are read in the time that a pattern takes to find one key
+_COPIED_PER_LOOKUP: Final = 20  # keys of a database that are copied in that time
 _REFERENCE_BYTES: Final = 8  # of an item in a list
 
 
@@ -125,12 +125,12 @@ def sort(keys: Keyspace, key: bytes, options: SortOptions) -> Reply:
     if options.reads_other_keys:  # which the store's snapshot would lack
         length = len(_open_collection(keys, key))
         count = length if options.is_sorting else len(range(length)[options.limit_slice(length)])
-        look_ups = count * len(options.key_patterns)
-        is_long = keys.blocks.exceeds_read_budget(_LOOK_UP_COST * look_ups)
+        lookups = count * len(options.key_patterns)
+        is_long = keys.blocks.exceeds_read_budget(_LOOKUP_COST * lookups)
         keys.blocks.read_budget = NO_LIMIT
         if is_long:
             return LazyReply(
-                partial(_sort, _snapshot_for_patterns(keys, key, options, look_ups), key, options)
+                partial(_sort, _snapshot_for_patterns(keys, key, options, lookups), key, options)
             )
     return _sort(keys, key, options)
 
@@ -164,10 +164,10 @@ def _collect(
 
 
 def _snapshot_for_patterns(
-    keys: Keyspace, key: bytes, options: SortOptions, look_ups: int
+    keys: Keyspace, key: bytes, options: SortOptions, lookups: int
 ) -> Keyspace:
     """A snapshot with all keys that the patterns refer to."""
-    if len(keys) < _COPIED_PER_LOOK_UP * look_ups:
+    if len(keys) < _COPIED_PER_LOOKUP * lookups:
         return keys.snapshot_all()
     elements = _elements(keys, key, SortOptions() if options.is_sorting else options)
     patterns = [*map(_split_pattern, options.key_patterns)]

@@ -44,8 +44,8 @@ def create_watcher(
         )
     # Start after everything that any client can have seen.
     service.node.read_barrier(forward_to_leader=True)
-    if moved_away := service.store.migrated_error:
-        raise moved_away
+    if migrated_error := service.store.migrated_error:
+        raise migrated_error
     assert client.output_buffer is not None
     watcher = Watcher(
         *(client.output_buffer, form, client.database, patterns),

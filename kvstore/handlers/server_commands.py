@@ -355,9 +355,9 @@ def replconf(client: Client, argv: Argv) -> Reply:
 
 
 def _parse_rdb_filter(text: bytes) -> RdbFilter:
-    for word in text.split():
-        if word.lower() != b"functions":
-            raise BadRequestError(f"Unrecognized rdb-filter-only option: {printable(word)}")
+    for option in text.split():
+        if option.lower() != b"functions":
+            raise BadRequestError(f"Unrecognized rdb-filter-only option: {printable(option)}")
     return "functions" if text.split() else "nothing"
 
 

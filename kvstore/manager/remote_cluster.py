@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore import manual_links
-from kvstore.aliases import OPERATOR_MEMBERS
+from kvstore.aliases import OPERATOR_KEYWORDS, OPERATOR_MEMBERS
 from kvstore.manager import backups, import_export, point_in_time
 from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.migration import migrate
@@ -26,7 +26,7 @@ from kvstore.manager.status_table import health_summary, outage_section
 from kvstore.progress_reports import ManagerError, Report, pluralize, silent
 from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
-from raft.util.aliases import alias_members
+from raft.util.aliases import alias_members, old_keywords
 
 START_TIMEOUT_S: Final = 60.0
 COMMAND_TIMEOUT_S: Final = 10.0  # a transfer of leadership ends within an election timeout
@@ -168,14 +168,14 @@ class ClusterOperator:
     ) -> None:
         """Report whatever changes for the better or the worse, until ``stop`` is set."""
         stop = stop or threading.Event()
-        said, committed = "", 0
+        last_text, committed = "", 0
         while True:
             status = self.status().with_flaws(committed)
             committed = status.committed
             text = " ".join([*(f"{flaw}." for flaw in status.flaws), str(health_summary(status))])
-            if text != said:
+            if text != last_text:
                 report(text)
-            said = text
+            last_text = text
             if show:
                 show(status)
             if stop.wait(MONITOR_INTERVAL_S):
@@ -364,9 +364,10 @@ class ClusterOperator:
         nodes = [row.address for row in self._require_primary().live_data_nodes]
         import_export.import_data(source, nodes, current_login(), report, force=force)
 
-    def move(self, target: str, report: Report = print, *, only_look: bool = False) -> None:
+    @old_keywords(OPERATOR_KEYWORDS)
+    def move(self, target: str, report: Report = print, *, dry_run: bool = False) -> None:
         """Migrate all keys to the store that the URL names, and redirect applications to it."""
-        migrate.migrate_keys(target, self._source_cluster(), report, only_look=only_look)
+        migrate.migrate_keys(target, self._source_cluster(), report, dry_run=dry_run)
 
     def move_back(self, target: str, report: Report = print) -> None:
         """Undo a migration, if nothing was written to the target."""

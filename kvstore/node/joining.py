@@ -366,7 +366,7 @@ class UnjoinedNodeListener:
     def _answer(self, item: ParsedRequest, protocol: str | None, *, is_node: bool = False) -> bytes:
         if isinstance(item, KVError):
             return self._encoded_error(item, protocol, {})
-        args = [word.upper() for word in item]
+        args = [arg.upper() for arg in item]
         if args in ([b"STATUS"], [b"CLUSTER"]):
             identity = Identity("", self.me.member_id, self.me.node_id)
             fields = admin_commands.unjoined_fields(

@@ -172,8 +172,8 @@ def _parse_finite_float(text: str) -> float:
     return number
 
 
-def _reject_constant(word: str) -> object:
-    raise ValueError(f"{word} is not JSON")
+def _reject_constant(name: str) -> object:
+    raise ValueError(f"{name} is not JSON")
 
 
 def _dict_without_duplicates(members: list[tuple[str, object]]) -> dict[str, object]:

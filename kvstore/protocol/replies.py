@@ -53,7 +53,7 @@ class Pairs(list[tuple["Reply", "Reply"]]):
     __slots__ = ()
 
     def flat(self) -> list[Reply]:
-        return [word for pair in self for word in pair]
+        return [element for pair in self for element in pair]
 
 
 class MapReply(list[tuple[bytes, "Reply"]]):

@@ -450,7 +450,7 @@ def _encode_items(reply: Sequence[Reply], protocol: int, slot: int) -> list[byte
         kind = b"~"
     head = b"%b%d\r\n" % (kind, len(items))
     if protocol == 3 and isinstance(reply, MapReply):
-        head, items = b"%%%d\r\n" % len(reply), [word for pair in reply for word in pair]
+        head, items = b"%%%d\r\n" % len(reply), [element for pair in reply for element in pair]
     return [head, *(encode_reply(item, protocol, slot) for item in items)]
 
 

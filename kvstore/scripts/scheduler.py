@@ -463,11 +463,11 @@ class ScriptScheduler:
         forgets, codes = self._cache_sync.scripts_to_send(encoder.scripts)
         for code in encoder.eval_scripts:
             self.cache.add_local(code)
-        agreement = self._machine.store.cluster_level
+        cluster_level = self._machine.store.cluster_level
         head = [
-            *(b"TURN", b"%d" % batch.read_version.revision, b"%d" % agreement.clock_offset_ms),
+            *(b"TURN", b"%d" % batch.read_version.revision, b"%d" % cluster_level.clock_offset_ms),
             *(
-                b"%d" % agreement.level,
+                b"%d" % cluster_level.level,
                 error_text(write_rejection).encode() if write_rejection else b"",
                 b"%d" % forgets,
                 forgets_rows,
@@ -613,7 +613,7 @@ class ScriptScheduler:
             self._machine.store.cache_decoded(payload, batch.read_version.now_ms, entry_commands)
             # A new primary may commit it too: after a conflict it is a no-op.
             self._node.propose_later(
-                [payload], on_done, forward_to_leader=self._forward_to_leader(), keeps_place=True
+                [payload], on_done, forward_to_leader=self._forward_to_leader(), preserve_order=True
             )
         else:
             self._node.read_later(on_done)

@@ -301,12 +301,8 @@ class Client:
 
         ``request`` is its current command.
         """
-        now_s, pubsub, queue, link = (
-            time.monotonic(),
-            self.service.feeds.pubsub,
-            self.queue,
-            self.socket,
-        )
+        now_s = time.monotonic()
+        pubsub, queue, sock = self.service.feeds.pubsub, self.queue, self.socket
         flags = (
             "S" * (self.replication.replica is not None)
             + "O" * (self in self.service.feeds.monitors)
@@ -315,7 +311,7 @@ class Client:
         flags += "x" * (queue is not None) + "b" * self.is_blocked
         if cache := self.cache:
             flags += "t" + "R" * cache.has_lost_target + "B" * cache.mode.broadcasts
-        flags += "U" * link.is_unix_socket + "r" * self.is_readonly + "T" * (not self.touches_keys)
+        flags += "U" * sock.is_unix_socket + "r" * self.is_readonly + "T" * (not self.touches_keys)
         received_bytes = self.parser.unread_bytes if self.parser else 0
         received_bytes += self.reply_socket.received_bytes if self.reply_socket else 0
         received_bytes += len(encode_request(request)) if request else 0
@@ -327,7 +323,7 @@ class Client:
         )
         # A single f-string, for speed: a list may have tens of thousands of lines.
         return (
-            f"id={self.id} addr={link.address} laddr={link.local_address} fd={link.sock.fileno()} "
+            f"id={self.id} addr={sock.address} laddr={sock.local_address} fd={sock.sock.fileno()} "
             f"name={self.name.decode()} age={int(now_s - self.began_s)} "
             f"idle={int(now_s - self.last_request.at_s)} flags={flags or 'N'} db={self.database} "
             f"sub={channels} psub={patterns} ssub={shard_channels} "

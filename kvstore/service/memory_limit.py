@@ -45,7 +45,7 @@ class MemoryLimit:
         if bytes_max != self._bytes_max:
             self._bytes_max, self._left_bytes = bytes_max, self._machine.store.memory_bytes
         if policy != self.evictor.policy:
-            self._machine.set_access_tracking(counts=policy.endswith("lfu"))
+            self._machine.set_access_tracking(is_lfu=policy.endswith("lfu"))
             self.evictor = Evictor(policy, Random(), self._machine.key_access)
         self._machine.key_access.bytes_max = memory_budget.key_access_bytes_max(bytes_max)
         self._machine.key_access.has_archive = bool(bytes_max) and policy.endswith(("lru", "lfu"))

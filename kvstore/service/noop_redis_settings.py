@@ -49,16 +49,16 @@ def _check_range(value: int, low: int, high: int) -> int:
     return value
 
 
-def enum_parser(*words: str) -> ValueParser:
+def enum_parser(*choices: str) -> ValueParser:
     """Return a parser that accepts one of these words, in any case."""
 
     def parse(text: bytes) -> str:
         value = printable(text).lower()
-        if value in words:
+        if value in choices:
             return value
-        if words == ("yes", "no"):
+        if choices == ("yes", "no"):
             raise ValueError("argument must be 'yes' or 'no'")
-        raise ValueError(f"argument(s) must be one of the following: {', '.join(words)}")
+        raise ValueError(f"argument(s) must be one of the following: {', '.join(choices)}")
 
     return parse
 
@@ -81,7 +81,7 @@ def _parse_size_or_percent(text: bytes) -> str:
 
 def _parse_percentiles(text: bytes) -> str:
     try:
-        values = [float(word) for word in text.split()]
+        values = [float(token) for token in text.split()]
     except ValueError:
         raise ValueError("Invalid latency-tracking-info-percentiles parameters") from None
     if not all(0 <= value <= 100 for value in values):
@@ -191,8 +191,8 @@ oom-score-adj=no oom-score-adj-values='0 200 800'
 
 
 def _parse_name_value_pairs(text: str) -> Iterable[tuple[str, str]]:
-    for word in shlex.split(text):
-        name, _, value = word.partition("=")
+    for token in shlex.split(text):
+        name, _, value = token.partition("=")
         yield name, value
 
 

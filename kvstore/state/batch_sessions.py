@@ -319,8 +319,8 @@ class BatchSessions:
         session = self._sessions.get(session_id)
         if session is None or (bytes_max is not None and len(record) > bytes_max):
             return
-        room_bytes = min(UNDO_RECORDS_BYTES_MAX, bytes_max or math.inf) - len(record)
-        while self._with_undo_record and self._undo_records_bytes > room_bytes:
+        others_bytes_max = min(UNDO_RECORDS_BYTES_MAX, bytes_max or math.inf) - len(record)
+        while self._with_undo_record and self._undo_records_bytes > others_bytes_max:
             self._discard_undo_record(next(iter(self._with_undo_record.values())))
         self._dirty.touch(FLOOR_ROW + session_id)
         session.undo_record = record

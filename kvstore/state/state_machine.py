@@ -309,12 +309,12 @@ class StoreMachine(state_machine.StateMachine):
         finally:
             self.lock.release()
 
-    def set_access_tracking(self, *, counts: bool) -> None:
-        """Track key access frequency (LFU) if ``counts``, otherwise recency (LRU)."""
+    def set_access_tracking(self, *, is_lfu: bool) -> None:
+        """Track key access frequency (LFU) if ``is_lfu``, otherwise recency (LRU)."""
         with self.lock:
-            if counts != self.key_access.is_lfu:
+            if is_lfu != self.key_access.is_lfu:
                 self.local.key_access = KeyAccessTracker(
-                    is_lfu=counts, revision_times=self.key_access.revision_times
+                    is_lfu=is_lfu, revision_times=self.key_access.revision_times
                 )
 
     def sort_keys(self, database: int) -> None:

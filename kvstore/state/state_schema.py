@@ -222,8 +222,8 @@ def _checksum(header: StateHeader) -> bytes:
     return blake2b(packed + membership, digest_size=8).digest()
 
 
-def _cluster_level_checksum(agreement: ClusterLevel, revision: int) -> bytes:
-    return blake2b(repr((*agreement, revision)).encode(), digest_size=8).digest()
+def _cluster_level_checksum(cluster_level: ClusterLevel, revision: int) -> bytes:
+    return blake2b(repr((*cluster_level, revision)).encode(), digest_size=8).digest()
 
 
 def _digest_of_stream(stream: SavedStream) -> bytes:
@@ -306,10 +306,10 @@ def _read_cluster_level(connection: sqlite3.Connection) -> dict[str, Any]:
     """Fields of the header. Raises ValueError or TypeError if they are damaged."""
     found = connection.execute("SELECT * FROM agreement").fetchall()
     ((_only, level, version, clock_offset_ms, revision, checksum),) = found
-    agreement = ClusterLevel(level, str(version, "utf-8"), clock_offset_ms)
-    if checksum != _cluster_level_checksum(agreement, revision):
+    cluster_level = ClusterLevel(level, str(version, "utf-8"), clock_offset_ms)
+    if checksum != _cluster_level_checksum(cluster_level, revision):
         raise ValueError("a wrong checksum")
-    return {"cluster_level": agreement, "revision": revision}
+    return {"cluster_level": cluster_level, "revision": revision}
 
 
 def _read_replication_stream(connection: sqlite3.Connection) -> SavedStream | None:

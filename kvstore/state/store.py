@@ -1119,11 +1119,11 @@ def _as_reply(error: KVError) -> KVError:
     return error.with_traceback(None)
 
 
-def _cache_decoded_payload(expected: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
-    if len(expected) >= DECODE_CACHE_MAX:
-        expected.clear()  # some were never committed, or their bytes have come twice
+def _cache_decoded_payload(cache: dict[bytes, _Decoded], data: bytes, decoded: _Decoded) -> None:
+    if len(cache) >= DECODE_CACHE_MAX:
+        cache.clear()  # some were never committed, or their bytes have come twice
     if len(data) <= BATCH_BYTES_MAX:
-        expected[data] = decoded
+        cache[data] = decoded
 
 
 def _with_hash_weight(keys: Keyspace | Blocks) -> tuple[int, Keyspace | Blocks]:

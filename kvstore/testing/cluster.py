@@ -380,7 +380,7 @@ def _url(nodes: Sequence[Node], settings: Settings) -> str:
     """A URL as redis-py reads it."""
     login = _login(settings)
     scheme = "rediss" if login.speaks_tls else "redis"
-    password = f":{quote(words[-1], safe='')}@" if (words := login.words) else ""
+    password = f":{quote(auth[-1], safe='')}@" if (auth := login.words) else ""
     addresses = ",".join(f"{node.host}:{node.port}" for node in nodes)
     files = {
         "ssl_ca_certs": login.authority,

@@ -99,13 +99,16 @@ NODE_KEYWORDS: Final = {
     "acl_index": "admitted_index",
     "basis": "admitted_index",
     "blind": "ack_before_apply",
+    "keeps_place": "preserve_order",
     "may_follow": "forward_to_leader",
     "needs_stamp": "needs_timestamp",
 }
+NODE_INIT_KEYWORDS: Final = {"on_notice": "on_app_message", "upkeep": "cron"}
+# Of Replica.
+REPLICA_KEYWORDS: Final = {"look": "query"}
 # Of PendingRequest, which RaftNode returns.
 REQUEST_FIELDS: Final = {
     **NODE_KEYWORDS,
-    "keeps_place": "preserve_order",
     "last": "last_index",
     "next": "next_index",
     "ticket": "read_round",

@@ -257,7 +257,7 @@ def test_migration_when_keys_of_all_types_are_there_then_they_come_and_go_back(
     here.rpush("list", "x")
     here.pexpireat("list", EXPIRY_MS)
     here.function_load("#!lua name=lib\nredis.register_function('one', function() return 1 end)")
-    assert f"{len(contents) + 2} keys can move. Nothing" in run(nodes, target, only_look=True)
+    assert f"{len(contents) + 2} keys can move. Nothing" in run(nodes, target, dry_run=True)
     assert not names(target)
     assert "Writes stopped for" in run(nodes, target)
     assert names(target) == sorted([*contents, "soon", "list"])

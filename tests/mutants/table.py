@@ -1842,8 +1842,8 @@ MUTANTS: Final = (
         "change-told-before-the-reply",
         "a client hears that a key has changed before it has the old value",
         "kvstore/feeds/tracking/tracker.py",
-        "            if reader is None or cache.awaits_reply or not cache.has_invalidations:\n",
-        "            if reader is None or not cache.has_invalidations:\n",
+        "            if client is None or cache.awaits_reply or not cache.has_invalidations:\n",
+        "            if client is None or not cache.has_invalidations:\n",
         "tests/kvstore/feeds/tracking/test_tracker.py::"
         "test_change_when_a_reply_is_in_flight_then_the_invalidation_follows_it",
     ),

@@ -110,17 +110,17 @@ def _parse_bit_range(value: bytes | LongString, args: Sequence[bytes]) -> range:
 
 
 @commands.read("BITCOUNT key [start end [BYTE|BIT]]", "2.6.0")
-def bitcount(keys: Keyspace, key: bytes, words: Argv) -> Reply:
+def bitcount(keys: Keyspace, key: bytes, args: Argv) -> Reply:
     """Counts the bits that are 1."""
     value = find_string(keys, key)
     if value is None:
         return 0
-    if len(words) == 1:
+    if len(args) == 1:
         raise syntax_error()
-    if len(words) in (2, 3) and parse_int(words[1]) < parse_int(words[0]) < 0:
+    if len(args) in (2, 3) and parse_int(args[1]) < parse_int(args[0]) < 0:
         return 0  # whatever the unit is, as in Redis
     return sum(
-        bits.bit_count() for _, _, bits in _chunks(keys, value, _parse_bit_range(value, words))
+        bits.bit_count() for _, _, bits in _chunks(keys, value, _parse_bit_range(value, args))
     )
 
 

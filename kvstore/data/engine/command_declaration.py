@@ -247,14 +247,14 @@ _BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do, a: lambda keys, argv: do(keys, argv[a]),
     lambda do, a, b: lambda keys, argv: do(keys, argv[a], argv[b]),
     lambda do, a, b, c: lambda keys, argv: do(keys, argv[a], argv[b], argv[c]),
-    lambda do, *places: lambda keys, argv: do(keys, *[argv[at] for at in places]),
+    lambda do, *positions: lambda keys, argv: do(keys, *[argv[at] for at in positions]),
 )
 _PARSING_BINDERS: Final[Sequence[Callable[..., CommandFunction]]] = (
     lambda do, parse: lambda keys, argv: do(keys, parse(argv)),
     lambda do, parse, a: lambda keys, argv: do(keys, argv[a], parse(argv)),
     lambda do, parse, a, b: lambda keys, argv: do(keys, argv[a], argv[b], parse(argv)),
     lambda do, parse, a, b, c: lambda keys, argv: do(keys, argv[a], argv[b], argv[c], parse(argv)),
-    lambda do, parse, *places: (
-        lambda keys, argv: do(keys, *[argv[at] for at in places], parse(argv))
+    lambda do, parse, *positions: (
+        lambda keys, argv: do(keys, *[argv[at] for at in positions], parse(argv))
     ),
 )

@@ -773,8 +773,8 @@ def _id_delta(start: int, end: int) -> int:
 
 
 def _stream_node_elements(entries: Sequence[StreamEntry]) -> Iterator[bytes | int]:
-    first_id, first_words = entries[0]
-    fields = first_words[::2]
+    first_id, first_pairs = entries[0]
+    fields = first_pairs[::2]
     yield from (len(entries), 0, len(fields))
     yield from fields
     yield 0

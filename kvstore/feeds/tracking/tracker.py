@@ -88,25 +88,25 @@ class Tracker(ApplyObserver):
 
     # ---- The client's own thread ----
 
-    def start(self, reader: TrackingClient, mode: TrackingMode) -> None:
+    def start(self, client: TrackingClient, mode: TrackingMode) -> None:
         """Turn tracking on for a client, or change its mode."""
         with self._start_stop_lock:
             if not self._clients:
                 self._state.add_observer(self)
             with self.lock:
-                cache = reader.cache = reader.cache or ClientCache()
+                cache = client.cache = client.cache or ClientCache()
                 cache.awaits_reply = True
-                self._clients[cache] = reader
+                self._clients[cache] = client
                 self._set_mode(cache, mode)
 
-    def stop(self, reader: TrackingClient) -> None:
+    def stop(self, client: TrackingClient) -> None:
         """Turn tracking off for a client."""
-        cache = reader.cache
+        cache = client.cache
         if cache is None:
             return
         with self._start_stop_lock:
             with self.lock:
-                reader.cache = None
+                client.cache = None
                 del self._clients[cache]
                 self._set_mode(cache, TrackingMode())
             if not self._clients:
@@ -259,12 +259,12 @@ class Tracker(ApplyObserver):
     def _send_invalidations(self, caches: Iterable[ClientCache]) -> None:
         """Send these clients' pending invalidations, except to those that await a reply."""
         for cache in caches:
-            reader = self._clients.get(cache)
-            if reader is None or cache.awaits_reply or not cache.has_invalidations:
+            client = self._clients.get(cache)
+            if client is None or cache.awaits_reply or not cache.has_invalidations:
                 continue
             target_id = cache.mode.redirect
             if not target_id:
-                self._push(cache, reader)
+                self._push(cache, client)
             elif (target := self._find(target_id)) is not None:
                 if target.receives_pushes:
                     self._push(cache, target)
@@ -273,18 +273,18 @@ class Tracker(ApplyObserver):
                     target_id, group_invalidations(cache, self.table.take_invalidations(cache))
                 )
             else:
-                self._report_broken_redirect(cache, reader)
+                self._report_broken_redirect(cache, client)
 
     def _push(self, cache: ClientCache, listener: TrackingClient | RedirectTarget) -> None:
         if messages := self._encode_pending(cache, listener):
             listener.push(messages)
 
-    def _report_broken_redirect(self, cache: ClientCache, reader: TrackingClient) -> None:
+    def _report_broken_redirect(self, cache: ClientCache, client: TrackingClient) -> None:
         """Discard a client's invalidations, and tell it that its redirect target is gone."""
         self.table.take_invalidations(cache)
         cache.has_lost_target = True
-        if reader.protocol == 3:
-            reader.push(encode_push([b"tracking-redir-broken", cache.mode.redirect], 3))
+        if client.protocol == 3:
+            client.push(encode_push([b"tracking-redir-broken", cache.mode.redirect], 3))
 
     def _encode_pending(self, cache: ClientCache, listener: InvalidationReceiver) -> bytes:
         """Take a cache's pending invalidations, encoded for ``listener``."""

@@ -39,19 +39,17 @@ _TOO_MANY_WRITES: Final = (
 )
 
 
-def migrate_keys(
-    url: str, source: SourceCluster, report: Report, *, only_look: bool = False
-) -> None:
+def migrate_keys(url: str, source: SourceCluster, report: Report, *, dry_run: bool = False) -> None:
     """Copy all keys to the store that the URL names, and cut over to it.
 
-    With ``only_look`` nothing is written. Raises ManagerError, also if something does not fit.
+    With ``dry_run`` nothing is written. Raises ManagerError, also if something does not fit.
     """
     report = safe_printer(report)
     with ExitStack() as to_close:
         to_close.enter_context(closing(source))
         target = to_close.enter_context(closing(TargetStore(url)))
         try:
-            if not only_look:
+            if not dry_run:
                 target.claim()
             info = source.migration_info()
             if info["shards"]:
@@ -61,7 +59,7 @@ def migrate_keys(
                 report(f"{note}.")
             if found.problems:
                 raise ManagerError("\n  ".join(["the keys can't move yet:", *found.problems]))
-            if only_look:
+            if dry_run:
                 report(f"{pluralize(info['keys'], 'key')} can move. Nothing was written.")
                 return
             if target.read_marker():

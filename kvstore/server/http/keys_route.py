@@ -51,8 +51,8 @@ def _describe(client: Client, keys: Sequence[bytes]) -> list[dict[str, object]]:
     asked = {
         (key, field): argv
         for key in keys
-        for field, words in _FIELDS.items()
-        if _is_allowed(client, argv := [*words, key])
+        for field, command in _FIELDS.items()
+        if _is_allowed(client, argv := [*command, key])
     }
     replies = dict(zip(asked, _execute(client, list(asked.values())), strict=False))
     return [

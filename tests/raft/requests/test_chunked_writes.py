@@ -65,16 +65,16 @@ def kinds_and_sizes(server: Server) -> list[tuple[EntryKind, int]]:
 
 
 @pytest.mark.parametrize("at", [0, 1])
-@pytest.mark.parametrize("keeps_place", [False, True])
+@pytest.mark.parametrize("preserve_order", [False, True])
 def test_long_commands_reach_all_states_in_short_entries(
-    trio: Trio, at: int, *, keeps_place: bool
+    trio: Trio, at: int, *, preserve_order: bool
 ) -> None:
     """Their caller gets a result for each command, as ever."""
     done: SimpleQueue[PendingRequest] = SimpleQueue()
     commands = [command("INCR", "n"), LONG, command("INCR", "n"), command("SET", "b", VALUE[::-1])]
 
     trio.servers[at].node.propose_later(
-        commands, done.put, forward_to_leader=True, keeps_place=keeps_place
+        commands, done.put, forward_to_leader=True, preserve_order=preserve_order
     )
 
     write = done.get(timeout=WAIT_TIMEOUT_S)

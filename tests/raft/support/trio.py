@@ -121,7 +121,7 @@ class BaseServer(ABC):
             boot_id=self.boot_id,
             on_step_down=self._on_step_down,
             on_fatal=self.fatal.append,
-            upkeep=self._cron,
+            cron=self._cron,
         )
         self.node.start()
         self.is_up = True
