@@ -45,8 +45,8 @@ def parse_shards(text: bytes) -> list[Shard]:
     following = 0
     for shard in shards:
         if shard.first != following or not shard.nodes:
-            raise ValueError(f"nobody has slot {following}")
+            raise ValueError(f"slot {following} is not assigned")
         following = shard.last + 1
     if following != SLOTS:
-        raise ValueError(f"nobody has slot {following}")
+        raise ValueError(f"slot {following} is not assigned")
     return shards

@@ -450,7 +450,7 @@ class RaftNode:
     def transfer_leadership(self, target: MemberId | None = None) -> Member:
         """Transfer leadership to ``target``, or to the most up-to-date voter. Returns the new leader.
 
-        Raises NotLeaderError or NoLeaderError, or BusyError if nobody has taken over in time.
+        Raises NotLeaderError or NoLeaderError, or BusyError if the transfer times out.
         """
         driver = self.driver
         with self._assertion_guard, driver.core_lock:

@@ -593,7 +593,7 @@ def _backup_chunks(node: RaftNode, machine: StoreMachine, *, whole: bool) -> Ite
             yield _CHUNK_LENGTH.pack(0)
     except (IndexError, OSError) as error:
         # The log was compacted, or the disk can't be read. The receiver notices the missing end.
-        log.warning("a backup broke off: %s", error)
+        log.warning("backup aborted: %s", error)
     finally:
         reader.close()
 

@@ -84,7 +84,7 @@ def _apply_value(service: Service, name: str, value: bytes | None) -> None:
     try:
         prepare_change(service, name, own if value is None else value)()
     except ValueError as error:
-        log.warning("this node can't use what CONFIG SET says of %s: %s", name, error)
+        log.warning("CONFIG SET %s is invalid at this node: %s", name, error)
         prepare_change(service, name, own)()
     except Exception:  # a bug, which would otherwise crash all nodes after every restart
         log.exception("CONFIG SET %s has failed at this node", name)

@@ -226,11 +226,11 @@ def _describe_coverage(pasts: Iterable[ClusterHistory], unix_ms: int) -> str:
     spans = [span for past in pasts for span in past.spans()]
     if not spans:
         return (
-            "No moment is: there is no backup here from before the nodes' logs begin. If there is "
-            "one elsewhere, name its directory too: --from DIR,DIR. Nodes with --backup-every make "
-            "backups"
+            "No point in time can be restored: there is no backup here from before the nodes' logs "
+            "begin. If there is one elsewhere, name its directory too: --from DIR,DIR. Nodes with "
+            "--backup-every make backups"
         )
-    text = "Covered is:" + "".join(
+    text = "These periods can be restored:" + "".join(
         f"\n  {format_time(begin)} to {format_time(end)}" for begin, end in sorted(spans)
     )
     if unix_ms > max(end for _, end in spans):  # as after a restore

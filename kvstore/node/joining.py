@@ -533,7 +533,7 @@ def enter_cluster(
             first = _first_payloads(listener.settings.databases, users)
             bootstrap_cluster(disk, me._replace(voter=True), first)
             cluster_id = new_id()
-            log.info("founded cluster=%s", cluster_id)
+            log.info("bootstrapped cluster=%s", cluster_id)
             if warning := unused_data_dirs.data_dir_naming_warning(listener.settings):
                 log.warning("%s", warning)
     identity = Identity(cluster_id or new_id(), me.member_id, me.node_id)

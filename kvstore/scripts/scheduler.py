@@ -578,7 +578,7 @@ class ScriptScheduler:
         except Exception as error:  # see rule 6
             # Requests that did not fit in the entry run again.
             if not isinstance(error, KVError | RaftError):
-                log.error("what scripts wrote could not be proposed", exc_info=error)
+                log.error("failed to propose script writes", exc_info=error)
                 error = OutcomeUnknownError(f"this node failed as it wrote ({error!r:.200})")
             _fail_requests(batch.requests, error)
             batch.settled.set()

@@ -334,7 +334,9 @@ class Cluster:
                     status = exited[node.name]
                     raise ClusterError(f"{node.name} exited with status {status}\n{self.logs()}")
             if time.monotonic() > until_s:
-                raise ClusterError(f"waited {WAIT_S:g} s in vain until {what}\n{self.logs()}")
+                raise ClusterError(
+                    f"timed out after {WAIT_S:g} s waiting until {what}\n{self.logs()}"
+                )
             time.sleep(POLL_S)
         return result
 

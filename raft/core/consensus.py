@@ -143,7 +143,7 @@ class RaftCore:
     def _tick_leader(self) -> None:
         self.leadership.tick()
         if self.leadership.steps_down_after_transfer and self.leadership.transferee is None:
-            self._log_events.append("nobody has taken over in time, so this node steps down")
+            self._log_events.append("leadership transfer timed out: stepping down")
             self._become_follower(self.term, None)
             return
         if not self.membership.has_quorum(self.leadership.active_members):

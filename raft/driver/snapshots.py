@@ -355,7 +355,9 @@ class Snapshotter:
             ):
                 return
             self._incoming = None
-        log.warning("snapshot given up: no more comes from member=%s", incoming.last_chunk.sender)
+        log.warning(
+            "snapshot transfer timed out: no chunk from member=%s", incoming.last_chunk.sender
+        )
         incoming.writer.abort()
 
     def _reject_snapshot(self, incoming: _IncomingTransfer, error: Exception) -> None:
@@ -515,7 +517,7 @@ class Snapshotter:
             late = [o.member_id for o in outgoing if o.sent_s < now_s - RESEND_S]
             self._finished += [self._outgoing.pop(member_id) for member_id in silent]
         for member_id in silent:
-            log.warning("snapshot given up: no answer comes from member=%s", member_id)
+            log.warning("snapshot transfer timed out: no reply from member=%s", member_id)
             self._host.snapshot_ended(member_id, None)
         for member_id in late:
             self.resend(member_id)

@@ -135,7 +135,7 @@ def test_source_when_a_shard_gets_another_master_then_all_keys_are_scanned_again
 
 def test_source_when_a_shard_is_missing_then_it_is_refused(servers: list[FakeRedis]) -> None:
     del servers[1]
-    with pytest.raises(ManagerError, match=f"not a complete cluster: nobody has slot {HALF}"):
+    with pytest.raises(ManagerError, match=f"not a complete cluster: slot {HALF} is not assigned"):
         ImportSource("", lambda _: None)
 
 

@@ -140,7 +140,7 @@ def test_restore_when_the_time_is_out_of_range_then_says_what_is_available(
     assert "expected a time" in refusal("noon", 2)
     assert "in the future" in refusal("2100-01-01 00:00")
     early = refusal(format_time(second(0) - 10**6))
-    assert f"Covered is:\n  {format_time(second(0) - AHEAD_MS)} to " in early
+    assert f"These periods can be restored:\n  {format_time(second(0) - AHEAD_MS)} to " in early
     assert "a part of the log before that moment is missing" in refusal(format_time(second(20)))
     assert path.read_text() == "an older one"
     assert sorted(each.name for each in tmp_path.glob("then*")) == ["then.kv"]

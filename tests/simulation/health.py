@@ -30,7 +30,7 @@ EVENTS = {
     "finds this node slow": "automatic transfers: slow",
     "that this node can't": "automatic transfers: cut link",
     "it is preferred": "automatic transfers: preferred",
-    "nobody has taken over": "steps down after a failed transfer",
+    "leadership transfer timed out": "steps down after a failed transfer",
 }
 
 

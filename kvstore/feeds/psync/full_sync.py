@@ -188,9 +188,9 @@ class RdbSnapshots:
         try:
             snapshot.create(self._open_snapshot, self._directory)
             took_s = time.monotonic() - began_s
-            log.info("copy for replicas made bytes=%d took=%.1f", snapshot.size_bytes, took_s)
+            log.info("full sync snapshot written bytes=%d took=%.1f", snapshot.size_bytes, took_s)
         except (OSError, StateError, FullSyncError) as error:
-            log.warning("no copy for replicas: %s", error)
+            log.warning("full sync snapshot failed: %s", error)
             snapshot.error = str(error) or "the copy has failed"
         finally:
             snapshot.done.set()

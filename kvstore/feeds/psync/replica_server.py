@@ -176,7 +176,7 @@ class ReplicaServer:
         stream_id, offset = _parse_psync(argv)
         stream = self._ensure_stream()
         if stream.id == stream_id and stream.can_resume_at(offset):
-            log.info("replica=%s:%d continues offset=%d", replica.host, replica.port, offset)
+            log.info("partial sync replica=%s:%d offset=%d", replica.host, replica.port, offset)
             self.partial_count += 1
             yield b"+CONTINUE %b\r\n" % stream.id
         else:
@@ -232,7 +232,7 @@ class ReplicaServer:
         if (stream := self.stream) is not None and not replica.rdb_only:
             stream.set_replica_offset(replica, snapshot.offset)
         log.info(
-            "replica=%s:%d gets a copy bytes=%d offset=%d",
+            "full sync replica=%s:%d bytes=%d offset=%d",
             *(replica.host, replica.port, snapshot.size_bytes, snapshot.offset),
         )
         self._warn_of_field_expiry(replica)
@@ -312,7 +312,7 @@ class ReplicaServer:
         is_leader = self._node.is_leader
         change: StreamUpdate | None = None
         if stream.is_invalid:
-            log.error("the stream for replicas has a fault: all get another copy")
+            log.error("the replication stream is invalid: all replicas need a full sync")
             change = _new_stream_id_if_needed
         elif self.attached and silent_s > HEARTBEAT_S + HEARTBEAT_GRACE_S * (not is_leader):
             change = _stream_state_with_heartbeat

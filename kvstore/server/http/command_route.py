@@ -74,7 +74,7 @@ def _read_body(request: BaseHttpHandler) -> bytes:
         raise HttpError(HTTPStatus.UNSUPPORTED_MEDIA_TYPE, "send JSON: a list of strings")
     size = request.headers.get("Content-Length", "")
     if not (size.isascii() and size.isdigit()):
-        raise HttpError(HTTPStatus.LENGTH_REQUIRED, "say how long the request is")
+        raise HttpError(HTTPStatus.LENGTH_REQUIRED, "Content-Length header is required")
     if len(size) > BODY_DIGITS_MAX:
         raise HttpError(HTTPStatus.REQUEST_ENTITY_TOO_LARGE, "the request is too long")
     if request.headers.get("Expect", "").lower() == "100-continue":

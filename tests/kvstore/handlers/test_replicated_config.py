@@ -232,7 +232,7 @@ def test_value_when_another_version_has_set_it_then_this_node_goes_on_with_its_o
         "maxmemory-policy": "noeviction",
         "hz": "20",
     }
-    assert "can't use what CONFIG SET says of maxmemory-policy" in caplog.text
+    assert "CONFIG SET maxmemory-policy is invalid at this node" in caplog.text
     assert "of-tomorrow has no effect here" in caplog.text
 
 

@@ -300,7 +300,7 @@ def test_settings_when_wrong_then_the_server_says_which_exits_with_2_and_enters_
 
     assert node.exit_status() == EXIT_USAGE
     assert said in node.output
-    assert "founded" not in node.output
+    assert "bootstrapped" not in node.output
     assert "Traceback" not in node.output
 
 

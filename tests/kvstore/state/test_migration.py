@@ -151,7 +151,7 @@ def test_state_is_loaded_after_the_keys_have_moved_then_they_have_still(log: Log
 def test_shards_lack_a_slot_then_they_are_refused() -> None:
     assert parse_shards(json.dumps(SHARDS[::-1]).encode()) == SHARDS
     for wrong in (SHARDS[:1], SHARDS[1:], [], 5, [[0, 16383, []]]):
-        with pytest.raises(ValueError, match=r"nobody has slot|expected|unpack"):
+        with pytest.raises(ValueError, match=r"is not assigned|expected|unpack"):
             parse_shards(json.dumps(wrong).encode())
 
 

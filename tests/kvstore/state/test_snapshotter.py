@@ -115,7 +115,7 @@ def test_backup_when_the_disk_can_not_be_read_then_the_log_says_why_it_broke_off
     monkeypatch.setattr(state_snapshots.SnapshotReader, "read", broken)
 
     assert not list(stream)
-    assert "a backup broke off: [Errno 5] Input/output error" in caplog.text
+    assert "backup aborted: [Errno 5] Input/output error" in caplog.text
 
 
 @pytest.mark.parametrize("can_make_a_file", [False, True])

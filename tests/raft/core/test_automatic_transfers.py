@@ -57,7 +57,7 @@ def test_resign_when_nobody_takes_over_then_the_leader_steps_down_after_a_second
         return cluster["a"].role is not Role.LEADER
 
     assert 0.9 <= cluster.seconds_until(has_stepped_down) <= 1.1
-    assert cluster.events == ["nobody has taken over in time, so this node steps down"]
+    assert cluster.events == ["leadership transfer timed out: stepping down"]
 
 
 def test_resign_when_no_voter_is_fit_then_the_leader_steps_down_at_once() -> None:
