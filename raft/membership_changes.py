@@ -121,13 +121,13 @@ class MembershipChanger:
 
     def _wait_for_settled_membership(self) -> Membership:
         """Wait until the membership may change. Promoting a learner is a change of its own."""
-        node, until_s = self._node, time.monotonic() + self._timeout_s
+        node, until_s = self._node, self._node.clock.now_s() + self._timeout_s
         while True:
             node.wait_until_applied()
             try:
                 return node.settled_membership()
             except BusyError:
-                if time.monotonic() > until_s:
+                if self._node.clock.now_s() > until_s:
                     raise
                 time.sleep(TICK_S)
 
@@ -155,10 +155,13 @@ class MembershipChanger:
 
     def _add(self, address: str) -> None:
         """Add a node and wait until it votes: only then does it add fault tolerance."""
-        member_id, until_s = self._add_as_learner(address), time.monotonic() + self._timeout_s
+        member_id, until_s = (
+            self._add_as_learner(address),
+            self._node.clock.now_s() + self._timeout_s,
+        )
         while (
             not self._wait_for_settled_membership().is_voter(member_id)
-            and time.monotonic() < until_s
+            and self._node.clock.now_s() < until_s
         ):
             link = self._node.driver.links.get(member_id)
             if link is not None and (refusal := link.last_error).startswith(REFUSED_PREFIX):

@@ -4,8 +4,8 @@
     node.start()
     done = node.propose([b"command"])      # applied; done.results has the results
 
-These are public: ``peers``, ``loop``, ``disk``, ``cluster_clock``, and in ``driver`` all other
-components. Any thread may read their fields. To change one, hold ``driver.core_lock``.
+These are public: ``peers``, ``loop``, ``disk``, ``clock``, ``cluster_clock``, and in ``driver`` all
+other components. Any thread may read their fields. To change one, hold ``driver.core_lock``.
 
 Its threads are the event loop ``raft-loop``, which serves all sockets and does all quick work
 (``raft/transport/event_loop.py``), and one for each kind of slow work. ``raft/driver/driver.py``
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -112,6 +111,7 @@ class RaftNode:
         self._address = address
         self.boot_id = boot_id
         self.loop = listener.loop  # the event loop; the application may register its own sockets
+        self.clock = self.loop.clock  # for the timers of the application too
         # A failed assertion means that the core may be corrupt. Without this guard, only the
         # calling thread would die.
         self._assertion_guard = FatalErrorGuard(on_fatal, AssertionError)
@@ -435,13 +435,13 @@ class RaftNode:
     def wait_for_leader(self, timeout_s: float) -> Member | None:
         """The leader, as soon as one serves. None if there is none within ``timeout_s``."""
         driver = self.driver
-        deadline_s = time.monotonic() + timeout_s
+        deadline_s = self.clock.now_s() + timeout_s
         with self._lock:
             while not driver.stopping:
                 leader = self._core.leader
                 if leader is not None and not (self.is_leader and driver.lease.must_wait()):
                     return leader
-                left_s = deadline_s - time.monotonic()
+                left_s = deadline_s - self.clock.now_s()
                 if left_s <= 0:
                     break
                 driver.leader_changed.wait(left_s)
@@ -460,9 +460,9 @@ class RaftNode:
             if others <= driver.links.dead:
                 raise BusyError("no other voter lives")
             self._core.transfer_leadership_to(target, unfit=driver.unfit_voters_locked())
-        deadline_s = time.monotonic() + self.config.election_timeout_max_s
+        deadline_s = self.clock.now_s() + self.config.election_timeout_max_s
         with self._lock:
-            while time.monotonic() < deadline_s:
+            while self.clock.now_s() < deadline_s:
                 leader = self._core.leader
                 if leader is not None and leader.member_id != self.identity.member_id:
                     return leader

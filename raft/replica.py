@@ -44,6 +44,7 @@ from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import TCP, Transport
 from raft.transport.tls import Certificates, TlsFiles
 from raft.util.aliases import REPLICA_KEYWORDS, old_keywords
+from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
 
@@ -89,6 +90,7 @@ class Replica:
         tls: TlsFiles | None = None,
         tls_optional: bool = False,
         transport: Transport = TCP,
+        clock: Clock = REAL_CLOCK,
     ) -> None:
         """Start a node, or start it again: its log and its state are in ``directory``.
 
@@ -114,7 +116,7 @@ class Replica:
         Only nodes that know the ``secret`` are accepted. Given several, this node authenticates
         with the first and accepts all; "" among them accepts nodes that have none. With ``tls`` all
         connections are encrypted, and both ends present a certificate; with ``tls_optional`` only
-        where both ends can. ``transport`` is for tests: see ``raft.testing``.
+        where both ends can. ``transport`` (see ``raft.testing``) and ``clock`` are for tests.
 
         Raises DataDirError or StateError if the directory is damaged, in use or of the other kind
         of node, AddressError if the port is in use, CertificateError, ValueError, OSError, or what
@@ -127,6 +129,7 @@ class Replica:
         self._config.in_ticks()  # reject invalid timeouts now, not when this node joins
         self._auth = _make_peer_auth(secret, tls, tls_optional, transport)
         self._on_fatal = on_fatal
+        self._clock = clock
         self._forward = forward
         self._boot_id = new_id()
         self._directory = Path(directory)
@@ -145,7 +148,9 @@ class Replica:
         with ExitStack() as undo:  # on failure, so that the application may try again
             undo.callback(self._disk.close)
             self._machine = (
-                WitnessMachine(self._directory) if witness else StateFile(self._directory, state)
+                WitnessMachine(self._directory)
+                if witness
+                else StateFile(self._directory, state, clock)
             )
             if self._disk.identity is None:
                 self._disk.save_identity(Identity("", new_id(), name or address))
@@ -156,6 +161,7 @@ class Replica:
                 on_fatal=self._fail,
                 own_version=self._config.program,
                 auth=self._auth,
+                clock=clock,
             )
             undo.callback(self.close)
             self._resume_or_join(found=found)
@@ -376,11 +382,11 @@ class Replica:
 
         A new node first waits until it is added to a cluster.
         """
-        until_s = time.monotonic() + timeout_s
-        if not self._has_joined.wait(timeout_s):
+        until_s = self._clock.now_s() + timeout_s
+        if not self._clock.wait_until(until_s, self._has_joined.wait):
             return None
         with self._use_running_node() as node:
-            return node.wait_for_leader(until_s - time.monotonic())
+            return node.wait_for_leader(until_s - self._clock.now_s())
 
     def transfer_leadership(self) -> Member:
         """Let another node lead, for instance before this machine is maintained; returns that one.

@@ -29,6 +29,7 @@ from raft.core.config import TICK_S, NodeConfig
 from raft.core.errors import RaftError
 from raft.replica import Replica
 from raft.transport.sockets import ListeningSocket, PortTakenError, shutdown_socket
+from raft.util.clock import RealDeadline
 
 S = TypeVar("S", bound=State)
 
@@ -224,8 +225,8 @@ def _host(number: int) -> str:
 
 
 def _wait_until(condition: Callable[[], bool], what: str) -> None:
-    until_s = time.monotonic() + WAIT_TIMEOUT_S
-    while time.monotonic() < until_s:
+    deadline = RealDeadline(WAIT_TIMEOUT_S)
+    while deadline.left_s:
         with suppress(RaftError):
             if condition():
                 return

@@ -26,8 +26,8 @@ from typing import Final
 from kvstore.aliases import LOCK_MEMBERS
 from kvstore.errors import KVError
 from kvstore.protocol.replies import Reply
-from raft.apply.cluster_clock import steady_ms
 from raft.util.aliases import alias_members
+from raft.util.clock import steady_ms
 
 # One renewal may fail, and the next still comes in time.
 RENEWALS_PER_TTL: Final = 3

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
@@ -22,6 +21,7 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
 from raft.core.state_machine import APPLY_S_MAX, StateMachine
 from raft.storage.wal import ReplicationLog
+from raft.util.clock import Clock
 
 # Batch size limits for raft-applier and for raft-loop.
 APPLY_BYTES_MAX: Final = 1024 * 1024
@@ -43,6 +43,7 @@ class Applier:
         disk: ReplicationLog,
         machine: StateMachine,
         cluster_clock: ClusterClock,
+        clock: Clock,
         *,
         on_applied: Callable[[Sequence[Entry], Sequence[object]], None],
         on_restored: Callable[[int], None],
@@ -53,6 +54,7 @@ class Applier:
         ``on_applied(entries, results)`` follows each batch, ``on_restored(index)`` a snapshot that
         replaced entries, and ``on_halt(why)`` means that this node can apply nothing more.
         """
+        self._clock = clock
         # The node's lock, which guards the core and all that follows.
         self._lock = lock
         self._core = core
@@ -63,7 +65,7 @@ class Applier:
         self._on_restored = on_restored
         self._on_halt = on_halt
         self.applied_index = machine.position.index
-        self.latency_trace = LatencyTrace()
+        self.latency_trace = LatencyTrace(clock)
         self.halt_reason = ""  # why no more entries can be applied; "" while they can
         self._stopping = self.is_aborted = False
         # Whether a thread owns the state machine, and whether another one is waiting for it.
@@ -98,7 +100,7 @@ class Applier:
         """Apply the committed entries, unless another thread is applying: it will pick them up."""
         if self.applied_index == self._core.log.commit_index or self._is_taken:
             return  # the common case
-        until_s = time.monotonic() + APPLY_S_MAX
+        until_s = self._clock.now_s() + APPLY_S_MAX
         is_busy = not may_take_long and self._machine.is_busy(APPLY_S_MAX)
         bytes_max = APPLY_BYTES_MAX if may_take_long else QUICK_BYTES_MAX
         while True:
@@ -114,7 +116,7 @@ class Applier:
                     not entries
                     or len(entries[0].data) > QUICK_ENTRY_BYTES_MAX
                     or is_busy
-                    or time.monotonic() > until_s
+                    or self._clock.now_s() > until_s
                 ):
                     self._is_slow = True  # which also ends ``has_work``, so that the loop can sleep
                 if not entries or (self._is_slow and not may_take_long):
@@ -132,7 +134,7 @@ class Applier:
         """Apply ``entries``. The caller has acquired the state machine; this releases it."""
         results: Sequence[object] = ()
         machine, halt = self._machine, ""
-        until_s = time.monotonic() + APPLY_S_MAX
+        until_s = self._clock.now_s() + APPLY_S_MAX
         try:
             if EntryKind.CHUNK in map(_kind, entries):
                 results = machine.parts.apply(entries, machine.apply, machine.stamped)
@@ -141,7 +143,7 @@ class Applier:
         except NewerProgramNeededError as error:
             halt = str(error)
         with self._lock:
-            self._is_slow = self._is_slow or time.monotonic() > until_s
+            self._is_slow = self._is_slow or self._clock.now_s() > until_s
             # The first entry without a result may be applied in part.
             self._unfinished = () if halt else entries[len(results) :][:1]
             entries = entries[: len(results)]
@@ -241,7 +243,7 @@ class Applier:
                 else:
                     self._is_slow = False
                     if not self._unfinished:
-                        self._work_available.wait(max(0.0, self._next_cron_s - time.monotonic()))
+                        self._work_available.wait(max(0.0, self._next_cron_s - self._clock.now_s()))
             if on_disk:
                 entries = self._disk.read(first, last, APPLY_BYTES_MAX)
                 self._machine.throttle(entries)
@@ -249,6 +251,6 @@ class Applier:
             self._run_cron_if_due()
 
     def _run_cron_if_due(self) -> None:
-        if time.monotonic() >= self._next_cron_s:
+        if self._clock.now_s() >= self._next_cron_s:
             wait_s = self._cron()
-            self._next_cron_s = time.monotonic() + wait_s
+            self._next_cron_s = self._clock.now_s() + wait_s

@@ -18,34 +18,18 @@ The safety of the log does not depend on any of this. The node's lock guards thi
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping
 from statistics import median_high, median_low
 from typing import Final, NamedTuple
 
 from raft.core.membership import MemberId
 from raft.core.messages import ClockReport
+from raft.util.clock import steady_ms, wall_ms
 
 # A smaller step of a wall clock causes neither a log entry nor a message.
 STEP_MS: Final = 250
 # Clock skew that triggers a warning. It does no harm here, but may elsewhere.
 SKEW_WARNING_S: Final = 5
-# A monotonic clock that keeps running during suspend. The second name is for macOS.
-_STEADY: Final = getattr(time, "CLOCK_BOOTTIME", None) or time.CLOCK_MONOTONIC_RAW
-
-
-def steady_ms() -> float:
-    """Milliseconds since this machine was started, its sleep included, with a fraction.
-
-    Members tell each other whole milliseconds, rounded down. If this were whole too, each message
-    could drive their time ahead by one.
-    """
-    return time.clock_gettime_ns(_STEADY) / 1_000_000
-
-
-def wall_ms() -> int:
-    """Unix time as this machine has it."""
-    return time.time_ns() // 1_000_000
 
 
 class _PeerClock(NamedTuple):

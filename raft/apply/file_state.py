@@ -22,7 +22,6 @@ import errno
 import logging
 import struct
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from hashlib import blake2b
@@ -37,6 +36,7 @@ from raft.core.membership import Membership, Snapshot
 from raft.core.state_machine import APPLY_S_MAX, StateMachine
 from raft.core.version import PROTOCOL, VERSION
 from raft.storage.disk import sync_directory, write_new_file
+from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
 
@@ -91,8 +91,9 @@ class _SavedState(NamedTuple):
 class StateFile(StateMachine):
     """Adapts a ``State`` to ``StateMachine``, and persists it in one file."""
 
-    def __init__(self, directory: Path, state: State) -> None:
+    def __init__(self, directory: Path, state: State, clock: Clock = REAL_CLOCK) -> None:
         """Load what was saved there. Raises StateError if that is damaged, OSError, or what ``state`` does."""
+        self._clock = clock
         self._path = directory / "state"
         self._state = state
         self._lock = threading.Lock()
@@ -143,10 +144,10 @@ class StateFile(StateMachine):
 
     def apply(self, entries: Sequence[Entry]) -> list[object]:
         results: list[object] = []
-        until_s = time.monotonic() + APPLY_S_MAX
+        until_s = self._clock.now_s() + APPLY_S_MAX
         with self.locked():
             for entry in entries:
-                if results and time.monotonic() > until_s:
+                if results and self._clock.now_s() > until_s:
                     break
                 result: object = None
                 if entry.kind is EntryKind.COMMAND:

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from itertools import pairwise
 from typing import Final, NamedTuple
+
+from raft.util.clock import Clock
 
 TRACED_BATCHES_MAX: Final = 1024  # batches that are remembered, of each kind
 
@@ -22,18 +23,19 @@ class WritePhases(NamedTuple):
 class LatencyTrace:
     """Timestamps of recent batches. Lock-free: an occasional wrong figure does no harm."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         # The last index of each batch; then when its write began and ended, or when it was applied.
         self._written: deque[tuple[int, float, float]] = deque(maxlen=TRACED_BATCHES_MAX)
         self._committed: deque[tuple[int, float]] = deque(maxlen=TRACED_BATCHES_MAX)
 
     def record_written(self, index: int, began_s: float) -> None:
         """The entries up to this one are on the disk. The write began at ``began_s`` (monotonic)."""
-        self._written.append((index, began_s, time.monotonic()))
+        self._written.append((index, began_s, self._clock.now_s()))
 
     def record_committed(self, index: int) -> None:
         """The entries up to this one are committed, and are about to be applied."""
-        self._committed.append((index, time.monotonic()))
+        self._committed.append((index, self._clock.now_s()))
 
     def phases(self, index: int, began_s: float, ended_s: float) -> WritePhases | None:
         """The phases of entry ``index``; None if it is no longer traced, or predates ``began_s``."""

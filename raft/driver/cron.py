@@ -13,7 +13,6 @@ the state hash at one index. A node whose state differs from the majority's stop
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
@@ -88,8 +87,8 @@ class Cron:
             if self._core.role is not Role.LEADER:
                 if request is hash_check.request:
                     reports = hash_check.answer(applied_index, hash_there)
-            elif hash_here is not None and time.monotonic() >= self._next_hash_check_s:
-                self._next_hash_check_s = time.monotonic() + driver.config.heartbeat_interval_s
+            elif hash_here is not None and driver.clock.now_s() >= self._next_hash_check_s:
+                self._next_hash_check_s = driver.clock.now_s() + driver.config.heartbeat_interval_s
                 reports = hash_check.start_check(
                     self._core.term, driver.links, applied_index, hash_here
                 )

@@ -21,14 +21,13 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
 from raft.apply.applier import Applier
-from raft.apply.cluster_clock import ClusterClock, steady_ms
+from raft.apply.cluster_clock import ClusterClock
 from raft.apply.halt_file import HaltFile
 from raft.apply.hash_check import HashCheck
 from raft.apply.witness import WitnessMachine
@@ -96,6 +95,7 @@ class Driver:
         self.on_fatal = on_fatal
         self._on_step_down = on_step_down
         self.loop = loop
+        self.clock = clock = loop.clock
         # Called in each iteration after clients got their replies: the application proposes its
         # accumulated writes. Returns the most seconds until the next iteration, or None.
         self.on_propose: Callable[[], float | None] = lambda: None
@@ -117,23 +117,26 @@ class Driver:
         self._commit_index, self._committed_s = 0, 0.0
         # The others go on while this machine sleeps, so the lease needs a clock that does, too.
         self.lease = Lease(
-            config.lease_reads, config.election_timeout_min_s, lambda: steady_ms() / 1000
+            config.lease_reads, config.election_timeout_min_s, lambda: clock.steady_ms() / 1000
         )
         self.hash_check = HashCheck(identity.member_id)
         self.halt_file = HaltFile(disk.directory, self.hash_check)
         core.may_campaign = not self.hash_check.halt_reason
         self.legacy_chunks = LegacyChunkBuffer()
         self.cluster_clock = ClusterClock(
-            identity.member_id, machine.last_stamp_ms, machine.clock_offset_ms
+            *(identity.member_id, machine.last_stamp_ms, machine.clock_offset_ms),
+            steady=clock.steady_ms,
+            wall=clock.wall_ms,
         )
         # Role, term, leader and membership at the last ``after_change_locked``.
         self._seen = (Role.FOLLOWER, core.term, core.leader_id)
         self._seen_membership = Membership()
         self._led_term = 0  # the last term of which a leader is known
 
-        self.disk_health = DiskHealth(disk, machine)
+        self.disk_health = DiskHealth(disk, machine, clock)
         self.applier = Applier(
             *(self.lock, core, disk, machine, self.cluster_clock),
+            clock,
             on_applied=lambda entries, results: self.tracker.on_applied(entries, results),
             on_restored=lambda index: self.tracker.on_snapshot_restored(index),
             on_halt=self._on_halt,
@@ -144,13 +147,15 @@ class Driver:
             boot_id=boot_id,
             callbacks=self.callbacks,
             wake=loop.wake,
+            clock=clock,
         )
         self.writer = LogWriter(
             *(self.lock, core, disk, self.disk_health, self.applier.latency_trace),
+            clock,
             on_durable=self._on_durable,
         )
         self.snapshotter = Snapshotter(
-            identity.member_id, disk, machine, self, config.log_bytes_max
+            identity.member_id, disk, machine, self, config.log_bytes_max, clock
         )
         self.replicator = Replicator(
             *(self.core_lock, core, disk, links),
@@ -234,7 +239,7 @@ class Driver:
         """Queue the messages due for followers. Returns a timeout like ``run_iteration``."""
         if self.core.role is not Role.LEADER:
             return None
-        now_s, commit_index = time.monotonic(), self.core.log.commit_index
+        now_s, commit_index = self.clock.now_s(), self.core.log.commit_index
         if commit_index != self._commit_index:
             self._commit_index, self._committed_s = commit_index, now_s
         is_under_load = now_s - self._committed_s < COMMIT_NOTIFY_DELAY_S

@@ -29,7 +29,7 @@ class HealthProbe:
     def __init__(self, driver: Driver, cpu_clock: Callable[[], float] = time.process_time) -> None:
         self._driver = driver
         self._cpu_clock = cpu_clock
-        self._window_start = time.monotonic(), cpu_clock(), 0
+        self._window_start = driver.clock.now_s(), cpu_clock(), 0
         self._is_busy = False
         # The applied index and the processor time when the present batch was first seen.
         self._applying: tuple[int, float] | None = None

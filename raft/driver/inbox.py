@@ -8,7 +8,6 @@ other components: snapshot chunks, followers' proposals and reads, clock reports
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -138,7 +137,7 @@ class Inbox:
             case Proposal():
                 self._driver.tracker.proposals.append(message)
             case Ping():
-                self._core.on_ping(message, int(time.monotonic() * 1000))
+                self._core.on_ping(message, int(self._driver.clock.now_s() * 1000))
             case DiskSpaceReport():
                 if (message.term, message.sender) == (self._core.term, self._core.leader_id):
                     self._driver.tracker.leader_disk_space = message.disk_space
@@ -166,7 +165,7 @@ class Inbox:
             case SnapshotReply():
                 snapshotter.transfer_tasks.put(partial(snapshotter.on_reply, message))
             case LegacyChunk() if message.sender == self._core.leader_id:
-                received_bytes = self._driver.legacy_chunks.add(message, time.monotonic())
+                received_bytes = self._driver.legacy_chunks.add(message, self._driver.clock.now_s())
                 self._reply_to_legacy_chunk_locked(message.digest, received_bytes)
 
     def _on_hash_report_locked(self, report: HashReport) -> None:
@@ -227,8 +226,11 @@ class Inbox:
 
         There is nothing to answer yet, and a leader that gets no answers steps down.
         """
-        if time.monotonic() >= self._keepalive_sent_s + self._driver.config.heartbeat_interval_s:
-            self._keepalive_sent_s = time.monotonic()
+        if (
+            self._driver.clock.now_s()
+            >= self._keepalive_sent_s + self._driver.config.heartbeat_interval_s
+        ):
+            self._keepalive_sent_s = self._driver.clock.now_s()
             self._reply_to_legacy_chunk_locked(NO_PAYLOAD, 0)
 
     def _reply_to_legacy_chunk_locked(self, digest: bytes, size_bytes: int) -> None:
@@ -245,7 +247,7 @@ class Inbox:
         If the data is no longer held, only a sign of life is left of the append, and the leader is
         told to send the data again.
         """
-        data = self._driver.legacy_chunks.get(reference.digest, time.monotonic())
+        data = self._driver.legacy_chunks.get(reference.digest, self._driver.clock.now_s())
         if data is not None:
             return reference.to_append(data)
         self._reply_to_legacy_chunk_locked(reference.digest, 0)

@@ -13,7 +13,6 @@ node's lock held.
 from __future__ import annotations
 
 import logging
-import time
 from functools import partial
 from typing import Final
 
@@ -91,14 +90,14 @@ class LeaderEligibility:
         if (
             transferee is None
             or core.leadership.transferee
-            or time.monotonic() < self._next_transfer_s
+            or self._driver.clock.now_s() < self._next_transfer_s
         ):
             return
         try:
             core.transfer_leadership_to(transferee, unfit=self._driver.unfit_voters_locked())
         except BusyError:
             return  # not yet, or not now
-        self._next_transfer_s = time.monotonic() + TRANSFER_RETRY_S
+        self._next_transfer_s = self._driver.clock.now_s() + TRANSFER_RETRY_S
         member = core.membership.get(transferee)
         name = member.node_id if member else transferee
         text = f"the disk is almost full: the leadership goes to node={name}, whose disk has space"

@@ -22,6 +22,7 @@ from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import DiskHealth
 from raft.storage.wal import ReplicationLog
 from raft.transport.links import PeerLink
+from raft.util.clock import Clock
 from raft.util.histogram import LatencyHistogram
 
 # How often free disk space is checked: during writes, and when idle.
@@ -41,6 +42,7 @@ class LogWriter:
         disk: ReplicationLog,
         disk_health: DiskHealth,
         latency_trace: LatencyTrace,
+        clock: Clock,
         *,
         on_durable: Callable[[Ready], Iterable[PeerLink]],
     ) -> None:
@@ -48,6 +50,7 @@ class LogWriter:
 
         It returns the links that have to send now.
         """
+        self._clock = clock
         self._lock = lock  # the node's, which guards the core
         self._core = core
         self._disk = disk
@@ -81,8 +84,8 @@ class LogWriter:
                     ready = self._queue.get(timeout=timeout_s)
             if ready is not None:
                 ready = self._write(ready)
-            if time.monotonic() >= next_check_s:
-                next_check_s = time.monotonic() + SPACE_CHECK_INTERVAL_S
+            if self._clock.now_s() >= next_check_s:
+                next_check_s = self._clock.now_s() + SPACE_CHECK_INTERVAL_S
                 self._has_recent_writes = False
                 self._disk_health.check_disk_space()
 
@@ -106,7 +109,7 @@ class LogWriter:
 
     def _try_write(self, ready: Ready) -> bool:
         """Write ``ready``. False if the disk refused: nothing was changed, so try again."""
-        began_s = time.monotonic()
+        began_s = self._clock.now_s()
         try:
             with self._disk_lock:
                 hard_state = ready.hard_state
@@ -119,7 +122,7 @@ class LogWriter:
         except RecoverableDiskError as error:
             self._disk_health.on_write_refused(error)
             return False
-        took_s = time.monotonic() - began_s
+        took_s = self._clock.now_s() - began_s
         self._disk_health.on_write_succeeded(took_s, ready.entries)
         self.write_durations.record(took_s)
         if ready.entries:

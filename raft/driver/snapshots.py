@@ -21,7 +21,6 @@ import logging
 import random
 import secrets
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -35,6 +34,7 @@ from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, Snapshot
 from raft.core.state_machine import SnapshotReader, SnapshotWriter, StateMachine
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import DataFilesDeletedError
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -146,7 +146,9 @@ class Snapshotter:
         machine: StateMachine,
         host: SnapshotHost,
         log_bytes_max: int,
+        clock: Clock,
     ) -> None:
+        self._clock = clock
         self._member_id = member_id
         self._disk = disk
         self._machine = machine
@@ -173,7 +175,7 @@ class Snapshotter:
         # other lock.
         self._saving = threading.Lock()
         self._saved_index = machine.position.index
-        self._saved_s = time.monotonic()
+        self._saved_s = self._clock.now_s()
         self._saved_log_bytes = 0  # the size of the log after the last save
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
         self._is_log_pinned = False  # entries that the last save covers are kept for a follower
@@ -198,7 +200,7 @@ class Snapshotter:
         with self._lock:
             installed_index, _ = self._installed.get(member_id, (0, 0.0))
             if self._is_pinned_locked(member_id) and match_index <= installed_index:
-                self._behind_s[member_id] = time.monotonic()
+                self._behind_s[member_id] = self._clock.now_s()
                 log.warning(
                     "member=%s can't keep up: while it copied the state, the log entries that it needs "
                     "next were deleted, so it copies the state again. Let all nodes keep a longer log",
@@ -209,7 +211,7 @@ class Snapshotter:
 
     def _is_pinned_locked(self, member_id: MemberId) -> bool:
         _, installed_s = self._installed.get(member_id, (0, 0.0))
-        return time.monotonic() - installed_s < PINNED_AFTER_S
+        return self._clock.now_s() - installed_s < PINNED_AFTER_S
 
     def progress(self) -> dict[MemberId, float]:
         """The fraction of its snapshot that each receiving follower has."""
@@ -237,7 +239,7 @@ class Snapshotter:
             self._send_chunk(outgoing, term)
 
     def _send_chunk(self, outgoing: _OutgoingTransfer, term: int) -> None:
-        outgoing.sent_s = time.monotonic()
+        outgoing.sent_s = self._clock.now_s()
         try:
             data = outgoing.reader.read(outgoing.offset, CHUNK_BYTES)
         except OSError as error:  # closed: the transfer is over
@@ -261,13 +263,13 @@ class Snapshotter:
             outgoing = self._outgoing.get(reply.sender)
             if outgoing is None or outgoing.snapshot_id != reply.snapshot_id:
                 return
-            outgoing.heard_s = time.monotonic()
+            outgoing.heard_s = self._clock.now_s()
             index = None
             if reply.outcome is SnapshotOutcome.INSTALLED:
                 # Record it before the transfer ends, so that _compact_log keeps the following
                 # entries.
                 index = outgoing.reader.index
-                self._installed[reply.sender] = (index, time.monotonic())
+                self._installed[reply.sender] = (index, self._clock.now_s())
             if reply.outcome is not SnapshotOutcome.MORE:
                 self._finished.append(self._outgoing.pop(reply.sender))
                 self._due.notify()
@@ -278,7 +280,7 @@ class Snapshotter:
                 self._send_chunk(outgoing, reply.term)
             return
         if index is not None:
-            took_s = time.monotonic() - outgoing.began_s
+            took_s = self._clock.now_s() - outgoing.began_s
             log.info("snapshot installed by member=%s seconds=%.1f", reply.sender, took_s)
         self._host.snapshot_ended(reply.sender, index)
 
@@ -292,7 +294,7 @@ class Snapshotter:
 
         The log is too short for them. Any lock may be held.
         """
-        latest_s = time.monotonic() - BEHIND_S
+        latest_s = self._clock.now_s() - BEHIND_S
         with self._lock:
             behind = [m for m, seen_s in self._behind_s.items() if seen_s > latest_s]
         return tuple(m.node_id for m in membership.members if m.member_id in behind)
@@ -324,7 +326,7 @@ class Snapshotter:
                     self._incoming = None
                 self._host.reply_to_snapshot_chunk(chunk, 0, SnapshotOutcome.REFUSED)
                 return
-        incoming.last_chunk, incoming.heard_s = chunk, time.monotonic()
+        incoming.last_chunk, incoming.heard_s = chunk, self._clock.now_s()
         is_whole = False
         if chunk.offset == incoming.writer.received_bytes:
             try:
@@ -351,7 +353,7 @@ class Snapshotter:
             if (
                 not incoming
                 or incoming.is_complete
-                or time.monotonic() < incoming.heard_s + TRANSFER_TIMEOUT_S
+                or self._clock.now_s() < incoming.heard_s + TRANSFER_TIMEOUT_S
             ):
                 return
             self._incoming = None
@@ -402,7 +404,7 @@ class Snapshotter:
     def _startable_transfers_locked(self) -> list[MemberId]:
         # If a follower refuses a snapshot, because its disk is full perhaps, the next one has to
         # wait: each takes a copy of the state.
-        latest_s = time.monotonic() - RETRY_S
+        latest_s = self._clock.now_s() - RETRY_S
         ready = [m for m in self._wanted if self._begun_s.get(m, latest_s) <= latest_s]
         return ready[: TRANSFERS_MAX - len(self._outgoing)]
 
@@ -421,7 +423,7 @@ class Snapshotter:
         log_bytes += sum(self._machine.parts.progress().values())
         if self._disk.size_bytes - self._saved_log_bytes > log_bytes:
             return True
-        return time.monotonic() - self._saved_s > self._save_share * SAVE_INTERVAL_S
+        return self._clock.now_s() - self._saved_s > self._save_share * SAVE_INTERVAL_S
 
     def save(self) -> None:
         """Save the state and compact the log. Any thread. A failure sets ``alarm``."""
@@ -442,7 +444,7 @@ class Snapshotter:
         else:
             self.alarm = ""
             self._compact_log()
-        self._saved_s = time.monotonic()
+        self._saved_s = self._clock.now_s()
         self._saved_log_bytes = self._disk.size_bytes
         self._save_share = random.uniform(SAVE_SHARE_MIN, 1)
 
@@ -482,7 +484,7 @@ class Snapshotter:
             term = self._term
         if not term:
             return
-        now_s = time.monotonic()
+        now_s = self._clock.now_s()
         try:
             position = self._host.position_for(member_id, self._saved_index)
             reader = (
@@ -510,7 +512,7 @@ class Snapshotter:
         self._send_chunk(outgoing, term)
 
     def _check_transfer_timeouts(self) -> None:
-        now_s = time.monotonic()
+        now_s = self._clock.now_s()
         with self._lock:
             outgoing = list(self._outgoing.values())
             silent = [o.member_id for o in outgoing if o.heard_s < now_s - TRANSFER_TIMEOUT_S]

@@ -10,7 +10,6 @@ leader steps down here.
 from __future__ import annotations
 
 import logging
-import time
 from functools import partial
 from typing import Final
 
@@ -47,15 +46,17 @@ class Ticker:
         """Tick until the node stops."""
         driver = self._driver
         ticks_max = self._core.config.heartbeat_ticks
-        last_s = time.monotonic()
+        last_s = driver.clock.now_s()
         while not driver.stopping:
             with driver.lock:
                 leader_id = self._core.leader_id
                 driver.leader_changed.wait(self._sleep_s_locked())
                 if self._core.leader_id != leader_id:
-                    last_s = time.monotonic()  # the time before counts for nothing that begins now
+                    last_s = (
+                        driver.clock.now_s()
+                    )  # the time before counts for nothing that begins now
             driver.loop.replace_thread_if_blocked()
-            now_s = time.monotonic()
+            now_s = driver.clock.now_s()
             # A pause of the process (SIGSTOP, suspend) counts as one heartbeat interval at most:
             # peers' messages may be waiting in the sockets, and must be read first.
             ticks = min(int((now_s - last_s) / TICK_S), ticks_max)

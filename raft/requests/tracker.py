@@ -15,7 +15,6 @@ from __future__ import annotations
 import math
 import random
 import sys
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -50,6 +49,7 @@ from raft.requests.pending_writes import PendingWrites
 from raft.requests.read_index import Lease, PendingReads
 from raft.storage.disk_health import DiskHealth
 from raft.transport.links import PeerLinks
+from raft.util.clock import Clock
 
 # To apply this many entries takes some 0.2 s.
 APPLY_LAG_MAX: Final = 20_000
@@ -70,7 +70,7 @@ class RequestTracker:
         machine: StateMachine,
         links: PeerLinks,
         applier: Applier,
-        clock: ClusterClock,
+        cluster_clock: ClusterClock,
         lease: Lease,
         hash_check: HashCheck,
         disk_health: DiskHealth,
@@ -78,7 +78,7 @@ class RequestTracker:
         boot_id: str,
         callbacks: deque[Callable[[], object]],
         wake: Callable[[], None],
-        now_s: Callable[[], float] = time.monotonic,
+        clock: Clock,
     ) -> None:
         """Completions are queued in ``callbacks``; raft-loop runs them, unlocked, after ``wake``."""
         self._config = config
@@ -86,16 +86,16 @@ class RequestTracker:
         self._machine = machine
         self._links = links
         self._applier = applier
-        self._clock = clock
+        self._cluster_clock = cluster_clock
         self._lease = lease
         self._hash_check = hash_check
         self._disk_health = disk_health
         self._callbacks = callbacks
         self._wake = wake
-        self._now_s = now_s
+        self._clock = clock
         self._is_closed = False
         self._has_had_requests = False  # since ``take_has_requests``
-        self._leaderless_since_s: float | None = now_s()  # None: a leader is known
+        self._leaderless_since_s: float | None = clock.now_s()  # None: a leader is known
         self.reads = PendingReads()
         rng = random.Random(boot_id)
         self.read_index_client = ReadIndexClient(core, rng.getrandbits(62))
@@ -139,7 +139,7 @@ class RequestTracker:
     def leaderless_s(self) -> float:
         """For how long no leader has been known; 0 if one is."""
         since_s = self._leaderless_since_s
-        return 0.0 if since_s is None else self._now_s() - since_s
+        return 0.0 if since_s is None else self._clock.now_s() - since_s
 
     # ---- Completing requests -------------------------------------------------------------------
 
@@ -153,7 +153,7 @@ class RequestTracker:
         if self._core.serving_id is not None:
             self._leaderless_since_s = None
         elif self._leaderless_since_s is None:
-            self._leaderless_since_s = self._now_s()
+            self._leaderless_since_s = self._clock.now_s()
         self.leader_disk_space = DiskSpace.PLENTY
         # Other leaders may have appended commands that refuse later ones.
         self._refusing_index = self._core.log.last_index
@@ -265,7 +265,7 @@ class RequestTracker:
         """The deadline for a request that starts now and writes ``size_bytes``."""
         # A leader without a majority steps down long before this, and a forwardable request has
         # time for an election. For the others, the deadline covers disks that hang.
-        now_s, timeout_s = self._now_s(), 2 * self._config.election_timeout_max_s
+        now_s, timeout_s = self._clock.now_s(), 2 * self._config.election_timeout_max_s
         if self._leaderless_since_s is not None:
             # A request that arrives late in an outage need not wait as long as the first.
             timeout_s = max(timeout_s / 10, self._leaderless_since_s + timeout_s - now_s)
@@ -312,7 +312,7 @@ class RequestTracker:
         core = self._core
         if core.role is not Role.LEADER:
             return core.serving_id is not None and self.forwarder.is_open
-        is_ready = self._clock.is_synchronized and not self._lease.must_wait()
+        is_ready = self._cluster_clock.is_synchronized and not self._lease.must_wait()
         return is_ready and core.leadership.transferee is None and not core.leadership.is_full
 
     def _propose(self, pending: PendingRequest) -> None:
@@ -360,9 +360,9 @@ class RequestTracker:
             raise NoSpaceError(self.disk_space_alarm)
 
     def _with_timestamps(self, commands: Sequence[bytes]) -> Sequence[bytes]:
-        if not self._clock.is_synchronized:
+        if not self._cluster_clock.is_synchronized:
             raise NoLeaderError("the leader has yet to apply its log; try again")
-        now_ms, stamped = self._clock.now_ms(), self._machine.stamped
+        now_ms, stamped = self._cluster_clock.now_ms(), self._machine.stamped
         return [
             chunks.with_timestamp(each, now_ms)
             if isinstance(each, EntryChunk)
@@ -477,10 +477,10 @@ class RequestTracker:
 
     def _propose_timestamp(self) -> int:
         """Append a timestamp command, and return its index."""
-        if not self._clock.is_synchronized:
+        if not self._cluster_clock.is_synchronized:
             raise NoLeaderError("the leader has yet to apply its log; try again")
         self._check_writable()
-        stamp = self._machine.stamp(self._clock.now_ms())
+        stamp = self._machine.stamp(self._cluster_clock.now_ms())
         return 0 if stamp is None else self._core.propose([stamp])
 
     def start_linearizable_read(self, reader: PendingRequest) -> None:

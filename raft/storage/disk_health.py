@@ -7,7 +7,6 @@ that runs its methods, and whether the node's lock is held.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -16,6 +15,7 @@ from raft.core.messages import DiskSpace
 from raft.core.state_machine import StateMachine
 from raft.storage.disk import RECOVERABLE_DISK_ERRORS, RecoverableDiskError
 from raft.storage.wal import ReplicationLog
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,8 @@ SLOW_FOR_S: Final = 30.0
 class DiskHealth:
     """The observed health of this node's disk."""
 
-    def __init__(self, disk: ReplicationLog, machine: StateMachine) -> None:
+    def __init__(self, disk: ReplicationLog, machine: StateMachine, clock: Clock) -> None:
+        self._clock = clock
         self._disk = disk
         self._machine = machine
         self.disk_space = DiskSpace.PLENTY  # at the last check; any thread may read it
@@ -60,7 +61,8 @@ class DiskHealth:
     def is_slow(self) -> bool:
         """Whether every recent write was slow."""
         return (
-            self._slow_count >= SLOW_WRITES_MIN and time.monotonic() < self._synced_s + SLOW_FOR_S
+            self._slow_count >= SLOW_WRITES_MIN
+            and self._clock.now_s() < self._synced_s + SLOW_FOR_S
         )
 
     @property
@@ -145,7 +147,7 @@ class DiskHealth:
             was_slow, self.sync_s = self.is_slow, took_s
             self._slow_count = self._slow_count + 1 if is_slow else 0
             if is_slow:
-                self._synced_s = time.monotonic()
+                self._synced_s = self._clock.now_s()
             if self.is_slow != was_slow:
                 log.warning("%s", self.alarm if self.is_slow else "the disk is fast again")
         if self._write_error:

@@ -22,12 +22,12 @@ import os
 import select
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
 from raft.transport.poll import READABLE, Poll, open_wakeup_fds
+from raft.util.clock import Clock
 from raft.util.fatal import FatalErrorGuard
 from raft.util.libc import IS_LINUX
 
@@ -39,8 +39,9 @@ _WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
 class EventLoop:
     """An epoll event loop. ``start`` it, then ``register`` sockets from any thread."""
 
-    def __init__(self, on_fatal: Callable[[BaseException], None]) -> None:
+    def __init__(self, on_fatal: Callable[[BaseException], None], clock: Clock) -> None:
         """``on_fatal`` gets any exception from a callback, just before it kills the thread."""
+        self.clock = clock
         # The second phase of an iteration. Returns the most seconds until the next one, or None to
         # wait for an event.
         self.on_iteration: Callable[[], float | None] = _nothing_due
@@ -138,7 +139,7 @@ class EventLoop:
         with self._blocking_lock:
             if (
                 self._blocking_since_s is None
-                or time.monotonic() < self._blocking_since_s + BLOCKED_S_MAX
+                or self.clock.now_s() < self._blocking_since_s + BLOCKED_S_MAX
             ):
                 return
             thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
@@ -191,7 +192,7 @@ class EventLoop:
     def enter_blocking(self) -> float:
         """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
         with self._blocking_lock:
-            self._blocking_since_s = since_s = time.monotonic()
+            self._blocking_since_s = since_s = self.clock.now_s()
             return since_s
 
     def exit_blocking(self, since_s: float) -> bool:

@@ -8,7 +8,6 @@ replies with its own Hello, or with the reason why it rejects the caller (``Refu
 from __future__ import annotations
 
 import socket
-import time
 from typing import Final
 
 from raft.transport.frames import (
@@ -21,6 +20,7 @@ from raft.transport.frames import (
     decode_handshake,
     handshake_remaining_bytes,
 )
+from raft.util.clock import RealDeadline
 
 CONNECT_TIMEOUT_S: Final = 1.0
 NO_CLUSTER: Final = "0" * 16  # the cluster id in the Hello of a probe or an admin request
@@ -28,16 +28,16 @@ NO_CLUSTER: Final = "0" * 16  # the cluster id in the Hello of a probe or an adm
 
 def receive_handshake(sock: socket.socket, timeout_s: float) -> Hello | Refused:
     """Read the first frame of a connection. Raises FrameError, or OSError (also on timeout)."""
-    deadline_s = time.monotonic() + timeout_s
-    prefix = _receive_exactly(sock, PREFIX_BYTES, deadline_s)
+    deadline = RealDeadline(timeout_s)
+    prefix = _receive_exactly(sock, PREFIX_BYTES, deadline)
     rest_bytes = handshake_remaining_bytes(prefix)
-    return decode_handshake(prefix + _receive_exactly(sock, rest_bytes, deadline_s))
+    return decode_handshake(prefix + _receive_exactly(sock, rest_bytes, deadline))
 
 
-def _receive_exactly(sock: socket.socket, count: int, deadline_s: float) -> bytes:
+def _receive_exactly(sock: socket.socket, count: int, deadline: RealDeadline) -> bytes:
     data = b""
     while len(data) < count:
-        left_s = deadline_s - time.monotonic()
+        left_s = deadline.left_s
         if left_s <= 0:
             raise TimeoutError("no whole handshake in time")
         sock.settimeout(left_s)
@@ -49,7 +49,7 @@ def _receive_exactly(sock: socket.socket, count: int, deadline_s: float) -> byte
 
 def receive_admin_frame(sock: socket.socket, frame_type: FrameType, timeout_s: float) -> bytes:
     """Read an admin request or reply. Raises FrameError, or OSError (also on timeout)."""
-    deadline_s = time.monotonic() + timeout_s
-    prefix = _receive_exactly(sock, PREFIX_BYTES, deadline_s)
-    rest = _receive_exactly(sock, admin_frame_remaining_bytes(prefix), deadline_s)
+    deadline = RealDeadline(timeout_s)
+    prefix = _receive_exactly(sock, PREFIX_BYTES, deadline)
+    rest = _receive_exactly(sock, admin_frame_remaining_bytes(prefix), deadline)
     return decode_admin_frame(frame_type, prefix + rest)

@@ -29,7 +29,6 @@ import random
 import select
 import socket
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import partial
@@ -379,8 +378,8 @@ class PeerLink:
             log.log(level, "no link to peer node=%s: %s", self.peer.node_id, text)
 
     def _back_off(self) -> None:
-        until_s = time.monotonic() + backoff_s(self._failures)
-        while (left_s := until_s - time.monotonic()) > 0:
+        until_s = self._loop.clock.now_s() + backoff_s(self._failures)
+        while (left_s := until_s - self._loop.clock.now_s()) > 0:
             self._wakeup.clear()
             if self._should_redial:
                 self._failures = 0
@@ -421,7 +420,7 @@ class PeerLink:
         self._fate_unknown = True
         # Redial at once to learn the peer's fate. But back off if that just happened: the peer may
         # accept every connection and then break it.
-        now_s = time.monotonic()
+        now_s = self._loop.clock.now_s()
         if now_s - self._redialled_s >= BACKOFF_S_MAX:
             self._redialled_s = now_s
             self._failures = 0

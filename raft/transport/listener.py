@@ -51,6 +51,7 @@ from raft.util.aliases import (
     alias_members,
     old_keywords,
 )
+from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
 from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
@@ -111,11 +112,12 @@ class PeerListener:
         handshake_timeout_s: float = 5.0,
         own_version: PeerVersion = DEFAULT_VERSION,
         auth: PeerAuth | None = None,
+        clock: Clock = REAL_CLOCK,
     ) -> None:
         """Binds the address at once, so that a port in use is noticed early. Raises AddressError.
 
         Callers then wait for ``start_accepting`` or ``start``. ``on_fatal`` gets any exception from
-        the handler, just before it kills the thread.
+        the handler, just before it kills the thread. ``clock`` becomes the clock of the node.
         """
         self.auth = auth or PeerAuth()
         self._listening = self.auth.transport.listen(host, port)
@@ -125,7 +127,7 @@ class PeerListener:
         self._on_fatal = on_fatal
         self._handshake_timeout_s = handshake_timeout_s
         # Reads all peer sockets, and any that the handler registers.
-        self.loop = EventLoop(on_fatal)
+        self.loop = EventLoop(on_fatal, clock)
         self._receiver = SocketReader(RECEIVE_BYTES)  # used by ``loop`` alone
         self._acceptor: threading.Thread | None = None
         self._me = Identity("", "", "")  # these two are set before the acceptor starts
@@ -189,10 +191,10 @@ class PeerListener:
         shutdown_socket(self._listening)  # which ends a call of accept
         if self._acceptor is not None:
             threads.append(self._acceptor)
-        deadline_s = time.monotonic() + timeout_s
+        deadline = RealDeadline(timeout_s)
         for thread in threads:
             if thread is not threading.current_thread():
-                thread.join(max(0.0, deadline_s - time.monotonic()))
+                thread.join(deadline.left_s)
         if self._acceptor is None or not self._acceptor.is_alive():
             self._listening.close()
         if left := [thread.name for thread in threads if thread.is_alive()]:

@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final
 
+from raft.util.clock import RealDeadline
 from raft.util.libc import DONT_WAIT, send_without_blocking
 from raft.util.text_file import strip_bom
 
@@ -56,7 +57,7 @@ class TlsSocket(socket.socket):
 
     def handshake(self, timeout_s: float) -> None:
         """Do the TLS handshake. Raises OSError, including its subclass ssl.SSLError."""
-        deadline_s = time.monotonic() + timeout_s
+        deadline = RealDeadline(timeout_s)
         before_s = self.gettimeout()
         while True:
             try:
@@ -70,7 +71,7 @@ class TlsSocket(socket.socket):
             super().sendall(self._outgoing.read())
             if done:
                 break
-            self.settimeout(max(0.001, deadline_s - time.monotonic()))
+            self.settimeout(max(0.001, deadline.left_s))
             data = super().recv(_RECORD_BYTES)
             if not data:
                 raise ConnectionResetError("the connection was closed in the TLS handshake")

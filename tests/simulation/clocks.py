@@ -47,7 +47,7 @@ class SimClock:
         self.wrong_ms = 0  # by how much somebody has set it wrong
 
     def steady_ms(self) -> int:
-        """A clock that never jumps, as ``raft.apply.cluster_clock.steady_ms``."""
+        """A clock that never jumps, as ``raft.util.clock.steady_ms``."""
         return self._booted_ms + int(self._world.now * TICK_MS * self._rate)
 
     def wall_ms(self) -> int:

@@ -36,6 +36,7 @@ from raft.core.messages import (
 from raft.core.ready import Role
 from raft.requests.pending import PendingRequest
 from raft.requests.tracker import RequestTracker
+from raft.util.clock import Clock
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer
@@ -106,13 +107,13 @@ class SimRequestTracker:
         }
         self.node = RequestTracker(
             core=server.core,
-            clock=server.cluster_clock,
+            cluster_clock=server.cluster_clock,
             lease=server.lease,
             hash_check=server.audit,
             boot_id=f"{self.boot:016x}",
             callbacks=self._calls,
             wake=lambda: None,
-            now_s=lambda: cluster.now,
+            clock=Clock(lambda: cluster.now),
             **needed,
         )
 

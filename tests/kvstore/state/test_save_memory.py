@@ -20,6 +20,7 @@ from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Membership, Snapshot
 from raft.driver.snapshots import Snapshotter
+from raft.util.clock import REAL_CLOCK
 
 LOCK = threading.Lock()
 
@@ -121,7 +122,9 @@ def test_applying_when_a_save_holds_too_many_old_values_is_throttled(
 
 def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> None:
     machine.save_bytes_max = (machine.store.dirty_count + 10) * state_machine.DIRTY_ROW_BYTES
-    snapshotter = Snapshotter("a", mock.Mock(size_bytes=0), machine, mock.Mock(), 1 << 20)
+    snapshotter = Snapshotter(
+        "a", mock.Mock(size_bytes=0), machine, mock.Mock(), 1 << 20, REAL_CLOCK
+    )
 
     set_all(machine.store, 10, b"")
     assert not snapshotter._is_save_due()

@@ -28,6 +28,7 @@ from raft.core.messages import (
 from raft.driver.bootstrap import bootstrap_cluster, reset_log_after
 from raft.driver.snapshots import Snapshotter
 from raft.storage.wal import ReplicationLog
+from raft.util.clock import REAL_CLOCK
 from tests.raft.support.log_files import VOTE, entry, open_log
 from tests.raft.support.raft_servers import member
 from tests.support.states import TERM, flush, open_db, snapshot, state, write, write_lines
@@ -129,7 +130,7 @@ def log(tmp_path: Path) -> Iterator[ReplicationLog]:
 def snapshotter_of(log: ReplicationLog, db: StateDb) -> tuple[Snapshotter, FakeHost]:
     machine = StoreMachine(db)
     host = FakeHost(log, machine)
-    return Snapshotter("a" * 16, log, machine, host, log_bytes_max=1000), host
+    return Snapshotter("a" * 16, log, machine, host, 1000, REAL_CLOCK), host
 
 
 def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(

@@ -19,6 +19,7 @@ from raft.driver.cron import INTERVAL_S
 from raft.requests.pending import PendingRequest
 from raft.requests.pending_writes import PendingWrites
 from raft.storage.wal import ReplicationLog
+from tests.raft.support.clock import SteppedClock
 from tests.raft.support.raft_servers import flush, lead, server
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
@@ -73,10 +74,10 @@ class ApplierHarness:
         commands = [data] * len(steps)
         self.pending = PendingRequest(core.term, 1e9, lambda _: self.ended.set(), commands)
         writes.record_appended(self.pending, self.first, core.term)
-        clock = ClusterClock("a", 0, 0)
+        self.clock = SteppedClock()
         no_disk = cast(ReplicationLog, None)
         self.applier = Applier(
-            *(self.lock, core, no_disk, self.machine, clock),
+            *(self.lock, core, no_disk, self.machine, ClusterClock("a", 0, 0), self.clock),
             on_applied=lambda entries, results: finish_all(
                 writes.on_applied(entries, results, b"mark")
             ),
@@ -162,11 +163,8 @@ def test_state_when_it_is_to_be_saved_halfway_through_an_entry_then_the_entry_is
         assert saved[0].result(WAIT_TIMEOUT_S) is False
 
 
-def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+def test_stop_when_another_thread_is_halfway_through_an_entry_then_the_entry_is_finished() -> None:
     """Otherwise the state could not be saved any more."""
-    monkeypatch.setattr("raft.apply.applier.APPLY_S_MAX", 3600.0)  # else it may not begin
     applying = ApplierHarness(3)
     begun, go_on = threading.Event(), threading.Event()
 

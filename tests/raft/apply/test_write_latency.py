@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import pytest
-
 from raft.apply.write_latency import TRACED_BATCHES_MAX, LatencyTrace, WritePhases
+from raft.util.clock import Clock
+from tests.raft.support.clock import SteppedClock
 
 
-def test_phases_when_asked_for_then_they_add_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_phases_when_asked_for_then_they_add_up() -> None:
     now_s = 0.0
-    monkeypatch.setattr("time.monotonic", lambda: now_s)
-    milestones = LatencyTrace()
+    milestones = LatencyTrace(Clock(lambda: now_s))
     now_s = 3.0
     milestones.record_written(7, began_s=1.0)
     now_s = 7.0
@@ -20,7 +19,7 @@ def test_phases_when_asked_for_then_they_add_up(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_phases_when_a_majority_was_faster_than_this_disk_then_none_is_negative() -> None:
-    milestones = LatencyTrace()
+    milestones = LatencyTrace(SteppedClock())
     milestones.record_committed(3)
     milestones.record_written(3, began_s=0.0)
     phases = milestones.phases(3, began_s=0.0, ended_s=1e9)
@@ -30,7 +29,7 @@ def test_phases_when_a_majority_was_faster_than_this_disk_then_none_is_negative(
 
 def test_phases_when_the_entry_is_from_before_the_write_then_there_are_none() -> None:
     """A write that was refused has no entry. Its client may have written before, or never (index 0)."""
-    milestones = LatencyTrace()
+    milestones = LatencyTrace(SteppedClock())
     milestones.record_written(3, began_s=1.0)
     milestones.record_committed(3)
 
@@ -39,7 +38,7 @@ def test_phases_when_the_entry_is_from_before_the_write_then_there_are_none() ->
 
 
 def test_phases_when_long_ago_then_they_are_forgotten() -> None:
-    milestones = LatencyTrace()
+    milestones = LatencyTrace(SteppedClock())
     for index in range(2 * TRACED_BATCHES_MAX):
         milestones.record_written(index, 0.0)
         milestones.record_committed(index)

@@ -32,6 +32,7 @@ from raft.driver.bootstrap import open_log
 from raft.status import failures_tolerated, outage_reason, stranded_voters
 from raft.storage.wal import ReplicationLog
 from raft.storage.wal_format import WitnessRoleMismatchError
+from raft.util.clock import REAL_CLOCK
 from tests.raft.support.raft_servers import (
     CONFIG,
     acknowledge,
@@ -167,6 +168,7 @@ def test_nobody_names_a_witness_as_the_leader() -> None:
 def apply_all(core: RaftCore, clock: ClusterClock, directory: Path) -> None:
     applier = Applier(
         *(threading.Lock(), core, cast(ReplicationLog, None), WitnessMachine(directory), clock),
+        REAL_CLOCK,
         on_applied=lambda entries, results: None,
         on_restored=lambda index: None,
         on_halt=lambda why: None,

@@ -10,7 +10,6 @@ import pytest
 from raft.core.failure_detector import LocalHealth
 from raft.core.messages import PeerVersion
 from raft.core.version import PINGS_PROTOCOL
-from raft.driver import health_probe
 from raft.driver.health_probe import (
     BUSY_BYTES_PER_S,
     BUSY_SHARE,
@@ -18,13 +17,14 @@ from raft.driver.health_probe import (
     LONG_APPLY_S,
     HealthProbe,
 )
+from raft.util.clock import Clock
 
 
 class Node:
     """A probe, a stub of its driver, and both clocks."""
 
     def __init__(self) -> None:
-        self.driver = Mock(long_work_count=0, unfit_voters_locked=set)
+        self.driver = Mock(long_work_count=0, unfit_voters_locked=set, clock=Clock(lambda: 0.0))
         self.driver.applier = SimpleNamespace(is_applying=False, applied_index=0)
         self.driver.links = Mock(items=list, versions={})
         self._now_s = self._cpu_s = 0.0
@@ -37,8 +37,7 @@ class Node:
 
 
 @pytest.fixture
-def node(monkeypatch: pytest.MonkeyPatch) -> Node:
-    monkeypatch.setattr(health_probe, "time", SimpleNamespace(monotonic=lambda: 0.0))
+def node() -> Node:
     return Node()
 
 

@@ -6,7 +6,6 @@ import random
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
@@ -35,7 +34,6 @@ def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The thread lives on, and with it the primary; the follower gets its state later."""
-    monkeypatch.setattr(snapshots, "RETRY_S", 0.05)
     monkeypatch.setattr(snapshots, "POLL_S", 0.01)
     kept.keeper.set_leader_term(1)
     kept.keeper.request_snapshot("follower", 0)
@@ -43,8 +41,11 @@ def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
     with monkeypatch.context() as patch:
         patch.setattr(kept.machine, "open_snapshot", no_space)
         thread.start()
-        eventually(lambda: caplog.text.count("a snapshot can't be sent") > 1, "it fails, twice")
+        eventually(lambda: "a snapshot can't be sent" in caplog.text, "it fails")
+        kept.clock.advance(snapshots.RETRY_S)
+        eventually(lambda: caplog.text.count("a snapshot can't be sent") == 2, "it fails again")
 
+    kept.clock.advance(snapshots.RETRY_S)
     eventually(lambda: kept.host.posted, "it is sent")
 
     kept.keeper.set_leader_term(0)
@@ -53,7 +54,7 @@ def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
 
 
 def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
-    kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
+    kept: SnapshotterHarness,
 ) -> None:
     """Who died, and was removed meanwhile, would keep a copy of the state and the log for ever."""
     kept.keeper.set_leader_term(1)
@@ -62,7 +63,7 @@ def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
 
     kept.keeper._check_transfer_timeouts()
     assert kept.host.ended == []
-    monkeypatch.setattr(snapshots, "TRANSFER_TIMEOUT_S", -1.0)
+    kept.clock.advance(snapshots.TRANSFER_TIMEOUT_S + 1)
     kept.keeper._check_transfer_timeouts()
 
     assert kept.host.ended == [("follower", None)]
@@ -126,7 +127,7 @@ def test_log_behind_a_state_just_installed_is_kept_for_a_while(
 
     kept.keeper._compact_log()
     assert kept.host.dropped == []
-    monkeypatch.setattr(snapshots, "PINNED_AFTER_S", 0.0)
+    kept.clock.advance(snapshots.PINNED_AFTER_S)
     kept.keeper._compact_log()
 
     assert kept.host.dropped == [25]  # the tail is bounded in entries, however small they are
@@ -274,8 +275,6 @@ def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
     kept: SnapshotterHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise it gets the next state, for which it needs as long, and so on for ever."""
-    times_s = [1000.0]
-    monkeypatch.setattr(snapshots, "time", SimpleNamespace(monotonic=lambda: times_s[-1]))
     (tmp_path / "follower").mkdir()
     leader, follower = (
         kept,
@@ -295,7 +294,8 @@ def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
 
     def load() -> None:
         for _ in range(round(3 * snapshots.TRANSFER_TIMEOUT_S / 5)):
-            times_s.append(times_s[-1] + 5)
+            leader.clock.advance(5)
+            follower.clock.advance(5)
             leader.keeper._check_transfer_timeouts()
             carry()
 
@@ -326,7 +326,7 @@ def test_half_a_state_when_its_leader_is_gone_then_it_is_dropped(
     kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 7, 0, b"half", is_last=False))
     kept.keeper._abort_stalled_incoming()
     assert kept.keeper.is_receiving, "its leader was heard just now"
-    monkeypatch.setattr(snapshots, "TRANSFER_TIMEOUT_S", 0.0)
+    kept.clock.advance(snapshots.TRANSFER_TIMEOUT_S)
     threads = [
         threading.Thread(target=run) for run in (kept.keeper.run, kept.keeper.run_transfer_tasks)
     ]

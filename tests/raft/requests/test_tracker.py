@@ -15,6 +15,7 @@ from raft.core.ready import Role
 from raft.core.state_machine import StateMachine
 from raft.requests.pending import PendingRequest
 from raft.requests.tracker import RequestTracker
+from tests.raft.support.clock import SteppedClock
 
 STOP = b"stop"
 
@@ -47,6 +48,7 @@ class Leader:
             boot_id="07",
             callbacks=deque(),
             wake=lambda: None,
+            clock=SteppedClock(),
         )
 
     def _propose(self, commands: list[bytes]) -> int:

@@ -5,14 +5,12 @@ from __future__ import annotations
 import errno
 import logging
 import sys
-import time
 from unittest.mock import Mock
 
 import pytest
 
 from raft.core.entries import Entry, EntryKind
 from raft.core.messages import DiskSpace
-from raft.storage import disk_health
 from raft.storage.disk import RecoverableDiskError
 from raft.storage.disk_health import (
     DISK_FLOOR_BYTES,
@@ -25,6 +23,7 @@ from raft.storage.disk_health import (
     SMALL_WRITE_BYTES,
     DiskHealth,
 )
+from tests.raft.support.clock import SteppedClock
 
 
 @pytest.mark.parametrize(
@@ -43,7 +42,7 @@ def test_disk_when_it_is_small_then_its_reserve_is_a_share_of_it(
 ) -> None:
     """A reserve as large as the disk would refuse every write."""
     disk = Mock(bytes_total=lambda: total_mib << 20, bytes_free=lambda: free_mib << 20)
-    watch = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize))
+    watch = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize), SteppedClock())
 
     watch.check_disk_space()
 
@@ -56,7 +55,7 @@ def test_free_space_when_it_shrinks_and_grows_then_each_step_is_logged(
     """At the limit it does not go to and fro: the leadership would go with it."""
     caplog.set_level(logging.WARNING)
     disk = Mock(bytes_total=lambda: 1 << 40)
-    watch = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize))
+    watch = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize), SteppedClock())
     enough = int(DISK_RESERVE_BYTES * RECOVERY_FACTOR)
     seen = []
 
@@ -86,9 +85,14 @@ def writes(health: DiskHealth, count: int, took_s: float, size_bytes: int = 1) -
 
 
 @pytest.fixture
-def health() -> DiskHealth:
+def clock() -> SteppedClock:
+    return SteppedClock()
+
+
+@pytest.fixture
+def health(clock: SteppedClock) -> DiskHealth:
     disk = Mock(bytes_total=lambda: 1 << 40, bytes_free=lambda: 1 << 40)
-    health = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize))
+    health = DiskHealth(disk, Mock(bytes_free=lambda: sys.maxsize), clock)
     health.check_disk_space()
     return health
 
@@ -117,13 +121,12 @@ def test_disk_when_only_large_writes_take_long_then_is_not_slow(health: DiskHeal
 
 
 def test_disk_when_idle_for_long_then_is_no_longer_slow(
-    health: DiskHealth, monkeypatch: pytest.MonkeyPatch
+    health: DiskHealth, clock: SteppedClock
 ) -> None:
     """Otherwise the alarm would stay until the next write."""
     writes(health, SLOW_WRITES_MIN, SLOW_WRITE_S)
-    later_s = time.monotonic() + SLOW_FOR_S
 
-    monkeypatch.setattr(disk_health, "time", Mock(monotonic=lambda: later_s))
+    clock.advance(SLOW_FOR_S)
 
     assert not health.is_slow
 

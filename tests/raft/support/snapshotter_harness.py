@@ -13,6 +13,7 @@ from raft.core.messages import Message, SnapshotChunk, SnapshotOutcome, Snapshot
 from raft.core.state_machine import StateMachine
 from raft.driver.snapshots import Snapshotter
 from raft.storage.wal import ReplicationLog
+from tests.raft.support.clock import SteppedClock
 
 
 def no_space(*_: object) -> NoReturn:
@@ -70,7 +71,8 @@ class SnapshotterHarness:
         self.disk.save_identity(Identity("c", "me", "node1"))
         self.host = FakeHost()
         self.machine = machine
-        self.keeper = Snapshotter("me", self.disk, self.machine, self.host, 1 << 20)
+        self.clock = SteppedClock()
+        self.keeper = Snapshotter("me", self.disk, self.machine, self.host, 1 << 20, self.clock)
 
     def snapshot(self) -> bytes:
         """The state as it travels."""

@@ -27,6 +27,7 @@ from raft.node import RaftNode
 from raft.status import NodeStatus
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerHandler, PeerListener
+from raft.util.clock import REAL_CLOCK
 from tests.raft.support.keys import KeysMachine, command
 from tests.raft.support.ports import find_free_ports
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
@@ -80,6 +81,7 @@ class FilteringListener(PeerListener):
             lease_reads=server.config.lease_reads,
             on_fatal=server.fatal.append,
             own_version=server.config.program,
+            clock=server.trio.clock,
         )
         self._network = server.trio.network
 
@@ -162,6 +164,7 @@ class BaseTrio(Generic[S]):
     def __init__(self, directory: Path, config: NodeConfig, count: int = 3) -> None:
         self.directory = directory
         self.network = Network()
+        self.clock = REAL_CLOCK  # of the nodes that start from now on
         self.cluster_id = new_id()
         self._ports = iter(find_free_ports(PORTS))
         members = [self.new_member(f"n{number}", voter=True) for number in range(1, count + 1)]

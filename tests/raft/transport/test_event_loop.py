@@ -12,6 +12,7 @@ import pytest
 from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import listen
+from raft.util.clock import REAL_CLOCK
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 
@@ -22,7 +23,7 @@ def loop(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Ite
         monkeypatch.setattr("raft.transport.event_loop.IS_LINUX", False)
         monkeypatch.setattr("raft.transport.poll.IS_LINUX", False)
     failures: list[BaseException] = []
-    loop = EventLoop(failures.append)
+    loop = EventLoop(failures.append, REAL_CLOCK)
     yield loop
     loop.close()
     assert not failures
@@ -172,7 +173,7 @@ def test_iteration_when_it_is_held_up_then_another_thread_takes_over(loop: Event
 def test_error_in_a_watcher_is_fatal() -> None:
     """The node counts on this thread."""
     failed = threading.Event()
-    loop = EventLoop(lambda error: failed.set())
+    loop = EventLoop(lambda error: failed.set(), REAL_CLOCK)
     ours, theirs = socket.socketpair()
 
     def fail() -> None:

@@ -50,6 +50,7 @@ from raft.transport.links import (
 from raft.transport.listener import UNIDENTIFIED_MAX, PeerListener
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import KEEP_IDLE, AddressNotAvailableError, PortTakenError
+from raft.util.clock import REAL_CLOCK
 
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
 NODE_A, NODE_B = Identity(CLUSTER, A, "node-a"), Identity(CLUSTER, B, "node-b")
@@ -126,7 +127,7 @@ class Peers:
 
     def __init__(self, stack: ExitStack) -> None:
         self._stack = stack
-        self._loop = EventLoop(lambda error: None)
+        self._loop = EventLoop(lambda error: None, REAL_CLOCK)
         stack.callback(self._loop.close)
         self._loop.start()
 

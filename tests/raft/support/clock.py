@@ -1,0 +1,69 @@
+"""A node's clock that moves only when the test says so."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable
+
+from raft.transport.event_loop import EventLoop
+from raft.util.clock import Clock
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
+
+START_S = 100_000.0  # not 0, which stands for "long ago" in many fields
+STEP_S = 0.1
+POLL_S = 0.002  # in real time: how soon a waiting thread sees a step
+
+
+class SteppedClock(Clock):
+    """Stands still until ``advance``: no timer fires, no budget runs out, and every duration is 0."""
+
+    def __init__(self) -> None:
+        self._now_s = START_S
+        wall_ahead_s = int(time.time()) - START_S
+        super().__init__(
+            now_s=lambda: self._now_s,
+            steady_ms=lambda: 1000 * self._now_s,
+            wall_ms=lambda: round(1000 * (self._now_s + wall_ahead_s)),
+            thread_cpu_s=lambda: 0.0,
+        )
+        self.on_advance: list[Callable[[], object]] = []  # what runs the work that is due
+
+    def skip(self, duration_s: float) -> None:
+        """Move the time, and run nothing. For any thread, and while the event loop is held up."""
+        self._now_s += duration_s
+
+    def advance(self, duration_s: float) -> None:
+        """Move the time, and run ``on_advance`` once, however long the step is."""
+        self.skip(duration_s)
+        for run in self.on_advance:
+            run()
+
+    def advance_until(self, condition: Callable[[], object], what: str) -> None:
+        """``eventually``, with a step of STEP_S after each check. For a result that takes several timers."""
+        eventually(lambda: condition() or self.advance(STEP_S), what)
+
+    def wait_until(self, deadline_s: float, wait: Callable[[float], bool]) -> bool:
+        return super().wait_until(deadline_s, lambda timeout_s: wait(min(timeout_s, POLL_S)))
+
+
+def step_loop(loop: EventLoop) -> None:
+    """Return once the loop has run a whole iteration that began after this call."""
+    iterate, done, count = loop.on_iteration, threading.Event(), 0
+
+    def counted() -> float | None:
+        nonlocal count
+        timeout_s = iterate()
+        count += 1
+        if count > 1:  # the first may have polled its sockets before this call
+            done.set()
+        else:
+            loop.schedule_iteration()
+        return timeout_s
+
+    loop.on_iteration = counted
+    loop.schedule_iteration()
+    try:
+        assert done.wait(WAIT_TIMEOUT_S), "the event loop is blocked"
+    finally:
+        loop.on_iteration = iterate

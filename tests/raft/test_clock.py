@@ -1,0 +1,83 @@
+"""A node's timers follow its clock, and waits for the operating system don't."""
+
+from __future__ import annotations
+
+import time
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raft.core.errors import OutcomeUnknownError
+from raft.transport.event_loop import BLOCKED_S_MAX, EventLoop
+from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
+from tests.raft.support.clock import SteppedClock
+from tests.raft.support.trio import ENDLESS, Trio
+from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
+
+
+def test_real_clock_is_the_builtin_itself() -> None:
+    """A wrapper would cost every request several calls."""
+    assert REAL_CLOCK.now_s is time.monotonic
+
+
+@pytest.mark.parametrize(
+    ("outcomes", "timeouts_s"), [([True], [3]), ([False, False, True], [3, 3, 1]), ([], [3, 3, 1])]
+)
+def test_wait_lasts_until_it_succeeds_or_the_clock_reaches_its_deadline(
+    outcomes: list[bool], timeouts_s: list[float]
+) -> None:
+    times_s, asked_s = [0.0, 0.0, 2.0, 3.0], list[float]()
+
+    def wait(timeout_s: float) -> bool:
+        asked_s.append(timeout_s)
+        return bool(outcomes) and outcomes[len(asked_s) - 1]
+
+    assert Clock(lambda: times_s[len(asked_s)]).wait_until(3.0, wait) is bool(outcomes)
+    assert asked_s == timeouts_s
+
+
+def test_real_deadline_that_has_passed_leaves_no_negative_time() -> None:
+    assert RealDeadline(-1.0).left_s == 0.0
+
+
+def test_loop_thread_is_replaced_only_once_the_clock_says_that_it_is_blocked() -> None:
+    clock, failures = SteppedClock(), list[BaseException]()
+    with closing(EventLoop(failures.append, clock)) as loop:
+        since_s = loop.enter_blocking()
+        loop.replace_thread_if_blocked()
+        assert loop.thread_id is None
+
+        clock.advance(BLOCKED_S_MAX)
+        loop.replace_thread_if_blocked()
+
+        assert not loop.exit_blocking(since_s)
+        assert loop.thread_id is not None
+    assert not failures
+
+
+@pytest.mark.slow
+def test_cluster_on_a_stepped_clock_elects_and_times_out_as_it_is_stepped(tmp_path: Path) -> None:
+    """Writes need no time at all, and cluster time moves by exactly the steps."""
+    trio, clock = Trio(tmp_path, ENDLESS), SteppedClock()
+    trio.clock = clock
+
+    try:
+        trio.start()
+        leader = trio.servers[0]
+        clock.advance_until(lambda: leader.node.is_leader, "the first one leads")
+        leader.set("k", "1")
+        began_ms = leader.node.stamp_ms()
+        leader.set("k", "2")
+        assert leader.node.stamp_ms() == began_ms
+        clock.advance(0.125)
+        assert leader.node.stamp_ms() == began_ms + 125
+
+        trio.isolate(leader)
+        write = in_thread(lambda: leader.set("k", "3"))
+        eventually(lambda: not leader.driver.tracker.is_empty, "the write waits")
+        clock.advance(3 * ENDLESS.election_timeout_max_s)
+        assert isinstance(write.exception(WAIT_TIMEOUT_S), OutcomeUnknownError)
+    finally:
+        trio.stop()
+    assert not [error for server in trio.servers for error in server.fatal]
