@@ -354,7 +354,7 @@ class Server:
         """Serve until SIGTERM or SIGINT; returns the exit status."""
         self._clients.service = self._service
         self._node.start()
-        threading.Thread(target=self._run_health_checks, name="node-watch", daemon=True).start()
+        threading.Thread(target=self._run_health_checks, name="watchdog", daemon=True).start()
         if not self._await_users():
             self._clients.remove_unix_socket()
             self._health_checks.stop()

@@ -5,7 +5,7 @@ Only the leader can. Another node forwards the change as an admin request
 array: the cluster, the change, its argument. So is the reply: empty, or the name of an error and
 its text.
 
-Each admin request is served on its own thread, ``greet-peer``.
+Each admin request is served on its own thread, ``peer-handshake``.
 """
 
 from __future__ import annotations

@@ -136,7 +136,7 @@ class RaftNode:
                 ("raft-log-writer", driver.writer.run),
                 ("raft-applier", partial(driver.applier.run, self._cron)),
                 ("state-flusher", driver.snapshotter.run),
-                ("state-mover", driver.snapshotter.run_transfer_tasks),
+                ("snapshot-transfer", driver.snapshotter.run_transfer_tasks),
             )
         ]
 

@@ -326,7 +326,7 @@ class BufferLimit(NamedTuple):
 class OutputBuffer:
     """Serializes the pushes and replies for a client that receives pushes.
 
-    The kernel accepts most data immediately. A thread ``client-slow`` sends the rest, and exits
+    The kernel accepts most data immediately. A thread ``output-drain`` sends the rest, and exits
     when the buffer is empty.
     """
 
@@ -344,16 +344,16 @@ class OutputBuffer:
         self._limit = limit
         self._address = address  # of the client, for the log
         self._clock = clock
-        # Guards the fields below, and every use of the socket except by ``client-slow``.
+        # Guards the fields below, and every use of the socket except by ``output-drain``.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)
-        # ``client-slow`` runs while this is not empty.
+        # ``output-drain`` runs while this is not empty.
         self._waiting: deque[Encoded] = deque()
         self._waiting_bytes = 0
         self._added_count = self._sent_count = 0  # items queued, and sent from the queue
         self._over_soft_limit_since_s: float | None = None
         self._is_closed = False
-        # Called by ``client-slow`` when the buffer has drained. It must not block.
+        # Called by ``output-drain`` when the buffer has drained. It must not block.
         self.on_empty: Callable[[], None] = lambda: None
 
     def push(self, message: bytes) -> None:
@@ -440,7 +440,9 @@ class OutputBuffer:
             if not data:
                 return
             try:
-                threading.Thread(target=self._send_backlog, name="client-slow", daemon=True).start()
+                threading.Thread(
+                    target=self._send_backlog, name="output-drain", daemon=True
+                ).start()
             except RuntimeError:  # no thread is left
                 self._close_locked()
                 return
@@ -448,7 +450,7 @@ class OutputBuffer:
         self._waiting_bytes += reply_size_bytes(data)
         self._added_count += 1
 
-    # ---- Thread client-slow ----
+    # ---- Thread output-drain ----
 
     def _send_backlog(self) -> None:
         while True:

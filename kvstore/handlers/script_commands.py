@@ -191,7 +191,7 @@ script = SubcommandTable(
 
 
 class ScriptCaller(NamedTuple):
-    """Executes INFO and PUBSUB for the scripts that run on this node. Thread ``script-turns``."""
+    """Executes INFO and PUBSUB for the scripts that run on this node. Thread ``script-scheduler``."""
 
     service: Service
 

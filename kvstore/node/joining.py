@@ -12,7 +12,7 @@ Rule 4: a node neither bootstraps a cluster nor lets another one do so while a s
 lies beside or inside its own directory (``kvstore/node/unused_data_dirs.py``). It exits once nothing
 else is in the way.
 
-Thread ``main`` joins; meanwhile ``answer-waiting`` answers. Used by ``kv_store_server.py``.
+Thread ``main`` joins; meanwhile ``unjoined-listener`` answers. Used by ``kv_store_server.py``.
 """
 
 from __future__ import annotations
@@ -261,7 +261,7 @@ class UnjoinedNodeListener:
         for sock in listening:
             sock.listen(LISTEN_BACKLOG)
         self._thread = threading.Thread(
-            target=self._run, args=listening, name="answer-waiting", daemon=True
+            target=self._run, args=listening, name="unjoined-listener", daemon=True
         )
         self._thread.start()
 
@@ -322,7 +322,7 @@ class UnjoinedNodeListener:
             self.me.node_id, self.admin_client.boot_id, may_found, known, self._heard
         )
 
-    # ---- Thread answer-waiting ----
+    # ---- Thread unjoined-listener ----
 
     def _run(self, *listening: socket.socket) -> None:
         connections: dict[socket.socket, RequestParser] = {}  # the oldest first

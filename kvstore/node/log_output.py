@@ -21,7 +21,7 @@ from kvstore.settings.config import Settings
 
 log = logging.getLogger(__name__)
 
-RECORDS_MAX: Final = 1000  # that wait for ``log-writer``
+RECORDS_MAX: Final = 1000  # that wait for ``stderr-writer``
 FLUSH_S: Final = 1.0
 
 
@@ -35,7 +35,7 @@ def configure_logging(settings: Settings) -> None:
 
 
 class LogQueue(QueueHandler):
-    """A log handler that queues records for the thread ``log-writer``.
+    """A log handler that queues records for the thread ``stderr-writer``.
 
     Stderr may be a pipe that nobody reads, or a file on a slow disk. A thread that blocked on
     either while holding a lock of the node would stall the node. If the queue is full, records are
@@ -48,7 +48,7 @@ class LogQueue(QueueHandler):
         # Not sys.stderr: when the interpreter ends it waits for the lock of whoever writes to that.
         self._fd = fd
         self._lost_count = 0  # guarded by the handler's lock
-        threading.Thread(target=self._run, name="log-writer", daemon=True).start()
+        threading.Thread(target=self._run, name="stderr-writer", daemon=True).start()
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
         """Format the message now, because the arguments may change."""
@@ -57,7 +57,7 @@ class LogQueue(QueueHandler):
         return record
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        """Queue the record for ``log-writer``. Never blocks."""
+        """Queue the record for ``stderr-writer``. Never blocks."""
         try:
             if self._lost_count:
                 text = f"{self._lost_count} lines of the log are lost: the program that reads them is too slow"
@@ -75,7 +75,7 @@ class LogQueue(QueueHandler):
         with records.all_tasks_done:
             records.all_tasks_done.wait_for(lambda: not records.unfinished_tasks, FLUSH_S)
 
-    # ---- Thread log-writer ----
+    # ---- Thread stderr-writer ----
 
     def _run(self) -> None:
         while True:

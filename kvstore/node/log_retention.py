@@ -52,7 +52,7 @@ def remove_expired_segments(service: Service, backups: Sequence[BaseBackup]) -> 
 
 
 class LogRetention:
-    """Deletes archived log segments to keep disk space free. Thread ``node-watch``."""
+    """Deletes archived log segments to keep disk space free. Thread ``watchdog``."""
 
     def __init__(self, service: Service) -> None:
         self._service = service

@@ -1,4 +1,4 @@
-"""Periodic health checks, on the thread ``node-watch``.
+"""Periodic health checks, on the thread ``watchdog``.
 
 1. State files were deleted: the process exits, because what it saves from then on is lost.
 2. The data nears --max-memory, or the certificate its expiry: this is logged. The password file has
@@ -88,7 +88,7 @@ class HealthChecks:
         """Stop the checks. Any thread."""
         self._stopping.set()
 
-    # ---- Thread node-watch ----
+    # ---- Thread watchdog ----
 
     def run(self) -> None:
         """Run all checks periodically. Raises DataFilesDeletedError."""

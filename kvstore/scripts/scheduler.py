@@ -21,7 +21,7 @@ Rule 5: a secondary runs scripts too, but discards their writes: see
 Rule 6: whatever goes wrong with a script, its client gets an error and the node survives. A script
 that crashed this node could crash them all, because each new primary would run it.
 
-Runs on the thread ``script-turns``. ``kvstore/scripts/runner.py`` is the worker's side.
+Runs on the thread ``script-scheduler``. ``kvstore/scripts/runner.py`` is the worker's side.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ class ScriptScheduler:
     def submit(self, requests: Sequence[ScriptRequest]) -> None:
         """Queue requests. Each ``on_done`` is called once, on any thread, and must not block.
 
-        Continues in ``_execute_batch`` on script-turns.
+        Continues in ``_execute_batch`` on script-scheduler.
         """
         with self._changed:
             if not self._is_stopping:
@@ -207,7 +207,7 @@ class ScriptScheduler:
         """
         self._call_server = call_server
         threading.Thread(
-            target=self._thread_main, args=(on_fatal,), name="script-turns", daemon=True
+            target=self._thread_main, args=(on_fatal,), name="script-scheduler", daemon=True
         ).start()
 
     def stop(self) -> None:
@@ -218,7 +218,7 @@ class ScriptScheduler:
         if worker := self._worker:
             worker.kill("the node is stopping")
 
-    # ---- Thread script-turns ----
+    # ---- Thread script-scheduler ----
 
     def _thread_main(self, on_fatal: Callable[[BaseException], None]) -> None:
         try:

@@ -57,7 +57,7 @@ class SpeculativeRun:
     ) -> None:
         self.requests = requests
         self.barrier = barrier  # the read barrier that precedes the run
-        self.on_end = on_end  # ``SpeculativeRunner._on_run_end``, called on script-turns
+        self.on_end = on_end  # ``SpeculativeRunner._on_run_end``, called on script-scheduler
         self.tries_count = 0
         # The outcome of the last try: a finished batch, a request that timed out, or a lasting
         # failure. If none is set, leadership may have changed.
@@ -199,7 +199,7 @@ class SpeculativeRunner:
             self._run(SpeculativeRun((), barrier, self._on_run_end))
         self._finish_barrier()
 
-    # ---- Thread script-turns ----
+    # ---- Thread script-scheduler ----
 
     def _on_run_end(self, speculation: SpeculativeRun) -> None:
         """Answer, retry or forward the requests of a finished speculative run."""

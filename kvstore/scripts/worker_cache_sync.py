@@ -15,7 +15,7 @@ If anything changes after that, the batch's entry is a no-op. If a script fetche
 change, the batch aborts immediately and reruns.
 
 The worker may drop rows on its own and fetch them again. The record here is then a harmless
-superset. Runs on the thread ``script-turns``. The other end is ``kvstore/scripts/worker_store_cache.py``.
+superset. Runs on the thread ``script-scheduler``. The other end is ``kvstore/scripts/worker_store_cache.py``.
 """
 
 from __future__ import annotations

@@ -238,7 +238,7 @@ def main() -> None:
 
     # The server kills a script that takes too long. If the server dies, this thread does.
     threading.Thread(
-        target=_exit_on_hangup, args=(sock_fd,), name="script-end", daemon=True
+        target=_exit_on_hangup, args=(sock_fd,), name="script-watchdog", daemon=True
     ).start()
     runner = ScriptRunner(ask, begin, sys.argv[3])
     _set_resource_limits()

@@ -2,7 +2,7 @@
 
 A client may connect to any node and treats the cluster as one server. So node-local facts, such as
 the list of clients, are gathered from all nodes. A query travels as an app message over the peer
-links. The client's thread waits for the answers, which the thread ``for-other-nodes`` produces on
+links. The client's thread waits for the answers, which the thread ``cluster-query`` produces on
 each peer.
 
 Rule 1: a query handler never sends a query. Each node has one thread for answers, so two nodes
@@ -147,7 +147,7 @@ class ClusterQueries(Generic[ContextT]):
         self._partial_queries: dict[tuple[MemberId, bytes], tuple[int, _ChunkAssembler]] = {}
         self._queries: SimpleQueue[tuple[_Chunk, bytes] | None] = SimpleQueue()  # None: the end
         self._thread = threading.Thread(
-            target=self._answer_queries, name="for-other-nodes", daemon=True
+            target=self._answer_queries, name="cluster-query", daemon=True
         )
 
     def start(self) -> None:
@@ -233,7 +233,7 @@ class ClusterQueries(Generic[ContextT]):
     # ---- Thread raft-loop ----
 
     def on_query(self, *args: bytes) -> None:
-        """Handle a chunk of a peer's query. Continues in ``_answer_queries`` on for-other-nodes."""
+        """Handle a chunk of a peer's query. Continues in ``_answer_queries`` on cluster-query."""
         chunk = _Chunk.decode(args)
         query_key = chunk.sender, chunk.number
         if chunk.chunk_index == 0 and chunk.chunk_count > 1:
@@ -261,7 +261,7 @@ class ClusterQueries(Generic[ContextT]):
         if pending is not None:
             pending.chunks.put(chunk)
 
-    # ---- Thread for-other-nodes ----
+    # ---- Thread cluster-query ----
 
     def _answer_queries(self) -> None:
         while query := self._queries.get():

@@ -1,7 +1,7 @@
 """Sends each follower its next entries, from memory or disk, or schedules a snapshot.
 
 The core decides what to send (``raft/core/leadership.py``), and usually has it in memory. Older
-entries are read from disk by the thread ``state-mover``, because the event loop must not block on a
+entries are read from disk by the thread ``snapshot-transfer``, because the event loop must not block on a
 disk. If they are compacted, a snapshot is requested.
 """
 
@@ -37,7 +37,7 @@ class Replicator:
         submit_task: Callable[[Callable[[], None]], None],
         on_snapshot_due: Callable[[MemberId, int], None],
     ) -> None:
-        """``submit_task(call)`` runs ``call`` on the thread ``state-mover``.
+        """``submit_task(call)`` runs ``call`` on the thread ``snapshot-transfer``.
 
         ``on_snapshot_due(member_id, match_index)`` is called if the log lacks what one needs.
         """
@@ -87,7 +87,7 @@ class Replicator:
                 self._submit_task(partial(self._send_from_disk, member_id, due))
         return next_s
 
-    # ---- Thread state-mover --------------------------------------------------------------------
+    # ---- Thread snapshot-transfer ----------------------------------------------------------------
 
     def _send_from_disk(self, member_id: MemberId, due: DiskReadNeeded) -> None:
         """Send entries that are not in memory."""

@@ -135,7 +135,7 @@ class _IncomingTransfer:
 class Snapshotter:
     """Saves this node's state, and sends and receives snapshots.
 
-    The thread ``state-flusher`` saves, opens and installs. The thread ``state-mover`` reads and
+    The thread ``state-flusher`` saves, opens and installs. The thread ``snapshot-transfer`` reads and
     writes the chunks.
     """
 
@@ -169,7 +169,7 @@ class Snapshotter:
         self._behind_s: dict[MemberId, float] = {}  # when it was last seen that they can't keep up
         self._incoming: _IncomingTransfer | None = None
         self._stopping = False
-        # Tasks that state-mover runs in order; None stops it.
+        # Tasks that snapshot-transfer runs in order; None stops it.
         self.transfer_tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         # Held while the state is saved or replaced. Guards the following fields. Taken before any
         # other lock.
@@ -224,10 +224,10 @@ class Snapshotter:
         """Send the last chunk to this follower again: it may have been lost with a connection."""
         self.transfer_tasks.put(partial(self._resend, member_id))
 
-    # ---- Thread state-mover --------------------------------------------------------------------
+    # ---- Thread snapshot-transfer ----------------------------------------------------------------
 
     def run_transfer_tasks(self) -> None:
-        """The thread state-mover: run the queued tasks until ``stop``."""
+        """The thread snapshot-transfer: run the queued tasks until ``stop``."""
         while (task := self.transfer_tasks.get()) is not None:
             task()
 

@@ -3,7 +3,7 @@
 Rule 1: bytes that are not a whole, valid frame close their connection, and do no other harm.
 Rule 2: an unidentified caller costs little: few such connections, little memory, and a timeout.
 
-Threads: ``accept-peers``; ``greet-peer`` for each connection, during its handshake; then
+Threads: ``accept-peers``; ``peer-handshake`` for each connection, during its handshake; then
 ``raft-loop``, which reads all connections and calls the handler. The other end of each connection
 is a PeerLink (``raft/transport/links.py``).
 """
@@ -220,7 +220,7 @@ class PeerListener:
             return
         inbound = _InboundConnection(sock, host)
         inbound.handshake_thread = threading.Thread(
-            target=self._run_handshake, args=(inbound,), name="greet-peer", daemon=True
+            target=self._run_handshake, args=(inbound,), name="peer-handshake", daemon=True
         )
         try:
             with self._lock:
@@ -246,7 +246,7 @@ class PeerListener:
             log.warning("cannot accept a peer: %s", error)
             time.sleep(ACCEPT_PAUSE_S)
 
-    # ---- Threads greet-peer ----
+    # ---- Threads peer-handshake ----
 
     def _run_handshake(self, inbound: _InboundConnection) -> None:
         with FatalErrorGuard(self._on_fatal):

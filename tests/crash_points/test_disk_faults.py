@@ -175,7 +175,7 @@ def test_memory_when_it_runs_out_then_there_is_a_warning_a_refusal_and_a_way_bac
         cluster.eventually(is_warned, "a warning")
         assert "8" in alarm(cluster, "node1").partition("% of")[0]
         cluster.eventually(
-            lambda: "WARNING node-watch the data takes" in log_of(cluster, "node1"), "it is logged"
+            lambda: "WARNING watchdog the data takes" in log_of(cluster, "node1"), "it is logged"
         )
         while (reply := write_one()) == "OK":
             pass

@@ -368,7 +368,7 @@ def test_append_that_takes_the_disk_is_left_to_another_thread(
     behind.start()
 
     trio.await_applied(index)
-    assert readers == {"state-mover"}
+    assert readers == {"snapshot-transfer"}
 
 
 def test_stop_then_no_thread_of_the_node_is_left(tmp_path: Path) -> None:

@@ -168,7 +168,7 @@ def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
     start, before = threading.Thread.start, set(threading.enumerate())
 
     def start_most(thread: threading.Thread) -> None:
-        if thread.name == "state-mover":
+        if thread.name == "snapshot-transfer":
             raise RuntimeError("can't start new thread")
         start(thread)
 

@@ -159,7 +159,7 @@ class RdbSnapshots:
                 thread = threading.Thread(
                     target=self._create_snapshot,
                     args=(self._last,),
-                    name="replica-copier",
+                    name="full-sync",
                     daemon=True,
                 )
                 try:
@@ -181,7 +181,7 @@ class RdbSnapshots:
             self._last.release()
             self._last = None  # threads still sending it keep their reference
 
-    # ---- Thread replica-copier ----
+    # ---- Thread full-sync ----
 
     def _create_snapshot(self, snapshot: RdbSnapshot) -> None:
         began_s = time.monotonic()

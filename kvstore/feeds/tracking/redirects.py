@@ -131,7 +131,7 @@ class Redirects:
                 self._pending_name = b""
             return True
 
-    # ---- Thread for-other-nodes ----
+    # ---- Thread cluster-query ----
 
     def accept(self, name: bytes, member_id: MemberId) -> bool:
         """Accept a redirection from a member to a local client. Returns False if the client is not here."""

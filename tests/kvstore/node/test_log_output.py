@@ -131,7 +131,7 @@ def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_report
     """The timer of Raft logs too: it must never wait for a disk or a reader."""
     pipe.fill()
     logger.warning("number 0")
-    eventually(queue._records.empty, "log-writer has taken it, and waits for the pipe")
+    eventually(queue._records.empty, "stderr-writer has taken it, and waits for the pipe")
     began_s = time.monotonic()
     for number in range(1, 5 * RECORDS_MAX):
         logger.warning("number %d", number)

@@ -61,7 +61,7 @@ def test_connection_when_no_thread_is_left_for_it_then_it_alone_is_closed(
     caplog.set_level(logging.WARNING)
     heard = Recorder()
     listener = net.listener(heard)
-    no_thread.append("greet-peer")
+    no_thread.append("peer-handshake")
     with dial(listener) as refused:
         assert is_closed_by_peer(refused)
     no_thread.clear()
@@ -80,7 +80,7 @@ def test_listener_when_no_thread_is_left_then_it_rests_before_the_next_connectio
     """Who dials again and again would otherwise keep it, and the log, as busy as can be."""
     monkeypatch.setattr(listening, "ACCEPT_PAUSE_S", 0.2)
     listener = net.listener(Recorder())
-    no_thread.append("greet-peer")
+    no_thread.append("peer-handshake")
     began_s = time.monotonic()
 
     for _ in range(3):
