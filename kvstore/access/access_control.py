@@ -398,7 +398,7 @@ class AccessControl:
             return BadRequestError(text)
         if denial.reason == "command":
             text = f"this user has no permissions to run the '{denial.object}' command"
-        elif "copies" in spec.flags:
+        elif "reads_all" in spec.flags:
             text = "only users who may read all keys get a copy of the data (~* or %R~*)"
         elif denial.reason == "key":
             text = "this user has no permissions to access one of the keys used as arguments"

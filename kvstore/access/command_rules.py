@@ -61,7 +61,7 @@ def categories_of(spec: CommandSpec, subcommand: str = "") -> set[str]:
         found.add("write")
     found |= spec.extra_categories
     # HANDOVER is no command of Redis, and all of it is for operators.
-    return found - _NOT_FOR_HELP if subcommand == "HELP" and "copies" not in flags else found
+    return found - _NOT_FOR_HELP if subcommand == "HELP" and "reads_all" not in flags else found
 
 
 def _all_commands() -> Iterator[tuple[str, Iterable[str]]]:

@@ -157,7 +157,7 @@ class User:
         return commands_allowed_by(self.command_rules)
 
     def _keys_denial(self, spec: CommandSpec, argv: Argv) -> Denial | None:
-        if "copies" in spec.flags and not self._may_read_all:
+        if "reads_all" in spec.flags and not self._may_read_all:
             return Denial("key", "*")
         names = registry.keys_of(spec, argv)
         if not names or ("RW", b"*") in self.keys:

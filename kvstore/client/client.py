@@ -102,7 +102,7 @@ UNSUITABLE_COMMANDS: Final[Mapping[bytes, str]] = {
     **{
         row.name.encode(): _CONNECTION_SCOPED_REASON
         for row in TABLE
-        if (row.group in ("connection", "transactions") and "short" not in row.flags)
+        if (row.group in ("connection", "transactions") and "in_batch" not in row.flags)
         or "subscribes" in row.flags
     },
     b"AUTH": "as_user() gives a client with another login",

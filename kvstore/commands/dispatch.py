@@ -110,7 +110,9 @@ def require_known_command(argv: Argv, error: KVError) -> None:
 def can_ack_before_apply(argv: Argv) -> bool:
     """Whether the reply to a write is OK whatever the store holds."""
     spec = lookup(argv)
-    return spec.acks_before_apply(argv) if spec.acks_before_apply else "blind" in spec.flags
+    return (
+        spec.acks_before_apply(argv) if spec.acks_before_apply else "ack_before_apply" in spec.flags
+    )
 
 
 # ---- Simple requests, which skip most validation -----------------------------------------------
@@ -121,7 +123,7 @@ def _fast_path_argc(spec: CommandSpec) -> int:
     # A newer read must pass admission, which checks the cluster level. Writes wait for that level.
     if "write" not in spec.flags and (not spec.is_brief_read or spec.level > 1):
         return 0
-    is_simple = spec.check is None or not spec.flags.isdisjoint({"plain", "numbers"})
+    is_simple = spec.check is None or not spec.flags.isdisjoint({"simple", "numbers"})
     return abs(spec.arity) if is_simple else 0
 
 

@@ -161,4 +161,4 @@ def _is_read_only(item: ParsedRequest) -> bool:
     spec = (
         None if isinstance(item, KVError) else registry.COMMANDS.get(registry.command_name(item[0]))
     )
-    return spec is not None and bool(spec.flags & {"read", "asks"})
+    return spec is not None and bool(spec.flags & {"read", "no_effect"})

@@ -210,14 +210,16 @@ _MEMORY_HELP: Final = (
 # ---- Moving and copying ------------------------------------------------------------------------
 
 
-@commands.write("RENAME key new-key", "1.0.0 frees: RW access delete, OW update", level=4)
+@commands.write("RENAME key new-key", "1.0.0 allow_oom: RW access delete, OW update", level=4)
 def rename(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
     """Renames a key. Replaces the new name if it exists."""
     _rename(keys, key, new_key)
     return OK
 
 
-@commands.write("RENAMENX key new-key", "1.0.0 fast frees: RW access delete, OW insert", level=4)
+@commands.write(
+    "RENAMENX key new-key", "1.0.0 fast allow_oom: RW access delete, OW insert", level=4
+)
 def renamenx(keys: Keyspace, key: bytes, new_key: bytes) -> Reply:
     """Renames a key if the new name does not exist. Returns 1 or 0."""
     if keys.get(key) is not None and keys.get(new_key) is not None:
@@ -288,7 +290,7 @@ def parse_move(argv: Argv) -> int:
     return parse_database(argv[2])
 
 
-@commands.write("MOVE key index", "1.0.0 fast frees", parse_move, level=4)
+@commands.write("MOVE key index", "1.0.0 fast allow_oom", parse_move, level=4)
 def move(keys: Keyspace, key: bytes, number: int) -> Reply:
     """Moves a key to another database if it does not exist there. Returns 1 or 0."""
     target = _parse_database_index(keys, number)
@@ -345,9 +347,9 @@ def swapdb(keys: Keyspace, numbers: tuple[int, int]) -> Reply:
 # ---- Deleting ----------------------------------------------------------------------------------
 
 
-@commands.write("DEL key [key ...]", "1.0.0 frees: RM delete")
-@commands.write("DELETE key [key ...]", "kv-0.1 frees: RM delete")
-@commands.write("UNLINK key [key ...]", "4.0.0 fast frees: RM delete")
+@commands.write("DEL key [key ...]", "1.0.0 allow_oom: RM delete")
+@commands.write("DELETE key [key ...]", "kv-0.1 allow_oom: RM delete")
+@commands.write("UNLINK key [key ...]", "4.0.0 fast allow_oom: RM delete")
 def delete(keys: Keyspace, names: Argv) -> Reply:
     """Deletes keys. Returns how many existed.
 
@@ -371,7 +373,7 @@ def check_flush(argv: Argv) -> None:
 
 @commands.write(
     "FLUSHALL [ASYNC|SYNC]",
-    "1.0.0 blind frees",
+    "1.0.0 ack_before_apply allow_oom",
     check_flush,
     group="server",
     extra_categories="dangerous keyspace",
@@ -389,7 +391,7 @@ def flushall(keys: Keyspace, _: None) -> Reply:
 
 @commands.write(
     "FLUSHDB [ASYNC|SYNC]",
-    "1.0.0 blind frees",
+    "1.0.0 ack_before_apply allow_oom",
     check_flush,
     group="server",
     level=4,
@@ -498,15 +500,15 @@ def parse_expire(argv: Argv) -> ExpireOptions:
     return ExpireOptions(expiry, b"NX" in flags, b"XX" in flags, b"GT" in flags, b"LT" in flags)
 
 
-@commands.write("EXPIRE key seconds [NX|XX|GT|LT]", "1.0.0 fast frees: RW update", parse_expire)
+@commands.write("EXPIRE key seconds [NX|XX|GT|LT]", "1.0.0 fast allow_oom: RW update", parse_expire)
 @commands.write(
-    "PEXPIRE key milliseconds [NX|XX|GT|LT]", "2.6.0 fast frees: RW update", parse_expire
+    "PEXPIRE key milliseconds [NX|XX|GT|LT]", "2.6.0 fast allow_oom: RW update", parse_expire
 )
 @commands.write(
-    "EXPIREAT key unix-seconds [NX|XX|GT|LT]", "1.2.0 fast frees: RW update", parse_expire
+    "EXPIREAT key unix-seconds [NX|XX|GT|LT]", "1.2.0 fast allow_oom: RW update", parse_expire
 )
 @commands.write(
-    "PEXPIREAT key unix-milliseconds [NX|XX|GT|LT]", "2.6.0 fast frees: RW update", parse_expire
+    "PEXPIREAT key unix-milliseconds [NX|XX|GT|LT]", "2.6.0 fast allow_oom: RW update", parse_expire
 )
 def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
     """Sets how long a key lives. Returns 1, or 0 if nothing was changed.
@@ -525,7 +527,7 @@ def expire(keys: Keyspace, key: bytes, options: ExpireOptions) -> Reply:
     return 1
 
 
-@commands.write("PERSIST key", "2.2.0 fast frees: RW update")
+@commands.write("PERSIST key", "2.2.0 fast allow_oom: RW update")
 def persist(keys: Keyspace, key: bytes) -> Reply:
     """Removes a key's expiry. Returns 1, or 0 if it has none."""
     value = keys.get(key)

@@ -93,7 +93,7 @@ def _redis_flags(spec: CommandSpec) -> list[str]:
     flags = {
         "write": "write" in own,
         "readonly": "read" in own or spec.name.endswith("_RO"),
-        "denyoom": "write" in own and "frees" not in own,
+        "denyoom": "write" in own and "allow_oom" not in own,
         "admin": "admin" in own,
         "pubsub": spec.group == "pubsub",
         "noscript": is_script

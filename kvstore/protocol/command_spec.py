@@ -50,7 +50,7 @@ class CommandSpec:
     ``more_keys``   the keys at no fixed position. As in Redis, wrong counts do not hide them
     ``only_reads``  whether it lacks the options that write: its spec is then ``read_only_spec``
     ``wait_ms``     how long it may block; 0: forever; None: it does not block
-    ``acks_before_apply``  whether the flag ``blind`` holds for it
+    ``acks_before_apply``  whether the flag ``ack_before_apply`` holds for it
     ``has_absolute_expiry``  whether it gives an expiry as Unix time, rather than as a TTL
     ``level_of``    the cluster level that it needs, if that depends on the arguments
 
@@ -61,21 +61,21 @@ class CommandSpec:
     ``fast``      takes the same time however much is stored
     ``brief``     is a read that never blocks others for long: a large reply is built lazily
     ``admin``     is for operators
-    ``copies``    exposes all values, so it needs read permission for all keys
+    ``reads_all`` exposes all values, so it needs read permission for all keys
     ``script``    runs a script, whose writes go through the log
-    ``blind``     is a write whose reply is always OK, so it can be acknowledged before apply
-    ``plain``     is *simple*: with the minimum of arguments it passes ``check``, which is skipped
-    ``numbers``   is simple too, but ``check`` runs. Neither is for blocking or absolute expiries
-    ``frees``     is allowed while memory or disk is short; a client may need a session to delete in
+    ``ack_before_apply``  is a write whose reply is always OK, so it need not wait for apply
+    ``simple``    passes ``check`` with the minimum of arguments, so that is skipped
+    ``numbers``   is simple too, but ``check`` runs. Neither may block or have absolute expiries
+    ``allow_oom`` is allowed while memory or disk is short: it deletes, or opens a session
     ``sorted``    needs the scan order of the keys, which is slow to build
     ``blocking``  can block: it has ``wait_ms``
     ``noscript``  is not allowed in scripts
     ``primary``   publishes: it is answered by the primary alone, though not from the store
     ``subscribes``  is answered by pushes
-    ``asks``      changes nothing, though the store does not answer it
-    ``on_loop``   is a local command that runs on the event loop, or raises WouldBlockError there
-    ``short``     can be answered between two writes of a pipeline
-    ``immediate``  is not queued after MULTI
+    ``no_effect`` changes nothing, though the store does not answer it
+    ``on_loop``   is local, and runs on the event loop or raises WouldBlockError there
+    ``in_batch``  can be answered between two writes of a pipeline
+    ``immediate`` is not queued after MULTI
     ``unpaused``  is exempt from CLIENT PAUSE: operators and other nodes send it
     ``no_auth``   only selects or authenticates a user, so anyone may send it
     ``resp``      exists in RESP only

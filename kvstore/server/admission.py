@@ -95,7 +95,7 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
     )
     if takes_writes and (rejection := service.write_rejection()):
         acting = registry.lookup(registry.unwrap_session(argv))
-        return None if "frees" in acting.flags else rejection
+        return None if "allow_oom" in acting.flags else rejection
     return None
 
 

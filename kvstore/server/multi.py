@@ -174,7 +174,7 @@ class TransactionHandler:
         if self._awaits_catch_up or client.watched.is_touched or client.cache is not None:
             return None
         specs = (each.command for each in queue.commands if not isinstance(each, KVError))
-        if not all(spec.is_for_store or "short" in spec.flags for spec in specs):
+        if not all(spec.is_for_store or "in_batch" in spec.flags for spec in specs):
             return None
         try:
             request = self._build_request(queue, argv, caller)

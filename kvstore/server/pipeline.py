@@ -107,7 +107,7 @@ def _grouping_traits_of(spec: CommandSpec) -> _GroupingTraits:
     flags, name = spec.flags, spec.name
     request_kind = next(
         (request_kind for request_kind in _STORE_KINDS if request_kind in flags),
-        "call" if "short" in flags else None,
+        "call" if "in_batch" in flags else None,
     )
     # Next to scripts, DBSIZE would make the worker fetch all key names.
     is_slow = "fast" not in flags or name == "DBSIZE"

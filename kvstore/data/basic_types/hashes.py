@@ -152,7 +152,7 @@ def parse_field_values(argv: Argv) -> Argv:
 
 
 @commands.write(
-    "HSET key field value [field value ...]", "2.0.0 fast plain: RW update", parse_field_values
+    "HSET key field value [field value ...]", "2.0.0 fast simple: RW update", parse_field_values
 )
 def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
     """Sets fields of a hash. Returns how many are new."""
@@ -166,7 +166,7 @@ def hset(keys: Keyspace, key: bytes, flat: Argv) -> int:
 
 
 @commands.write(
-    "HMSET key field value [field value ...]", "2.0.0 fast plain: RW update", parse_field_values
+    "HMSET key field value [field value ...]", "2.0.0 fast simple: RW update", parse_field_values
 )
 def hmset(keys: Keyspace, key: bytes, flat: Argv) -> Reply:
     """The same as HSET, but returns OK."""
@@ -185,7 +185,7 @@ def hsetnx(keys: Keyspace, key: bytes, field: bytes, value: bytes) -> Reply:
     return 1
 
 
-@commands.write("HDEL key field [field ...]", "2.0.0 fast frees: RW delete")
+@commands.write("HDEL key field [field ...]", "2.0.0 fast allow_oom: RW delete")
 def hdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Deletes fields. Returns how many existed."""
     fields = open_hash(keys, key)
@@ -333,22 +333,22 @@ def parse_hexpire(argv: Argv) -> ExpireFieldsOptions:
 
 @commands.write(
     "HEXPIRE key seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
-    "7.4.0 fast frees: RW update",
+    "7.4.0 fast allow_oom: RW update",
     parse_hexpire,
 )
 @commands.write(
     "HPEXPIRE key milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
-    "7.4.0 fast frees: RW update",
+    "7.4.0 fast allow_oom: RW update",
     parse_hexpire,
 )
 @commands.write(
     "HEXPIREAT key unix-seconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
-    "7.4.0 fast frees: RW update",
+    "7.4.0 fast allow_oom: RW update",
     parse_hexpire,
 )
 @commands.write(
     "HPEXPIREAT key unix-milliseconds [NX|XX|GT|LT] FIELDS numfields field [field ...]",
-    "7.4.0 fast frees: RW update",
+    "7.4.0 fast allow_oom: RW update",
     parse_hexpire,
 )
 def hexpire(keys: Keyspace, key: bytes, parsed: ExpireFieldsOptions) -> Reply:
@@ -393,7 +393,7 @@ def _expire_field(
 
 @commands.write(
     "HPERSIST key FIELDS numfields field [field ...]",
-    "7.4.0 fast frees: RW update",
+    "7.4.0 fast allow_oom: RW update",
     parse_field_names,
 )
 def hpersist(keys: Keyspace, key: bytes, names: Argv) -> Reply:
@@ -447,7 +447,7 @@ def httl(keys: Keyspace, key: bytes, argv: Argv, names: Argv) -> Reply:
 
 @commands.write(
     "HGETDEL key FIELDS numfields field [field ...]",
-    "8.0.0 fast frees: RW access delete",
+    "8.0.0 fast allow_oom: RW access delete",
     parse_field_names,
 )
 def hgetdel(keys: Keyspace, key: bytes, names: Argv) -> Reply:
@@ -508,7 +508,7 @@ def parse_hgetex(argv: Argv) -> GetFieldsOptions:
 
 @commands.write(
     "HGETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST] FIELDS numfields field [field ...]",
-    "8.0.0 fast frees: RW access update",
+    "8.0.0 fast allow_oom: RW access update",
     parse_hgetex,
 )
 def hgetex(keys: Keyspace, key: bytes, parsed: GetFieldsOptions) -> Reply:

@@ -205,7 +205,7 @@ def parse_lrem(argv: Argv) -> int:
     return parse_int(argv[2])
 
 
-@commands.write("LREM key count element", "1.0.0 frees: RW delete", parse_lrem)
+@commands.write("LREM key count element", "1.0.0 allow_oom: RW delete", parse_lrem)
 def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     """Removes elements with this value, from the tail if count is negative. Returns how many."""
     elements = _open_list(keys, key)
@@ -215,7 +215,7 @@ def lrem(keys: Keyspace, key: bytes, element: bytes, limit: int) -> Reply:
     return count
 
 
-@commands.write("LTRIM key start stop", "1.0.0 frees: RW delete", parse_range)
+@commands.write("LTRIM key start stop", "1.0.0 allow_oom: RW delete", parse_range)
 def ltrim(keys: Keyspace, key: bytes, indexes: tuple[int, int]) -> Reply:
     """Keeps only the elements from start to stop."""
     elements = _open_list(keys, key)
@@ -254,8 +254,8 @@ def parse_pop(argv: Argv) -> int | None:
     return parse_pop_count(argv)
 
 
-@commands.write("LPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop)
-@commands.write("RPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop)
+@commands.write("LPOP key [count]", "1.0.0 fast allow_oom simple: RW access delete", parse_pop)
+@commands.write("RPOP key [count]", "1.0.0 fast allow_oom simple: RW access delete", parse_pop)
 def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     """Removes the first element, or several, and returns them.
 
@@ -271,10 +271,10 @@ def pop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
 
 
 @commands.write(
-    "BLPOP key [key ...] timeout", "2.0.0 frees noscript: RW access delete", check=check_timeout
+    "BLPOP key [key ...] timeout", "2.0.0 allow_oom noscript: RW access delete", check=check_timeout
 )
 @commands.write(
-    "BRPOP key [key ...] timeout", "2.0.0 frees noscript: RW access delete", check=check_timeout
+    "BRPOP key [key ...] timeout", "2.0.0 allow_oom noscript: RW access delete", check=check_timeout
 )
 def bpop(keys: Keyspace, argv: Argv) -> Reply:
     """Like LPOP, from the first list that is not empty. Waits up to timeout seconds for an element; 0: no
@@ -302,12 +302,12 @@ def parse_blmpop(argv: Argv) -> MultiPop:
 
 @commands.write(
     "LMPOP numkeys key [key ...] LEFT|RIGHT [COUNT count]",
-    "7.0.0 frees: RW access delete",
+    "7.0.0 allow_oom: RW access delete",
     parse_lmpop,
 )
 @commands.write(
     "BLMPOP timeout numkeys key [key ...] LEFT|RIGHT [COUNT count]",
-    "7.0.0 frees: RW access delete",
+    "7.0.0 allow_oom: RW access delete",
     parse_blmpop,
 )
 def lmpop(keys: Keyspace, options: MultiPop) -> Reply:

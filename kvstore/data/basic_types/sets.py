@@ -125,7 +125,7 @@ def sadd(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     return count
 
 
-@commands.write("SREM key member [member ...]", "1.0.0 fast frees: RW delete")
+@commands.write("SREM key member [member ...]", "1.0.0 fast allow_oom: RW delete")
 def srem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Removes members. Returns how many existed."""
     members = _open_set(keys, key)
@@ -135,7 +135,9 @@ def srem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     return count
 
 
-@commands.write("SMOVE source destination member", "1.0.0 fast frees: RW access delete, RW insert")
+@commands.write(
+    "SMOVE source destination member", "1.0.0 fast allow_oom: RW access delete, RW insert"
+)
 def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> Reply:
     """Moves a member to another set. Returns 1, or 0 if it does not exist."""
     members = _open_set(keys, source)
@@ -151,7 +153,9 @@ def smove(keys: Keyspace, source: bytes, destination: bytes, member: bytes) -> R
     return 1
 
 
-@commands.write("SPOP key [count]", "1.0.0 fast frees plain: RW access delete", parse_pop_count)
+@commands.write(
+    "SPOP key [count]", "1.0.0 fast allow_oom simple: RW access delete", parse_pop_count
+)
 def spop(keys: Keyspace, key: bytes, count: int | None) -> Reply:
     """Removes one random member, or several, and returns them."""
     members = _open_set(keys, key)

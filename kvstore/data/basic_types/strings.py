@@ -234,7 +234,7 @@ def _build_set_options(flags: set[bytes], values: dict[bytes, bytes], command: b
 @commands.write(
     "SET key value [NX|XX|IFEQ old|IFNE old|IFDEQ digest|IFDNE digest] [GET] "
     "[EX s|PX ms|EXAT s|PXAT ms|KEEPTTL]",
-    "1.0.0 plain",
+    "1.0.0 simple",
     parse_set,
     acks_before_apply=_set_always_replies_ok,
     level_of=_cluster_level_for_set,
@@ -275,8 +275,8 @@ def parse_setex(argv: Argv) -> Expiry:
     return parse_positive_expiry(argv[2], name, name)
 
 
-@commands.write("SETEX key seconds value", "2.0.0 blind: OW update", parse_setex)
-@commands.write("PSETEX key milliseconds value", "2.6.0 blind: OW update", parse_setex)
+@commands.write("SETEX key seconds value", "2.0.0 ack_before_apply: OW update", parse_setex)
+@commands.write("PSETEX key milliseconds value", "2.6.0 ack_before_apply: OW update", parse_setex)
 def setex(keys: Keyspace, key: bytes, value: bytes, expiry: Expiry) -> Reply:
     """Sets a key with an expiry in seconds.
 
@@ -336,7 +336,9 @@ def parse_key_values(argv: Argv) -> Argv:
     return argv[1:]
 
 
-@commands.write("MSET key value [key value ...]", "1.0.1 blind: OW update", parse_key_values)
+@commands.write(
+    "MSET key value [key value ...]", "1.0.1 ack_before_apply: OW update", parse_key_values
+)
 def mset(keys: Keyspace, args: Argv) -> Reply:
     """Sets several keys at once."""
     for key, value in zip(args[::2], args[1::2], strict=True):
@@ -404,7 +406,7 @@ def getset(keys: Keyspace, key: bytes, value: bytes) -> Reply:
     return old_value
 
 
-@commands.write("GETDEL key", "6.2.0 fast frees: RW access delete")
+@commands.write("GETDEL key", "6.2.0 fast allow_oom: RW access delete")
 def getdel(keys: Keyspace, key: bytes) -> Reply:
     """Deletes a key. Returns its value."""
     old_value = string_reply(keys, keys.get(key))
@@ -430,7 +432,7 @@ def _cluster_level_for_delex(argv: Argv) -> int:
 
 @commands.write(
     "DELEX key [IFEQ value|IFNE value|IFDEQ digest|IFDNE digest]",
-    "8.4.0 fast frees: RW delete",
+    "8.4.0 fast allow_oom: RW delete",
     parse_delex,
     level_of=_cluster_level_for_delex,
 )
@@ -454,7 +456,7 @@ def _delete_if(keys: Keyspace, key: bytes, value: Value | None, condition: Condi
     return 1
 
 
-@commands.write("DELIFEQ key value", "9.0.0 fast frees: RM delete", level=CONDITIONS_LEVEL)
+@commands.write("DELIFEQ key value", "9.0.0 fast allow_oom: RM delete", level=CONDITIONS_LEVEL)
 def delifeq(keys: Keyspace, key: bytes, value: bytes) -> Reply:
     """The same as DELEX key IFEQ value, in Valkey's spelling."""
     return _delete_if(keys, key, keys.get(key), Condition(b"IFEQ", value))
@@ -477,7 +479,7 @@ def parse_getex(argv: Argv) -> tuple[bytes, bytes] | None:
 
 @commands.write(
     "GETEX key [EX s|PX ms|EXAT s|PXAT ms|PERSIST]",
-    "6.2.0 fast frees plain",
+    "6.2.0 fast allow_oom simple",
     parse_getex,
     has_absolute_expiry=lambda argv: len(argv) == 4 and argv[2].upper().endswith(b"AT"),
     level=4,
@@ -542,8 +544,8 @@ def parse_increment(argv: Argv) -> int:
     return -amount
 
 
-@commands.write("INCR key", "1.0.0 fast plain", parse_increment)
-@commands.write("DECR key", "1.0.0 fast plain", parse_increment)
+@commands.write("INCR key", "1.0.0 fast simple", parse_increment)
+@commands.write("DECR key", "1.0.0 fast simple", parse_increment)
 @commands.write("INCRBY key increment", "1.0.0 fast numbers", parse_increment)
 @commands.write("DECRBY key decrement", "1.0.0 fast numbers", parse_increment)
 def increment(keys: Keyspace, key: bytes, amount: int) -> Reply:

@@ -81,7 +81,7 @@ def _parse_ids_clause(argv: Argv, at: int, not_positive: str, too_few: str) -> A
 
 @commands.write(
     "XDELEX key [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
-    "8.2.0 fast frees: RW delete",
+    "8.2.0 fast allow_oom: RW delete",
     parse_xdelex,
 )
 def xdelex(keys: Keyspace, key: bytes, parsed: DeleteArgs) -> Reply:
@@ -94,7 +94,7 @@ def xdelex(keys: Keyspace, key: bytes, parsed: DeleteArgs) -> Reply:
 
 @commands.write(
     "XACKDEL key group [KEEPREF|DELREF|ACKED] IDS numids id [id ...]",
-    "8.2.0 fast frees: RW update delete",
+    "8.2.0 fast allow_oom: RW update delete",
     parse_xackdel,
 )
 def xackdel(keys: Keyspace, key: bytes, group: bytes, parsed: DeleteArgs) -> Reply:
@@ -187,7 +187,7 @@ def parse_xnack(argv: Argv) -> NackOptions:
 
 @commands.write(
     "XNACK key group SILENT|FAIL|FATAL IDS numids id [id ...] [RETRYCOUNT count] [FORCE]",
-    "8.8.0 fast frees: RW update",
+    "8.8.0 fast allow_oom: RW update",
     parse_xnack,
 )
 def xnack(keys: Keyspace, key: bytes, group: bytes, options: NackOptions) -> Reply:

@@ -256,7 +256,7 @@ def _parse_xreadgroup_start_id(text: bytes) -> int:
 @commands.write(
     "XREADGROUP GROUP group consumer [COUNT count] [BLOCK timeout-ms] [CLAIM idle-ms] [NOACK] "
     "STREAMS key [key ...] id [id ...]",
-    "5.0.0 frees: RO access",
+    "5.0.0 allow_oom: RO access",
     parse_xreadgroup,
     more_keys=xread_keys,
     wait_ms=block_ms,
@@ -376,7 +376,7 @@ def parse_xack(argv: Argv) -> list[int]:
     return [*map(parse_id, argv[3:])]
 
 
-@commands.write("XACK key group id [id ...]", "5.0.0 fast frees numbers: RW update", parse_xack)
+@commands.write("XACK key group id [id ...]", "5.0.0 fast allow_oom numbers: RW update", parse_xack)
 def xack(keys: Keyspace, key: bytes, group: bytes, entry_ids: list[int]) -> Reply:
     """Marks entries as processed by a group. Returns how many."""
     stream = Stream(keys, key)
@@ -515,7 +515,7 @@ def _parse_claim_option(argv: Argv, at: int, options: ClaimOptions) -> int:
 @commands.write(
     "XCLAIM key group consumer idle-ms id [id ...] [IDLE idle-ms] [TIME unix-milliseconds] "
     "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID id]",
-    "5.0.0 fast frees: RW update",
+    "5.0.0 fast allow_oom: RW update",
     parse_xclaim,
 )
 def xclaim(
@@ -619,7 +619,7 @@ def parse_xautoclaim(argv: Argv) -> tuple[int, int, ClaimOptions]:
 
 @commands.write(
     "XAUTOCLAIM key group consumer idle-ms start [COUNT count] [JUSTID]",
-    "6.2.0 fast frees: RW delete",
+    "6.2.0 fast allow_oom: RW delete",
     parse_xautoclaim,
 )
 def xautoclaim(

@@ -265,7 +265,7 @@ def parse_xtrim(argv: Argv) -> TrimOptions:
 
 @commands.write(
     "XTRIM key MAXLEN|MINID <[=] threshold|~ threshold [LIMIT limit]> [KEEPREF|DELREF|ACKED]",
-    "5.0.0 frees: RW delete",
+    "5.0.0 allow_oom: RW delete",
     parse_xtrim,
     level_of=lambda argv: parse_xtrim(argv).level,
 )
@@ -286,7 +286,7 @@ def parse_xdel(argv: Argv) -> list[int]:
     return [*map(parse_id, argv[2:])]
 
 
-@commands.write("XDEL key id [id ...]", "5.0.0 fast frees: RW delete", parse_xdel)
+@commands.write("XDEL key id [id ...]", "5.0.0 fast allow_oom: RW delete", parse_xdel)
 def xdel(keys: Keyspace, key: bytes, entry_ids: list[int]) -> Reply:
     """Removes entries. Returns how many existed."""
     stream = Stream(keys, key)

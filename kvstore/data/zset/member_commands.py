@@ -207,7 +207,7 @@ def zadd(keys: Keyspace, key: bytes, addition: ZaddArgs) -> Reply:
 _ENDS: Final = (b"MIN", b"MAX")
 
 
-@commands.write("ZREM key member [member ...]", "1.2.0 fast frees: RW delete")
+@commands.write("ZREM key member [member ...]", "1.2.0 fast allow_oom: RW delete")
 def zrem(keys: Keyspace, key: bytes, names: Argv) -> Reply:
     """Removes members. Returns how many existed."""
     members = open_sorted_set(keys, key)
@@ -229,8 +229,12 @@ def _pop(keys: Keyspace, key: bytes, end: bytes, count: int) -> Pairs:
     return with_scores(popped if end == b"MIN" else popped[::-1])
 
 
-@commands.write("ZPOPMIN key [count]", "5.0.0 fast frees plain: RW access delete", parse_pop_count)
-@commands.write("ZPOPMAX key [count]", "5.0.0 fast frees plain: RW access delete", parse_pop_count)
+@commands.write(
+    "ZPOPMIN key [count]", "5.0.0 fast allow_oom simple: RW access delete", parse_pop_count
+)
+@commands.write(
+    "ZPOPMAX key [count]", "5.0.0 fast allow_oom simple: RW access delete", parse_pop_count
+)
 def zpop(keys: Keyspace, key: bytes, argv: Argv, count: int | None) -> Reply:
     """Removes the member with the lowest score, or several, and returns them.
 
@@ -264,12 +268,12 @@ def parse_bzmpop(argv: Argv) -> MultiPop:
 
 @commands.write(
     "ZMPOP numkeys key [key ...] MIN|MAX [COUNT count]",
-    "7.0.0 frees: RW access delete",
+    "7.0.0 allow_oom: RW access delete",
     parse_zmpop,
 )
 @commands.write(
     "BZMPOP timeout numkeys key [key ...] MIN|MAX [COUNT count]",
-    "7.0.0 frees: RW access delete",
+    "7.0.0 allow_oom: RW access delete",
     parse_bzmpop,
 )
 def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
@@ -283,12 +287,12 @@ def zmpop(keys: Keyspace, pop: MultiPop) -> Reply:
 
 @commands.write(
     "BZPOPMIN key [key ...] timeout",
-    "5.0.0 fast frees noscript: RW access delete",
+    "5.0.0 fast allow_oom noscript: RW access delete",
     check=check_timeout,
 )
 @commands.write(
     "BZPOPMAX key [key ...] timeout",
-    "5.0.0 fast frees noscript: RW access delete",
+    "5.0.0 fast allow_oom noscript: RW access delete",
     check=check_timeout,
 )
 def bzpop(keys: Keyspace, argv: Argv) -> Reply:

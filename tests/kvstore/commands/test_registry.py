@@ -132,7 +132,7 @@ def test_lookup_when_internal_then_unknown() -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "blind"),
+    ("line", "acks"),
     [
         ("SET k v", True),
         ("set k v ex 10", True),
@@ -151,9 +151,9 @@ def test_lookup_when_internal_then_unknown() -> None:
         ("GET k", False),
     ],
 )
-def test_ack_before_apply_when_reply_may_depend_on_state_then_false(line: str, blind: bool) -> None:
+def test_ack_before_apply_when_reply_may_depend_on_state_then_false(line: str, acks: bool) -> None:
     """Only a write that answers OK whatever there is may be answered before it is applied."""
-    assert can_ack_before_apply(to_argv(line)) is blind
+    assert can_ack_before_apply(to_argv(line)) is acks
 
 
 # ---- Arguments ---------------------------------------------------------------------------------
