@@ -206,7 +206,7 @@ class RaftNode:
 
     # ---- Hooks for an application with many clients ----------------------------------------------
 
-    def call_each_turn(self, call: Callable[[], float | None]) -> None:
+    def call_each_iteration(self, call: Callable[[], float | None]) -> None:
         """Have the event loop run ``call`` in each iteration, to propose accumulated writes.
 
         It returns the most seconds until it must be called again, or None.

@@ -213,11 +213,11 @@ def crc16_slot(key: bytes) -> int:
 # ---- HELP --------------------------------------------------------------------------------------
 
 
-def help_entries(language: Literal["resp", "lines"]) -> dict[str, tuple[str, str]]:
+def help_entries(wire_protocol: Literal["resp", "lines"]) -> dict[str, tuple[str, str]]:
     """Usage and summary of each command of this protocol, by name."""
-    other = "lines" if language == "resp" else "resp"
+    other = "lines" if wire_protocol == "resp" else "resp"
     return {
-        spec.name: spec.line_help if language == "lines" else (spec.usage, spec.summary)
+        spec.name: spec.line_help if wire_protocol == "lines" else (spec.usage, spec.summary)
         for spec in TABLE
         if other not in spec.flags
     }

@@ -38,7 +38,7 @@ class RequestParser(Parser):
 
     def __init__(self, request_bytes_max: int) -> None:
         super().__init__()
-        self.language: ClientProtocol | None = None  # None: too little has come to tell
+        self.wire_protocol: ClientProtocol | None = None  # None: too little has come to tell
         self.is_paused = False  # rule 4: answer the items, then call ``take`` again
         self._is_authenticated = True
         self._authenticated_bytes_max = request_bytes_max
@@ -113,13 +113,13 @@ class RequestParser(Parser):
         line_bytes_max = min(LINE_BYTES_MAX, self._request_bytes_max)
         is_short = len(line) <= line_bytes_max
         if buffer[:1] == b"*" or (newline and is_short and _is_inline_resp(line)):
-            self.language = "resp"
+            self.wire_protocol = "resp"
         elif newline or not is_short:
-            self.language = "lines"
+            self.wire_protocol = "lines"
         else:
             self._bytes_needed, self._line_bytes_max = 0, line_bytes_max
             return None
-        scanner_type = RequestScanner if self.language == "resp" else LineScanner
+        scanner_type = RequestScanner if self.wire_protocol == "resp" else LineScanner
         self._scanner = scanner_type(self._request_bytes_max, self._advice)
         return self._scanner
 
@@ -130,7 +130,7 @@ class RequestParser(Parser):
         middle of one. ``SET balance 1000`` may have been meant as ``SET balance 1000000``, and
         nothing tells the two cases apart. So such a line may only read.
         """
-        if self.broken or self.language == "resp" or not self._buffer:
+        if self.broken or self.wire_protocol == "resp" or not self._buffer:
             return []
         self.feed(b"\n")
         return [

@@ -647,7 +647,7 @@ _CLUSTER: Final = SubcommandTable(
 
 def _cluster(client: Client, argv: Argv) -> Reply:
     """CLUSTER. Without a subcommand, or in the plain-text protocol, it is this store's own command."""
-    if len(argv) == 1 or client.language == "lines":
+    if len(argv) == 1 or client.wire_protocol == "lines":
         return admin_commands.cluster(client, argv)
     return _CLUSTER(client, argv)
 

@@ -22,7 +22,9 @@ def follow(client: Client, argv: Argv) -> Reply:
     """FOLLOW. The reply is a push, like the changes."""
     if client.watcher is not None:
         raise BadRequestError("this connection follows keys already: open another, or say RESET")
-    form = MessageFormat.LINES if client.language == "lines" else MessageFormat(client.protocol)
+    form = (
+        MessageFormat.LINES if client.wire_protocol == "lines" else MessageFormat(client.protocol)
+    )
     start_watching(client, *create_watcher(client, *_parse_follow(argv), form))
     return None
 

@@ -49,7 +49,7 @@ class _Token(NamedTuple):
 def once(client: Client, argv: Argv) -> Reply:
     """Run a subcommand. A valid BATCH or RESUME does not get here, nor does one that is a write."""
     subcommand = argv[1].upper()
-    if client.parser is None or client.language != "resp":
+    if client.parser is None or client.wire_protocol != "resp":
         raise BadRequestError("ONCE needs a connection in Redis' protocol")
     if handler := _SUBCOMMANDS.get(subcommand):
         return handler(client, argv)

@@ -39,7 +39,7 @@ def run_in_worker(
 
     ``submit`` replaces ``Service.run_scripts``. Raises KVError or RaftError.
     """
-    if client.language == "lines":
+    if client.wire_protocol == "lines":
         raise BadRequestError(SCRIPTS_NEED_RESP)
     done: SimpleQueue[tuple[Outcome, int]] = SimpleQueue()
     who = client.socket.address, client.name

@@ -51,7 +51,9 @@ def time_(client: Client, argv: Argv) -> Reply:
 
 def _visible_commands(client: Client) -> list[CommandSpec]:
     """Return the specs of the commands available in this client's protocol."""
-    return [registry.COMMANDS[name] for name in registry.help_entries(client.language or "resp")]
+    return [
+        registry.COMMANDS[name] for name in registry.help_entries(client.wire_protocol or "resp")
+    ]
 
 
 def _requested_names(client: Client, argv: Argv) -> list[str]:
@@ -225,7 +227,7 @@ def command(client: Client, argv: Argv) -> Reply:
 
 def help_(client: Client, argv: Argv) -> Reply:
     wanted = {arg.upper().decode(errors="replace") for arg in argv[1:]}
-    rows = registry.help_entries(client.language or "resp")
+    rows = registry.help_entries(client.wire_protocol or "resp")
     return {
         usage.encode(): summary.encode()
         for name, (usage, summary) in rows.items()

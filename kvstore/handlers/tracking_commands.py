@@ -98,7 +98,7 @@ _TARGET_QUERY: Final = ClusterQuery("TARGET", _accept_local_target)
 
 def _check_mode(client: Client, mode: TrackingMode) -> None:
     """Raise an error if the options conflict with each other or with the client's current mode."""
-    if client.language == "lines":
+    if client.wire_protocol == "lines":
         raise BadRequestError("CLIENT TRACKING needs Redis' protocol: use redis-cli")
     if mode.prefixes and not mode.broadcasts:
         raise BadRequestError("PREFIX option requires BCAST mode to be enabled")

@@ -47,7 +47,9 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
     service = client.service
     follows_redirects = _follows_redirects(client) or spec.name == "ONCE"
     # Plain-text clients need the real primary.
-    status = service.node.status() if client.language == "lines" else advertised_status(service)
+    status = (
+        service.node.status() if client.wire_protocol == "lines" else advertised_status(service)
+    )
     if (primary := status.leader) is None:
         reason = f"{NO_DATA_AT_WITNESS}, and {raft_problem_text(status) or 'no primary is known'}"
         return NoPrimaryError(reason) if follows_redirects else BadRequestError(reason)
@@ -57,4 +59,4 @@ def rejection(client: Client, spec: CommandSpec, argv: Argv) -> KVError | None:
 
 def _follows_redirects(client: Client) -> bool:
     """Whether the client handles MOVED and CLUSTERDOWN. Others get a human-readable error."""
-    return client.language == "lines" or client.is_cluster_aware
+    return client.wire_protocol == "lines" or client.is_cluster_aware

@@ -354,7 +354,7 @@ class UnjoinedNodeListener:
         try:
             data = sock.recv(RECEIVE_BYTES)
             parser.feed(data)
-            answers = b"".join(self._answer(item, parser.language) for item in parser.take())
+            answers = b"".join(self._answer(item, parser.wire_protocol) for item in parser.take())
             return sock.send(answers) == len(answers) and bool(data) and not parser.broken
         except OSError:
             return False

@@ -54,7 +54,7 @@ def check_request(client: Client, item: ParsedRequest) -> CommandSpec | KVError:
                 client.service.store.databases.check(number)
     except KVError as error:
         return error
-    if "script" in spec.flags and client.language == "lines":
+    if "script" in spec.flags and client.wire_protocol == "lines":
         return BadRequestError(SCRIPTS_NEED_RESP)
     if not client.is_unrestricted and (
         refusal := client.service.access.permission_error(client, spec, item)
@@ -77,8 +77,8 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
     """Return why a valid, authorized request can't run now: migration, cluster level, memory or disk."""
     service = client.service
     store = service.store
-    if (moved_away := store.migrated_error) and spec.flags & _REDIRECTED_FLAGS:
-        return moved_away
+    if (migrated_error := store.migrated_error) and spec.flags & _REDIRECTED_FLAGS:
+        return migrated_error
     is_write = "write" in spec.flags
     # A read that older members don't know can enter the log inside a transaction.
     if not (is_write or "script" in spec.flags or spec.level > 1):
@@ -94,8 +94,8 @@ def check_availability(client: Client, spec: CommandSpec, argv: Argv) -> KVError
         and (service.node.is_leader or client.is_served_by_any_node)
     )
     if takes_writes and (rejection := service.write_rejection()):
-        acting = registry.lookup(registry.unwrap_session(argv))
-        return None if "allow_oom" in acting.flags else rejection
+        inner_spec = registry.lookup(registry.unwrap_session(argv))
+        return None if "allow_oom" in inner_spec.flags else rejection
     return None
 
 

@@ -284,9 +284,9 @@ def _can_run_on_loop(request: Request) -> bool:
     match request.kind:
         case "wait":  # a tracking client may get invalidations while it is blocked
             is_short = len(request.argvs[0]) <= BLOCKING_ARGS_MAX
-            return is_short and client.language == "resp" and client.cache is None
+            return is_short and client.wire_protocol == "resp" and client.cache is None
         case "script":
-            return client.language == "resp"
+            return client.wire_protocol == "resp"
         case "read":
             return not client.allows_stale_reads and all(
                 spec.is_brief_read or spec.name == "WATCH"

@@ -332,11 +332,11 @@ class Connection:
     def _send(self, replies: Encoded) -> None:
         chunks = replies if isinstance(replies, ChunkedBytes) else (replies,)
         self._activity.sent_bytes += sum(map(len, chunks))
-        sock, outbox = self._reply_socket, self.client.output_buffer
-        if outbox is None:
+        sock, output_buffer = self._reply_socket, self.client.output_buffer
+        if output_buffer is None:
             self._await_client(self._service.replies.send, sock, replies, self._disconnect)
         else:
-            self._await_client(outbox.send, replies, sock.receive_now)
+            self._await_client(output_buffer.send, replies, sock.receive_now)
 
     def _await_client(self, transfer: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call a function that blocks until the client sends or reads."""
@@ -372,7 +372,7 @@ class Connection:
         self._add_items(self._parser.take())
 
     def _add_items(self, items: list[ParsedRequest]) -> None:
-        self.client.language = self._parser.language
+        self.client.wire_protocol = self._parser.wire_protocol
         if (session := self.client.session_mode) is not None:
             items = session.take(self.client, items)
             if self._parser.broken:  # its error is the last reply, after those before it
@@ -551,7 +551,7 @@ class Connection:
         client, commands = self.client, request.sent_commands()
         results = request_stats.replies_of(request)
         is_complete = len(results) == len(commands)
-        is_resp = client.language == "resp"
+        is_resp = client.wire_protocol == "resp"
         if (
             is_complete
             and is_resp
@@ -560,7 +560,7 @@ class Connection:
             return data
         self.executor.runner.reset_pipeline_timeout()  # the remaining commands get a fresh timeout
         replies = self.executor.encode_results(commands, results)
-        limit_bytes = TEXT_REPLY_BYTES_MAX if client.language == "lines" else REPLIES_BYTES_MAX
+        limit_bytes = TEXT_REPLY_BYTES_MAX if client.wire_protocol == "lines" else REPLIES_BYTES_MAX
         if self.items and (refusal := _first_refusal(results)):
             self.executor.runner.refuse_rest_of_pipeline(refusal)
         elif is_complete and sum(reply_size_bytes(reply) for reply, _ in results) <= limit_bytes:
@@ -570,12 +570,12 @@ class Connection:
 
     def send_batch_reply(self, data: bytes) -> None:
         """Send encoded replies without blocking, and finish the batch."""
-        cache, outbox = self.client.cache, self.client.output_buffer
+        cache, output_buffer = self.client.cache, self.client.output_buffer
         if cache is not None:
             data += self._service.feeds.tracking.take_messages(cache)
         try:
             # Nothing is added to the output buffer before ``stop_holding_invalidations``.
-            is_free = outbox is None or outbox.is_empty
+            is_free = output_buffer is None or output_buffer.is_empty
             count = send_nonblocking(self._sock, data) if is_free else 0
             self._record_sent(count)
             self._activity.sent_bytes += count

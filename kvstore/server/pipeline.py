@@ -160,9 +160,8 @@ class _RequestBuilder:
             if self._count < len(self._items):
                 self._next_spec = self._admit(self._count)
         is_end = is_last and self._count == len(self._items)
-        if not (
-            self._segments or self._included_count
-        ):  # only reads, possibly followed by local commands
+        if not (self._segments or self._included_count):
+            # Only reads, possibly followed by local commands.
             self._included_count = (*self._kinds, "call").index("call")
         elif is_end and not self._has_long and "call" not in self._kinds[self._included_count :]:
             # Include trailing reads, which saves them a round trip.
@@ -345,4 +344,4 @@ def _may_inline_transactions(client: Client) -> bool:
     # first command.
     is_free = not client.watched.versions and client.queue is None
     is_here = client.service.node.is_leader or client.is_served_by_any_node
-    return client.language == "resp" and is_free and is_here
+    return client.wire_protocol == "resp" and is_free and is_here

@@ -45,7 +45,7 @@ class ClientReader:
         self._new_logins: list[Connection] = []
         # The logins of earlier iterations, with their deadlines, oldest first.
         self._waiting_logins: deque[tuple[float, list[Connection]]] = deque()
-        service.node.call_each_turn(self._on_iteration)
+        service.node.call_each_iteration(self._on_iteration)
 
     # ---- Any thread ----
 

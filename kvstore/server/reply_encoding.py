@@ -70,7 +70,7 @@ def encode(client: Client, argv: Argv, reply: Reply, revision: int = 0) -> bytes
         reply = error_for_client(client, reply)
         if client.session_mode is not None:
             reply = _end_batch_if_resumable(client, reply)
-    if client.language == "lines":
+    if client.wire_protocol == "lines":
         return text_protocol.encode_reply(argv, reply, revision)
     slot = _hash_slot(argv) if isinstance(reply, NotPrimaryError) else 0
     return resp.encode_reply(reply, client.protocol, slot)
@@ -97,7 +97,7 @@ def encode_all(client: Client, answered: Iterable[tuple[Argv, Result]]) -> Itera
     for argv, (reply, revision) in answered:
         if type(reply) in _SMALL or reply_size_bytes(reply) <= REPLIES_BYTES_MAX:
             yield encode(client, argv, reply, revision)
-        elif client.language == "lines":
+        elif client.wire_protocol == "lines":
             with _LARGE_LINE:
                 line = encode(client, argv, reply, revision)
             yield line

@@ -109,7 +109,7 @@ class Request:
             and type(self) is Request
             and not self.tags  # its session may refuse it
             # A plain-text reply has the revision, which is known only once the write is applied.
-            and self.client.language != "lines"
+            and self.client.wire_protocol != "lines"
             # A tracking client gets the invalidation for its own write with the reply.
             and self.client.cache is None
             and all(map(can_ack_before_apply, self.argvs))
@@ -134,7 +134,7 @@ class Request:
         """Return the commands of a read-only request, which bypass the log."""
         return (
             self.argvs
-            if self.client.language != "lines"
+            if self.client.wire_protocol != "lines"
             else [*map(_rewrite_get_as_gets, self.argvs)]
         )
 
@@ -214,7 +214,7 @@ class MixedPipeline(Request):
         rest = iter(super().enveloped_commands())
         for kind, group in self._groups:
             parts = [*islice(rest, len(group))]
-            if kind == "read" and self.client.language == "lines":
+            if kind == "read" and self.client.wire_protocol == "lines":
                 parts = [(envelope, _rewrite_get_as_gets(argv)) for envelope, argv in parts]
             if kind == "write":
                 writes += parts

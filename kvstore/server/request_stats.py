@@ -49,8 +49,8 @@ def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
 _SUCCESS_TYPES: Final[frozenset[type]] = frozenset((bytes, int, list, SimpleString, type(None)))
 # Commands that ``argv[0]`` alone identifies, in their common spellings.
 _SIMPLE_COMMAND_NAMES: Final = frozenset(
-    word
-    for word, row in registry.SPECS_BY_NAME.items()
+    name
+    for name, row in registry.SPECS_BY_NAME.items()
     if not row.subcommands and row.name != "SESSION"
 )
 _ERROR: Final = re.compile(rb"-(?:([A-Za-z0-9_-]{1,30}) )?")  # the error code in a script's reply
@@ -121,8 +121,8 @@ def _record_slow_path_requests(service: Service, requests: Sequence[Request]) ->
         elif request.kind == "read":
             reads_count += len(request.results)
     counts = Counter(names) if len(names) > 1 else dict.fromkeys(names, 1)  # twice as fast for one
-    for word, count in counts.items():
-        service.statistics.record_success(registry.command_name(word), count)
+    for name, count in counts.items():
+        service.statistics.record_success(registry.command_name(name), count)
     _record_key_access(service.machine.key_access, requests)
     return reads_count, writes_count
 
@@ -156,9 +156,9 @@ def _count_results(request: Request, names: list[bytes]) -> None:
         is_success = type(reply) in _SUCCESS_TYPES
         if type(reply) is EncodedReply:
             is_success = not reply.data.startswith(b"-")
-        word = argv[0] if argv[0] in _SIMPLE_COMMAND_NAMES else registry.unwrap_session(argv)[0]
-        if is_success and word in _SIMPLE_COMMAND_NAMES:
-            names.append(word)
+        name = argv[0] if argv[0] in _SIMPLE_COMMAND_NAMES else registry.unwrap_session(argv)[0]
+        if is_success and name in _SIMPLE_COMMAND_NAMES:
+            names.append(name)
         elif result is not NOT_DONE:
             _count_reply(request.client, _stats_name(argv), reply)
     if request.frame and results:

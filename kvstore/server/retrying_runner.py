@@ -186,7 +186,7 @@ class RequestRunner:
             return NoPrimaryError("clients are paused, and this node is closing its connections")
         # An operator may have killed the connection meanwhile to cancel this command.
         # And a Redis client that has closed it may have sent the command again.
-        has_given_up = client.language == "resp" and client.socket.has_peer_closed()
+        has_given_up = client.wire_protocol == "resp" and client.socket.has_peer_closed()
         if is_ending or has_given_up or not client.socket.sleep_while_connected(0):
             client.close_after_reply = True
             return NoPrimaryError("the connection has ended during a pause")

@@ -77,7 +77,7 @@ class Client:
         self.acl_revision = service.store.acl_revision
         self.began_s = time.monotonic()
         # RESP or plain text; None before the first request.
-        self.language: ClientProtocol | None = None
+        self.wire_protocol: ClientProtocol | None = None
         self.name = b""
         self.protocol = 2  # the version of RESP
         self.is_cluster_aware = False  # it has sent CLUSTER, as cluster clients do
@@ -140,12 +140,14 @@ class Client:
     @property
     def is_served_by_any_node(self) -> bool:
         """Whether this node serves it even as a secondary. Plain-text clients need the primary."""
-        return self.language != "lines" and self.service.serves_as_secondary
+        return self.wire_protocol != "lines" and self.service.serves_as_secondary
 
     @property
     def may_be_served_by_any_node(self) -> bool:
         """Like ``is_served_by_any_node``, but also true while a starting node does not know yet."""
-        return self.is_served_by_any_node or (self.language != "lines" and self.service.is_starting)
+        return self.is_served_by_any_node or (
+            self.wire_protocol != "lines" and self.service.is_starting
+        )
 
     @property
     def is_blocked(self) -> bool:

@@ -180,7 +180,7 @@ class Driver:
             self.loop.poll_now()
         # What follows serves every ``wake`` so far, or returns 0 for it.
         self.loop.cancel_scheduled_iteration()
-        # Continues in the callback that the application gave to ``RaftNode.call_each_turn``.
+        # Continues in the callback that the application gave to ``RaftNode.call_each_iteration``.
         application_s = self.on_propose()
         if self._run_callbacks():
             # They may have left work for ``on_propose``, and ``wake`` does nothing on this thread.

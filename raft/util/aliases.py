@@ -94,7 +94,11 @@ RENAMED: Final[Mapping[str, str]] = {
     "without_state": "encode_position_only",
 }
 # Of RaftNode.
-NODE_MEMBERS: Final = {"outdate": "reject_older_than", "stands_still": "halt_reason"}
+NODE_MEMBERS: Final = {
+    "call_each_turn": "call_each_iteration",
+    "outdate": "reject_older_than",
+    "stands_still": "halt_reason",
+}
 NODE_KEYWORDS: Final = {
     "acl_index": "admitted_index",
     "basis": "admitted_index",

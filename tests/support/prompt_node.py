@@ -107,7 +107,7 @@ class PromptNode(RaftNode):
         self.may_go_on.wait()
         pending.finish()
 
-    def call_each_turn(self, call: Callable[[], float | None]) -> None:
+    def call_each_iteration(self, call: Callable[[], float | None]) -> None:
 
         def iteration() -> float | None:
             while self._soon:

@@ -84,7 +84,7 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
         """Return a ``Client`` logged in with the request's credentials. Raises HttpError."""
         host, port = self.client_address[:2]
         client = Client(self.service, self.connection, f"{host}:{port}")
-        client.language = "lines"
+        client.wire_protocol = "lines"
         if self.server.settings.tls_auth_clients and not client.socket.has_certificate:
             text = "this page needs a client certificate (--tls-auth-clients yes)"
             raise HttpError(HTTPStatus.FORBIDDEN, text)

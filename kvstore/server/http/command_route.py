@@ -54,7 +54,7 @@ def handle(request: BaseHttpHandler, query: str) -> None:
 def prepare_client(client: Client, query: str) -> None:
     """Set up a client for the commands of the status page, in ``database=``. Raises HttpError."""
     client.is_readonly = True  # so a secondary's page can show keys as well
-    client.language = "resp"  # which has values as they are stored
+    client.wire_protocol = "resp"  # which has values as they are stored
     number = dict(parse_qsl(query)).get("database", "0").encode()
     if number == b"0":
         return

@@ -419,11 +419,11 @@ def test_protocol_when_first_byte_is_no_star_then_plain_text_permanently() -> No
     parser.feed(b"PING\n*1\r\n")
 
     assert parser.take() == [[b"PING"], [b"*1"]]
-    assert parser.language == "lines"
+    assert parser.wire_protocol == "lines"
 
 
 @pytest.mark.parametrize(
-    ("begin", "language"),
+    ("begin", "wire_protocol"),
     [
         (b"PING\r\n", "resp"),
         (b"PING\r\nGET k\r\n", "resp"),
@@ -442,7 +442,9 @@ def test_protocol_when_first_byte_is_no_star_then_plain_text_permanently() -> No
         (b"AUTH secret\r", None),
     ],
 )
-def test_protocol_when_a_health_check_begins_then_resp(begin: bytes, language: str | None) -> None:
+def test_protocol_when_a_health_check_begins_then_resp(
+    begin: bytes, wire_protocol: str | None
+) -> None:
     """HAProxy and redis-benchmark send inline requests, and expect ``+OK`` and ``+PONG``."""
     for chunks in ([begin], split_into_chunks(begin, 1)):
         parser = RequestParser(MEBIBYTE)
@@ -451,9 +453,9 @@ def test_protocol_when_a_health_check_begins_then_resp(begin: bytes, language: s
             parser.feed(chunk)
             taken += parser.take()
 
-        assert parser.language == language
-        assert parser.has_partial is (language is None)
-        assert bool(taken) is (language is not None)
+        assert parser.wire_protocol == wire_protocol
+        assert parser.has_partial is (wire_protocol is None)
+        assert bool(taken) is (wire_protocol is not None)
 
 
 def test_protocol_when_a_password_never_ends_then_refused() -> None:

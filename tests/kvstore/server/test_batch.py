@@ -34,7 +34,7 @@ class HoldingNode(PromptNode):
         self.holds = False
         self.then_refuses = 0  # proposals after those
 
-    def call_each_turn(self, call: Callable[[], float | None]) -> None:
+    def call_each_iteration(self, call: Callable[[], float | None]) -> None:
         def turn() -> float | None:
             if self.held and not self.holds:
                 while self.held:
@@ -42,7 +42,7 @@ class HoldingNode(PromptNode):
                 self.refusals = self.then_refuses
             return call()
 
-        super().call_each_turn(turn)
+        super().call_each_iteration(turn)
 
     def propose_later(
         self, commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any

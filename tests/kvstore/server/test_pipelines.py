@@ -206,7 +206,7 @@ def test_many_requests_that_go_one_by_one_then_the_others_are_not_copied_for_eac
     """A pipeline of 100,000 PINGs took 11 s."""
     with socket.socket() as unused:
         client = Client(server.service, unused, "a client")
-        client.language, client.user, client.replies_to_skip = "resp", default_user(), muted
+        client.wire_protocol, client.user, client.replies_to_skip = "resp", default_user(), muted
         items = _Counted([[b"PING"]] * 1000)
 
         assert join_encoded(Executor(client).execute(items)) == reply * 1000
@@ -299,9 +299,9 @@ def test_pipeline_when_the_node_stops_reading_from_its_client_then_all_of_it_is_
         assert replies.read() == b"".join(b":%d\r\n+PONG\r\n" % n for n in range(1, 21))
 
 
-@pytest.mark.parametrize("language", ["lines", "resp"])
+@pytest.mark.parametrize("wire_protocol", ["lines", "resp"])
 def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, language: str
+    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch, wire_protocol: str
 ) -> None:
     """``nc`` would wait for ever after a QUIT that is refused. And SELECT must not be left out."""
     agree_on(node.store, PROGRAM.level)
@@ -309,17 +309,21 @@ def test_requests_about_the_node_are_answered_after_one_that_found_no_primary(
     monkeypatch.setattr("kvstore.server.retrying_runner.PRIMARY_WAIT_S", -1.0)
     lines = ["SET a 1", "PING", "STATUS", "SELECT 3", "MULTI", "DISCARD", "CLUSTER", "HELP", "QUIT"]
     with socket.create_connection(server.socket.getsockname(), WAIT_TIMEOUT_S) as client:
-        sent = requests(*lines) if language == "resp" else [f"{line}\n".encode() for line in lines]
+        sent = (
+            requests(*lines)
+            if wire_protocol == "resp"
+            else [f"{line}\n".encode() for line in lines]
+        )
         client.sendall(b"".join(sent))
         with client.makefile("rb") as replies:
             answers = replies.read()  # the connection ends
 
-    refusal = b"NO_PRIMARY" if language == "lines" else b"-LOADING"
+    refusal = b"NO_PRIMARY" if wire_protocol == "lines" else b"-LOADING"
     assert answers.count(refusal) == 1
     assert answers.find(refusal) < 50
     assert b"PONG" in answers
     assert answers.count(b"member_id") >= 2
-    assert answers.endswith(b'"OK"}\n' if language == "lines" else b"+OK\r\n")
+    assert answers.endswith(b'"OK"}\n' if wire_protocol == "lines" else b"+OK\r\n")
 
 
 def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_than_reads(
@@ -433,7 +437,7 @@ def clients(server: TCPServer) -> Iterator[list[tuple[Connection, socket.socket]
         ours, theirs = socket.socketpair()
         theirs.settimeout(WAIT_TIMEOUT_S)
         connection = Connection(ours, "a test", server.service, server.reader, Mock(), Mock())
-        connection.state, connection.client.language = ConnectionState.IDLE, "resp"
+        connection.state, connection.client.wire_protocol = ConnectionState.IDLE, "resp"
         connection.client.user = default_user()
         made.append((connection, theirs))
     yield made

@@ -132,9 +132,9 @@ def test_callback_when_it_runs_after_the_hook_then_the_loop_does_not_sleep(trio:
 
     def iterate_with_a_late_callback() -> float | None:
         node.loop.on_iteration = node.driver.run_iteration
-        node.call_each_turn(lambda: node.call_soon(lambda: None))
+        node.call_each_iteration(lambda: node.call_soon(lambda: None))
         timeout_s = node.driver.run_iteration()
-        node.call_each_turn(lambda: None)
+        node.call_each_iteration(lambda: None)
         timeouts_s.put(timeout_s)
         return timeout_s
 
