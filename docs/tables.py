@@ -9,9 +9,11 @@ from __future__ import annotations
 import re
 import subprocess
 from collections.abc import Iterable, Sequence
+from itertools import filterfalse
 from pathlib import Path
 from typing import Final
 
+from kvstore.cli.manual_files import is_redirect
 from kvstore.commands.registry import COMMANDS
 from kvstore.settings.config import GROUPS
 
@@ -135,7 +137,7 @@ def _commands_tables() -> str:
 def _decisions_table() -> str:
     """The ADRs, each with its title, and its state unless that is "accepted"."""
     rows = []
-    for path in sorted(DOCS.glob("adr/*.md")):
+    for path in filterfalse(is_redirect, sorted(DOCS.glob("adr/*.md"))):
         found = re.match(r"# (\d+)\. (.+)\n\nState: (.+)\n", path.read_text(encoding="utf-8"))
         assert found, f"{path.name} begins with neither its number and title nor its state"
         number, title, state = found.groups()

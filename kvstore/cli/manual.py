@@ -86,11 +86,12 @@ def show_manual(arguments: Sequence[str]) -> None:
 
 
 def _find_page(typed: str) -> str | None:
-    """The page with this path or name, also in the singular. An ADR's number is enough: ``adr/0001``."""
+    """The page with this path or name, also in the singular. Of an ADR, only the number counts."""
     name = _page_name(typed)
     spellings = (name, f"{name}s", name.replace("-", "_"))
+    adr_prefix = f"{name.partition('-')[0]}-"
     for page in pages():
-        if page in spellings or (name.startswith("adr/") and page.startswith(f"{name}-")):
+        if page in spellings or (name.startswith("adr/") and page.startswith(adr_prefix)):
             return page
     return None
 

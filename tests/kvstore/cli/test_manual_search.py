@@ -18,6 +18,7 @@ PAGES = {
         "## Disk size\n\nEnough.\n"
     ),
     "docs/LOCKS.md": "# Locks\n",
+    "docs/adr/0001-former.md": "Moved to [Names](0001-names.md).\n",
     "docs/adr/0001-names.md": "# Names\n",
     "deploy/alerts.yml": "# not a heading\ngroups:\n",
     "deploy/password": "secret",
@@ -53,6 +54,7 @@ def test_manual_alone_lists_the_pages(show) -> None:
         *((name, "docs/FROM_REDIS.md") for name in ("from-redis", "docs/FROM_REDIS.md")),
         ("lock", "docs/LOCKS.md"),
         ("adr/0001", "docs/adr/0001-names.md"),
+        ("adr/0001-former", "docs/adr/0001-names.md"),
         ("../deploy/alerts.yml", "deploy/alerts.yml"),
     ],
 )
