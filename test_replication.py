@@ -306,7 +306,7 @@ class TestFailoverAtOnce(ClusterTestCase):
 
         self.cluster.primary(among=self.secondaries)
 
-    def test_primary_that_is_told_to_stop_is_replaced_at_once(self) -> None:
+    def test_primary_that_is_asked_to_stop_is_replaced_at_once(self) -> None:
         process = self.cluster.process(self.primary)
         assert process is not None
 

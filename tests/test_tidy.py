@@ -331,6 +331,7 @@ def _lines_with(pattern: re.Pattern[str], texts: Sequence[Path]) -> list[str]:
 
 # Terms of the past, with the standard term for each. Released names that use one are in RELEASED.
 RETIRED: Final = {
+    "agreement": "cluster level",
     "basis": "read version",
     "blind": "ack before apply",
     "chance": "rng",
@@ -341,39 +342,84 @@ RETIRED: Final = {
     "heir": "transfer target",
     "hurried": "urgent",
     "intake": "buffer",
+    "keeper": "history or snapshotter",
     "lobby": "bootstrap listener",
     "look": "check, poll or read",
     "milestones": "latency trace",
     "moment": "execution context or timestamp",
+    "outbox": "output buffer",
     "parcel": "message",
     "patience": "timeout",
     "road": "request path",
     "room": "disk space",
+    "said": "text or output",
     "shortage": "disk space alarm",
     "signposts": "routing",
     "stranger": "unauthenticated peer",
+    "told": "reported",
     "upkeep": "cron",
     "visitor": "client",
     "words": "arguments",
 }
-RELEASED: Final = {"StrangerError", "stranger", "words"}
+RELEASED: Final = {
+    *("StrangerError", "stranger", "words", "patience_s"),
+    *("change_keeper", "set_change_keeper", "keeper"),
+}
 
 
-def test_no_class_function_or_module_has_a_retired_term_in_its_name() -> None:
+@cache
+def _definitions(path: Path) -> set[tuple[str, type[ast.AST]]]:
+    """The names of a module's classes, functions, parameters, variables and attributes, with the kind."""
+    found: set[tuple[str, type[ast.AST]]] = set()
+    for node in ast.walk(_tree(path)):
+        match node:
+            case (
+                ast.Name(id=name, ctx=ast.Store())
+                | ast.Attribute(attr=name, ctx=ast.Store())
+                | ast.arg(arg=name)
+                | ast.FunctionDef(name=name)
+                | ast.AsyncFunctionDef(name=name)
+                | ast.ClassDef(name=name)
+            ):
+                found.add((name, type(node)))
+    return found
+
+
+@pytest.mark.slow
+def test_no_name_has_a_retired_term() -> None:
     """The glossary in the architecture guide has the terms that remain our own."""
-    names = [(_name(path), path.stem) for path in SOURCES] + [
-        (f"{_name(path)}:{node.lineno}", node.name)
-        for path in SOURCES
-        for node in ast.walk(_tree(path))
-        if isinstance(node, ast.FunctionDef | ast.ClassDef) and node.name not in RELEASED
-    ]
-
     assert not [
-        f"{where}: {name}: say '{RETIRED[term]}'"
-        for where, name in names
+        f"{_name(path)}: {name}: say '{RETIRED[term]}'"
+        for path in SOURCES
+        for name in {path.stem, *(name for name, _ in _definitions(path))}
+        if name not in RELEASED
         for term in re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().split("_")
         if term in RETIRED
     ]
+
+
+@pytest.mark.slow
+def test_no_attribute_is_named_after_an_unrelated_function() -> None:
+    """A global replace does that: ``self._find_files_named`` once held TLS files."""
+    everywhere = set().union(*map(_definitions, SOURCES))
+    # Short names, predicates and callbacks are shared by coincidence.
+    distinctive = re.compile(r"_(?!is_|has_|may_|on_|next_)[a-z]+(_[a-z]+){2,}")
+
+    assert not [
+        f"{_name(path)}: {name}"
+        for path in SOURCES
+        for name, kind in _definitions(path)
+        if kind is ast.Attribute and distinctive.fullmatch(name)
+        if (name, ast.FunctionDef) in everywhere
+    ]
+
+
+def test_no_ruler_is_broken_and_no_comment_is_stranded() -> None:
+    """A formatter splits a statement to make room for its comment. Put that above the statement."""
+    broken_ruler = r"# ----.* -+ -+$"
+    stranded = r"^\s*[])}][^#]{0,40}  # (?!type:|noqa|fmt:)"
+
+    assert not _lines_with(re.compile(f"{broken_ruler}|{stranded}"), SOURCES)
 
 
 def test_no_module_imports_pickle() -> None:
@@ -564,6 +610,27 @@ def test_comments_name_modules_that_exist() -> None:
     ]
 
     assert unknown == []
+
+
+@pytest.mark.slow
+def test_comments_name_members_that_exist() -> None:
+    """``Class.member`` is defined in a module that has the class, or one of its bases."""
+    members: dict[str, set[str]] = {}
+    bases: dict[str, set[str]] = {}
+    for path in SOURCES:
+        names = {name for name, _ in _definitions(path)}
+        for node in _tree(path).body:
+            if isinstance(node, ast.ClassDef):
+                members.setdefault(node.name, set()).update(names)
+                bases.setdefault(node.name, set()).update(map(ast.unparse, node.bases))
+
+    assert not [
+        f"{_name(path)}: {owner}.{member}"
+        for path in SOURCES
+        for owner, member in re.findall(r"``([A-Z]\w+)\.(\w+)", path.read_text())
+        if owner in members
+        if not any(member in members.get(each, ()) for each in (owner, *bases[owner]))
+    ]
 
 
 def test_pages_name_files_that_exist() -> None:

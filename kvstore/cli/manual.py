@@ -32,7 +32,7 @@ _SECONDARY: Final = re.compile(
 _FOR_USERS: Final = "Test your application"  # a section of such a page
 _SECONDARY_WEIGHT: Final = 0.3
 _HEADING_WEIGHT: Final = 3.0
-_STOP_WORDS: Final = frozenset(
+_STOPWORDS: Final = frozenset(
     "a an and are can do does how i in is it my of the to use what when which with".split()  # noqa: SIM905
 )
 OTHER_SECTIONS_MAX: Final = 6
@@ -148,7 +148,7 @@ def search(query: str, page_names: Sequence[str]) -> list[Section]:
     in the heading and for sections that have all words.
     """
     tokens = _tokens(query)
-    stems = {_stem(token) for token in set(tokens) - _STOP_WORDS or tokens}
+    stems = {_stem(token) for token in set(tokens) - _STOPWORDS or tokens}
     candidates = [section for page in page_names for section in sections(page)]
     texts = {section: [*map(_stem, _tokens(section.text))] for section in candidates}
     mean_length = sum(map(len, texts.values())) / len(texts)

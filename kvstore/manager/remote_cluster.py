@@ -172,7 +172,9 @@ class ClusterOperator:
         while True:
             status = self.status().with_flaws(committed)
             committed = status.committed
-            text = " ".join([*(f"{flaw}." for flaw in status.flaws), str(health_summary(status))])
+            text = " ".join(
+                [*(f"{problem}." for problem in status.flaws), str(health_summary(status))]
+            )
             if text != last_text:
                 report(text)
             last_text = text

@@ -81,7 +81,7 @@ def _advice(status: ClusterStatus) -> list[str]:
     if not status.healthy:
         return [f"What to do: {outage_section(status)}"]
     if status.degraded:
-        if any(manual_links.SPLIT_BRAIN_SECTION in flaw for flaw in status.flaws):
+        if any(manual_links.SPLIT_BRAIN_SECTION in problem for problem in status.flaws):
             return [f"What to do: {manual_links.SPLIT_BRAIN}"]
         is_down = any(node.problem and not node.overloaded for node in status.nodes)
         return [f"What to do: {manual_links.DEAD_NODE if is_down else manual_links.MESSAGES}"]
@@ -96,7 +96,7 @@ def outage_section(status: ClusterStatus) -> str:
 
 def _status_hints(status: ClusterStatus) -> list[str]:
     """Hints for a person besides the numbers, a sentence each."""
-    remarks = [f"{flaw}." for flaw in status.flaws]
+    remarks = [f"{problem}." for problem in status.flaws]
     unmanaged = [n.node_id for n in status.nodes if n.managed and n.role and n.pid is None]
     if status.stranger:
         remarks.append(f"{status.stranger}.")
@@ -187,7 +187,7 @@ def _style(node: NodeReport, status: ClusterStatus) -> str:
         return _DOUBTFUL if node.is_unreachable_learner else _BAD
     if node.node_id == status.primary:
         return f"bold {_GOOD}"
-    is_named = any(flaw.startswith(f"{node.node_id} ") for flaw in status.flaws)
+    is_named = any(problem.startswith(f"{node.node_id} ") for problem in status.flaws)
     return _DOUBTFUL if is_named else ""
 
 

@@ -52,9 +52,8 @@ class Ticker:
                 leader_id = self._core.leader_id
                 driver.leader_changed.wait(self._sleep_s_locked())
                 if self._core.leader_id != leader_id:
-                    last_s = (
-                        driver.clock.now_s()
-                    )  # the time before counts for nothing that begins now
+                    # The time that has passed counts for nothing that begins now.
+                    last_s = driver.clock.now_s()
             driver.loop.replace_thread_if_blocked()
             now_s = driver.clock.now_s()
             # A pause of the process (SIGSTOP, suspend) counts as one heartbeat interval at most:
