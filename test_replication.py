@@ -71,7 +71,7 @@ class ClusterTestCase(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls) -> None:
-        cls.cluster = cls.enterClassContext(Cluster(*cls.server_args))
+        cls.cluster = cls.enterClassContext(Cluster(*cls.server_args, forks=False))
 
     def setUp(self) -> None:
         self.addCleanup(self.show_logs, self.cluster)

@@ -21,6 +21,7 @@ from kvstore.client.login import Login
 from kvstore.manager.node_client import use_login
 from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
+from tests.support.node_forks import fork_server_pids
 from tests.support.times import TimeRecorder
 
 # Nodes that compile their source at each start would take twice as long.
@@ -37,7 +38,7 @@ GRACE_S = 60.0
 
 
 def _processes(marker: str) -> set[psutil.Process]:
-    """Our running children, and all processes with ``marker`` on their command lines.
+    """Our running children but the fork servers, and all processes with ``marker`` on their command lines.
 
     Nodes outlive their manager, so they may not be our children. But they have a data directory in
     pytest's temporary directory, which is the marker.
@@ -47,7 +48,7 @@ def _processes(marker: str) -> set[psutil.Process]:
     for process in psutil.process_iter(["cmdline"]):
         if any(marker in word for word in process.info["cmdline"] or ()):
             found.add(process)
-    return {p for p in found if p != own and _runs(p)}
+    return {p for p in found if p.pid not in {own.pid, *fork_server_pids()} and _runs(p)}
 
 
 def _runs(process: psutil.Process) -> bool:

@@ -35,6 +35,7 @@ from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
 from tests.raft.support.waits import WAIT_TIMEOUT_S as WAIT_TIMEOUT_S
 from tests.raft.support.waits import eventually as eventually
+from tests.support.node_forks import spawn_node
 
 T = TypeVar("T")
 # A reply of the plain-text protocol, as a test reads it.
@@ -190,8 +191,12 @@ class Cluster:
         nodes: int = 3,
         witness: bool = False,
         server_script: Path = SERVER_SCRIPT,
+        forks: bool = True,
     ) -> None:
-        """With ``witness`` the last node is one."""
+        """With ``witness`` the last node is one.
+
+        Tests of the start itself, or of a node's memory, turn off ``forks``: see ``node_forks.py``.
+        """
         self.directory = Path(tempfile.mkdtemp(prefix="kv-cluster-"))
         self.manager = ClusterManager(
             nodes,
@@ -199,6 +204,7 @@ class Cluster:
             self.directory / "data",
             server_args,
             witness=witness,
+            spawn=spawn_node if forks else psutil.Popen,
             server_script=server_script,
             start_timeout_s=WAIT_TIMEOUT_S,
             stop_timeout_s=WAIT_TIMEOUT_S,

@@ -213,7 +213,7 @@ def test_forty_clients_that_read_no_large_reply_take_little_memory_and_stop_nobo
     stack: ExitStack,
 ) -> None:
     """Forty copies of the value would take over a GiB. A client that reads gets all of its reply."""
-    cluster = stack.enter_context(Cluster(*SHORT_TIMERS, nodes=1))
+    cluster = stack.enter_context(Cluster(*SHORT_TIMERS, nodes=1, forks=False))
     process = cluster.process("node1")
     assert process is not None
     small, reader = (stack.enter_context(cluster.resp("node1")) for _ in range(2))

@@ -54,7 +54,7 @@ Start = Callable[..., SingleNode]
 def single() -> Iterator[Cluster]:
     """One node that leads itself, with a small limit for requests."""
     limit = ("--max-request-bytes", str(REQUEST_BYTES_MAX))
-    with Cluster(*SHORT_TIMERS, *limit, nodes=1) as cluster:
+    with Cluster(*SHORT_TIMERS, *limit, nodes=1, forks=False) as cluster:
         yield cluster
 
 

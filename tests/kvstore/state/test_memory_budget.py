@@ -112,7 +112,7 @@ def test_memory_of_host_when_a_group_has_less_is_the_least(
 @pytest.mark.parametrize("value_bytes", [100, 100_000])
 def test_max_memory_when_a_node_is_full_bounds_the_process(value_bytes: int) -> None:
     """A container a third larger than --max-memory holds a full node, also after a restart."""
-    with Cluster("--max-memory", "96mb", nodes=1) as cluster:
+    with Cluster("--max-memory", "96mb", nodes=1, forks=False) as cluster:
         fill(cluster, value_bytes)
         peak_mib = peak_memory_mib(cluster)
         cluster.kill("node1")
@@ -135,7 +135,7 @@ def test_max_memory_when_many_clients_write_large_values_bounds_every_node() -> 
                 assert connection.ask("SET", rng.randbytes(8), values[: rng.choice(sizes)]) == "OK"
 
     flags = "--max-memory", f"{limit_mib}MiB", "--max-memory-policy", "allkeys-lru"
-    with Cluster(*flags) as cluster, ThreadPoolExecutor(32) as pool:
+    with Cluster(*flags, forks=False) as cluster, ThreadPoolExecutor(32) as pool:
         primary, secondary = cluster.primary(), cluster.secondaries()[0]
         sessions, large = range(20_000, 200_000), range(len(values), len(values) + 1)
         loads = (primary, 30, sessions), (secondary, 25, sessions), (primary, 1, large)

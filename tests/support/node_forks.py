@@ -1,0 +1,114 @@
+"""Starts nodes as forks of a process that has imported the server, which is most of a start.
+
+Rule 1: only today's server is forked. Another program gets a new Python, and so does a node whose
+test has set a limit or one of ``_STARTUP_VARIABLES``, or whose system lacks Linux' ``/proc``.
+Rule 2: each node id has its own fork server. The nodes of a cluster then hash strings differently,
+so a result that depends on the order of a set still splits their states.
+Rule 3: a fork has a node's command line, by which the manager knows it.
+
+The fork server is ``node_fork_server.py``.
+"""
+
+from __future__ import annotations
+
+import atexit
+import json
+import os
+import resource
+import subprocess
+import sys
+import threading
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from kvstore.manager.local_node_registry import node_environment
+from kvstore.manager.manager import SERVER_SCRIPT
+
+COMMAND_BYTES_MAX: Final = 2000
+_PROGRAM: Final = Path(__file__).with_name("node_fork_server.py")
+# The prefixes of what Python, the loader, C's library and the server read while they start.
+_STARTUP_VARIABLES: Final = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "KV_")
+
+
+def _inherited(environ: Mapping[str, str]) -> object:
+    """What a new process gets from this one, and a fork would get too late."""
+    limits = resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS
+    variables = {
+        name: text for name, text in environ.items() if name.startswith(_STARTUP_VARIABLES)
+    }
+    variables.pop("PYTHONDONTWRITEBYTECODE", None)  # as ``tests/conftest.py`` does
+    return variables, [*map(resource.getrlimit, limits)]
+
+
+_AT_FIRST: Final = _inherited(node_environment())
+
+
+class _ForkServer:
+    """The handle to one fork server. Any thread may use it."""
+
+    def __init__(self, environ: Mapping[str, str]) -> None:
+        self.process = subprocess.Popen(
+            # The blanks make room for the command lines of its forks.
+            [sys.executable, "-P", _PROGRAM, SERVER_SCRIPT, " " * COMMAND_BYTES_MAX],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env=environ,
+            text=True,
+            start_new_session=True,
+        )
+        self._lock = threading.Lock()  # guards the pipes
+        atexit.register(self.process.communicate, "\n")
+
+    def call(self, *request: object) -> Any:
+        assert self.process.stdin and self.process.stdout
+        with self._lock:
+            self.process.stdin.write(json.dumps(request) + "\n")
+            self.process.stdin.flush()
+            reply = self.process.stdout.readline()
+        assert reply, "the fork server has died: see stderr for the reason"
+        return json.loads(reply)
+
+
+class ForkedNode(psutil.Process):
+    """What the manager needs of a ``psutil.Popen``."""
+
+    def __init__(self, server: _ForkServer, pid: int) -> None:
+        super().__init__(pid)
+        self._server = server
+        self._exit_status: int | None = None
+
+    def poll(self) -> int | None:
+        """The exit status; None while it runs."""
+        if self._exit_status is None:
+            self._exit_status = self._server.call("poll", self.pid)
+        return self._exit_status
+
+
+_servers: Final[dict[str, _ForkServer]] = {}  # by the flag with the node's id
+_servers_lock: Final = threading.Lock()
+
+
+def fork_server_pids() -> set[int]:
+    """The fork servers of this process. They run until it exits."""
+    return {server.process.pid for server in list(_servers.values())}
+
+
+def spawn_node(command: Sequence[str], **options: Any) -> ForkedNode | psutil.Popen:
+    """A ``spawn`` for ``ClusterManager``."""
+    can_fork = (
+        [*command[:2]] == [sys.executable, str(SERVER_SCRIPT)]
+        and _inherited(options["env"]) == _AT_FIRST
+        and len(os.fsencode(" ".join(command))) < COMMAND_BYTES_MAX
+        and Path("/proc/self/stat").exists()
+    )
+    if not can_fork:
+        return psutil.Popen(command, **options)
+    name = next(flag for flag in command if flag.startswith("--node-id="))
+    with _servers_lock:
+        if name not in _servers:
+            _servers[name] = _ForkServer(options["env"])
+    server, log = _servers[name], os.path.abspath(options["stdout"].name)
+    return ForkedNode(server, server.call("fork", command, options["env"], os.getcwd(), log))

@@ -1,0 +1,70 @@
+"""A forked node can't be told from one that was started anew."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+
+import psutil
+import pytest
+
+from kvstore.manager.manager import SERVER_SCRIPT
+from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.node_fork_server import OF_ONE_PROCESS
+from tests.support.node_forks import ForkedNode, fork_server_pids
+from tests.support.program import ROOT
+
+pytestmark = pytest.mark.cluster
+
+CONSTANTS = """
+import json, sys, kv_store_server
+print(json.dumps({
+    f"{module} {name}": hex(value) if isinstance(value, int) else repr(value)
+    for module in sys.modules if module.startswith(("kv", "raft"))
+    for name, value in vars(sys.modules[module]).items() if isinstance(value, (str, bytes, int, float))
+}))
+"""
+
+
+def run_id(cluster: Cluster, node_id: str) -> bytes:
+    with cluster.resp(node_id) as client:
+        return client.ask("INFO", "server").partition(b"run_id:")[2].split()[0]
+
+
+def test_forks_have_their_own_command_line_session_run_id_and_exit_status() -> None:
+    with Cluster(*SHORT_TIMERS, nodes=2) as cluster:
+        processes = [cluster.process(node_id) for node_id in cluster.node_ids]
+        parents = {process.ppid() for process in processes}
+        assert len(parents & fork_server_pids()) == 2  # each hashes strings in its own way
+        assert processes[1].cmdline()[1:3] == [str(SERVER_SCRIPT), "--node-id=node2"]
+        forked = cluster.manager._processes.find(cluster.node("node2"))
+        assert isinstance(forked, ForkedNode)
+        before = run_id(cluster, "node2")
+
+        cluster.kill("node2")
+        assert forked.poll() == -signal.SIGKILL
+        cluster.heal()
+        assert run_id(cluster, "node2") != before
+
+        forked = cluster.manager._processes.find(cluster.node("node2"))
+        forked.terminate()
+        eventually(lambda: forked.poll() is not None, "it stops")
+        assert forked.poll() == 0
+
+
+def test_node_in_another_environment_is_started_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PYTHONHASHSEED", "70")
+
+    with Cluster(nodes=1) as cluster:
+        assert cluster.process("node1").parent() == psutil.Process()
+
+
+def test_forks_make_up_anew_all_that_differs_between_two_imports_of_the_server() -> None:
+    one, other = (
+        json.loads(subprocess.check_output([sys.executable, "-c", CONSTANTS], cwd=ROOT))
+        for _ in range(2)
+    )
+
+    assert {(*name.split(),) for name in one if one[name] != other[name]} == {*OF_ONE_PROCESS}
