@@ -27,7 +27,7 @@ import struct
 import sys
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
@@ -131,6 +131,7 @@ class Network:
         self._connections: set[_Connection] = set()
         self._refused: frozenset[str] = frozenset()  # nodes that no other reaches, nor they others
         self.broken: list[tuple[float, int]] = []  # connections: when, and the node's port
+        self.delivered_bytes: Counter[Link | None] = Counter()  # in both directions
         self._thread = threading.Thread(target=self._run, name="network", daemon=True)
         self._thread.start()
 
@@ -432,6 +433,7 @@ class Network:
                     self._drop_connection(connection)
                     return wait_s
                 end.waiting_bytes -= sent
+                self.delivered_bytes[connection.link] += sent
                 if sent < len(data):
                     end.waiting[0] = due, data[sent:]
                 else:

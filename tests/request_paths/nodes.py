@@ -50,7 +50,7 @@ class Nodes:
     def __enter__(self) -> Self:
         self.cluster.__enter__()
         self.primary = self.cluster.primary()
-        self.secondary, _ = self.cluster.others(self.primary)
+        self.secondary, self._bystander = self.cluster.others(self.primary)
         self._operators = {node_id: self.cluster.resp(node_id) for node_id in self.cluster.node_ids}
         return self
 
@@ -143,9 +143,22 @@ class Nodes:
             stats = self.info("stats", node_id)
             names = ("total_commands_processed", "total_error_replies")
             found.update({name: int(stats[name]) for name in names})
-            found.update({name: int(stats[name]) for name in ("keyspace_hits", "keyspace_misses")})
             for name, row in self.info("errorstats", node_id).items():
                 found[name] += int(row.removeprefix("count="))
+        return found
+
+    def lookups(self) -> Counter[str]:
+        """The keyspace hits and misses of the cluster, each counted once.
+
+        Every node counts a read that goes through the log. The node that no path leads to has
+        only those, so its figures are what the other two have in common.
+        """
+        self.everywhere("DBSIZE")  # each node has applied all entries
+        found: Counter[str] = Counter()
+        for node_id, sign in ((self.primary, 1), (self.secondary, 1), (self._bystander, -1)):
+            stats = self.info("stats", node_id)
+            for name in ("hits", "misses"):
+                found[name] += sign * int(stats[f"keyspace_{name}"])
         return found
 
     def metrics(self) -> dict[str, float]:

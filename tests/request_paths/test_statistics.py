@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Any
 
 import pytest
 
@@ -12,6 +13,15 @@ from tests.request_paths.nodes import Nodes, fresh, soon
 from tests.request_paths.paths import BasicPath, OpenPath
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
+
+
+def assert_grows_by(
+    wanted: Counter[Any], read: Callable[[], Counter[Any]], before: Counter[Any]
+) -> None:
+    """Wait until the counters have grown that much, and fail if one has grown more."""
+    soon(lambda: wanted <= read() - before, f"{wanted} more than {before}")
+    after = read()
+    assert {name: after[name] - before[name] for name in wanted} == dict(wanted)
 
 
 def test_calls_are_counted_by_command(nodes: Nodes, request_path: BasicPath) -> None:
@@ -23,9 +33,7 @@ def test_calls_are_counted_by_command(nodes: Nodes, request_path: BasicPath) -> 
     before = nodes.calls()
     request_path.write(key)
 
-    soon(lambda: wanted <= nodes.calls() - before, f"{wanted} more than {before}")
-    grown = nodes.calls() - before
-    assert {name: grown[name] for name in wanted} == wanted
+    assert_grows_by(wanted, nodes.calls, before)
 
 
 def test_refused_and_failed_calls_are_counted_by_command(
@@ -40,9 +48,9 @@ def test_refused_and_failed_calls_are_counted_by_command(
     wanted = Counter(
         {(request_path.reads, "rejected_calls"): 1, (request_path.reads, "failed_calls"): 1}
     )
-    soon(lambda: wanted <= nodes.calls() - before, f"{wanted} more than {before}")
-    wanted_stats = Counter(errorstat_WRONGTYPE=1, total_error_replies=2)
-    soon(lambda: wanted_stats <= nodes.stats() - stats, f"{wanted_stats} more than {stats}")
+    assert_grows_by(wanted, nodes.calls, before)
+    assert_grows_by(Counter(errorstat_WRONGTYPE=1), nodes.stats, stats)
+    soon(lambda: (nodes.stats() - stats)["total_error_replies"] >= 2, "both errors are counted")
 
 
 def test_read_that_finds_something_is_a_hit(nodes: Nodes, request_path: BasicPath) -> None:
@@ -50,24 +58,25 @@ def test_read_that_finds_something_is_a_hit(nodes: Nodes, request_path: BasicPat
     request_path.fill(key)
     nodes.ask("DEL", "own:other")  # another path may have left another type
     request_path.fill("own:other")
-    before = nodes.stats()
+    before = nodes.lookups()
     request_path.execute(*request_path.reading(key))
 
     hits = request_path.counted(request_path.reading(key))[request_path.reads]
-    soon(lambda: (nodes.stats() - before)["keyspace_hits"] >= hits, f"{hits} more hits")
+    assert_grows_by(Counter(hits=hits, misses=0), nodes.lookups, before)
 
 
-def test_look_up_by_any_reading_command_is_a_hit_or_a_miss(
+def test_lookup_by_any_reading_command_is_a_hit_or_a_miss(
     nodes: Nodes, request_path: BasicPath
 ) -> None:
     key = fresh()
     nodes.ask("HSET", key, "field", "value")
-    before = nodes.stats()
+    nodes.ask("SET", "own:other", "1")  # some paths read it too
+    before = nodes.lookups()
     request_path.execute("HLEN", key)
     request_path.execute("HLEN", fresh())
 
-    wanted = Counter(keyspace_hits=1, keyspace_misses=1)
-    soon(lambda: wanted <= nodes.stats() - before, f"{wanted} more than {before}")
+    other_hits = 2 * request_path.counted(("HLEN", key))["GET"]
+    assert_grows_by(Counter(hits=1 + other_hits, misses=1), nodes.lookups, before)
 
 
 def test_request_is_counted_and_timed_for_prometheus(nodes: Nodes, request_path: BasicPath) -> None:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import permutations
+from contextlib import closing
+from itertools import pairwise, permutations
 from pathlib import Path
 from typing import cast
 
@@ -30,23 +30,26 @@ TIMERS = ("--heartbeat-interval=0.5", "--election-timeout=3.0-4.0")
 
 
 @pytest.fixture
-def slow_cluster() -> Iterator[ChaosCluster]:
-    network = Network(1)
-    cluster = ChaosCluster(network, *TIMERS, nodes=3)
-    try:
-        cluster.heal()
+def network() -> Iterator[Network]:
+    with closing(Network(1)) as network:
+        yield network
+
+
+@pytest.fixture
+def slow_cluster(network: Network) -> Iterator[ChaosCluster]:
+    with ChaosCluster(network, *TIMERS, nodes=3) as cluster:
         network.change(permutations(cluster.node_ids, 2), SLOW)
         yield cluster
-    finally:
-        cluster.close()
-        network.close()
 
 
 @pytest.mark.parametrize("at", ["the primary", "a secondary", "the only secondary"])
 def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_client(
-    slow_cluster: ChaosCluster, at: str
+    network: Network, slow_cluster: ChaosCluster, at: str
 ) -> None:
-    """If only complete entries counted as contact, the followers would depose leader after leader."""
+    """If only complete entries counted as contact, the followers would depose leader after leader.
+
+    A small write's wait is measured in the bytes that are replicated meanwhile, not in seconds.
+    """
     cluster = slow_cluster
     with TermWatch(cluster) as watch, ThreadPoolExecutor(1) as pool:
         primary = watch.await_primary()
@@ -56,19 +59,20 @@ def test_large_value_over_slow_links_causes_no_election_and_stops_no_other_clien
         asked_node = primary if at == "the primary" else secondary
         large = RespConnection(cluster.address(asked_node), timeout_s=TIMEOUT_S)
         small = cluster.resp(primary)
-        began = time.monotonic()
+
+        def replicated_bytes() -> int:
+            return max(network.delivered_bytes[primary, each] for each in (secondary, third))
+
+        progress = [replicated_bytes()]
         answer = pool.submit(large.ask, "SET", "large", b"x" * VALUE_BYTES)
-        longest_s = 0.0
         while not answer.done():
-            asked = time.monotonic()
             assert small.ask("SET", "small", "1") == "OK"
-            longest_s = max(longest_s, time.monotonic() - asked)
-        took_s = time.monotonic() - began
+            progress.append(replicated_bytes())
 
         assert answer.result() == "OK"
         assert len(watch.primaries) == 1
-        assert took_s > VALUE_BYTES / SLOW.bytes_per_s
-        assert longest_s < took_s / 4
+        assert max(after - before for before, after in pairwise(progress)) < VALUE_BYTES / 4
+        assert replicated_bytes() > VALUE_BYTES, "the value has taken the links that are measured"
     cluster.heal()
     cluster.await_in_sync()
 

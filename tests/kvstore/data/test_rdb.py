@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
+from contextlib import suppress
 from typing import Final
 
 import pytest
@@ -24,6 +26,18 @@ from kvstore.data.rdb.serialization import (
 from tests.support.rdb_values import VALUES
 
 _DECOMPRESSED_BYTES_MAX: Final = 1000  # for what was compressed
+_PEAK_BYTES_MAX: Final = 64 * 1024  # to read a value of some hundred bytes
+
+
+def peak_bytes_to_read(data: bytes) -> int:
+    """The most memory that is allocated until the value is read or refused."""
+    tracemalloc.start()
+    try:
+        with suppress(RdbError):
+            read_value(RdbReader(data, _DECOMPRESSED_BYTES_MAX))
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
 
 
 @pytest.mark.parametrize(("written", "value"), VALUES.items(), ids=lambda v: str(v[0]))
@@ -80,12 +94,16 @@ def test_damaged_value_is_read_or_refused(seed: int) -> None:
         data = bytearray(written)
         for _ in range(rng.randint(1, 4)):
             data[rng.randrange(1, len(data))] = rng.choice((0, 1, 127, 128, 129, 195, 254, 255))
-        try:
-            read_value(
-                RdbReader(bytes(data[: rng.randint(1, 2 * len(data))]), _DECOMPRESSED_BYTES_MAX)
-            )
-        except RdbError:
-            continue
+
+        assert peak_bytes_to_read(bytes(data[: rng.randint(1, 2 * len(data))])) < _PEAK_BYTES_MAX
+
+
+@pytest.mark.parametrize("kind", sorted({written[0] for written in VALUES}))
+@pytest.mark.parametrize("length", ["8000100000", "c3018000100000"], ids=["plain", "compressed"])
+def test_value_that_claims_a_million_elements_or_bytes_allocates_none(
+    kind: int, length: str
+) -> None:
+    assert peak_bytes_to_read(bytes([kind]) + bytes.fromhex(length) + b"\x01a") < _PEAK_BYTES_MAX
 
 
 @pytest.mark.parametrize(

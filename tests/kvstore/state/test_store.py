@@ -669,14 +669,21 @@ def test_read_when_a_key_is_due_needs_a_timestamp(node: Node, line: str, seen: o
     assert node.do(line) == seen
 
 
-@pytest.mark.parametrize("line", ["GET b", "MGET b", "EXISTS b c", "KEYS b*", "DBSIZE", "TTL b"])
-def test_read_when_only_other_keys_are_due_answers(node: Node, line: str) -> None:
+@pytest.mark.parametrize(
+    ("line", "reply"),
+    [
+        *(("GET b", b"1"), ("MGET b", [b"1"]), ("EXISTS b c", 1), ("KEYS b*", [b"b"])),
+        ("DBSIZE", 2),  # as in Redis, an expired key counts until it is deleted
+        ("TTL b", -1),
+    ],
+)
+def test_read_when_only_other_keys_are_due_answers(node: Node, line: str, reply: Reply) -> None:
     """A read waits for no purge that its answer doesn't depend on."""
     node.do("SET b 1")
     node.do("SET a 1 PX 100")
     node.now_ms = NOW + 1000
 
-    node.do(line)
+    assert node.do(line) == reply
 
 
 def test_due_when_keys_are_large_then_one_purge_deletes_few_of_them(node: Node) -> None:
