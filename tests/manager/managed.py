@@ -19,13 +19,6 @@ from tests.support.program import ROOT
 FAKE_NODE = Path(__file__).with_name("fake_node.py")
 
 
-def eventually(condition: Callable[[], object], timeout_s: float = WAIT_TIMEOUT_S) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, "it did not come true in time"
-        time.sleep(0.02)
-
-
 class FakeTimeoutClock:
     """A clock for a manager: its time is up as soon as it waits for ``what``.
 

@@ -13,7 +13,8 @@ import pytest
 
 from cluster_manager import ManagerError, main
 from kvstore.state.store import KeyValueStore
-from tests.manager.managed import Cluster, command, eventually, run
+from tests.manager.managed import Cluster, command, run
+from tests.raft.support.waits import eventually
 from tests.support.states import flush, open_db, snapshot, write_lines
 
 KEYS = 40
@@ -207,7 +208,7 @@ def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data
     monkeypatch.setenv("FAKE_FOUNDLESS", "node1")
     words = ("--action", "restore", "--from", stream, "--force", "--data-dir", cluster.data_dir)
     with subprocess.Popen(command(*words), stdout=subprocess.DEVNULL) as manager:
-        eventually(lambda: len(cluster.argv("node1")) == 2)
+        eventually(lambda: len(cluster.argv("node1")) == 2, "node1 has started again")
         manager.kill()
     monkeypatch.delenv("FAKE_FOUNDLESS")
 

@@ -25,7 +25,8 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.manager.processes import process_start_time
 from kvstore.manager.status import summarize
 from kvstore.settings.config import PEER_PORT_OFFSET, ConfigError
-from tests.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, eventually, run
+from tests.manager.managed import FAKE_NODE, Cluster, FakeTimeoutClock, command, run
+from tests.raft.support.waits import eventually
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.program import ROOT
 
@@ -114,7 +115,7 @@ def namesake(tmp_path: Path) -> Iterator[psutil.Popen]:
     program.symlink_to(Path(sys.executable).resolve())
     code = "import signal; signal.pause()"
     process = psutil.Popen([str(program), "-c", code, "--node-id=node1"])
-    eventually(process.cmdline)  # right after exec the kernel has no command line yet
+    eventually(process.cmdline, "the kernel has its command line, which it lacks right after exec")
     yield process
     process.kill()
     process.wait()
@@ -519,7 +520,7 @@ def test_status_when_nodes_fail_then_reports_the_majority_by_its_exit_status(clu
     argv = ("--action", "status", "--data-dir", cluster.data_dir)
     cluster.begin()
     # On a busy machine a node may answer late.
-    eventually(lambda: cluster.status().failures_tolerated == 1)
+    eventually(lambda: cluster.status().failures_tolerated == 1, "one node may fail")
 
     done = run(*argv, "--json")
     status = json.loads(done.stdout)
@@ -602,7 +603,7 @@ def test_monitor_when_interrupted_then_the_nodes_that_it_restarted_keep_running(
     cluster.kill_node("node1")
     assert any("node1 was restarted with pid" in line for line in lines)
 
-    eventually(lambda: cluster.status().healthy)
+    eventually(lambda: cluster.status().healthy, "it is healthy")
     watching.send_signal(signal.SIGINT)
     stdout, _ = watching.communicate(timeout=WAIT_TIMEOUT_S)
 

@@ -14,7 +14,8 @@ import pytest
 
 from cluster_manager import ManagerError
 from kvstore.manager.node_client import query_node
-from tests.manager.managed import Cluster, FakeTimeoutClock, command, eventually, run
+from tests.manager.managed import Cluster, FakeTimeoutClock, command, run
+from tests.raft.support.waits import eventually
 from tests.support.cluster import WAIT_TIMEOUT_S
 
 pytestmark = pytest.mark.cluster
@@ -127,7 +128,7 @@ def test_restart_when_interrupted_then_the_node_is_not_left_down(cluster: Cluste
     monkeypatch.setenv("FAKE_STUBBORN", "node2")
     cluster.kill_node("node2")
     cluster.start_node("node2")
-    eventually(lambda: cluster.status().failures_tolerated == 1)
+    eventually(lambda: cluster.status().failures_tolerated == 1, "one node may fail")
     restarting = subprocess.Popen(
         command("--action", "restart", "--data-dir", cluster.data_dir),
         stdout=subprocess.PIPE,
@@ -135,13 +136,13 @@ def test_restart_when_interrupted_then_the_node_is_not_left_down(cluster: Cluste
     )
     assert restarting.stdout is not None
     assert restarting.stdout.readline() == b"Restarting node2 (1 of 3)...\n"
-    eventually(lambda: "ignored" in cluster.node("node2").log.read_text())
+    eventually(lambda: "ignored" in cluster.node("node2").log.read_text(), "node2 ignores it")
 
     restarting.send_signal(signal.SIGINT)
     restarting.communicate(timeout=WAIT_TIMEOUT_S)
 
     assert restarting.returncode == 130
-    eventually(lambda: cluster.status().failures_tolerated == 1)
+    eventually(lambda: cluster.status().failures_tolerated == 1, "one node may fail")
     assert len(cluster.argv("node2")) == 3
 
 
@@ -312,7 +313,7 @@ def join_from_elsewhere(cluster: Cluster, address: str) -> None:
     new = path.with_suffix(".test")
     new.write_text(json.dumps(fields))
     new.rename(path)
-    eventually(lambda: "far" in members(cluster))
+    eventually(lambda: "far" in members(cluster), "it is a member")
 
 
 # ---- Removed by someone else ---------------------------------------------------------------------
@@ -321,7 +322,7 @@ def join_from_elsewhere(cluster: Cluster, address: str) -> None:
 def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(cluster: Cluster):
     """After MEMBER REMOVE the node ends by itself, and later starts leave it out."""
     query_node(cluster.node("node1").local_address, "MEMBER REMOVE node3")
-    eventually(lambda: cluster.running() == ["node1", "node2"])
+    eventually(lambda: cluster.running() == ["node1", "node2"], "node3 has exited")
 
     table = run("--action", "status", "--data-dir", cluster.data_dir)
 
@@ -374,7 +375,10 @@ def test_monitor_when_another_manager_adds_a_node_then_watches_it_too(cluster: C
     events = cluster.watch()
 
     assert events[0] == "node4 ended; it is restarted now."
-    eventually(lambda: cluster.status().voters == 4 and cluster.status().failures_tolerated == 1)
+    eventually(
+        lambda: cluster.status().voters == 4 and cluster.status().failures_tolerated == 1,
+        "four nodes vote, and one may fail",
+    )
 
 
 # ---- Replace -------------------------------------------------------------------------------------

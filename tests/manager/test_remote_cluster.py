@@ -17,7 +17,8 @@ from kvstore.client.login import Login
 from kvstore.manager import local_node_registry
 from kvstore.manager.remote_cluster import ClusterOperator
 from kvstore.settings.address import Address
-from tests.manager.managed import Cluster, FakeTimeoutClock, command, eventually, run
+from tests.manager.managed import Cluster, FakeTimeoutClock, command, run
+from tests.raft.support.waits import eventually
 from tests.support.cluster import WAIT_TIMEOUT_S
 
 
@@ -192,7 +193,7 @@ def test_changes_when_endpoints_are_given_then_are_made_from_any_machine(cluster
     assert moved.stdout == "node2 is the primary now, in place of node1.\n"
     assert removed.stdout == "node1 is no longer a member.\n2 nodes tolerate 0 failures.\n"
     assert "there is no node9 in this cluster of node2, node3" in refused.stderr
-    eventually(lambda: cluster.running() == ["node2", "node3"])
+    eventually(lambda: cluster.running() == ["node2", "node3"], "node1 has exited")
 
 
 @pytest.mark.cluster

@@ -10,8 +10,9 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
 from typing import Any, Final, Self
+
+from tests.raft.support.waits import eventually
 
 CHROMIUM: Final = shutil.which("chromium")
 WAIT_TIMEOUT_S: Final = 60.0
@@ -97,9 +98,9 @@ class Browser:
         return found["result"].get("value")
 
     def wait_for(self, condition: str) -> None:
-        """Until an expression of JavaScript is true. Fails after WAIT_TIMEOUT_S."""
-        deadline = time.monotonic() + WAIT_TIMEOUT_S
-        while not self.run(f"Boolean({condition})"):
-            text = self.run("document.body?.innerText")
-            assert time.monotonic() < deadline, f"not in time: {condition}\n{text}"
-            time.sleep(0.02)
+        """Until an expression of JavaScript is true."""
+        eventually(
+            lambda: self.run(f"Boolean({condition})"),
+            condition,
+            explain=lambda: str(self.run("document.body?.innerText")),
+        )

@@ -58,8 +58,9 @@ class Nodes:
         return str(self.status(number).get("trouble") or "")
 
     def eventually(self, condition: Callable[[], object], what: str) -> None:
-        outputs = [process.output for process in self.processes.values()]
-        eventually(condition, what, explain=lambda: "\n".join(outputs))
+        """As the function of this name. A failure also shows the output of the nodes."""
+        running = self.processes.values()
+        eventually(condition, what, explain=lambda: "\n".join(each.output for each in running))
 
     def await_one_cluster(self, voters: int = 3) -> str:
         """Wait until all running nodes are voters of one cluster; returns its id."""

@@ -8,7 +8,6 @@ import os
 import socket
 import struct
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 
@@ -51,6 +50,7 @@ from raft.transport.listener import UNIDENTIFIED_MAX, PeerListener
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import KEEP_IDLE, AddressNotAvailableError, PortTakenError
 from raft.util.clock import REAL_CLOCK
+from tests.raft.support.waits import eventually
 
 CLUSTER, A, B, C = "c1" * 8, "0a" * 8, "0b" * 8, "0c" * 8
 NODE_A, NODE_B = Identity(CLUSTER, A, "node-a"), Identity(CLUSTER, B, "node-b")
@@ -240,16 +240,6 @@ def dial(listener: PeerListener, hello: Hello | None = None) -> socket.socket:
     return sock
 
 
-def wait_until(condition: Callable[[], bool]) -> bool:
-    """Wait for something that no callback announces."""
-    deadline_s = time.monotonic() + DEADLINE_S
-    while not condition():
-        if time.monotonic() > deadline_s:
-            return False
-        time.sleep(0.001)
-    return True
-
-
 def names_of_threads() -> list[str]:
     return [t.name for t in threading.enumerate()]
 
@@ -310,7 +300,7 @@ def test_link_to_a_host_that_can_be_none_goes_on_trying(peers: Peers, heard: Rec
 
     link = peers.link(peers.listener(Recorder()).address[1], heard, connect=connect)
 
-    assert wait_until(lambda: len(tried) > 1)
+    eventually(lambda: len(tried) > 1, "it dials again")
     assert link.last_error
     assert not any(event[0] == "fatal" for event in heard.events)
 
@@ -549,7 +539,7 @@ def test_node_that_lost_its_disk_refuses_and_shows_that_the_old_member_is_dead(
     link.redial_now()
 
     expected = f"is member {C} of cluster {CLUSTER}, not member {B}"
-    assert wait_until(lambda: expected in link.last_error), link.last_error
+    eventually(lambda: expected in link.last_error, expected, explain=lambda: link.last_error)
     assert not link.is_up
     assert reborn.events == []
 
@@ -603,7 +593,7 @@ def test_link_that_breaks_as_soon_as_it_is_up_redials_once_and_then_pauses(
         fake.accept()
 
     fake.listening.settimeout(DEADLINE_S)
-    assert wait_until(lambda: not link.is_up)
+    eventually(lambda: not link.is_up, "the link is down")
     link.redial_now()
     fake.welcome()
     heard.wait_for_event("up", B, times=3)
@@ -624,7 +614,7 @@ def test_link_that_was_connected_to_itself_takes_it_for_a_refusal(
 
     link = peers.link(1, heard, connect=connect)
 
-    assert wait_until(lambda: "refused" in link.last_error)
+    eventually(lambda: "refused" in link.last_error, "it is refused")
     assert made[0].fileno() == -1
 
 

@@ -19,6 +19,7 @@ from raft.transport.handshake import NO_CLUSTER, receive_admin_frame, receive_ha
 from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.transport.tls import Certificates
 from tests.raft.support.certificates import make_certificates
+from tests.raft.support.waits import eventually
 from tests.raft.transport.test_links import (
     CLUSTER,
     NODE_A,
@@ -27,7 +28,6 @@ from tests.raft.transport.test_links import (
     B,
     Peers,
     Recorder,
-    wait_until,
 )
 
 ONE, TWO = b"the first secret of all", b"another secret, which is newer"
@@ -67,9 +67,9 @@ def test_link_when_both_know_a_secret_then_it_is_up(
     link = peers.link(port, here, auth=peer_auth(*caller))
     if is_up:
         here.wait_for_event("up", NODE_B.member_id)
-        assert wait_until(lambda: link.is_up)
+        eventually(lambda: link.is_up, "the link is up")
     else:
-        assert wait_until(lambda: "secret" in link.last_error)
+        eventually(lambda: "secret" in link.last_error, "the secret is refused")
         assert not there.messages
 
 
@@ -78,7 +78,7 @@ def test_caller_when_it_does_not_authenticate_then_it_is_refused(peers: Peers) -
     here, there = Recorder(NODE_A), Recorder(NODE_B)
     port = peers.listener(there, auth=peer_auth(ONE)).address[1]
     link = peers.link(port, here, auth=peer_auth(required=False))
-    assert wait_until(lambda: "does not prove" in link.last_error)
+    eventually(lambda: "does not prove" in link.last_error, "the peer is refused")
 
 
 def test_greeting_when_the_secrets_differ_then_it_fails_if_authentication_is_required() -> None:
@@ -138,7 +138,7 @@ def test_link_when_both_speak_tls_then_it_is_up(peers: Peers, tmp_path: Path) ->
     peers.link(port, here, auth=both)
     here.wait_for_event("up", NODE_B.member_id)
     plain = peers.link(port, here, auth=peer_auth(ONE))
-    assert wait_until(lambda: bool(plain.last_error))
+    eventually(lambda: plain.last_error, "the link fails")
 
 
 def test_query_when_the_sender_knows_the_secret_then_it_is_answered(peers: Peers) -> None:
