@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
-from tests.support.cluster import Cluster
+from kvstore.testing import Cluster
 
 _UNITS: Final = [
     "acl",
@@ -140,7 +140,7 @@ def main(argv: Sequence[str]) -> int:
 def _run(source: Path, unit: str) -> tuple[str, bool]:
     """What the tests of one unit print about a new node, and whether all is well."""
     with Cluster(nodes=1) as cluster:
-        host, port = cluster.address("node1")
+        host, port = cluster.nodes[0].host, cluster.nodes[0].port
         words = [
             "./runtest",
             "--host",

@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from kvstore.server import batch, pipeline
+from kvstore.testing import Cluster
 from tests.differential.pipelines import begin, difference, play
 from tests.differential.servers import Address, our_server, redis_server
-from tests.support.cluster import ENDLESS_TIMERS, Cluster
+from tests.support.cluster import ENDLESS_TIMERS
 
 
 @pytest.fixture
@@ -70,13 +71,14 @@ def test_pipelines_are_answered_as_by_redis(ours: Address, tmp_path: Path) -> No
 def test_pipelines_of_several_clients_are_answered_as_those_of_one(ours: Address) -> None:
     """At the primary, and at the secondaries."""
     clients = range(4)
-    with Cluster(*ENDLESS_TIMERS, "--fsync=no") as cluster, ThreadPoolExecutor(4) as threads:
-        primary = cluster.address(cluster.primary())
+    with Cluster(args=ENDLESS_TIMERS) as cluster, ThreadPoolExecutor(4) as threads:
+        addresses = [(node.host, node.port) for node in cluster.nodes]
+        primary = addresses[cluster.nodes.index(cluster.primary())]
         for seed in range(200, 210):
             begin(ours)
             wanted = [play(ours, seed, client, together=False) for client in clients]
             begin(primary)
-            address = cluster.address(cluster.node_ids[seed % 3])
+            address = addresses[seed % 3]
             found = [*threads.map(partial(play, address, seed, together=True), clients)]
             for client, each in enumerate(zip(wanted, found, strict=True)):
                 assert not (text := difference(seed, client, *each)), text

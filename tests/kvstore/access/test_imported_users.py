@@ -20,10 +20,10 @@ import redis
 from kvstore.commands import registry
 from kvstore.commands.dispatch import validate
 from kvstore.errors import KVError
+from kvstore.testing import Cluster
 from tests.differential.histories import HistoryGenerator
 from tests.dumps.make_dumps import running
 from tests.dumps.test_servers import PROGRAMS
-from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.program import ROOT
 
 pytestmark = [
@@ -105,9 +105,9 @@ def test_users_when_imported_then_they_may_do_what_they_could(program: str, tmp_
     rng = random.Random(1)
     with (
         running(program, tmp_path) as source,
-        Cluster(*SHORT_TIMERS, nodes=1) as cluster,
+        Cluster(nodes=1) as cluster,
         redis.Redis(port=source.address.port, protocol=2) as there,
-        redis.Redis(port=(port := cluster.address("node1").port), protocol=2) as here,
+        redis.Redis(port=(port := cluster.nodes[0].port), protocol=2) as here,
     ):
         arities = command_arities(there)
         subcommands = [name for name in arities if "|" in name]

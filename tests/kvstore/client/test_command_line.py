@@ -14,7 +14,7 @@ from kvstore.client import KVStoreClient, subscription
 from kvstore.client.pool import NodeConnection
 from kvstore.client.repl import interact
 from kvstore.errors import OutcomeUnknownError
-from tests.support.cluster import Cluster
+from kvstore.testing import Cluster
 
 pytestmark = pytest.mark.cluster
 
@@ -27,7 +27,9 @@ def cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def kv(cluster: Cluster, monkeypatch) -> Iterator[KVStoreClient]:
-    with cluster.client() as client:
+    with KVStoreClient(
+        [f"{node.host}:{node.port}" for node in cluster.nodes], timeout_s=30
+    ) as client:
         monkeypatch.setenv("KV_ENDPOINTS", ",".join(client.nodes))
         client.flushall()
         yield client
@@ -174,7 +176,7 @@ def test_idle_subscription_pings_and_hides_the_answer(kv, monkeypatch) -> None:
 def test_death_of_the_primary_ends_a_watch_and_renews_a_subscription(kv, cluster, capsys) -> None:
     def typed() -> Iterator[str]:
         yield from ("WATCH n", "MULTI")
-        cluster.kill(cluster.primary())
+        cluster.kill_primary()
         yield from ("INCR n", "EXEC", "GET n")
 
     with closing(subscription.subscribe(kv, [b"SUBSCRIBE", b"c"])) as messages:

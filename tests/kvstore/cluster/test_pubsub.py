@@ -7,7 +7,8 @@ from itertools import islice
 
 import pytest
 
-from tests.support.cluster import ENDLESS_TIMERS, SHORT_TIMERS, Cluster, RespConnection
+from kvstore.testing import Cluster, Node
+from tests.support.cluster import ENDLESS_TIMERS, RespConnection, eventually
 
 pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 
@@ -16,13 +17,13 @@ MESSAGES = 300
 
 def test_messages_when_published_then_listeners_at_all_nodes_get_them_in_order() -> None:
     """Cluster clients listen at any node that they know. One that is alone sends them away."""
-    with Cluster(*SHORT_TIMERS) as cluster, ExitStack() as stack:
+    with Cluster() as cluster, ExitStack() as stack:
         primary = cluster.primary()
-        listeners = {name: stack.enter_context(cluster.resp(name)) for name in cluster.node_ids}
+        listeners = {node: stack.enter_context(connect(node)) for node in cluster.nodes}
         for listener in listeners.values():
             assert listener.ask("SUBSCRIBE", "news") == [b"subscribe", b"news", 1]
             assert listener.ask("PSUBSCRIBE", "n*s") == [b"psubscribe", b"n*s", 2]
-        with cluster.resp(primary) as publisher:
+        with connect(primary) as publisher:
             publisher.send("MULTI")
             for number in range(MESSAGES):
                 publisher.send("PUBLISH", "news", str(number))
@@ -40,21 +41,25 @@ def test_messages_when_published_then_listeners_at_all_nodes_get_them_in_order()
         for listener in listeners.values():
             assert list(islice(listener.replies(), len(expected))) == expected
 
-        alone = cluster.others(primary)[0]
-        cluster.kill(*cluster.others(alone))
+        alone, third = (node for node in cluster.nodes if node is not primary)
+        cluster.kill(primary)
+        cluster.kill(third)
         assert is_disconnected(listeners[alone])
 
 
 def test_primary_when_killed_then_subscribers_at_other_nodes_are_notified_of_the_new_one() -> None:
     """JedisSentinelPool, Lettuce and others go on only then."""
-    with Cluster(*ENDLESS_TIMERS, "--service-name=accounts") as cluster, ExitStack() as stack:
+    with (
+        Cluster(args=[*ENDLESS_TIMERS, "--service-name=accounts"]) as cluster,
+        ExitStack() as stack,
+    ):
         old = cluster.primary()
-        logs = [cluster.node(name).log for name in cluster.others(old)]
-        cluster.eventually(
-            lambda: all("announced to Redis clients" in log.read_text() for log in logs),
+        others = [node for node in cluster.nodes if node is not old]
+        eventually(
+            lambda: all("announced to Redis clients" in node.log for node in others),
             "the first master is announced, up to one cron tick after a node has joined",
         )
-        listeners = [stack.enter_context(cluster.resp(name)) for name in cluster.others(old)]
+        listeners = [stack.enter_context(connect(node)) for node in others]
         for listener in listeners:
             assert listener.ask("SUBSCRIBE", "+switch-master") == [
                 b"subscribe",
@@ -65,10 +70,13 @@ def test_primary_when_killed_then_subscribers_at_other_nodes_are_notified_of_the
         cluster.kill(old)
 
         new = cluster.primary()
-        words = ("accounts", *cluster.address(old), *cluster.address(new))
-        news = " ".join(map(str, words)).encode()
+        news = f"accounts {old.host} {old.port} {new.host} {new.port}".encode()
         for listener in listeners:
             assert next(listener.replies()) == [b"message", b"+switch-master", news]
+
+
+def connect(node: Node) -> RespConnection:
+    return RespConnection((node.host, node.port))
 
 
 def is_disconnected(listener: RespConnection) -> bool:

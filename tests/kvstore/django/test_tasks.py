@@ -30,9 +30,10 @@ from kvstore.django import tasks
 from kvstore.django.tasks import ClaimedTask, TaskBackend, TaskResultDoesNotExist, task_backends
 from kvstore.errors import NO_DATA_AT_WITNESS, UNKNOWN_AT_WITNESS
 from kvstore.protocol.resp import ReplyParser
+from kvstore.testing import Cluster
 from tests.differential.servers import our_server, redis_server
 from tests.support import django_jobs
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.django_jobs import (
     add,
     count_attempts,
@@ -476,9 +477,9 @@ def test_primary_and_a_worker_are_killed_then_every_task_is_done(tmp_path: Path)
         lines = [line.split() for line in notes.read_text().splitlines()]
         return [int(pid) for word, pid in lines if word == text]
 
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster() as cluster:
         primary = cluster.primary()
-        nodes = [f"redis://{cluster.address(x)}" for x in (primary, *cluster.others(primary))]
+        nodes = [primary.url, *(node.url for node in cluster.nodes if node is not primary)]
         with settings(*nodes), worker(nodes) as first, worker(nodes[::-1]) as second:
             hanging = note.enqueue(str(notes), "hangs", hangs=True)
             (pid,) = eventually(lambda: noted("hangs"), "a worker has begun")

@@ -14,8 +14,9 @@ from typing import Any, Final
 import pytest
 import redis
 
+from kvstore.testing import Cluster
 from tests.differential.servers import Address, redis_server
-from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster, eventually
+from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 
 pytestmark = [
     *(pytest.mark.cluster, pytest.mark.proof),
@@ -120,7 +121,7 @@ def load(address: Address, name: str) -> None:
 
 @pytest.fixture
 def trio() -> Iterator[Cluster]:
-    with Cluster(*SHORT_TIMERS) as cluster:
+    with Cluster() as cluster:
         yield cluster
 
 
@@ -128,22 +129,23 @@ def test_replica_keeps_all_data_with_one_full_sync_when_nodes_die_and_it_moves(
     trio: Cluster, tmp_path: Path
 ) -> None:
     primary = trio.primary()
-    its_node, other = trio.others(primary)
+    its_node, other = (node for node in trio.nodes if node is not primary)
+    ours = other.host, other.port
     with redis_server(tmp_path) as address, closing(connect(address)) as replica:
-        writer = Writer(trio.address(other))
+        writer = Writer(ours)
 
         def follows() -> None:
             """It is up to date with what is written from now on."""
-            with closing(connect(trio.address(other))) as client:
+            with closing(connect(ours)) as client:
                 client.set("mark", mark := str(time.monotonic()))
             eventually(lambda: replica.get("mark") == mark, "the replica follows")
 
         try:
             writer.go_on()
-            load(trio.address(other), "before")
-            replica.replicaof(*map(str, trio.address(its_node)))
+            load(ours, "before")
+            replica.replicaof(its_node.host, str(its_node.port))
             follows()
-            load(trio.address(other), "later")
+            load(ours, "later")
             trio.kill(primary)
             writer.go_on()
             follows()
@@ -152,14 +154,13 @@ def test_replica_keeps_all_data_with_one_full_sync_when_nodes_die_and_it_moves(
             writer.go_on()
             trio.heal()
             follows()
-            replica.replicaof(*map(str, trio.address(primary)))
+            replica.replicaof(primary.host, str(primary.port))
             writer.go_on()
         finally:
             writer.stop()
         follows()
 
         # Keys expire while they are compared.
-        ours = trio.address(other)
         eventually(lambda: contents(address) == contents(ours), "the replica has the same data")
         copies = (tmp_path / "redis.log").read_text().count("Full resync from master")
         assert copies == 1
