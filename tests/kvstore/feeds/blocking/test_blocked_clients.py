@@ -18,10 +18,11 @@ from kvstore.feeds.blocking import blocked_clients
 from kvstore.feeds.blocking.blocked_clients import BlockedClient
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.server.listener import TCPServer
+from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_machine import commands_in
 from kvstore.state.store import Result
 from kvstore.version import PROGRAM
-from raft.core.errors import AskAgainError, NoLeaderError
+from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import (
@@ -470,15 +471,11 @@ def test_many_who_wait_and_one_element_then_one_request_is_in_the_log(
     assert commands.count(b"DELIVER") == 1
 
 
-@pytest.mark.parametrize("error", [AskAgainError("elections"), NoLeaderError()])
-def test_no_primary_for_a_moment_then_nobody_notices(
-    server: TCPServer, node: PromptNode, wait: Wait, error: NoLeaderError
-) -> None:
+def test_no_primary_for_a_moment_then_nobody_notices(node: PromptNode, wait: Wait) -> None:
     talk = wait("BLPOP q 0")
     node.refusals = 3
 
-    node.propose([])
-    client_of(server).rpush("q", 1)
+    node.propose([encode_payload(node.stamp_ms(), [b"RPUSH", b"q", b"1"])])  # of another node
 
     talk.expect("*2 $1 q $1 1")
 
