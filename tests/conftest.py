@@ -46,7 +46,7 @@ def _processes(marker: str) -> set[psutil.Process]:
     own = psutil.Process()
     found = set(own.children(recursive=True))
     for process in psutil.process_iter(["cmdline"]):
-        if any(marker in word for word in process.info["cmdline"] or ()):
+        if any(marker in arg for arg in process.info["cmdline"] or ()):
             found.add(process)
     return {p for p in found if p.pid not in {own.pid, *fork_server_pids()} and _runs(p)}
 
@@ -116,8 +116,8 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         return
     terminalreporter.section("files")
     for file, outcomes in counts.items():
-        told = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items() if outcome)
-        terminalreporter.line(f"{seconds[file]:5.0f} s  {file}: {told}")
+        summary = ", ".join(f"{count} {outcome}" for outcome, count in outcomes.items() if outcome)
+        terminalreporter.line(f"{seconds[file]:5.0f} s  {file}: {summary}")
 
 
 @pytest.fixture

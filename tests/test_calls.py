@@ -13,9 +13,9 @@ def calls(*lines: str) -> list[Call]:
 
 def test_call_that_fails_counts_as_an_error_and_the_wait_goes_on() -> None:
     """A caller waits from its first try until an answer that is no error."""
-    told = calls("10 11 k:0:0 Error: gone away", "11.5 12 k:0:1 ", "12.5 13 k:0:2 ")
+    reported = calls("10 11 k:0:0 Error: gone away", "11.5 12 k:0:1 ", "12.5 13 k:0:2 ")
 
-    first, second = impact_per_round(told, ROUNDS, {"k:0:1": 1, "k:0:2": 1}, end_s=13)
+    first, second = impact_per_round(reported, ROUNDS, {"k:0:1": 1, "k:0:2": 1}, end_s=13)
 
     assert first == FaultImpact(errors=1, wait_s=2.0)
     assert second == FaultImpact()
@@ -23,27 +23,29 @@ def test_call_that_fails_counts_as_an_error_and_the_wait_goes_on() -> None:
 
 def test_increment_that_was_acknowledged_and_is_not_there_is_lost() -> None:
     """An error promises nothing, so only the second key is missed."""
-    told = calls("20 21 k:0:0 Error: gone away", "21 22 k:0:1 ")
+    reported = calls("20 21 k:0:0 Error: gone away", "21 22 k:0:1 ")
 
-    _, second = impact_per_round(told, ROUNDS, {}, end_s=22)
+    _, second = impact_per_round(reported, ROUNDS, {}, end_s=22)
 
     assert (second.errors, second.lost, second.twice) == (1, 1, 0)
 
 
 def test_key_that_holds_two_was_incremented_twice() -> None:
     """Whatever the program was told."""
-    told = calls("10 11 k:0:0 Error: gone away", "12 13 k:0:1 ")
+    reported = calls("10 11 k:0:0 Error: gone away", "12 13 k:0:1 ")
 
-    first, _ = impact_per_round(told, ROUNDS, {"k:0:0": 2, "k:0:1": 2}, end_s=13)
+    first, _ = impact_per_round(reported, ROUNDS, {"k:0:0": 2, "k:0:1": 2}, end_s=13)
 
     assert first.twice == 2
 
 
 def test_caller_without_an_answer_waits_until_the_end() -> None:
     """Its calls fail, or the last one never ends. The other callers of the program don't matter."""
-    told = calls("10 11 k:0:0 Error: gone away", "19 20 k:1:0 ", "20.5 21 k:2:0 ", "28 29 k:2:1 ")
+    reported = calls(
+        "10 11 k:0:0 Error: gone away", "19 20 k:1:0 ", "20.5 21 k:2:0 ", "28 29 k:2:1 "
+    )
 
-    first, second = impact_per_round(told, ROUNDS, {}, end_s=29)
+    first, second = impact_per_round(reported, ROUNDS, {}, end_s=29)
 
     assert first.wait_s == 19.0
     assert second.wait_s == 9.0

@@ -77,14 +77,14 @@ def environment(wheel: Path, tmp_path_factory: pytest.TempPathFactory) -> Enviro
 
 def test_client_needs_only_redis_py(environment: Environment) -> None:
     with Cluster(1) as cluster:
-        said = environment.run(f"""
+        output = environment.run(f"""
 from importlib.metadata import distributions, version
 import kvstore.redis, kvstore.redis.asyncio
 print(*sorted(each.name for each in distributions()), version("kv-store-redis"))
 print(kvstore.redis.from_url({cluster.url!r}, discover=True).incr("n"))
 """)
 
-    assert said.split() == ["kv-store-redis", "redis", VERSION, "1"]
+    assert output.split() == ["kv-store-redis", "redis", VERSION, "1"]
 
 
 def test_every_module_works_without_the_rest_of_the_project(environment: Environment) -> None:

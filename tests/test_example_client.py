@@ -191,7 +191,7 @@ def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "message"),
     [
         ("DEL a --nodes other:1", "flags stand before the command"),
         ("DEL a --node other:1", "flags stand before the command"),
@@ -213,7 +213,7 @@ def test_any_action_when_no_cluster_runs_then_says_how_to_start_one(
     ],
 )
 def test_arguments_when_wrong_then_exits_with_2_and_says_why(
-    capsys, monkeypatch, arguments: str, said: str
+    capsys, monkeypatch, arguments: str, message: str
 ) -> None:
     """The message says what to type, and shows no password."""
     monkeypatch.delattr(example_client, "KVStoreClient")  # no node is asked
@@ -222,7 +222,7 @@ def test_arguments_when_wrong_then_exits_with_2_and_says_why(
 
     error = capsys.readouterr().err
     assert exited.value.code == 2
-    assert said in error
+    assert message in error
     assert "s3cret" not in error
 
 
@@ -243,7 +243,7 @@ def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
 
 
 @pytest.mark.parametrize(
-    ("lines", "told"),
+    ("lines", "reported"),
     [
         (['set doc {"a": 1}', "", "GET doc", "GET nothing"], 'OK|{\n  "a": 1\n}|(nothing)|'),
         # NX is an option here, and no part of the value.
@@ -251,10 +251,10 @@ def interact(cluster, capsys, monkeypatch) -> Callable[..., str]:
     ],
 )
 def test_prompt_when_asked_then_shows_reply_node_and_time(
-    interact, lines: list[str], told: str
+    interact, lines: list[str], reported: str
 ) -> None:
     """With each reply comes the node that gave it, and the milliseconds that it took."""
-    assert interact(*lines) == told
+    assert interact(*lines) == reported
 
 
 @pytest.mark.parametrize(
@@ -314,7 +314,7 @@ def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
 ) -> None:
     """For one connection only, a failover would silently lead back to database 0."""
     prompts: list[str] = []
-    said: list[str] = []
+    output: list[str] = []
 
     def typed(say: object, text: Callable[[], str]) -> Iterator[str]:
         for line in ("SELECT 3", "SELECT x", "SELECT 0", "QUIT"):
@@ -325,10 +325,10 @@ def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
     with KVStoreClient(cluster.addresses) as client:
         with pytest.raises(BadRequestError, match="in_database"):
             client.execute("SELECT", 3)
-        repl.interact(client, None, said.append)
+        repl.interact(client, None, output.append)
 
     assert prompts == ["kv> ", "kv[3]> ", "kv[3]> ", "kv> "]
-    assert "not an integer" in said[1]
+    assert "not an integer" in output[1]
 
 
 @pytest.mark.parametrize(
@@ -354,21 +354,21 @@ def test_database_when_selected_then_counts_for_new_connections_and_is_shown(
 def test_prompt_when_a_request_is_mistyped_then_says_what_would_be_right(
     cluster: FakeCluster, line: str, advice: str
 ) -> None:
-    said: list[str] = []
+    output: list[str] = []
     with KVStoreClient(cluster.addresses) as client:
-        repl.interact(client, [line], said.append)
+        repl.interact(client, [line], output.append)
 
-    assert advice in said[0]
+    assert advice in output[0]
 
 
 @pytest.mark.parametrize("line", ["JSON.GET k", "ft.search index word", "BF.ADD filter x"])
 def test_prompt_when_a_command_is_of_a_module_then_points_to_what_is_missing(
     interact, line: str
 ) -> None:
-    said = interact(line)
+    output = interact(line)
 
-    assert said.count("What is missing") == 1
-    assert "Did you mean" not in said
+    assert output.count("What is missing") == 1
+    assert "Did you mean" not in output
 
 
 CONTROLS = "\x1b[2J\x07\r\x08\x7f\x9b\u202e\u2066"
@@ -410,9 +410,9 @@ def test_load_when_names_have_control_characters_then_shows_them_escaped(
 
     assert run(cluster, "--load", str(dump)) == 1
 
-    said = capsys.readouterr().out
-    assert f"{CONTROLS_SHOWN}.rdb" in said and "\na\\n\\u001b: it is in database 20" in said
-    assert said.replace("\n", "").isprintable()
+    output = capsys.readouterr().out
+    assert f"{CONTROLS_SHOWN}.rdb" in output and "\na\\n\\u001b: it is in database 20" in output
+    assert output.replace("\n", "").isprintable()
 
 
 # The client library refuses these, because they concern one connection, and it has many.
@@ -430,9 +430,9 @@ def test_help_when_its_usage_is_typed_then_that_is_the_request(name: str) -> Non
 
     assert name in help_text(None).split()
     assert usage == COMMANDS[name].usage
-    for words in requests(usage):
-        argv = parse_line(" ".join(words))
-        assert argv == [word.encode() for word in words]
+    for args in requests(usage):
+        argv = parse_line(" ".join(args))
+        assert argv == [arg.encode() for arg in args]
         validate(argv)
 
 
@@ -446,7 +446,7 @@ def test_help_when_there_is_no_such_command_then_says_so(name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "words"),
+    ("line", "args"),
     [
         ("", []),
         ("  \n", []),
@@ -460,13 +460,13 @@ def test_help_when_there_is_no_such_command_then_says_so(name: str) -> None:
         ("CAS k 7 'c d'", ["CAS", "k", "7", "c d"]),
     ],
 )
-def test_line_when_parsed_then_is_what_a_node_would_read(line: str, words: list[str]) -> None:
+def test_line_when_parsed_then_is_what_a_node_would_read(line: str, args: list[str]) -> None:
     """The prompt follows the grammar of the plain-text protocol."""
-    assert parse_line(line) == [os.fsencode(word) for word in words]
+    assert parse_line(line) == [os.fsencode(arg) for arg in args]
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "args"),
     [
         *((text, [text]) for text in ("hello  world", '{"a": [1,  2]}', "1.10", "I don't know")),
         # These look only a little like options or quotes.
@@ -488,13 +488,13 @@ def test_line_when_parsed_then_is_what_a_node_would_read(line: str, words: list[
 )
 @pytest.mark.parametrize("command", ["SET k", "set 'a key'", "SESSION DO 7 1 1 SET k"])
 def test_set_when_typed_with_quotes_or_options_then_they_are_not_part_of_the_value(
-    command: str, text: str, words: list[str]
+    command: str, text: str, args: list[str]
 ) -> None:
     """Options may follow one word, one text in quotes, or one JSON value."""
     argv = parse_line(f"{command} {text}")
 
-    assert [word.decode() for word in argv[-len(words) :]] == words
-    assert argv[-len(words) - 2].upper() == b"SET"
+    assert [arg.decode() for arg in argv[-len(args) :]] == args
+    assert argv[-len(args) - 2].upper() == b"SET"
 
 
 @pytest.mark.parametrize(
@@ -619,8 +619,8 @@ def load(cluster, tmp_path: Path, capsys) -> Callable[..., str]:
 
     def load(*lines: object, arguments: Sequence[str] = (), exit_status: int = 0) -> str:
         assert run(cluster, "--load", str(jsonl(tmp_path, *lines)), *arguments) == exit_status
-        said = capsys.readouterr()
-        return str(said.err + said.out)
+        output = capsys.readouterr()
+        return str(output.err + output.out)
 
     return load
 
@@ -628,11 +628,11 @@ def load(cluster, tmp_path: Path, capsys) -> Callable[..., str]:
 @pytest.mark.slow
 def test_load_when_all_is_well_then_stores_every_line(cluster, tmp_path: Path, load) -> None:
     """The last line of output has the count, and no progress file is left."""
-    said = load(*pairs(1203))
+    output = load(*pairs(1203))
 
     assert len(cluster.store) == 1203
     assert value(cluster, "k1202") == {"number": 1202}
-    assert "Stored 1,203 of 1,203 lines" in said.splitlines()[-1]
+    assert "Stored 1,203 of 1,203 lines" in output.splitlines()[-1]
     assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]
 
 
@@ -678,12 +678,12 @@ def test_load_when_lines_are_bad_then_stores_the_others_and_reports_them(
     """
     bad = ["{", "[1]", '{"key": 1}', '{"key": null, "value": 1}', '{"key": "n", "value": NaN}']
 
-    said = load({"key": "a", "value": 1}, *bad, "{", {"key": "b", "value": 2}, exit_status=1)
+    output = load({"key": "a", "value": 1}, *bad, "{", {"key": "b", "value": 2}, exit_status=1)
 
-    assert "Stored 2 of 8 lines" in said and "6 bad" in said
-    told = [f"line {number}: " in said for number in range(1, 9)]
-    assert told == [False, *[True] * 5, False, False]
-    assert said.count("and more, which that file names") == 1
+    assert "Stored 2 of 8 lines" in output and "6 bad" in output
+    reported = [f"line {number}: " in output for number in range(1, 9)]
+    assert reported == [False, *[True] * 5, False, False]
+    assert output.count("and more, which that file names") == 1
     assert len(cluster.store) == 2
     left_out = tmp_path / "data.jsonl.left-out.jsonl"
     assert len(left_out.read_text().splitlines()) == 6
@@ -696,7 +696,7 @@ def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
     cluster, load
 ) -> None:
     """Each field that means nothing is named once. An expiry and a database count."""
-    said = load(
+    output = load(
         {"key": "a", "value": "x", "text": "y", "version": 5},
         {"key": "b", "value": 1, "base64": "eA==", "version": 5},
         {"key": "c", "value": [1], "database": "", "expires_ms": None},
@@ -707,11 +707,11 @@ def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
     with KVStoreClient(cluster.addresses) as client:
         assert client.ttl("4") != math.inf
     for field in ("text", "base64", "version"):
-        assert said.count(f"'{field}'") == 1
+        assert output.count(f"'{field}'") == 1
 
 
 @pytest.mark.parametrize(
-    ("fields", "said"),
+    ("fields", "message"),
     [
         ({"key": "k", "text": 5}, "text is not text: 5"),
         ({"key": "k", "base64": "?"}, 'base64: "?" is not base64'),
@@ -721,15 +721,15 @@ def test_load_when_a_line_has_a_value_then_other_fields_do_not_take_its_place(
     ],
 )
 def test_load_when_a_field_is_wrong_then_the_line_is_bad(
-    cluster, load, fields: dict[str, object], said: str
+    cluster, load, fields: dict[str, object], message: str
 ) -> None:
     """The other lines are stored."""
-    assert f"line 1: {said}" in load(fields, *pairs(1), exit_status=1)
+    assert f"line 1: {message}" in load(fields, *pairs(1), exit_status=1)
     assert len(cluster.store) == 1
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "message"),
     [
         (b"SQLite format 3\0" + bytes(100), "is a backup: create a new cluster"),
         (b"REDIS0010" + bytes(100), "is a dump of Redis, but it is cut off"),
@@ -742,14 +742,14 @@ def test_load_when_a_field_is_wrong_then_the_line_is_bad(
     ],
 )
 def test_load_when_the_file_is_something_else_then_names_the_way_for_it(
-    cluster, tmp_path: Path, capsys, data: bytes, said: str
+    cluster, tmp_path: Path, capsys, data: bytes, message: str
 ) -> None:
     file = tmp_path / "monday.kv"
     file.write_bytes(data)
 
     assert run(cluster, "--load", str(file)) == 1
 
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 OBJECTS: list[dict[str, object]] = [
@@ -810,8 +810,8 @@ def test_load_when_a_dump_has_a_type_that_nobody_knows_then_the_keys_before_it_a
 
     for _ in range(2):
         assert run(cluster, "--load", str(dump)) == 1
-        said = capsys.readouterr().err
-        assert 'reading stopped at "new"' in said and "Keys stored so far: 1." in said
+        output = capsys.readouterr().err
+        assert 'reading stopped at "new"' in output and "Keys stored so far: 1." in output
 
     assert value(cluster, "k") == "v"
     assert cluster.done["SET"] == 1
@@ -821,27 +821,27 @@ def test_load_when_a_document_has_nan_then_it_is_stored_as_text_and_that_is_said
     cluster, load
 ) -> None:
     """Exports of earlier versions have such lines."""
-    said = load(*['{"key": "k", "value": {"a": NaN}}'] * 2)
+    output = load(*['{"key": "k", "value": {"a": NaN}}'] * 2)
 
     assert value(cluster, "k") == '{"a": NaN}'
-    assert said.count("is stored as text") == 1
+    assert output.count("is stored as text") == 1
 
 
 def test_load_when_a_line_is_long_then_it_may_take_longer(load, monkeypatch) -> None:
     """A value of tens of MB takes minutes on a slow link."""
-    patience_s: dict[str, float] = {}
+    timeouts_s: dict[str, float] = {}
     send = NodeConnection.send
 
     def sending(connection: NodeConnection, data: bytes, deadline: float) -> None:
         for key in ("short", "long"):
             if f"\r\n{key}\r\n".encode() in data:
-                patience_s[key] = deadline - time.monotonic()
+                timeouts_s[key] = deadline - time.monotonic()
         send(connection, data, deadline)
 
     monkeypatch.setattr(NodeConnection, "send", sending)
     load({"key": "short", "value": "x"}, {"key": "long", "value": "x" * 2_000_000})
 
-    assert patience_s["short"] <= 30 < 500 < patience_s["long"]
+    assert timeouts_s["short"] <= 30 < 500 < timeouts_s["long"]
 
 
 def test_load_when_a_line_is_long_then_it_gets_into_the_same_database(
@@ -870,10 +870,10 @@ def test_load_when_a_node_refuses_a_line_then_it_counts_as_bad(cluster: FakeClus
     """To repeat it would not help, and the other lines are stored."""
     cluster.faults.append(TooLargeError("the request is too large"))
 
-    said = load(*pairs(10), exit_status=1)
+    output = load(*pairs(10), exit_status=1)
 
-    assert "line 1: the request is too large" in said
-    assert "Stored 9 of 10 lines" in said
+    assert "line 1: the request is too large" in output
+    assert "Stored 9 of 10 lines" in output
 
 
 @pytest.mark.slow
@@ -884,14 +884,14 @@ def test_load_when_stopped_then_the_same_command_goes_on(
     value(cluster, "warm up")  # so that the load meets the next faults
     cluster.faults.extend([*[None] * 500, NoSpaceError("the disk is full")])
 
-    said = load(*pairs(1200), exit_status=1)
+    output = load(*pairs(1200), exit_status=1)
     stored_first = cluster.done["SET"]
-    assert "the disk is full\nTo continue, run the same command" in said
+    assert "the disk is full\nTo continue, run the same command" in output
 
-    said = load(*pairs(1200))
+    output = load(*pairs(1200))
     assert cluster.done["SET"] == stored_first + 700
-    assert "Resuming after line 500" in said
-    assert "Stored 1,200 of 1,200 lines" in said
+    assert "Resuming after line 500" in output
+    assert "Stored 1,200 of 1,200 lines" in output
     assert len(cluster.store) == 1200
     assert [path.name for path in tmp_path.iterdir()] == ["data.jsonl"]
 

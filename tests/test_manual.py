@@ -33,12 +33,12 @@ def test_every_place_in_the_manual_that_a_text_names_is_there():
     texts = texts_of_programs()
     texts.append((ROOT / "kvstore/server/http/page.html").read_text())
     texts += [text for text in vars(manual_links).values() if isinstance(text, str)]
-    places = {place for text in texts for place in PLACE.findall(text)}
+    links = {link for text in texts for link in PLACE.findall(text)}
     commands = (found for text in texts for found in COMMAND.findall(text))
-    places |= {(f"docs/{page.upper()}.md", section) for page, section in commands}
+    links |= {(f"docs/{page.upper()}.md", section) for page, section in commands}
 
-    assert ("docs/TROUBLESHOOTING.md", "A node is dead") in places
-    for page, section in places:
+    assert ("docs/TROUBLESHOOTING.md", "A node is dead") in links
+    for page, section in links:
         lines = (ROOT / page).read_text().splitlines()
         assert not section or f"## {section}" in lines or f"### {section}" in lines, page
         name = page.removeprefix("docs/").removesuffix(".md").lower()
@@ -56,7 +56,7 @@ def test_every_message_that_the_manual_explains_is_one_that_a_program_says():
     texts = texts_of_programs()
 
     assert "does not answer" in messages
-    assert [text for text in messages if not any(text in said for said in texts)] == []
+    assert [text for text in messages if not any(text in output for output in texts)] == []
 
 
 def test_every_alert_is_explained_in_the_manual():

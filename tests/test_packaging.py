@@ -102,8 +102,8 @@ with KVStoreClient("127.0.0.1:{port}") as kv:
     print(kv.get("city"))
 """
     try:
-        said = installed.run(manager, "--action", "start", "--base-port", port)
-        assert "Cluster started successfully!" in said
+        output = installed.run(manager, "--action", "start", "--base-port", port)
+        assert "Cluster started successfully!" in output
         nodes = f"--nodes=127.0.0.1:{port}"
         assert "All claims held" in installed.run(
             installed.program("kv-client"), "--demo=basic", nodes
@@ -113,8 +113,8 @@ with KVStoreClient("127.0.0.1:{port}") as kv:
         assert installed.run(client, nodes, "GET", "city") == "Berlin\n"
         assert "kv-cluster manual from_redis" in installed.run(client, "HELP", "FT.SEARCH")
     finally:
-        said = installed.run(manager, "--action", "stop")
-    assert "Cluster stopped." in said
+        output = installed.run(manager, "--action", "stop")
+    assert "Cluster stopped." in output
     assert [path.name for path in installed.folder.iterdir()] == ["data"]
 
 
@@ -178,9 +178,9 @@ with raft.testing.Cluster(Nothing) as cluster:
     print(cluster.replicas[2].propose(b"four"))
 """
 
-    said = run_program((sys.executable, "-S", "-c", program), tmp_path, {"PYTHONPATH": str(site)})
+    output = run_program((sys.executable, "-S", "-c", program), tmp_path, {"PYTHONPATH": str(site)})
 
-    assert said.splitlines()[-1] == "4"
+    assert output.splitlines()[-1] == "4"
     modules = {path.relative_to(ROOT) for path in sources() if path.is_relative_to(ROOT / "raft")}
     assert {path.relative_to(site) for path in site.glob("raft/**/*.py")} == modules
 

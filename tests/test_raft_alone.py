@@ -27,8 +27,10 @@ def test_library_when_it_is_copied_with_its_tests_then_the_fast_ones_pass(tmp_pa
     options = ["-q", "-p", "pytest_timeout", "--timeout=300", "--strict-markers"]
     options += ["-m", "not (slow or proof or cluster)"]
 
-    said = run_program([sys.executable, "-m", "pytest", *options, "tests/raft"], tmp_path, environ)
+    output = run_program(
+        [sys.executable, "-m", "pytest", *options, "tests/raft"], tmp_path, environ
+    )
 
-    passed = re.search(r"^(\d+) passed", said, re.MULTILINE)
-    assert passed, said
+    passed = re.search(r"^(\d+) passed", output, re.MULTILINE)
+    assert passed, output
     assert int(passed[1]) >= PASSED_MIN

@@ -109,13 +109,13 @@ def test_readme_and_quickstart_read_from_top_to_bottom_do_what_they_say(reader: 
 
     assert reader.types(block("kill")).splitlines()[-1] == "hello"
     reader.types(".venv/bin/python cluster_manager.py --action start")
-    said = reader.types(quickstart(reader.ports[0]))
+    output = reader.types(quickstart(reader.ports[0]))
 
     counted = (reader.home / "counted").read_text().splitlines()
     last, *_ = counted[-1].split()
     assert int(last) == len(counted) > 10
     # A request may have been in flight when the counter was stopped.
-    found = re.findall(r"^GET counter: (\d+)$", said, re.MULTILINE)
+    found = re.findall(r"^GET counter: (\d+)$", output, re.MULTILINE)
     assert len(found) == 2
     assert {*map(int, found)} <= {int(last), int(last) + 1}
 

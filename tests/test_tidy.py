@@ -163,9 +163,9 @@ def _top(names: set[str]) -> set[str]:
     return {name.partition(".")[0] for name in names}
 
 
-def _is_in(module: str, places: Sequence[str]) -> bool:
+def _is_in(module: str, packages: Sequence[str]) -> bool:
     """Whether it is one of these modules, or in one of these packages."""
-    return any(f"{module}.".startswith(f"{place}.") for place in places)
+    return any(f"{module}.".startswith(f"{package}.") for package in packages)
 
 
 def _layer(module: str) -> int:
@@ -263,10 +263,10 @@ def test_tests_of_the_library_import_nothing_of_the_store_or_its_tests() -> None
 
 def test_library_does_not_speak_of_the_store() -> None:
     """Its users have neither its programs, its flags and its pages, nor its words."""
-    words = r"kv_?-?store|cluster_manager|docs/|Redis|\b(primar|secondar)(y|ies)\b| --[a-z]{3}|the store"
+    terms = r"kv_?-?store|cluster_manager|docs/|Redis|\b(primar|secondar)(y|ies)\b| --[a-z]{3}|the store"
 
     found = _lines_with(
-        re.compile(words), [*(ROOT / "raft").glob("*.*"), *(ROOT / "raft").glob("*/*.py")]
+        re.compile(terms), [*(ROOT / "raft").glob("*.*"), *(ROOT / "raft").glob("*/*.py")]
     )
 
     # Except for the warning that both distributions own this package.
@@ -395,6 +395,18 @@ def test_no_name_has_a_retired_term() -> None:
         if name not in RELEASED
         for term in re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower().split("_")
         if term in RETIRED
+    ]
+
+
+def test_tests_name_no_variable_in_the_retired_dialect() -> None:
+    """By their text: the syntax trees of all tests would take too long."""
+    terms = "audit|chance|heir|keeper|lobby|patience|said|talk|told|upkeep|weather"
+    assigned = re.compile(rf"^ +(?:self\._?)?(?:{terms})(?::.+)? = .*", re.MULTILINE)
+
+    assert not [
+        f"{_name(path)}: {line}"
+        for path in ROOT.glob("tests/**/*.py")
+        for line in assigned.findall(path.read_text())
     ]
 
 

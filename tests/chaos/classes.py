@@ -72,7 +72,7 @@ MIXED: Final = FaultClass(
     pause_s_max=STALL_PAUSE_S_MAX,
     server_args=SMALL_LOG + MANY_CLIENTS,
     server_script=FAILPOINT_SERVER,
-    expected=tuple({word for fault in SINGLE for word in fault.expected}),
+    expected=tuple({text for fault in SINGLE for text in fault.expected}),
 )
 # With the short timers, the election timeout comes before an early failover. These classes have the
 # default timers. Transfers are a minute apart, so a class demands only one kind of them.

@@ -107,7 +107,7 @@ def delay(stage: Stage) -> None:
 
 def loss(stage: Stage) -> None:
     """Some frames are lost and some arrive twice, or all links are slow."""
-    weather = stage.rng.choice(
+    conditions = stage.rng.choice(
         [
             LinkConditions(lose=0.2, repeat=0.1),
             LinkConditions(lose=0.5, repeat=0.1),
@@ -115,7 +115,7 @@ def loss(stage: Stage) -> None:
             LinkConditions(bytes_per_s=20_000),
         ]
     )
-    stage.set_conditions(f"{weather}", stage.all_links(), weather)
+    stage.set_conditions(f"{conditions}", stage.all_links(), conditions)
     stage.hold(2.0, 5.0)
 
 

@@ -30,8 +30,8 @@ Write = Callable[[int, bytes, int], int]
 
 
 def with_disk_faults(write: Write, directory: Path) -> Write:
-    words = "slow", "crawling", "full"
-    slow, crawling, full = (directory / f"{os.getpid()}.{word}" for word in words)
+    faults = "slow", "crawling", "full"
+    slow, crawling, full = (directory / f"{os.getpid()}.{fault}" for fault in faults)
 
     def write_badly(fd: int, data: bytes, offset: int) -> int:
         if full.exists():

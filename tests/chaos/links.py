@@ -120,7 +120,7 @@ class Network:
         self._selector.register(self._wake_out, selectors.EVENT_READ, None)
         # Guards the next three fields.
         self._lock = threading.Lock()
-        self._weather: dict[Link, LinkConditions] = {}
+        self._conditions: dict[Link, LinkConditions] = {}
         self._tasks: deque[Callable[[], None]] = deque()  # for the thread, in order
         self._stopping = False
         # Only the thread uses the rest.
@@ -146,13 +146,13 @@ class Network:
     def change(self, links: Iterable[Link], conditions: LinkConditions) -> None:
         """Apply these conditions to these links from now on."""
         with self._lock:
-            self._weather.update(dict.fromkeys(links, conditions))
+            self._conditions.update(dict.fromkeys(links, conditions))
         self._run_on_thread(lambda: None)
 
     def heal(self) -> None:
         """Let all links work well again."""
         with self._lock:
-            self._weather.clear()
+            self._conditions.clear()
         self.refuse()
 
     def reset(self, wanted: Callable[[Link], bool]) -> None:
@@ -411,7 +411,7 @@ class Network:
 
     def _conditions_of(self, connection: _Connection) -> LinkConditions:
         with self._lock:
-            return self._weather.get(connection.link or ("", ""), HEALTHY)
+            return self._conditions.get(connection.link or ("", ""), HEALTHY)
 
     def _send_due(self, connection: _Connection, now: float) -> float:
         """Send what is due; returns the seconds until more is due."""
@@ -467,7 +467,7 @@ def _listening_ports() -> set[int]:
     """The ports at ``INSIDE`` on which somebody listens, by Linux' own list."""
     inside = f"{int.from_bytes(socket.inet_aton(INSIDE), sys.byteorder):08X}"
     with Path("/proc/net/tcp").open(encoding="ascii") as lines:
-        words = (line.split(maxsplit=4) for line in islice(lines, 1, None))
+        rows = (line.split(maxsplit=4) for line in islice(lines, 1, None))
         # Those in TCP_LISTEN come first. There may be ten thousand others.
-        local = [w[1].split(":") for w in takewhile(lambda w: w[3] == "0A", words)]
+        local = [w[1].split(":") for w in takewhile(lambda w: w[3] == "0A", rows)]
     return {int(port, 16) for host, port in local if host == inside}

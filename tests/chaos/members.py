@@ -32,8 +32,8 @@ def members(stage: Stage) -> None:
     cluster = stage.cluster
     leaving = stage.pick([cluster.primary(), *cluster.node_ids])
     if stage.rng.random() < 0.5:
-        weather = LinkConditions(delay_s=0.03, jitter_s=0.03, lose=0.05)
-        stage.set_conditions("poor", stage.all_links(), weather)
+        conditions = LinkConditions(delay_s=0.03, jitter_s=0.03, lose=0.05)
+        stage.set_conditions("poor", stage.all_links(), conditions)
     peer_port = cluster.node(leaving).peer_port  # nobody calls it when the member is gone
     try:
         cluster.manager.remove(leaving, report=stage.record_event)

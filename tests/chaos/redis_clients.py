@@ -206,9 +206,9 @@ class PlainClients(Workload):
         problems = []
         for output in self._outputs:
             lines = output.read_text().splitlines()
-            told = [Call(**json.loads(line)) for line in lines if line.startswith("{")]
-            calls += told
-            if not any(call.key and not call.error for call in told):
+            reported = [Call(**json.loads(line)) for line in lines if line.startswith("{")]
+            calls += reported
+            if not any(call.key and not call.error for call in reported):
                 problems.append(f"undecided: {output.stem} did nothing: {lines[:5]}")
             problems += [f"{output.stem} said {line}" for line in lines if line[:1] != "{"]
         file = self._cluster.directory / "plain.jsonl"

@@ -130,7 +130,7 @@ def unexpected_log_errors(cluster: ChaosCluster, expected: Sequence[str]) -> lis
     for path in sorted(cluster.manager.data_dir.glob("*.log")):
         for number, line in enumerate(path.read_text(errors="replace").splitlines(), start=1):
             if _ERROR_LINE.search(line) and not any(
-                word in line for word in (*ALWAYS_EXPECTED, *expected)
+                text in line for text in (*ALWAYS_EXPECTED, *expected)
             ):
                 found.append(f"{path.name}:{number}: {line}")
     return found
@@ -265,8 +265,10 @@ def save_artifacts(
     (cluster.directory / "history.jsonl").write_text("".join(f"{line}\n" for line in lines))
     faults = (f"{at:.6f} {what}\n" for at, what in stage.events)
     (cluster.directory / "faults.txt").write_text("".join(faults))
-    told = "\n".join([*result.problems, *result.inconclusive])
-    (cluster.directory / "verdict.txt").write_text(f"{result.name} seed={result.seed}\n{told}\n")
+    problems = "\n".join([*result.problems, *result.inconclusive])
+    (cluster.directory / "verdict.txt").write_text(
+        f"{result.name} seed={result.seed}\n{problems}\n"
+    )
     return cluster.directory
 
 

@@ -129,8 +129,8 @@ def test_store_that_loses_writes_or_shows_old_ones_does_not_pass(
     )
 
     # And not because a node did not start, or the test itself failed.
-    words = ("not linearizable", "lost", "acknowledged before")
-    assert any(word in problem for word in words for problem in result.problems), result.report
+    texts = ("not linearizable", "lost", "acknowledged before")
+    assert any(text in problem for text in texts for problem in result.problems), result.report
 
 
 @pytest.mark.cluster
@@ -424,90 +424,96 @@ def frame_of(data: bytes) -> bytes:
 
 
 @pytest.fixture
-def place() -> Iterator[OneNodeNetwork]:
+def one_node() -> Iterator[OneNodeNetwork]:
     """A network with one node behind it, which is called b."""
     with ExitStack() as stack:
         yield OneNodeNetwork(stack)
 
 
-def test_network_when_frames_are_lost_then_whole_ones(place: OneNodeNetwork) -> None:
-    caller, callee = place.link("a")
+def test_network_when_frames_are_lost_then_whole_ones(one_node: OneNodeNetwork) -> None:
+    caller, callee = one_node.link("a")
 
-    place.network.change([("a", "b")], LinkConditions(lose=1.0))
+    one_node.network.change([("a", "b")], LinkConditions(lose=1.0))
     caller.sendall(frame_of(b"lost") + frame_of(b"cut")[:5])
     for _ in range(2):  # at the second call, the network has carried all that it had at the first
-        place.network.change([], LinkConditions())
-    place.network.change([("a", "b")], LinkConditions(repeat=1.0))
+        one_node.network.change([], LinkConditions())
+    one_node.network.change([("a", "b")], LinkConditions(repeat=1.0))
     caller.sendall(b"ut")
 
     assert recv_exactly(callee, 14) == frame_of(b"cut") * 2
 
 
 def test_network_when_large_packets_vanish_then_the_connection_stalls_until_it_heals(
-    place: OneNodeNetwork,
+    one_node: OneNodeNetwork,
 ) -> None:
-    caller, callee = place.link("a")
+    caller, callee = one_node.link("a")
     small, large = frame_of(b"small"), frame_of(bytes(100))
 
-    place.network.change([("a", "b")], LinkConditions(packet_bytes_max=100))
+    one_node.network.change([("a", "b")], LinkConditions(packet_bytes_max=100))
     caller.sendall(small + large + small)
 
     assert recv_exactly(callee, len(small)) == small
-    place.network.change([], LinkConditions())  # by now it has sent all that it would
+    one_node.network.change([], LinkConditions())  # by now it has sent all that it would
     assert not select.select([callee], [], [], 0)[0]
-    place.network.heal()
+    one_node.network.heal()
     assert recv_exactly(callee, len(large + small)) == large + small
 
 
-def test_network_when_connections_are_reset_then_both_ends_see_that(place: OneNodeNetwork) -> None:
-    ends = place.dial(place.port), place.node.accept()
+def test_network_when_connections_are_reset_then_both_ends_see_that(
+    one_node: OneNodeNetwork,
+) -> None:
+    ends = one_node.dial(one_node.port), one_node.node.accept()
 
-    place.network.reset(lambda link: link == (CLIENT, "b"))
+    one_node.network.reset(lambda link: link == (CLIENT, "b"))
 
     for end in ends:
         with pytest.raises(ConnectionResetError):
             end.recv(1)
 
 
-def test_network_when_a_node_is_refused_then_only_clients_reach_it(place: OneNodeNetwork) -> None:
-    peers = place.link("a")
-    client = place.dial(place.port), place.node.accept()
+def test_network_when_a_node_is_refused_then_only_clients_reach_it(
+    one_node: OneNodeNetwork,
+) -> None:
+    peers = one_node.link("a")
+    client = one_node.dial(one_node.port), one_node.node.accept()
 
-    place.network.refuse("b")
+    one_node.network.refuse("b")
 
     for end in peers:
         with pytest.raises(ConnectionResetError):
             end.recv(1)
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((OUTSIDE, place.port + PEER_PORT_OFFSET), timeout=WAIT_TIMEOUT_S)
+        socket.create_connection(
+            (OUTSIDE, one_node.port + PEER_PORT_OFFSET), timeout=WAIT_TIMEOUT_S
+        )
     client[0].sendall(b"x")
     assert recv_exactly(client[1], 1) == b"x"
 
-    place.network.refuse("a")
-    caller = place.dial(place.port + PEER_PORT_OFFSET)
+    one_node.network.refuse("a")
+    caller = one_node.dial(one_node.port + PEER_PORT_OFFSET)
     caller.sendall(encode_handshake(Hello("a" * 16, "b" * 16, "c" * 16, "d" * 16, False, "a")))
     with pytest.raises(ConnectionResetError):
         caller.recv(1)
 
-    place.network.heal()
-    place.link("a")
+    one_node.network.heal()
+    one_node.link("a")
 
 
 def test_network_when_the_node_is_gone_then_it_refuses_until_it_is_back(
-    place: OneNodeNetwork,
+    one_node: OneNodeNetwork,
 ) -> None:
     """By that, a peer knows that the node's process has died."""
-    place.dial(place.port)
-    place.node.accept()
-    place.node.close()
+    one_node.dial(one_node.port)
+    one_node.node.accept()
+    one_node.node.close()
     with pytest.raises(ConnectionResetError):
-        place.dial(place.port).recv(1)
+        one_node.dial(one_node.port).recv(1)
     with pytest.raises(ConnectionRefusedError):
-        socket.create_connection((OUTSIDE, place.port), timeout=WAIT_TIMEOUT_S)
+        socket.create_connection((OUTSIDE, one_node.port), timeout=WAIT_TIMEOUT_S)
 
-    place.node = Echo(place.port)
-    place.stack.callback(place.node.close)
+    one_node.node = Echo(one_node.port)
+    one_node.stack.callback(one_node.node.close)
 
-    client = place.dial(place.port)
+    client = one_node.dial(one_node.port)
     client.sendall(b"x")
-    assert recv_exactly(place.node.accept(), 1) == b"x"
+    assert recv_exactly(one_node.node.accept(), 1) == b"x"

@@ -66,8 +66,8 @@ def stranded(stage: Stage) -> None:
     stage.set_conditions("mended", stage.both_ways([secondary], [WITNESS]), HEALTHY)
 
     def both_name_it() -> bool:
-        told = [(cluster.status(each) or {}).get("trouble") for each in (secondary, WITNESS)]
-        return all(f"no longer has in its log: start {primary}" in (text or "") for text in told)
+        alarms = [(cluster.status(each) or {}).get("trouble") for each in (secondary, WITNESS)]
+        return all(f"no longer has in its log: start {primary}" in (text or "") for text in alarms)
 
     cluster.eventually(both_name_it, f"both nodes say that {primary} has to be started")
     stage.heal()

@@ -278,10 +278,10 @@ class Registers(Workload):
 
     def _pick(self) -> str:
         with self.lock:
-            place = self.rng.randrange(REGISTERS)
-            key = self._keys[place]
+            index = self.rng.randrange(REGISTERS)
+            key = self._keys[index]
             if self._operations[key] >= OPERATIONS_MAX or self._unknown[key] >= UNKNOWN_MAX:
-                key = self._keys[place] = self._new_key()
+                key = self._keys[index] = self._new_key()
             self._operations[key] += 1
             return key
 
@@ -452,17 +452,17 @@ class Bank(Workload):
 
         def write(values: dict[int, int]) -> None:
             accounts = self._accounts(self._opened)
-            words = [w for place, money in values.items() for w in (accounts[place], str(money))]
+            args = [w for index, money in values.items() for w in (accounts[index], str(money))]
             slip = f"slip:{next(self._slips)}"
             try:
-                client.call("MSET", *words, slip, "done")
+                client.call("MSET", *args, slip, "done")
             except OutcomeUnknownError:
                 self._bank = 0  # the teller does not know its balances any more, and opens another
                 raise
             self.count_reply("transfers")
             self._acknowledged.append(slip)
-            for place, money in values.items():
-                balances[place] = money
+            for index, money in values.items():
+                balances[index] = money
 
         def step() -> None:
             with self.notes.recording(Kind.WRITE, f"bank:{self._opened}"):

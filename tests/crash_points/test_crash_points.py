@@ -112,9 +112,9 @@ class Writes:
         """Write the next batch; returns whether it was answered."""
         number = self.done
         self.done += 1
-        words = [word for pair in self._batch(number).items() for word in pair]
+        args = [arg for pair in self._batch(number).items() for arg in pair]
         try:
-            reply: Reply = connection.ask(*(("HSET", "hash") if number % 2 else ("MSET",)), *words)
+            reply: Reply = connection.ask(*(("HSET", "hash") if number % 2 else ("MSET",)), *args)
         except ConnectionError:
             self.unknown.add(number)
             return False

@@ -64,7 +64,7 @@ class PoweredCluster:
     def __init__(self, cluster: Cluster, journals: Path, rng: random.Random) -> None:
         self.cluster = cluster
         self._journals = journals
-        self._chance = rng
+        self._rng = rng
         # Each node's directory as it was when its process was started.
         self._before: dict[str, dict[str, bytes]] = {n: {} for n in cluster.node_ids}
         self.acknowledged: dict[str, str] = {}
@@ -72,7 +72,7 @@ class PoweredCluster:
     def lose_power(self, *node_ids: str) -> None:
         """Cut the power of these nodes at once."""
         for node_id, disk in self.kill(*node_ids).items():
-            fill(self.cluster.node(node_id).directory, disk.after_loss(self._chance))
+            fill(self.cluster.node(node_id).directory, disk.after_loss(self._rng))
 
     def kill(self, *node_ids: str) -> dict[str, DiskDirectory]:
         """Kill these nodes at once; returns what their disks had, synced and not."""
@@ -124,7 +124,7 @@ class PoweredCluster:
             threading.Thread(target=self.write, args=(primary, f"{name}.{i}", stop))
             for i in range(3)
         ]
-        wanted = len(self.acknowledged) + self._chance.randint(10, 120)
+        wanted = len(self.acknowledged) + self._rng.randint(10, 120)
         for thread in threads:
             thread.start()
         try:
@@ -268,7 +268,7 @@ def test_disk_when_power_is_lost_at_a_step_then_every_acknowledged_write_is_ther
 
 
 def _read(store: KeyValueStore, *args: str) -> Reply:
-    return read_one(store, [word.encode() for word in args], 0)
+    return read_one(store, [arg.encode() for arg in args], 0)
 
 
 @pytest.mark.parametrize("point", INSTALL)

@@ -62,7 +62,7 @@ def _parse_line(line: str) -> Request:
     client = 0
     if line.startswith("2> "):
         client, line = 1, line[3:]
-    args = [word.encode().decode("unicode_escape").encode("latin-1") for word in shlex.split(line)]
+    args = [arg.encode().decode("unicode_escape").encode("latin-1") for arg in shlex.split(line)]
     return Request(client, args[0].decode().upper(), encode_request(args))
 
 
@@ -349,8 +349,8 @@ class HistoryGenerator:
     def _filled(self, line: str, client: int | None = None) -> Request:
         """This request with a key in the place of each ``{key}``."""
         args = [
-            self._random.choice(_FILLINGS[word]) if word in _FILLINGS else word.encode()
-            for word in line.split()
+            self._random.choice(_FILLINGS[arg]) if arg in _FILLINGS else arg.encode()
+            for arg in line.split()
         ]
         client = self._random.randrange(CLIENTS) if client is None else client
         return Request(client, args[0].decode(), encode_request(args))
@@ -389,9 +389,9 @@ class HistoryGenerator:
                 args += self._expanded(self._random.choice(alternatives(usage[1:end])))
                 usage = usage[end + 1 :]
             else:
-                word, _, usage = usage.partition(" ")
-                word = self._random.choice(word.split("|"))
-                args.append(self._value(word) if word.islower() else word.encode())
+                arg, _, usage = usage.partition(" ")
+                arg = self._random.choice(arg.split("|"))
+                args.append(self._value(arg) if arg.islower() else arg.encode())
         return args
 
     def _value(self, argument: str) -> bytes:
@@ -436,10 +436,10 @@ class HistoryGenerator:
         return [
             b"%d000" % self._random.choice(_FAR_THOUSANDS)
             if (before.upper() in {b"EX", b"PX"} or (at == 2 and at_two))
-            and word.isdigit()
-            and 0 < int(word) < 10**10
-            else word
-            for at, (before, word) in enumerate(zip([b"", *args], args, strict=False))
+            and arg.isdigit()
+            and 0 < int(arg) < 10**10
+            else arg
+            for at, (before, arg) in enumerate(zip([b"", *args], args, strict=False))
         ]
 
     def _with_probability(self, share: float) -> bool:
@@ -454,11 +454,11 @@ def _deterministic(args: list[bytes]) -> list[bytes]:
     """
     name = args[0].upper()
     if name in {b"XREAD", b"XREADGROUP"}:
-        places, value = [at + 1 for at, word in enumerate(args) if word.upper() == b"BLOCK"], b"1"
+        positions, value = [at + 1 for at, arg in enumerate(args) if arg.upper() == b"BLOCK"], b"1"
     else:
         at, value = _NONDETERMINISTIC.get(name, (len(args), b""))
-        places = [at % len(args)] if at < len(args) else []
-    for at in places:
+        positions = [at % len(args)] if at < len(args) else []
+    for at in positions:
         if at < len(args) and re.fullmatch(rb"[+-]?([\d.]+(e\d+)?|inf)", args[at]):
             args[at] = value
     return args
@@ -479,7 +479,7 @@ def _choices(text: str, left_out: set[str]) -> tuple[list[str], bool]:
 
 def _inline(args: Sequence[bytes]) -> bytes:
     """The request as somebody might type it."""
-    quoted = ('"' + "".join(f"\\x{byte:02x}" for byte in word) + '"' for word in args[1:])
+    quoted = ('"' + "".join(f"\\x{byte:02x}" for byte in arg) + '"' for arg in args[1:])
     return " ".join([args[0].decode(), *quoted]).encode() + b"\r\n"
 
 

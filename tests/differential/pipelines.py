@@ -53,15 +53,13 @@ class PipelineGenerator:
         """At least so many, and replies to what comes then."""
         is_queued = False
         while count > 0:
-            for words in self._some():
+            for args in self._some():
                 # In a transaction nobody could tell which replies are missing.
-                if words[:2] == ("CLIENT", "REPLY") and is_queued:
+                if args[:2] == ("CLIENT", "REPLY") and is_queued:
                     continue
-                is_queued = words[0] == "MULTI" or (
-                    is_queued and words[0] not in ("EXEC", "DISCARD")
-                )
+                is_queued = args[0] == "MULTI" or (is_queued and args[0] not in ("EXEC", "DISCARD"))
                 count -= 1
-                yield words
+                yield args
         yield ("DISCARD",)
         yield "CLIENT", "REPLY", "ON"
 
@@ -86,39 +84,39 @@ class PipelineGenerator:
         return self._random.choice(_VALUES)
 
     def _plain(self) -> Args:
-        key, word = self._key, self._value()
+        key, value = self._key, self._value()
         return self._random.choice(
             (
-                *(("SET", key("text"), word), ("GET", key("text")), ("INCR", key("count"))),
-                *(("SET", key("text"), word), ("GET", key("count")), ("INCR", key("count"))),
-                *(("HSET", key("hash"), word, "1"), ("HGETALL", key("hash"))),
+                *(("SET", key("text"), value), ("GET", key("text")), ("INCR", key("count"))),
+                *(("SET", key("text"), value), ("GET", key("count")), ("INCR", key("count"))),
+                *(("HSET", key("hash"), value, "1"), ("HGETALL", key("hash"))),
                 *(
-                    ("LPUSH", key("list"), word),
+                    ("LPUSH", key("list"), value),
                     ("LPOP", key("list")),
-                    ("RPUSH", key("list"), word),
+                    ("RPUSH", key("list"), value),
                 ),
                 *(("LRANGE", key("list"), 0, -1), ("LLEN", key("list"))),
-                *(("ZADD", key("zset"), "1.5", word), ("ZSCORE", key("zset"), word)),
+                *(("ZADD", key("zset"), "1.5", value), ("ZSCORE", key("zset"), value)),
                 *(("DEL", key()), ("EXISTS", key()), ("TYPE", key()), ("MGET", key(), key("text"))),
-                *(("SET", key(), word, "EX", 100_000), ("PERSIST", key())),
+                *(("SET", key(), value, "EX", 100_000), ("PERSIST", key())),
                 *(("RENAME", key(), key()), ("COPY", key(), key(), "REPLACE")),
-                *(("SET", key("text"), word, "NX", "GET"), ("SORT", key("list"), "ALPHA")),
+                *(("SET", key("text"), value, "NX", "GET"), ("SORT", key("list"), "ALPHA")),
             )
         )
 
     def _script(self) -> Args:
         number = self._random.randrange(len(SCRIPTS))
-        key, word = self._key(), self._value()
+        key, value = self._key(), self._value()
         return self._random.choice(
             (
-                *[("EVALSHA", SHAS[number], 1, key, word)] * 6,
-                ("EVALSHA", SHAS[number].upper(), 1, key, word),
-                ("EVALSHA_RO", SHAS[number], 1, key, word),
-                ("EVAL", SCRIPTS[number], 1, key, word),
-                ("EVAL", "this is not Lua", 1, key, word),
+                *[("EVALSHA", SHAS[number], 1, key, value)] * 6,
+                ("EVALSHA", SHAS[number].upper(), 1, key, value),
+                ("EVALSHA_RO", SHAS[number], 1, key, value),
+                ("EVAL", SCRIPTS[number], 1, key, value),
+                ("EVAL", "this is not Lua", 1, key, value),
                 ("EVALSHA", "0" * 40, 1, key),
                 ("FCALL", "add", 1, self._key("count"), 5),
-                ("FCALL", "add", 1, key, word),
+                ("FCALL", "add", 1, key, value),
                 ("FCALL", "show", 1, key),
                 ("FCALL_RO", "show", 1, key),
                 ("FCALL_RO", "add", 1, key, 1),
@@ -179,12 +177,12 @@ def in_rounds(requests: Iterable[Args]) -> Iterator[list[Args]]:
     """One by one, each with those before it that get no reply."""
     together: list[Args] = []
     is_off = is_skipped = False
-    for words in requests:
-        together.append(words)
-        if words[:2] == ("CLIENT", "REPLY"):
-            is_off = words[2] == "OFF" or (is_off and words[2] == "SKIP")
-            is_skipped = words[2] == "SKIP"
-            is_answered = words[2] == "ON"
+    for args in requests:
+        together.append(args)
+        if args[:2] == ("CLIENT", "REPLY"):
+            is_off = args[2] == "OFF" or (is_off and args[2] == "SKIP")
+            is_skipped = args[2] == "SKIP"
+            is_answered = args[2] == "ON"
         else:
             is_answered = not (is_off or is_skipped)
             is_skipped = False
@@ -194,7 +192,7 @@ def in_rounds(requests: Iterable[Args]) -> Iterator[list[Args]]:
 
 
 def encoded(requests: Iterable[Args]) -> bytes:
-    return b"".join(encode_request([str(word).encode() for word in words]) for words in requests)
+    return b"".join(encode_request([str(value).encode() for value in args]) for args in requests)
 
 
 class PipelineResult(NamedTuple):
@@ -222,17 +220,17 @@ def play(address: Address, seed: int, client: int = 0, *, together: bool) -> Pip
     with Connection(address, protocol) as connection:
         if together:
             data = encoded(requests)
-            places = sorted(random.sample(range(len(data)), random.choice((0, 0, 1, 5))))
-            for begin, end in pairwise([0, *places, len(data)]):
+            cuts = sorted(random.sample(range(len(data)), random.choice((0, 0, 1, 5))))
+            for begin, end in pairwise([0, *cuts, len(data)]):
                 connection.ask(data[begin:end], 0)
             answers = connection.ask(b"", len(rounds))
         else:
             answers = [connection.ask(encoded(each))[0] for each in rounds]
-    looks: list[Args] = []
+    reads: list[Args] = []
     for key in KEYS:  # which is of any type
-        looks += (("GET", prefix + key), ("LRANGE", prefix + key, 0, -1))
-        looks += (("HGETALL", prefix + key), ("ZRANGE", prefix + key, 0, -1, "WITHSCORES"))
-    return PipelineResult(answers, _ask(address, *looks, ("SELECT", 1), *looks))
+        reads += (("GET", prefix + key), ("LRANGE", prefix + key, 0, -1))
+        reads += (("HGETALL", prefix + key), ("ZRANGE", prefix + key, 0, -1, "WITHSCORES"))
+    return PipelineResult(answers, _ask(address, *reads, ("SELECT", 1), *reads))
 
 
 def _ask(address: Address, *requests: Args) -> list[bytes]:

@@ -141,7 +141,7 @@ def _run(source: Path, unit: str) -> tuple[str, bool]:
     """What the tests of one unit print about a new node, and whether all is well."""
     with Cluster(nodes=1) as cluster:
         host, port = cluster.nodes[0].host, cluster.nodes[0].port
-        words = [
+        args = [
             "./runtest",
             "--host",
             host,
@@ -151,10 +151,10 @@ def _run(source: Path, unit: str) -> tuple[str, bool]:
             "--single",
             f"unit/{unit}",
         ]
-        words += ["--tags", _TAGS, "--ignore-encoding", "--ignore-digest"]
+        args += ["--tags", _TAGS, "--ignore-encoding", "--ignore-digest"]
         for pattern in (each for patterns in _LEFT_OUT.values() for each in patterns):
-            words += ["--skiptest", f"/{pattern}"]
-        done = subprocess.run(words, cwd=source, stdout=subprocess.PIPE, text=True)
+            args += ["--skiptest", f"/{pattern}"]
+        done = subprocess.run(args, cwd=source, stdout=subprocess.PIPE, text=True)
     return _COLOUR.sub("", done.stdout), done.returncode == 0
 
 

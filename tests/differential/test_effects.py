@@ -100,13 +100,13 @@ class _History:
         self.store = new_store()
         # A time to live moves in Unix time when the members' clocks are set. Replicas keep theirs.
         self.shift_ms = 3000 * (seed % 2)
-        self._chance = random.Random(seed)
-        self._requests = _writes(self._chance, seed)
+        self._rng = random.Random(seed)
+        self._requests = _writes(self._rng, seed)
         self._now_ms = NOW
 
     def advance(self, entries: int) -> None:
         """Apply so many entries, and then delete what has expired."""
-        rng = self._chance
+        rng = self._rng
         for _ in range(entries):
             self._now_ms += rng.choice((0, 0, 0, 1, 20, 2000))
             writes = [next(self._requests) for _ in range(rng.choice((1, 1, 1, 3)))]

@@ -26,8 +26,8 @@ def disturbed(
     with local_cluster(tmp_path_factory.mktemp("cluster")) as cluster:
         primary, secondary, bystander = cluster.nodes
         create_keys(primary)
-        places = {"primary": primary, "secondary": secondary}
-        begun = {name: row(cluster, places[at]) for name, (row, at) in request.cls.cells().items()}
+        by_role = {"primary": primary, "secondary": secondary}
+        begun = {name: row(cluster, by_role[at]) for name, (row, at) in request.cls.cells().items()}
         for row in begun.values():
             row.begin()
         cluster.settle()

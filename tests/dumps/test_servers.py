@@ -93,18 +93,18 @@ def test_import_from_another_server_brings_all_supported_keys(
 ) -> None:
     """The others are named, with their types."""
     found = fill(other)
-    said: list[str] = []
+    output: list[str] = []
     source = f"redis://{other.address}"
     if is_file:
         other.ask("SAVE")
         source = str(tmp_path / "dump.rdb")
 
     try:
-        single.manager.import_from_redis(source, said.append)
+        single.manager.import_from_redis(source, output.append)
     except ManagerError as error:
-        said.append(str(error))
+        output.append(str(error))
 
-    text = "\n".join(said)
+    text = "\n".join(output)
     assert contents_of(here) == kept(found)
     assert here.pexpiretime(ENDING) == pytest.approx(EXPIRY_MS, abs=1000)
     assert here.fcall("one", 0) == 1
@@ -137,18 +137,18 @@ def test_migration_to_another_server_brings_all_there_and_back(
         }
         here.delete(*here.keys("fields that expire*"))
     there: Any = redis.Redis(port=other.address.port)
-    said: list[str] = []
+    output: list[str] = []
 
-    single.manager.move(f"redis://{other.address}", said.append)
+    single.manager.move(f"redis://{other.address}", output.append)
 
     assert contents_of(there) == contents
     assert there.fcall("one", 0) == 1
     if other.has_command("ARSET"):
         there.execute_command("ARSET", "array", 0, "x")
         with pytest.raises(ManagerError, match="written to since, such as 'array'"):
-            single.manager.move_back(f"redis://{other.address}", said.append)
+            single.manager.move_back(f"redis://{other.address}", output.append)
         there.delete("array")
-    single.manager.move_back(f"redis://{other.address}", said.append)
+    single.manager.move_back(f"redis://{other.address}", output.append)
     assert contents_of(here) == contents
 
 

@@ -100,8 +100,8 @@ def mutated(
     for _ in range(rng.randint(1, changes_max)):
         if tokens and rng.random() < 0.3:
             part = _somewhere(rng, changed)
-            word = rng.choice(tokens) * rng.choice((1, 1, 1, 1, 2, 2000))
-            changed[part.start : rng.choice((part.start, part.stop))] = word
+            token = rng.choice(tokens) * rng.choice((1, 1, 1, 1, 2, 2000))
+            changed[part.start : rng.choice((part.start, part.stop))] = token
         else:
             rng.choice(_MUTATIONS)(rng, changed)
         del changed[INPUT_BYTES_MAX:]

@@ -235,12 +235,12 @@ def _client_bytes(rng: random.Random) -> bytes:
         # A well-formed request with some arguments from others, which gets further than noise.
         argv = rng.choice(_REQUESTS).split()
         for _ in range(rng.randint(0, 3)):
-            word = rng.choice(
+            arg = rng.choice(
                 (rng.choice(_CLIENT_TOKENS), rng.choice(rng.choice(_REQUESTS).split()))
             )
-            place = rng.randint(1, len(argv))
+            position = rng.randint(1, len(argv))
             # Before the one there, or in its place.
-            argv[place : place + rng.randint(0, 1)] = [word]
+            argv[position : position + rng.randint(0, 1)] = [arg]
         return _joined(rng, corpus) + encode_request(argv)
     return mutated(rng, _joined(rng, corpus), _CLIENT_TOKENS)
 
@@ -294,7 +294,7 @@ class Replies(Target):
 
     name = "replies"
     executions = 1000
-    _WORDS = (
+    _TOKENS = (
         *(
             b"*2\r\n",
             b"%1\r\n",
@@ -310,8 +310,8 @@ class Replies(Target):
     )
 
     def make(self, rng: random.Random) -> bytes:
-        data = _joined(rng, self._WORDS, 12)
-        return mutated(rng, data, self._WORDS) if rng.random() < 0.8 else data
+        data = _joined(rng, self._TOKENS, 12)
+        return mutated(rng, data, self._TOKENS) if rng.random() < 0.8 else data
 
     def run(self, data: bytes) -> None:
         assert replies_of([data]) == replies_of(_pieces(data)), "cuts change the outcome"
@@ -397,7 +397,7 @@ class Tls(_OnDisk):
 
     name = "tls"
     executions = 100
-    _SAID = b"it is all or nothing, " * 1000
+    _TEXT = b"it is all or nothing, " * 1000
 
     def open(self) -> None:
         super().open()
@@ -421,17 +421,17 @@ class Tls(_OnDisk):
             while piece := sock.recv_all(may_wait=True):
                 received += piece
         caller.join()
-        assert self._SAID.startswith(received)
+        assert self._TEXT.startswith(received)
 
     def _call(self, sock: socket.socket, rng: random.Random) -> None:
         incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         engine = self._callers.wrap_bio(incoming, outgoing, server_hostname="127.0.0.1")
-        changed, is_secret, half = rng.randrange(4), False, len(self._SAID) // 2
+        changed, is_secret, half = rng.randrange(4), False, len(self._TEXT) // 2
         with sock, contextlib.suppress(OSError):
             for number in range(4):
                 try:
                     if is_secret:
-                        engine.write(self._SAID[:half] if number == 2 else self._SAID[half:])
+                        engine.write(self._TEXT[:half] if number == 2 else self._TEXT[half:])
                     else:
                         engine.do_handshake()
                         is_secret = True
@@ -702,7 +702,7 @@ class Rules(Target):
 
     name = "rules"
     executions = 1000
-    _WORDS = (
+    _TOKENS = (
         b"on off nopass resetpass reset >secret ~a:* %R~b:* %WR~ allkeys &c* allchannels ~ % + |"
         b" (+get ~b) (&n +@read) ( ) () resetchannels +@all -@all +get -@dangerous +config|get -client|kill +@read #"
         + b"0f"
@@ -710,8 +710,8 @@ class Rules(Target):
     ).split()
 
     def make(self, rng: random.Random) -> bytes:
-        rules = b" ".join(rng.choices(self._WORDS, k=rng.randint(1, 8)))
-        return mutated(rng, rules, self._WORDS) if rng.random() < 0.7 else rules
+        rules = b" ".join(rng.choices(self._TOKENS, k=rng.randint(1, 8)))
+        return mutated(rng, rules, self._TOKENS) if rng.random() < 0.7 else rules
 
     def run(self, data: bytes) -> None:
         try:
@@ -739,19 +739,19 @@ class Dumps(Target):
 
     def run(self, data: bytes) -> None:
         data += b"\x0a\x00"
-        words = [b"RESTORE", b"k", b"0", data + crc64(data).to_bytes(8, "little"), b"REPLACE"]
+        args = [b"RESTORE", b"k", b"0", data + crc64(data).to_bytes(8, "little"), b"REPLACE"]
         try:
-            validate(words)
+            validate(args)
         except KVError:
             return
         store = KeyValueStore()
         agree_on(store, PROGRAM.level)
         for _ in range(2):
-            assert write(store, *words) == OK
+            assert write(store, *args) == OK
             dump = read_one(store, [b"DUMP", b"k"], NOW)
             if dump is None:  # a hash whose fields have all expired
                 return
-            words[3] = cast(bytes, dump)
+            args[3] = cast(bytes, dump)
         assert store.state_hash == store.recompute_state_hash()
 
 
@@ -931,7 +931,7 @@ class HttpPort(ClientPort):
         b"Content-Length: %d\r\n\r\n%b" % (len(body), body)
         for body in (b'["SET", "k", "v"]', b'["SCAN", "0", "COUNT", "10"]', b'["DEL", "\\ud800"]')
     )
-    _WORDS = (
+    _TOKENS = (
         *(b"\r\n", b"\n", b" ", b":", b"/", b"%00", b"..", b"\xb2", b"-1", b"1e9", b"HTTP/0.9"),
         *(b"Content-Length: 99999999999\r\n", b"Content-Length: \xb2\r\n", b"[[", b"null", b"{}"),
         *(b"Transfer-Encoding: chunked\r\n", b"Expect: 100-continue\r\n", b"Host: x\r\n"),
@@ -950,7 +950,7 @@ class HttpPort(ClientPort):
 
     def make(self, rng: random.Random) -> bytes:
         requests = _joined(rng, self._REQUESTS, 3)
-        return rng.randbytes(1) + mutated(rng, requests, self._WORDS)
+        return rng.randbytes(1) + mutated(rng, requests, self._TOKENS)
 
     def run(self, data: bytes) -> None:
         self._send(self._address, data[1:], _ENDS[data[0] % len(_ENDS)])

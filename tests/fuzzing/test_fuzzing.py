@@ -59,12 +59,12 @@ def test_coverage_when_an_input_gets_further_then_later_ones_go_on_from_there() 
     """Without coverage, it would take 16 million random words to find the right one."""
     with Lock() as target:
         guided = fuzz(target, 1, executions=60_000, coverage=Coverage([__file__]))
-        blind = fuzz(target, 1, executions=60_000, coverage=Coverage([]))
+        unguided = fuzz(target, 1, executions=60_000, coverage=Coverage([]))
 
     assert guided.finding is not None
     assert guided.finding.data[:3] == b"fuz"
     assert guided.kept >= 2
-    assert blind.finding is None
+    assert unguided.finding is None
 
 
 def test_runner_when_a_target_fails_then_it_keeps_the_input_and_says_how_to_replay_it(
@@ -80,9 +80,9 @@ def test_runner_when_a_target_fails_then_it_keeps_the_input_and_says_how_to_repl
 
     assert main(options) == 1
 
-    said = capsys.readouterr().out
-    replay = re.search(r"replay: python -m tests\.fuzzing (--target frames --input \S+)", said)
-    assert replay is not None, said
+    output = capsys.readouterr().out
+    replay = re.search(r"replay: python -m tests\.fuzzing (--target frames --input \S+)", output)
+    assert replay is not None, output
     with pytest.raises((KeyError, IndexError)):
         main(replay[1].split())
     monkeypatch.undo()

@@ -18,11 +18,11 @@ pytestmark = [
 ]
 
 
-def run(primary: Address, *args: str, said: bytes = b"") -> str:
+def run(primary: Address, *args: str, stdin: bytes = b"") -> str:
     host, port = primary
     done = subprocess.run(
         ["redis-cli", "-h", host, "-p", str(port), *args],
-        input=said,
+        input=stdin,
         capture_output=True,
         timeout=WAIT_TIMEOUT_S,
     )
@@ -34,8 +34,8 @@ def run(primary: Address, *args: str, said: bytes = b"") -> str:
 def filled(primary: Address) -> Address:
     """The primary, with a hundred keys that came by ``--pipe``."""
     requests = [[b"SET", b"key:%d" % number, b"x" * number] for number in range(100)]
-    told = run(primary, "--pipe", said=b"".join(map(encode_request, requests)))
-    assert "errors: 0, replies: 100" in told
+    output = run(primary, "--pipe", stdin=b"".join(map(encode_request, requests)))
+    assert "errors: 0, replies: 100" in output
     return primary
 
 
@@ -47,14 +47,14 @@ def test_scan_shows_the_keys(filled: Address) -> None:
 
 
 @pytest.mark.parametrize(
-    ("option", "told"),
+    ("option", "output"),
     [("--bigkeys", """'"key:99"' has 99 bytes"""), ("--memkeys", """'"key:99"' has""")],
 )
-def test_largest_keys_are_found(option: str, told: str, filled: Address) -> None:
+def test_largest_keys_are_found(option: str, output: str, filled: Address) -> None:
     """By their length, and by the memory that they take."""
     summary = run(filled, option).partition("summary")[2]
 
-    assert told in summary
+    assert output in summary
 
 
 def test_reply_is_the_same_for_people_and_programs(primary: Address) -> None:
@@ -62,6 +62,6 @@ def test_reply_is_the_same_for_people_and_programs(primary: Address) -> None:
     assert run(primary, "SET", "k", "1") == "OK\n"
     assert run(primary, "-3", "--json", "CONFIG", "GET", "databases") == '{"databases":"16"}\n'
     assert (
-        run(primary, "--eval", "/dev/stdin", "k", ",", "2", said=b"return KEYS[1]..ARGV[1]")
+        run(primary, "--eval", "/dev/stdin", "k", ",", "2", stdin=b"return KEYS[1]..ARGV[1]")
         == "k2\n"
     )

@@ -275,7 +275,7 @@ def main() -> None:
     argv = sys.argv[1:]
     say(" ".join(["started:", *argv]))
     own = ("--learner", "--restore-from")
-    known = [word for word in argv if word.partition("=")[0] not in own]
+    known = [arg for arg in argv if arg.partition("=")[0] not in own]
     settings = parse_settings(known, os.environ)
     if misbehaves(settings, "DIES"):
         say("\n".join(f"line {number}" for number in range(20)))

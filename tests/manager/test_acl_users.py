@@ -157,12 +157,12 @@ def test_import_sets_all_users_of_the_file_or_none(
         for user in ("app on >old ~* +@all", "kept on >k +acl|whoami"):
             assert ask_as(cluster, "node1", "", f"ACL SETUSER {user}") == OK
         before = ask_as(cluster, "node1", "", "ACL LIST")
-        for text, said in (
+        for text, output in (
             (f"{FILE}user bob +gte", "line 4"),
             ("user default off\nuser app on >a +get", "no user would be left"),
         ):
             path.write_text(text)
-            with pytest.raises(ManagerError, match=said):
+            with pytest.raises(ManagerError, match=output):
                 cluster.manager.import_from_redis(str(path), silent)
             assert ask_as(cluster, "node1", "", "ACL LIST") == before
 
@@ -171,9 +171,9 @@ def test_import_sets_all_users_of_the_file_or_none(
         assert f"import {path}" in capsys.readouterr().err
         assert main(["import", str(path), data_dir]) == 0
 
-        said = capsys.readouterr().out
-        assert "3 users imported: 1 new, 2 replaced." in said
-        assert "default can't manage the cluster any more" in said
+        output = capsys.readouterr().out
+        assert "3 users imported: 1 new, 2 replaced." in output
+        assert "default can't manage the cluster any more" in output
         assert ask_as(cluster, "node1", "", "GET k") == "NOAUTH"
         assert ask_as(cluster, "node1", "app old", "PING") == "WRONGPASS"
         assert ask_as(cluster, "node1", "app hunter3", "GET k") == "NOPERM"

@@ -65,7 +65,7 @@ def test_backup_when_done_then_the_file_is_what_the_primary_sent(stream, cluster
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    ("variable", "value", "said"),
+    ("variable", "value", "message"),
     [
         ("FAKE_BREAKS", "node1", "the connection was lost"),
         ("FAKE_BACKUP", __file__, r"backup\.kv\.partial"),
@@ -74,7 +74,7 @@ def test_backup_when_done_then_the_file_is_what_the_primary_sent(stream, cluster
 )
 @pytest.mark.usefixtures("stream")
 def test_backup_when_it_fails_then_an_older_one_stays_as_it_was(
-    make, tmp_path, monkeypatch, variable: str, value: str, said: str
+    make, tmp_path, monkeypatch, variable: str, value: str, message: str
 ):
     """A backup gets its name only when it is complete and checked."""
     monkeypatch.setenv(variable, value)
@@ -83,7 +83,7 @@ def test_backup_when_it_fails_then_an_older_one_stays_as_it_was(
     path = tmp_path / "backup.kv"
     path.write_text("an older one")
 
-    with pytest.raises(ManagerError, match=f"no backup was made: .*{said}"):
+    with pytest.raises(ManagerError, match=f"no backup was made: .*{message}"):
         cluster.backup(path, cluster.output_lines.append)
 
     assert path.read_text() == "an older one"
@@ -101,7 +101,7 @@ def test_verify_when_the_file_is_intact_then_says_what_it_holds(stream, capsys):
 
 
 @pytest.mark.parametrize(
-    ("damage", "said"),
+    ("damage", "message"),
     [
         (lambda data: data[:-1], "backup.kv"),
         (lambda data: data[:5000] + bytes([data[5000] ^ 1]) + data[5001:], "backup.kv"),
@@ -113,14 +113,14 @@ def test_verify_when_the_file_is_intact_then_says_what_it_holds(stream, capsys):
     ],
     ids=["cut", "changed", "something else", "an export"],
 )
-def test_verify_when_the_file_is_not_intact_then_fails(stream, tmp_path, capsys, damage, said):
+def test_verify_when_the_file_is_not_intact_then_fails(stream, tmp_path, capsys, damage, message):
     """Every byte counts."""
     path = tmp_path / "backup.kv"
     path.write_bytes(damage(stream.read_bytes()))
 
     assert main(["--action", "verify", str(path)]) == 1
 
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
 
 
 # ---- Restore -------------------------------------------------------------------------------------
@@ -142,7 +142,7 @@ def test_restore_when_there_is_nothing_then_a_new_cluster_has_the_state(stream, 
     ]
     [argv] = cluster.argv("node1")
     assert argv[-2:] == ["--primary", f"--restore-from={stream}"]
-    assert not [word for word in cluster.argv("node2")[0] if word.startswith("--restore-from")]
+    assert not [arg for arg in cluster.argv("node2")[0] if arg.startswith("--restore-from")]
     cluster.end()
     cluster.begin()
     assert "--primary" not in cluster.argv("node1")[-1]
@@ -191,8 +191,10 @@ def test_restore_when_no_cluster_comes_of_it_then_the_old_one_is_as_before(
         cluster.restore(stream, True, cluster.output_lines.append)
     monkeypatch.delenv("FAKE_DIES")
 
-    told = "The interrupted restore had not created its cluster: the old data is back in its place."
-    assert cluster.output_lines[-1] == told
+    reported = (
+        "The interrupted restore had not created its cluster: the old data is back in its place."
+    )
+    assert cluster.output_lines[-1] == reported
     assert not list(cluster.data_dir.glob("before-restore-*"))
     cluster.begin()
     assert cluster.cluster_id() == before
@@ -206,16 +208,16 @@ def test_restore_when_the_manager_is_killed_then_the_next_start_has_the_old_data
     before = cluster.cluster_id()
     cluster.end()
     monkeypatch.setenv("FAKE_FOUNDLESS", "node1")
-    words = ("--action", "restore", "--from", stream, "--force", "--data-dir", cluster.data_dir)
-    with subprocess.Popen(command(*words), stdout=subprocess.DEVNULL) as manager:
+    args = ("--action", "restore", "--from", stream, "--force", "--data-dir", cluster.data_dir)
+    with subprocess.Popen(command(*args), stdout=subprocess.DEVNULL) as manager:
         eventually(lambda: len(cluster.argv("node1")) == 2, "node1 has started again")
         manager.kill()
     monkeypatch.delenv("FAKE_FOUNDLESS")
 
-    said = cluster.begin()
+    output = cluster.begin()
 
     assert (
-        said[0]
+        output[0]
         == "The interrupted restore had not created its cluster: the old data is back in its place."
     )
     assert cluster.status().healthy

@@ -48,9 +48,9 @@ def files(directory: Path, name: str = "10.0.0.1") -> TlsFiles:
 
 
 def test_certificates_when_made_then_nodes_and_clients_trust_each_other(tmp_path: Path) -> None:
-    said: list[str] = []
-    certificates.write_certificates(tmp_path, ["10.0.0.1", "db2.example"], said.append)
-    assert len(said) == 4
+    output: list[str] = []
+    certificates.write_certificates(tmp_path, ["10.0.0.1", "db2.example"], output.append)
+    assert len(output) == 4
     secrets = {
         (tmp_path / name / "cluster-secret").read_text() for name in ("10.0.0.1", "db2.example")
     }
@@ -83,11 +83,11 @@ def test_authority_when_it_nears_expiry_then_it_is_renewed_while_the_nodes_serve
     old = files(Path(shutil.copytree(tmp_path, tmp_path / "old")))
     soon_s = time.time() + 2.8 * 86400
     assert "the CA certificate expires at" in Certificates(old).alarm(soon_s)
-    said: list[str] = []
+    output: list[str] = []
 
-    certificates.write_certificates(tmp_path, ["10.0.0.1"], said.append)
+    certificates.write_certificates(tmp_path, ["10.0.0.1"], output.append)
 
-    assert "all nodes and clients need the new one" in said[0]
+    assert "all nodes and clients need the new one" in output[0]
     new = files(tmp_path)
     reminder = Certificates(new).alarm(time.time())
     assert reminder.startswith("the old CA certificate expires at")
@@ -137,11 +137,11 @@ def test_authority_when_the_clock_was_a_year_ahead_then_it_is_renewed(
         wrong.setattr(certificates, "datetime", ahead)
         certificates.write_certificates(tmp_path, ["10.0.0.1"], lambda _: None)
     assert Certificates(files(tmp_path)).alarm(time.time())
-    said: list[str] = []
+    output: list[str] = []
 
-    certificates.write_certificates(tmp_path, ["10.0.0.1"], said.append)
+    certificates.write_certificates(tmp_path, ["10.0.0.1"], output.append)
 
-    assert "The old one is valid only from" in said[0]
+    assert "The old one is valid only from" in output[0]
     assert not Certificates(files(tmp_path)).alarm(time.time())
 
 

@@ -158,12 +158,12 @@ def facts_of_stream(client: redis.Redis) -> list[Any]:
 def run_import(single: Cluster, source: redis.Redis, *, force: bool = False) -> str:
     """The import's output, followed by the reason if it fails."""
     port = source.connection_pool.connection_kwargs["port"]
-    said: list[str] = []
+    output: list[str] = []
     try:
-        single.manager.import_from_redis(f"redis://127.0.0.1:{port}", said.append, force=force)
+        single.manager.import_from_redis(f"redis://127.0.0.1:{port}", output.append, force=force)
     except ManagerError as error:
-        said.append(str(error))
-    return "\n".join(said)
+        output.append(str(error))
+    return "\n".join(output)
 
 
 def test_import_when_a_redis_runs_then_its_keys_come_and_the_others_are_named(
@@ -185,15 +185,15 @@ def test_import_when_a_redis_runs_then_its_keys_come_and_the_others_are_named(
         monkeypatch.setenv("REDISCLI_AUTH", wrong)
         assert "Its password belongs into REDISCLI_AUTH" in run_import(single, source)
     monkeypatch.setenv("REDISCLI_AUTH", PASSWORD)
-    said = run_import(single, source)
+    output = run_import(single, source)
     assert {key: here.get(key) for key in VALUES} == VALUES
     assert 3500 < here.ttl("soon") <= 3600
     assert third.get("elsewhere") == b"x"
     assert contents_of(here, dumps) == contents_of(source, dumps)
     assert here.fcall("one", 0) == 1
     here.function_flush()
-    assert f"{12 + len(dumps)} keys came" in said and "2 keys could not be copied" in said
-    assert 'at most: "nnn' in said and 'APPEND: "large"' in said
+    assert f"{12 + len(dumps)} keys came" in output and "2 keys could not be copied" in output
+    assert 'at most: "nnn' in output and 'APPEND: "large"' in output
 
 
 def in_database_40(source: redis.Redis) -> redis.Redis:
@@ -210,9 +210,9 @@ def test_import_when_there_are_too_few_databases_then_says_which_flag_to_give_be
     assert "Give all nodes --databases 41" in run_import(single, source)
     assert here.dbsize() == 0
 
-    said = run_import(single, source, force=True)
+    output = run_import(single, source, force=True)
     assert here.keys() == [b"k"]
-    assert 'there are 16 databases here: "elsewhere"' in said
+    assert 'there are 16 databases here: "elsewhere"' in output
 
 
 def test_import_when_there_are_as_many_databases_then_all_keys_come(source: redis.Redis) -> None:
@@ -232,9 +232,9 @@ def test_import_when_given_a_dump_of_redis_then_all_of_it_comes(
     source.function_load(LIBRARY)
     source.save()
     here.set("stays", "x")
-    said: list[str] = []
-    single.manager.import_from_redis(str(tmp_path / "dump.rdb"), said.append)
-    assert f"Stored {len(dumps) + 1} of {len(dumps) + 1} keys" in said[-1], "a library is no key"
+    output: list[str] = []
+    single.manager.import_from_redis(str(tmp_path / "dump.rdb"), output.append)
+    assert f"Stored {len(dumps) + 1} of {len(dumps) + 1} keys" in output[-1], "a library is no key"
     assert contents_of(here, dumps) == contents_of(source, dumps)
     assert 3500 < third.ttl("soon") <= 3600
     assert here.get("stays") == b"x"
@@ -277,15 +277,17 @@ def test_import_when_run_again_then_it_brings_what_changed_there_and_leaves_what
             elif change == "expire":
                 client.expire(key, 5000)
     source.set("new", "x")
-    said = run_import(single, source)
-    assert "it was changed in Redis and here since the last import" in said
+    output = run_import(single, source)
+    assert "it was changed in Redis and here since the last import" in output
     for kind, there, ours in changes:
         key = f"{kind}{there}, {ours}"
-        acting, value = (there, "there") if ours == "nothing" else (ours, "here")
-        expected = {"set": value, "delete": None}.get(acting, "old")
+        effective, value = (there, "there") if ours == "nothing" else (ours, "here")
+        expected = {"set": value, "delete": None}.get(effective, "old")
         found = here.hget(key, "field") if kind == "hash " else here.get(key)
         assert found == (expected and expected.encode()), key
-        lasts = {"expire": 5000, "nothing": 9000 if kind else -1, "set": -1, "delete": -2}[acting]
+        lasts = {"expire": 5000, "nothing": 9000 if kind else -1, "set": -1, "delete": -2}[
+            effective
+        ]
         assert abs(here.ttl(key) - lasts) < 100, key
     assert here.get("new") == b"x"
     assert run_import(single, source).startswith("0 keys came")
@@ -391,11 +393,11 @@ def test_import_when_it_was_interrupted_within_a_collection_then_the_next_one_go
     single: Cluster, source: redis.Redis, here: redis.Redis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A large collection arrives in chunks."""
-    words = [str(number) for number in range(100)]
-    source.rpush("list", *words)
-    source.sadd("set", *words)
-    for word in words:
-        source.xadd("stream", {"f": word})
+    elements = [str(number) for number in range(100)]
+    source.rpush("list", *elements)
+    source.sadd("set", *elements)
+    for element in elements:
+        source.xadd("stream", {"f": element})
     monkeypatch.setattr(value_to_commands, "_CHUNK_BYTES", 300)
     with monkeypatch.context() as patch:
         patch.setattr(

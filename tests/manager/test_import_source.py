@@ -84,7 +84,7 @@ def servers(monkeypatch: pytest.MonkeyPatch) -> list[FakeRedis]:
     for server in found:
         server.cluster = found
     by_address = {server.address: server for server in found}
-    monkeypatch.setattr(shard_router, "RedisConnection", lambda place, login: by_address[place])
+    monkeypatch.setattr(shard_router, "RedisConnection", lambda address, login: by_address[address])
     monkeypatch.setattr(import_source, "connect_redis", lambda url, option: found[0])
     return found
 
@@ -96,10 +96,10 @@ def scanned_keys(source: ImportSource) -> list[bytes]:
 def test_source_is_a_cluster_then_the_keys_of_all_shards_are_scanned(
     servers: list[FakeRedis],
 ) -> None:
-    said: list[str] = []
-    source = ImportSource("", said.append)
+    output: list[str] = []
+    source = ImportSource("", output.append)
     assert scanned_keys(source) == [b"a", b"b", b"c"]
-    assert said == ["127.0.0.1:1 has 2 keys.", "127.0.0.1:2 has 1 key."]
+    assert output == ["127.0.0.1:1 has 2 keys.", "127.0.0.1:2 has 1 key."]
     assert source.run_ids_text() == "1 2"
     assert source.databases() == {0: 3}
 
@@ -142,12 +142,12 @@ def test_source_when_a_shard_is_missing_then_it_is_refused(servers: list[FakeRed
 def test_source_when_it_has_lost_its_master_then_it_is_refused(servers: list[FakeRedis]) -> None:
     servers[0].is_cluster = False
     servers[0].replication = REPLICA
-    said: list[str] = []
-    ImportSource("", said.append)
-    assert "name its master, 10.0.0.1:6379" in said[0]
+    output: list[str] = []
+    ImportSource("", output.append)
+    assert "name its master, 10.0.0.1:6379" in output[0]
     servers[0].replication = REPLICA | {"master_link_status": "down"}
     with pytest.raises(ManagerError, match="REPLICAOF NO ONE"):
-        ImportSource("", said.append)
+        ImportSource("", output.append)
 
 
 def test_source_when_its_scan_hides_most_keys_then_it_is_taken_for_a_proxy(

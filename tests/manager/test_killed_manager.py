@@ -56,7 +56,7 @@ class Process:
 
     def __init__(self, command: Sequence[str]) -> None:
         self._status: int | None = None
-        flags = dict(word.partition("=")[::2] for word in command)
+        flags = dict(arg.partition("=")[::2] for arg in command)
         if "--restore-from" not in flags:
             raise StartedError("--primary" in flags)
         directory = Path(flags["--data-dir"])

@@ -83,9 +83,9 @@ def test_start_when_one_node_is_dead_then_starts_that_one(cluster: Cluster):
     pid = cluster.status().nodes[1].pid
     cluster.kill_node("node1")
 
-    said = cluster.begin()
+    output = cluster.begin()
 
-    assert said == [
+    assert output == [
         "2 of 3 nodes run already.",
         f"Starting node1 on port {cluster.base_port} (SECONDARY)...",
         "node2 is the primary.",
@@ -100,9 +100,9 @@ def test_start_when_all_nodes_are_down_then_names_the_primary_once_it_is_elected
     cluster.begin()
     cluster.end()
 
-    said = cluster.begin()
+    output = cluster.begin()
 
-    assert said[1:-1] == [
+    assert output[1:-1] == [
         *(f"Starting {node.node_id} on port {node.port}..." for node in cluster.nodes),
         f"{cluster.status().primary} is the primary.",
     ]
@@ -121,9 +121,9 @@ def namesake(tmp_path: Path) -> Iterator[psutil.Popen]:
     process.wait()
 
 
-def write_pid_file(cluster: Cluster, place: int, pid: int, start: Mapping[str, object]) -> None:
+def write_pid_file(cluster: Cluster, index: int, pid: int, start: Mapping[str, object]) -> None:
     cluster.data_dir.mkdir(exist_ok=True)
-    cluster.nodes[place].pid_file.write_text(json.dumps({"pid": pid, **start, "port": 1}))
+    cluster.nodes[index].pid_file.write_text(json.dumps({"pid": pid, **start, "port": 1}))
 
 
 @pytest.mark.skipif(not processes.PROC.exists(), reason="Linux has it")
@@ -220,17 +220,17 @@ def test_start_when_a_cluster_is_brought_back_too_slowly_then_its_nodes_are_left
     cluster.begin()
     cluster.end()
     monkeypatch.setenv("FAKE_BEHIND", "node3")
-    patience = FakeTimeoutClock("node3 has applied", is_interrupted)
+    clock = FakeTimeoutClock("node3 has applied", is_interrupted)
 
-    with pytest.raises(patience.error):
-        make(clock=patience).start(print, patience.progress)
+    with pytest.raises(clock.error):
+        make(clock=clock).start(print, clock.progress)
 
     assert cluster.running() == ["node1", "node2", "node3"]
 
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    ("behaviour", "said"),
+    ("behaviour", "message"),
     [
         ("DIES", r"node2 exited with status 3(?s:.*)A majority"),
         # Somebody may have copied the directory from elsewhere.
@@ -238,14 +238,14 @@ def test_start_when_a_cluster_is_brought_back_too_slowly_then_its_nodes_are_left
     ],
 )
 def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_running(
-    cluster: Cluster, monkeypatch, behaviour, said
+    cluster: Cluster, monkeypatch, behaviour, message
 ):
     """One bad node is no reason to stop serving the data."""
     cluster.begin()
     cluster.end()
     monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
 
-    with pytest.raises(ManagerError, match=said):
+    with pytest.raises(ManagerError, match=message):
         cluster.begin()
 
     assert cluster.running() == ["node1", "node3"]
@@ -254,7 +254,7 @@ def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_runnin
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    ("behaviour", "said", "is_interrupted"),
+    ("behaviour", "message", "is_interrupted"),
     [
         ("LEARNER", "node2 is not a voter yet", False),
         ("BEHIND", "node2 has applied 6 of 7 entries", False),
@@ -262,15 +262,15 @@ def test_start_when_one_node_of_a_cluster_fails_then_the_majority_is_left_runnin
     ],
 )
 def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster(
-    make, monkeypatch, behaviour: str, said: str, is_interrupted: bool
+    make, monkeypatch, behaviour: str, message: str, is_interrupted: bool
 ):
     """A node is ready when it votes and has applied what was committed. The error names the reason."""
     monkeypatch.setenv(f"FAKE_{behaviour}", "node2")
-    patience = FakeTimeoutClock(said, is_interrupted)
-    cluster = make(nodes=2, clock=patience)
+    clock = FakeTimeoutClock(message, is_interrupted)
+    cluster = make(nodes=2, clock=clock)
 
-    with pytest.raises(patience.error, match=None if is_interrupted else f"in time: {said}"):
-        cluster.start(cluster.output_lines.append, patience.progress)
+    with pytest.raises(clock.error, match=None if is_interrupted else f"in time: {message}"):
+        cluster.start(cluster.output_lines.append, clock.progress)
 
     assert cluster.running() == []
     assert not list(cluster.data_dir.glob("*.pid"))
@@ -283,9 +283,9 @@ def test_start_when_more_nodes_are_asked_for_then_the_new_ones_join(make):
     two.begin()
     three = make(nodes=3, base_port=two.base_port)
 
-    said = three.begin()
+    output = three.begin()
 
-    assert said[0] == "2 of 3 nodes run already."
+    assert output[0] == "2 of 3 nodes run already."
     assert three.status().failures_tolerated == 1
     with pytest.raises(ManagerError, match="has 3 nodes from port"):
         two.begin()
@@ -303,7 +303,7 @@ RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
 
 
 @pytest.mark.parametrize(
-    ("record", "offset", "said"),
+    ("record", "offset", "message"),
     [
         # A lost cluster is not silently replaced by an empty one.
         (RECORD, 0, r"holds data any more.*Restore.*delete .*cluster\.json"),
@@ -317,13 +317,13 @@ RECORD = """{"format": 2, "cluster_id": "c", "base_port": PORT,
     ],
 )
 def test_bootstrap_when_the_record_does_not_fit_then_says_what_to_do(
-    cluster: Cluster, record: str, offset: int, said: str
+    cluster: Cluster, record: str, offset: int, message: str
 ):
     port = str(cluster.base_port + offset)
     cluster.data_dir.mkdir()
     (cluster.data_dir / "cluster.json").write_text(record.replace("PORT", port))
 
-    with pytest.raises(ManagerError, match=said.replace("PORT", port)):
+    with pytest.raises(ManagerError, match=message.replace("PORT", port)):
         cluster.begin()
 
 
@@ -393,11 +393,11 @@ def test_stop_when_all_run_then_stops_the_primary_last(cluster: Cluster):
     cluster.begin()
     pids = {node.node_id: node.pid for node in cluster.status().nodes}
 
-    said = cluster.end()
+    output = cluster.end()
 
     order = ("node2", "node3", "node1")
     stopping = [f"Stopping {node_id} (pid {pids[node_id]})..." for node_id in order]
-    assert said == [*stopping, "Cluster stopped."]
+    assert output == [*stopping, "Cluster stopped."]
     assert cluster.running() == []
     assert not list(cluster.data_dir.glob("*.pid"))
     assert cluster.end() == ["The cluster is not running."]
@@ -418,9 +418,9 @@ def test_stop_when_a_node_ignores_sigterm_then_kills_it_after_the_deadline(make,
     cluster = make(nodes=2, stop_timeout_s=0.5)
     cluster.begin()
 
-    said = cluster.end()
+    output = cluster.end()
 
-    assert "node2 did not stop within 0.5 s: killed with SIGKILL." in said
+    assert "node2 did not stop within 0.5 s: killed with SIGKILL." in output
     assert cluster.running() == []
 
 
@@ -453,8 +453,8 @@ def test_action_when_there_is_no_cluster_then_says_so_and_leaves_no_trace(
 
     assert main(argv, FAKE_NODE) == 1
 
-    said = f"there is no cluster in {cluster.data_dir}/. To create one: --action start. For nodes"
-    assert capsys.readouterr().err.startswith(f"cluster_manager: {said}")
+    output = f"there is no cluster in {cluster.data_dir}/. To create one: --action start. For nodes"
+    assert capsys.readouterr().err.startswith(f"cluster_manager: {output}")
     assert not cluster.data_dir.exists()
 
 
@@ -473,7 +473,7 @@ def test_program_when_a_package_is_missing_then_says_how_to_install_it():
 
 
 @pytest.mark.parametrize(
-    ("action", "exit_status", "said"),
+    ("action", "exit_status", "message"),
     [
         ("backup --to DIR/missing/b.kv", 1, "there is no directory DIR/missing: --to names the"),
         ("export --to DIR", 1, "DIR is a directory: --to names the file to write"),
@@ -483,7 +483,7 @@ def test_program_when_a_package_is_missing_then_says_how_to_install_it():
     ],
 )
 def test_path_when_it_is_of_no_use_then_says_why(
-    make, tmp_path, capsys, monkeypatch, action: str, exit_status: int, said: str
+    make, tmp_path, capsys, monkeypatch, action: str, exit_status: int, message: str
 ):
     """Before anything is asked of the cluster, and without an errno."""
     monkeypatch.chdir(tmp_path)  # where a person runs the tests there may be a cluster
@@ -494,8 +494,8 @@ def test_path_when_it_is_of_no_use_then_says_why(
     argv = ["--action", *action.replace("DIR", str(tmp_path)).split(), *ports]
 
     assert main(argv, FAKE_NODE) == exit_status
-    said = said.replace("DIR", str(tmp_path))
-    assert capsys.readouterr().err.startswith(f"cluster_manager: {said}")
+    message = message.replace("DIR", str(tmp_path))
+    assert capsys.readouterr().err.startswith(f"cluster_manager: {message}")
 
 
 def test_lock_when_another_manager_holds_it_then_waits_and_gives_up(make):
@@ -553,13 +553,13 @@ def test_status_when_a_node_hangs_then_it_is_alive_but_does_not_count(make):
     cluster.suspend("node2")
 
     status = cluster.status()
-    said = cluster.end()
+    output = cluster.end()
 
     hung = status.nodes[1]
     assert (hung.alive, hung.role, hung.overloaded) == (True, None, True)
     assert hung.problem == "does not answer: it accepts connections, but is overloaded or hangs"
     assert not status.healthy
-    assert not [line for line in said if "SIGKILL" in line]
+    assert not [line for line in output if "SIGKILL" in line]
     assert cluster.running() == []
 
 
@@ -579,8 +579,8 @@ def test_table_when_nothing_is_known_then_has_no_columns_for_it(make, capsys):
         ["node", "role", "port"],
         ["node1", "down", str(cluster.base_port)],
     ]
-    for words in ("Not healthy", "--action start", "--endpoints HOST:PORT"):
-        assert words in shown
+    for text in ("Not healthy", "--action start", "--endpoints HOST:PORT"):
+        assert text in shown
 
 
 # ---- Monitor -------------------------------------------------------------------------------------
@@ -696,7 +696,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "message"),
     [
         (["--action", "explode"], "invalid choice: 'explode'"),
         ([], "COMMAND --help shows its flags"),
@@ -735,7 +735,7 @@ def test_monitor_when_a_node_was_stopped_on_purpose_then_leaves_it(make):
         ),
     ],
 )
-def test_command_line_when_wrong_then_exits_with_2_and_says_why(argv, said, capsys, make):
+def test_command_line_when_wrong_then_exits_with_2_and_says_why(argv, message, capsys, make):
     """Wrong arguments are refused before anything starts. That includes those for the servers."""
     cluster = make(nodes=1)
     where = ["--base-port", str(cluster.base_port), "--data-dir", str(cluster.data_dir)]
@@ -743,7 +743,7 @@ def test_command_line_when_wrong_then_exits_with_2_and_says_why(argv, said, caps
         sys.exit(main([*where, *argv], FAKE_NODE))
 
     assert caught.value.code == 2
-    assert said in capsys.readouterr().err
+    assert message in capsys.readouterr().err
     assert not cluster.data_dir.exists()
 
 
@@ -773,7 +773,7 @@ def test_server_flags_when_given_once_then_are_given_to_every_later_start(make):
         cluster.end()
         assert run("--action", "start", "--data-dir", cluster.data_dir, *more).returncode == 0
         own = ("--node-id", "--port", "--peer-port", "--data-dir", "--join")
-        return [word for word in cluster.argv("node1")[-1] if not word.startswith(own)]
+        return [arg for arg in cluster.argv("node1")[-1] if not arg.startswith(own)]
 
     assert flags_of_next_start() == ["--replication=async"]
     assert cluster.status().healthy
@@ -845,10 +845,10 @@ def test_nodes_when_started_from_elsewhere_then_status_and_stop_say_so(make, tmp
     # This one finds the processes even if the cluster has other ports.
     stop = run("--action", "stop", "--base-port", find_free_ports(1)[0], "--data-dir", other)
 
-    said = " ".join(status.stdout.split())
-    assert f"There is no cluster in {other}. " in said
-    assert f"to cluster {cluster.cluster_id()}, with its data in {cluster.data_dir}." in said
-    assert "Healthy, but another cluster: node1 is primary" in said
+    output = " ".join(status.stdout.split())
+    assert f"There is no cluster in {other}. " in output
+    assert f"to cluster {cluster.cluster_id()}, with its data in {cluster.data_dir}." in output
+    assert "Healthy, but another cluster: node1 is primary" in output
     assert status.returncode == 0
     assert f"{cluster.data_dir}. Nothing was removed. Use that --data-dir" in remove.stderr
     assert f"{cluster.data_dir}. Nothing was started. Use that --data-dir" in start.stderr

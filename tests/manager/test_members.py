@@ -219,7 +219,7 @@ def test_add_when_a_learner_is_asked_for_then_it_never_votes(cluster: Cluster):
 
 
 @pytest.mark.parametrize(
-    ("behaviour", "is_interrupted", "said"),
+    ("behaviour", "is_interrupted", "message"),
     [
         ("DIES", False, "node4 was not added: (?s:.*)node4 exited with status 3"),
         ("LEARNER", False, "node4 was not added: (?s:.*)node4 is not a voter yet"),
@@ -227,17 +227,17 @@ def test_add_when_a_learner_is_asked_for_then_it_never_votes(cluster: Cluster):
     ],
 )
 def test_add_when_it_fails_then_everything_is_as_before(
-    make, monkeypatch, behaviour: str, is_interrupted: bool, said: str | None
+    make, monkeypatch, behaviour: str, is_interrupted: bool, message: str | None
 ):
     """No member, no process and no record of the node is left."""
     monkeypatch.setenv(f"FAKE_{behaviour}", "node4")
-    patience = FakeTimeoutClock("node4 is not a voter yet", is_interrupted)
-    cluster = make(clock=patience)
+    clock = FakeTimeoutClock("node4 is not a voter yet", is_interrupted)
+    cluster = make(clock=clock)
     cluster.begin()
     before = cluster.recorded()
 
-    with pytest.raises(patience.error, match=said):
-        cluster.add("node4", report=cluster.output_lines.append, progress=patience.progress)
+    with pytest.raises(clock.error, match=message):
+        cluster.add("node4", report=cluster.output_lines.append, progress=clock.progress)
 
     assert members(cluster) == ["node1", "node2", "node3"]
     assert cluster.recorded() == before
@@ -254,13 +254,15 @@ def test_remove_when_done_then_the_node_is_gone_and_its_data_kept(cluster: Clust
 
     done = run("--action", "remove", "--node-id", "node1", "--data-dir", cluster.data_dir)
 
-    said = done.stdout.splitlines()
-    assert said[:2] == [
+    output = done.stdout.splitlines()
+    assert output[:2] == [
         "node2 is the primary now, in place of node1.",
         "node1 is no longer a member.",
     ]
-    assert said[2].startswith(f"node1 has exited; its data is kept in {cluster.data_dir}/node1.rem")
-    assert said[3:] == ["2 nodes tolerate 0 failures."]
+    assert output[2].startswith(
+        f"node1 has exited; its data is kept in {cluster.data_dir}/node1.rem"
+    )
+    assert output[3:] == ["2 nodes tolerate 0 failures."]
     assert [node.node_id for node in cluster.status().nodes] == ["node2", "node3"]
     assert aside(cluster) == ["node1.removed"]
     assert not list(cluster.data_dir.glob("node1.pid"))
@@ -330,11 +332,13 @@ def test_status_when_a_client_removed_a_node_then_says_so_and_start_forgets_it(c
     assert "node3 was removed from the cluster." in table.stdout
     assert "2 nodes tolerate 0 failures." in table.stdout
 
-    said = cluster.begin()
+    output = cluster.begin()
 
-    assert said[1] == f"Starting node3 on port {cluster.base_port + 2} (SECONDARY)..."
-    assert said[2].startswith("node3 was removed from the cluster. node3 has exited; its data is k")
-    assert said[3:] == ["Cluster started successfully!"]
+    assert output[1] == f"Starting node3 on port {cluster.base_port + 2} (SECONDARY)..."
+    assert output[2].startswith(
+        "node3 was removed from the cluster. node3 has exited; its data is k"
+    )
+    assert output[3:] == ["Cluster started successfully!"]
     assert [node.node_id for node in cluster.nodes] == ["node1", "node2"]
 
 
@@ -342,11 +346,11 @@ def test_status_when_nodes_report_alarms_or_progress_then_shows_them(make, monke
     """A node with a full disk is healthy, but somebody has to know. A snapshot may take long."""
     monkeypatch.setenv("FAKE_TROUBLED", "node1")
     monkeypatch.setenv("FAKE_INSTALLING", "node2")
-    patience = FakeTimeoutClock("node2 is copying the data: 42%")
-    cluster = make(nodes=1, clock=patience)
+    clock = FakeTimeoutClock("node2 is copying the data: 42%")
+    cluster = make(nodes=1, clock=clock)
     cluster.begin()
     with pytest.raises(ManagerError, match="node2 is copying the data: 42%"):
-        cluster.add("node2", False, cluster.output_lines.append, patience.progress)
+        cluster.add("node2", False, cluster.output_lines.append, clock.progress)
 
     table = run("--action", "status", "--data-dir", cluster.data_dir)
 

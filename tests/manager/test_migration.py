@@ -96,7 +96,7 @@ def settled_move(steps: list[object]) -> migrate._Migration:
     source.take_changed_keys.side_effect = chain([{b"a", b"b"}], repeat(set()))
     source.read.side_effect = lambda keys: [dict.fromkeys(keys, NO_KEY)] if keys else []
     source.migration_info.return_value = {"other_databases": []}
-    source.ask.side_effect = lambda _, step, *words: steps.append(step)
+    source.ask.side_effect = lambda _, step, *args: steps.append(step)
     target.write.side_effect = lambda keys: steps.append(len(keys))
     target.differing_keys.return_value = set()
     target.run_ids.return_value = []
@@ -176,8 +176,8 @@ def shared_target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[redis.Re
             flags = {"port": port, "bind": "127.0.0.1", "cluster-enabled": "yes", "save": ""}
             flags["enable-debug-command"] = "local"
             flags["dir"] = str(tmp_path_factory.mktemp("shard"))
-            words = [str(word) for name, value in flags.items() for word in (f"--{name}", value)]
-            processes.append(subprocess.Popen([program, *words], stdout=subprocess.DEVNULL))
+            args = [str(arg) for name, value in flags.items() for arg in (f"--{name}", value)]
+            processes.append(subprocess.Popen([program, *args], stdout=subprocess.DEVNULL))
         _join(*(redis.Redis(port=port) for port in ports))
         with redis.RedisCluster(port=ports[0], host="127.0.0.1") as client:
             yield client
@@ -233,13 +233,13 @@ def here(nodes: Cluster) -> Any:
 def run(nodes: Cluster, target: Any, *, back: bool = False, **options: Any) -> str:
     """The command's output, followed by the reason if it fails."""
     (node, *_) = target.get_primaries()
-    said: list[str] = []
+    output: list[str] = []
     act = nodes.manager.move_back if back else nodes.manager.move
     try:
-        act(f"redis://127.0.0.1:{node.port}", said.append, **options)
+        act(f"redis://127.0.0.1:{node.port}", output.append, **options)
     except ManagerError as error:
-        said.append(str(error))
-    return "\n".join(said)
+        output.append(str(error))
+    return "\n".join(output)
 
 
 @pytest.mark.slow
@@ -283,9 +283,9 @@ def test_import_when_one_node_of_a_cluster_is_named_then_the_keys_of_all_shards_
     for number in range(100):
         target.set(f"k{number}", number)
     for node, came in zip(target.get_primaries(), (100, 0), strict=True):
-        said: list[str] = []
-        nodes.manager.import_from_redis(f"redis://127.0.0.1:{node.port}", said.append)
-        assert said[-1].startswith(f"{came} keys came"), "the record is of the cluster"
+        output: list[str] = []
+        nodes.manager.import_from_redis(f"redis://127.0.0.1:{node.port}", output.append)
+        assert output[-1].startswith(f"{came} keys came"), "the record is of the cluster"
     assert here.dbsize() == 100
 
 
@@ -317,11 +317,11 @@ def test_migration_when_clients_write_all_the_time_then_each_write_is_done_once(
         thread.start()
     has_begun.wait()
     nodes.kill(nodes.primary())
-    said = run(nodes, target)
+    output = run(nodes, target)
     has_moved.set()
     for thread in threads:
         thread.join()
-    assert "Writes stopped for" in said
+    assert "Writes stopped for" in output
     assert target.mget_nonatomic(f"key {number}" for number in range(5000)) == [
         b"%d" % number for number in range(5000)
     ]
@@ -370,8 +370,8 @@ def test_migration_when_a_shard_has_lost_its_data_then_its_keys_are_copied_again
         switch(this, processes)
 
     monkeypatch.setattr(migrate._Migration, "_cut_over", restart_and_switch)
-    said = run(nodes, target)
-    assert "compared again, as" in said and "Writes stopped for" in said
+    output = run(nodes, target)
+    assert "compared again, as" in output and "Writes stopped for" in output
     assert {key: target.get(key) for key in names(target)} == keys
 
 
@@ -394,8 +394,10 @@ def test_migration_when_something_does_not_fit_then_names_it_and_writes_nothing(
     here.execute_command("HPEXPIREAT", "hash", EXPIRY_MS, "FIELDS", 1, "field")
     here.set("elsewhere", "x")
     here.move("elsewhere", 3)
-    said = run(nodes, target)
-    assert "such as 'foreign'" in said and "keys in database 3" in said and "Redis 7.4" in said
+    output = run(nodes, target)
+    assert (
+        "such as 'foreign'" in output and "keys in database 3" in output and "Redis 7.4" in output
+    )
     assert names(target) == ["foreign"]
 
 
@@ -405,17 +407,17 @@ def test_migration_when_another_one_is_in_progress_then_it_is_refused(
 ) -> None:
     """The slower one would write old values over new ones in the target."""
     here.set("k", 1)
-    said: list[str] = []
+    output: list[str] = []
     copy = migrate._Migration.run
 
     def begin_again_and_copy(this: migrate._Migration) -> None:
-        if not said:
-            said.append(run(nodes, target))
+        if not output:
+            output.append(run(nodes, target))
         copy(this)
 
     monkeypatch.setattr(migrate._Migration, "run", begin_again_and_copy)
     assert "Writes stopped for" in run(nodes, target)
-    assert "another move to" in said[0] and "is in progress, from 127.0.0.1:" in said[0]
+    assert "another move to" in output[0] and "is in progress, from 127.0.0.1:" in output[0]
 
 
 @pytest.mark.slow

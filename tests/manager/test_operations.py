@@ -202,13 +202,13 @@ def test_node_when_a_client_removes_it_then_it_exits_with_79_and_is_not_restarte
 
 def test_stop_when_a_client_holds_a_connection_then_all_nodes_exit_cleanly(cluster):
     """The primary hands over if it can, and waits for nobody else."""
-    said: list[str] = []
+    output: list[str] = []
     with cluster.resp(cluster.primary()) as connection:
         assert connection.ask("PING") == "PONG"
-        cluster.manager.stop(said.append)
+        cluster.manager.stop(output.append)
 
-    assert said[-1] == "Cluster stopped."
-    assert not [line for line in said if "SIGKILL" in line]
+    assert output[-1] == "Cluster stopped."
+    assert not [line for line in output if "SIGKILL" in line]
 
 
 # ---- Backup --------------------------------------------------------------------------------------
@@ -263,24 +263,24 @@ def test_survivor_backup_when_two_of_three_are_lost_then_has_every_acknowledged_
         operator = ClusterOperator([address])
         with pytest.raises(ManagerError, match="no majority"):
             operator.backup(path)
-        said: list[str] = []
+        output: list[str] = []
 
-        operator.backup_from_survivor("node3", path, said.append)
+        operator.backup_from_survivor("node3", path, output.append)
 
-        assert f"{path} holds {RESCUED_WRITES + 1} keys" in said[0]
-        assert "Writes that only the other nodes had received are missing" in said[0]
+        assert f"{path} holds {RESCUED_WRITES + 1} keys" in output[0]
+        assert "Writes that only the other nodes had received are missing" in output[0]
         after = query_node(address, "STATUS")
         assert (after["keys"], after["last_index"]) == (survivor["keys"], survivor["last_index"])
 
     restored = ClusterManager(3, None, tmp_path / "data", SHORT_TIMERS)
     try:
-        restored.restore(path, report=said.append)
+        restored.restore(path, report=output.append)
         with KVStoreClient(map(str, restored.addresses)) as client:
             values = client.mget([f"key:{number}" for number in range(RESCUED_WRITES)])
             assert values == list(range(RESCUED_WRITES))
             assert client.incr("counter") == 6
     finally:
-        restored.stop(said.append)
+        restored.stop(output.append)
 
 
 # ---- In memory -----------------------------------------------------------------------------------

@@ -70,12 +70,12 @@ def accident(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Accident]:
 
 def time_before_the_deletion(cluster: Cluster, directory: Path) -> str:
     """Find the time as an operator would who does not know it: from a restore of the present state."""
-    said: list[str] = []
+    output: list[str] = []
     now = datetime.now(UTC).isoformat()
-    PointInTimeRestore(cluster.manager.restore_places, now, said.append, silent).write_backup(
-        directory / "now", said.append
+    PointInTimeRestore(cluster.manager.restore_places, now, output.append, silent).write_backup(
+        directory / "now", output.append
     )
-    [found] = re.findall(r"FLUSHALL deleted 6,004 of 6,004 keys.* --at '(.*)'", "\n".join(said))
+    [found] = re.findall(r"FLUSHALL deleted 6,004 of 6,004 keys.* --at '(.*)'", "\n".join(output))
     return str(found)
 
 
@@ -105,9 +105,9 @@ def test_restore_when_nothing_runs_then_writes_the_backup_of_that_time(
 
     assert restore("--at", at, "--from", tmp_path / "data", "--to", path) == 0
 
-    said = capsys.readouterr().out.splitlines()
-    assert said[0].startswith(f"The moment is {at}, ")
-    assert said[1:] == [
+    output = capsys.readouterr().out.splitlines()
+    assert output[0].startswith(f"The moment is {at}, ")
+    assert output[1:] == [
         f"The first write after it was at {format_time(second(21))}: SET.",
         f"{path} holds 1 key, the state after entry 20.",
     ]
@@ -187,8 +187,8 @@ def test_restore_when_an_older_backup_is_all_there_is_then_names_none_of_another
     assert f"The last backup before it is {ours}: " in capsys.readouterr().err
 
     assert restore("--at", format_time(second(9)), "--from", backups) == 1
-    said = capsys.readouterr().err
-    assert said.endswith(f"FILE\n  {ours}\n  {others[1]}\n  {others[2]}\n")
+    output = capsys.readouterr().err
+    assert output.endswith(f"FILE\n  {ours}\n  {others[1]}\n  {others[2]}\n")
 
 
 def test_restore_when_the_nodes_were_configured_by_variables_then_looks_where_they_write_backups(
@@ -243,8 +243,8 @@ def test_restore_when_all_nodes_are_dead_then_names_the_latest_time_that_works(
 
     assert restore("--at", format_time(second(at)), *files) == 1
 
-    said, latest = capsys.readouterr().err, format_time(second(26) - 1)
-    assert f"--at '{latest}'" in said and "Lost quorum" in said
+    output, latest = capsys.readouterr().err, format_time(second(26) - 1)
+    assert f"--at '{latest}'" in output and "Lost quorum" in output
     assert restore("--at", latest, *files) == 0
 
 
@@ -287,17 +287,17 @@ def test_restore_when_only_some_keys_are_wanted_then_restores_them_while_the_clu
 ) -> None:
     """What was written since under other keys stays. Done again, it changes nothing."""
     cluster, at, _ = accident
-    said: list[str] = []
+    output: list[str] = []
     with cluster.client() as client:
-        cluster.manager.restore_keys("user:*", at, report=said.append)
+        cluster.manager.restore_keys("user:*", at, report=output.append)
         check(client)
         assert client.get("other") is None
         assert client.get("user:new") == "since"
-        cluster.manager.restore_keys("user:*", at, report=said.append)
+        cluster.manager.restore_keys("user:*", at, report=output.append)
         client.execute("DEL", "user:h")
-        cluster.manager.restore_keys("user:h", at, report=said.append)
+        cluster.manager.restore_keys("user:h", at, report=output.append)
 
-    summary = [line for line in said if "put back" in line]
+    summary = [line for line in output if "put back" in line]
     rest = "Left as they are: 0 that have expired since, 1 that were not there then."
     assert summary == [
         f"6,003 keys put back; 0 had not changed. {rest}",

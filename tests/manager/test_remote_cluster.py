@@ -115,12 +115,12 @@ def test_status_when_a_node_does_not_let_us_in_then_names_the_variable(
     assert main(["--action", "status", *where]) == 1
     assert main(["--action", "backup", "--to", str(tmp_path / "b"), *where]) == 1
 
-    told = capsys.readouterr()
-    assert shown in " ".join(told.out.split())
-    assert "Not known: the nodes answer, but refuse access." in told.out
-    assert "no access" in told.out
-    assert "no answer" not in told.out
-    assert f"refuses access: {message.rstrip('.')}" in told.err
+    captured = capsys.readouterr()
+    assert shown in " ".join(captured.out.split())
+    assert "Not known: the nodes answer, but refuse access." in captured.out
+    assert "no access" in captured.out
+    assert "no answer" not in captured.out
+    assert f"refuses access: {message.rstrip('.')}" in captured.err
 
 
 @pytest.mark.slow
@@ -168,10 +168,10 @@ def test_wait_when_a_node_is_missing_then_returns_once_all_are_back(cluster: Clu
     waiting = subprocess.Popen(
         command("--action", "status", "--wait", "--endpoints", where), stdout=subprocess.PIPE
     )
-    patience = FakeTimeoutClock("node2 does not answer")
-    operator = ClusterOperator([cluster.node("node1").address], clock=patience)
+    clock = FakeTimeoutClock("node2 does not answer")
+    operator = ClusterOperator([cluster.node("node1").address], clock=clock)
     with pytest.raises(ManagerError, match="not ready in time: node2 does not answer"):
-        operator.await_ready(progress=patience.progress)
+        operator.await_ready(progress=clock.progress)
     assert waiting.poll() is None
 
     cluster.start_node("node2")
@@ -217,7 +217,7 @@ def test_monitor_when_endpoints_are_given_then_reports_what_changes(cluster: Clu
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "message"),
     [
         (["--action", "start"], "start needs the host itself, so run it there"),
         (["--action", "replace", "--node-id", "n"], "--action remove takes a lost node out"),
@@ -225,10 +225,10 @@ def test_monitor_when_endpoints_are_given_then_reports_what_changes(cluster: Clu
         (["--action", "status", "--", "--fsync", "no"], "not for --endpoints"),
     ],
 )
-def test_endpoints_when_the_rest_is_for_this_host_then_says_so(argv, said, capsys, nobody):
+def test_endpoints_when_the_rest_is_for_this_host_then_says_so(argv, message, capsys, nobody):
     """Processes can only be started and stopped where they run."""
     with pytest.raises(SystemExit) as caught:
         main(["--endpoints", nobody, *argv])
 
     assert caught.value.code == 2
-    assert said in " ".join(capsys.readouterr().err.split())
+    assert message in " ".join(capsys.readouterr().err.split())

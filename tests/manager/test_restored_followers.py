@@ -67,13 +67,13 @@ def test_followers_when_data_is_restored_then_they_get_every_change_or_resync(
 
         # Keys are restored while the cluster runs.
         kv.flushall()
-        said: list[str] = []
+        output: list[str] = []
         now = datetime.now(UTC).isoformat()
         PointInTimeRestore(cluster.manager.restore_places, now, silent, silent).write_backup(
-            tmp_path / "now", said.append
+            tmp_path / "now", output.append
         )
-        [moment] = re.findall("--at '(.*)'", "\n".join(said))
-        cluster.manager.restore_keys("*", moment, report=silent)
+        [timestamp] = re.findall("--at '(.*)'", "\n".join(output))
+        cluster.manager.restore_keys("*", timestamp, report=silent)
         assert known_to(kv, changes) == kinds
         check_replica()
 

@@ -52,7 +52,7 @@ def shown(status: ClusterStatus) -> list[str]:
 
 
 @pytest.mark.parametrize(
-    ("well", "voters", "words"),
+    ("well", "voters", "text"),
     [
         (1, 1, "1 node tolerates 0 failures"),
         (2, 2, "2 nodes tolerate 0 failures"),
@@ -63,13 +63,13 @@ def shown(status: ClusterStatus) -> list[str]:
         (4, 5, "4 of 5 nodes tolerate 1 failure"),
     ],
 )
-def test_tolerance_when_put_in_words_then_says_what_more_may_fail(well, voters, words):
+def test_tolerance_text_when_nodes_are_down_then_says_what_more_may_fail(well, voters, text):
     """A node that is down already does not count twice."""
-    assert partly_healthy(well, voters).tolerance_text == words
+    assert partly_healthy(well, voters).tolerance_text == text
 
 
 @pytest.mark.parametrize(
-    ("well", "voters", "leaving", "voters_then", "words"),
+    ("well", "voters", "leaving", "voters_then", "text"),
     [
         (3, 3, "node1", 3, ""),
         (2, 3, "node1", 3, "it takes 2 of 3 voters, and 1 would be left"),
@@ -82,11 +82,9 @@ def test_tolerance_when_put_in_words_then_says_what_more_may_fail(well, voters, 
         (2, 3, "node3", 2, ""),  # it is down: the majority does without it already
     ],
 )
-def test_risk_when_a_node_would_go_then_counts_those_left(
-    well, voters, leaving, voters_then, words
-):
+def test_risk_when_a_node_would_go_then_counts_those_left(well, voters, leaving, voters_then, text):
     """A restart keeps the number of voters, a removal makes it smaller."""
-    assert quorum_risk(partly_healthy(well, voters), leaving, voters=voters_then) == words
+    assert quorum_risk(partly_healthy(well, voters), leaving, voters=voters_then) == text
 
 
 # ---- Who counts ----------------------------------------------------------------------------------
@@ -146,7 +144,7 @@ def test_status_when_a_voter_is_down_then_it_still_has_its_vote():
 
 
 @pytest.mark.parametrize(
-    ("third", "flaw"),
+    ("third", "problem"),
     [
         (healthy("node3", trouble="the disk is full"), "node3 reports: the disk is full"),
         (healthy("node3", applied_index=4), "node3 has applied 4 of 10 entries"),
@@ -155,15 +153,15 @@ def test_status_when_a_voter_is_down_then_it_still_has_its_vote():
         (down("node3"), "node3 is not running"),
     ],
 )
-def test_verdict_when_a_node_is_unhealthy_then_is_degraded_and_yellow(third, flaw):
+def test_verdict_when_a_node_is_unhealthy_then_is_degraded_and_yellow(third, problem):
     """A majority serves, but somebody has to repair something."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2"), third).with_flaws(10)
 
     assert status.healthy
-    assert status.flaws == (flaw,)
+    assert status.flaws == (problem,)
     assert health_summary(status).plain.startswith("Degraded: node1 is primary; ")
     assert health_summary(status).style == "yellow"
-    assert f"{flaw}." in shown(status)
+    assert f"{problem}." in shown(status)
 
 
 def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_it():
@@ -194,7 +192,7 @@ def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_i
 
 
 @pytest.mark.parametrize(
-    ("first", "others", "said", "colour"),
+    ("first", "others", "message", "colour"),
     [
         (healthy("node1", "PRIMARY"), {}, "Healthy: node1 is primary", "green"),
         (healthy("node1", "PRIMARY"), {"term": 1}, "Not healthy: ", "red"),  # nobody follows it
@@ -209,12 +207,12 @@ def test_verdict_when_a_learner_is_away_then_is_healthy_and_says_how_to_remove_i
     ],
 )
 def test_verdict_when_all_is_well_or_nothing_then_the_colour_says_the_same(
-    first, others, said, colour
+    first, others, message, colour
 ):
     status = status_of(first, healthy("node2", **others), healthy("node3", **others)).with_flaws(10)
 
     assert status.healthy == (colour == "green")
-    assert health_summary(status).plain.startswith(said)
+    assert health_summary(status).plain.startswith(message)
     assert health_summary(status).style == colour
 
 
@@ -249,10 +247,10 @@ def test_status_when_only_a_dead_node_is_asked_then_says_to_ask_another(capsys, 
     assert main(["--action", "status", *where]) == 1
     assert main(["--action", "failover", "--to", "node1", *where]) == 1
 
-    told = capsys.readouterr()
-    assert "Not known: no node answers at the addresses in --endpoints." in told.out
-    assert "Ask another node of the cluster: --endpoints HOST:PORT" in told.out
-    assert "Name another node of the cluster" in told.err
+    captured = capsys.readouterr()
+    assert "Not known: no node answers at the addresses in --endpoints." in captured.out
+    assert "Ask another node of the cluster: --endpoints HOST:PORT" in captured.out
+    assert "Name another node of the cluster" in captured.err
 
 
 def test_verdict_when_a_new_node_has_not_joined_then_does_not_speak_of_a_lost_majority():
@@ -397,8 +395,8 @@ def test_errors_when_a_file_name_has_control_characters_then_show_them_escaped(c
     with pytest.raises(SystemExit):
         main(["--action", "verify", "a", "b\x1b"])
 
-    said = capsys.readouterr().err
-    assert r"a\u001b]0;b\u0007 is not a file" in said and r"arguments: b\u001b" in said
+    output = capsys.readouterr().err
+    assert r"a\u001b]0;b\u0007 is not a file" in output and r"arguments: b\u001b" in output
 
 
 # ---- Every node's view ---------------------------------------------------------------------------
@@ -446,7 +444,7 @@ OVERLOADED = NodeReport("node1", 6379, overloaded=True, problem="does not answer
 
 
 @pytest.mark.parametrize(
-    ("first", "second", "said", "section"),
+    ("first", "second", "message", "section"),
     [
         (OVERLOADED, {"primary": "node1"}, "Not known: node2 follows node1", manual_links.MESSAGES),
         (OVERLOADED, {}, "Not healthy: ", manual_links.MESSAGES),
@@ -456,8 +454,8 @@ OVERLOADED = NodeReport("node1", 6379, overloaded=True, problem="does not answer
         (healthy("node1", cluster_id=None), {}, "Not healthy: ", manual_links.LOST_QUORUM),
     ],
 )
-def test_disaster_recovery_is_advised_only_if_the_majority_is_gone(first, second, said, section):
+def test_disaster_recovery_is_advised_only_if_the_majority_is_gone(first, second, message, section):
     status = status_of(first, healthy("node2", voters=3, **second), down("node3"))
 
-    assert health_summary(status).plain.startswith(said)
+    assert health_summary(status).plain.startswith(message)
     assert shown(status)[-1] == f"What to do: {section}"

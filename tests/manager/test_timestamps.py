@@ -27,7 +27,7 @@ def parsed(text: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("text", "moment"),
+    ("text", "expected"),
     [
         ("10:32", "2026-12-23 10:32:00.000+01:00"),
         ("9:05", "2026-12-23 09:05:00.000+01:00"),
@@ -41,10 +41,12 @@ def parsed(text: str) -> str:
         ("2d ago", "2026-12-21 12:00:00.500+01:00"),
     ],
 )
-def test_timestamp_when_a_person_writes_it_then_it_is_meant_in_full(text: str, moment: str) -> None:
+def test_timestamp_when_a_person_writes_it_then_it_is_meant_in_full(
+    text: str, expected: str
+) -> None:
     """What is shown can be given again."""
-    assert parsed(text) == moment
-    assert parsed(moment) == moment
+    assert parsed(text) == expected
+    assert parsed(expected) == expected
 
 
 @pytest.mark.parametrize(

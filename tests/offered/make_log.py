@@ -42,7 +42,7 @@ def growing(rng: random.Random) -> Iterator[Args]:
     """Writes to values in blocks: by one element, by many, in order and out of it, and back."""
 
     def some(count: int, make: Callable[[int], Args]) -> list[bytes]:
-        return [word for _ in range(count) for word in make(rng.randrange(3000))]
+        return [arg for _ in range(count) for arg in make(rng.randrange(3000))]
 
     common = b"name that all have in common " * 9
     for round_number in range(60):

@@ -158,21 +158,21 @@ def test_readme_and_quickstart_do_what_they_said(terminal: Terminal, version: st
                 if "data/node?/lock" in text:
                     last = stop_counter(terminal, counted)
                 functions += "".join(re.findall(r"(?m)^primary\(\).*\n", text))
-                said = run_step(terminal, example.language, functions, text)
+                output = run_step(terminal, example.language, functions, text)
                 if "GET counter" in text:  # one more may have been in flight
-                    assert re.search(rf"(?m)^({last}|{last + 1})$", said), said
+                    assert re.search(rf"(?m)^({last}|{last + 1})$", output), output
 
 
 def run_step(terminal: Terminal, language: str, functions: str, text: str) -> str:
     script = functions + text.replace("sleep 10", "sleep 1")  # a person needs longer to see it
-    said = terminal.python(text) if language == "python" else terminal.run(script)
+    output = terminal.python(text) if language == "python" else terminal.run(script)
     for command, printed in PRINTS.items():
-        assert not re.search(command, text) or re.search(printed, said), f"{text}\n{said}"
+        assert not re.search(command, text) or re.search(printed, output), f"{text}\n{output}"
     if text.splitlines()[-1].startswith(
         "kill -9"
     ):  # a person types the next command a second later
         terminal.run("redis-cli -p 6380 DBSIZE || redis-cli -p 6381 DBSIZE")
-    return said
+    return output
 
 
 def stop_counter(terminal: Terminal, counted: Path | None) -> int:
@@ -193,10 +193,10 @@ def check_prompt(terminal: Terminal, transcript: str, versions: dict[str, str]) 
     for step in transcript.split("kv> ")[1:]:
         line, _, shown = step.partition("\n")
         typed = shlex.quote(real(line))
-        said = terminal.run(f"echo {typed} | python example_client.py --demo interactive || true")
+        output = terminal.run(f"echo {typed} | python example_client.py --demo interactive || true")
         if re.match(r"GETS|CAS .*Lovelace", line):
-            versions[shown.split()[-1]] = re.findall(r"\d{16}", said)[-1]
-        assert real(shown) in said, f"{line}\n{said}"
+            versions[shown.split()[-1]] = re.findall(r"\d{16}", output)[-1]
+        assert real(shown) in output, f"{line}\n{output}"
 
 
 def check_session_of_kv_client(terminal: Terminal, transcript: str) -> None:
@@ -204,9 +204,9 @@ def check_session_of_kv_client(terminal: Terminal, transcript: str) -> None:
     prompt = r"(?m)^kv(?:\(TX\))?> (.*)\n"
     typed = shlex.join([*re.findall(prompt, transcript), "QUIT"])
     on_terminal = "python -c 'import pty; pty.spawn(\"kv-client\")'"
-    said = terminal.run(f"printf '%s\\n' {typed} | TERM=dumb {on_terminal}")
-    lines = iter(said.splitlines())
-    assert all(shown in lines for shown in re.sub(prompt, "", transcript).splitlines()), said
+    output = terminal.run(f"printf '%s\\n' {typed} | TERM=dumb {on_terminal}")
+    lines = iter(output.splitlines())
+    assert all(shown in lines for shown in re.sub(prompt, "", transcript).splitlines()), output
 
 
 # ---- Programs ------------------------------------------------------------------------------------
@@ -234,8 +234,8 @@ def test_python_examples_run(terminal: Terminal) -> None:
     start_machines(terminal)
     terminal.run(START)
     for program in group("program"):
-        said = terminal.python(CONTEXT + with_addresses(program) + USES_CLIENTS)
-        assert "print(" not in program or re.fullmatch(r"I have the lock.* \d+\n", said)
+        printed = terminal.python(CONTEXT + with_addresses(program) + USES_CLIENTS)
+        assert "print(" not in program or re.fullmatch(r"I have the lock.* \d+\n", printed)
     stored = (
         "import sqlite3; print(*sqlite3.connect('reports.db').execute('SELECT text FROM report'))"
     )
@@ -274,13 +274,13 @@ def test_django_settings_give_a_cache_and_tasks(terminal: Terminal) -> None:
     (terminal.directory / "site_tasks.py").write_text(task)
     terminal.environ["DJANGO_SETTINGS_MODULE"] = "site_settings"
 
-    said = terminal.python(
+    output = terminal.python(
         "import django; django.setup()\n"
         "import site_tasks; from django.core.cache import cache\n"
         "cache.set('k', 'cached'); print(site_tasks.result.status, cache.get('k'))"
     )
 
-    assert said == "READY cached\n"
+    assert output == "READY cached\n"
 
 
 @pytest.mark.cluster
@@ -292,8 +292,8 @@ def test_transcripts_get_the_replies_that_they_showed(terminal: Terminal) -> Non
             check_change_feed(terminal, text)
         elif text.startswith("$ "):
             command, shown = text[2:].split("\n", 1)
-            said = terminal.run(command.replace("curl", "curl -s"))
-            assert without_versions(said).strip() == without_versions(shown).strip()
+            output = terminal.run(command.replace("curl", "curl -s"))
+            assert without_versions(output).strip() == without_versions(shown).strip()
         else:
             check_commands(terminal, text)
     for text in group("json"):
@@ -312,10 +312,10 @@ def check_commands(terminal: Terminal, text: str) -> None:
         command, _, shown = line.partition("->")
         reply, *_ = shown.split() or ["OK"]
         argv = [session.get(each, each) for each in command.split()]
-        said = terminal.run(shlex.join(["redis-cli", *argv])).strip()
+        output = terminal.run(shlex.join(["redis-cli", *argv])).strip()
         if argv == ["SESSION", "OPEN"]:
-            session[reply] = said
-        assert said == session.get(reply, reply) or said == reply, line
+            session[reply] = output
+        assert output == session.get(reply, reply) or output == reply, line
 
 
 def check_change_feed(terminal: Terminal, text: str) -> None:
@@ -353,9 +353,9 @@ def test_commands_for_the_managers_nodes_succeed(terminal: Terminal) -> None:
             terminal.run(f"{START} && redis-cli SET k v")
         if "--action replace" in text:
             terminal.run("kill -9 $(cat data/node2/lock) && rm -r data/node2")
-        said = terminal.run(text)
+        output = terminal.run(text)
         if "password" in text:
-            assert said.endswith("\n1\n")
+            assert output.endswith("\n1\n")
         elif text.startswith(START):
             terminal.run(STATUS)
         else:
@@ -494,9 +494,9 @@ def test_commands_for_operators_succeed(terminal: Terminal) -> None:
 
     for text in group("operator"):
         if "--action remove" not in text and text != learner:
-            said = terminal.run(f"rm -f *.kv; {text}")
-            assert "a node is missing" not in said
-            assert "cluster_id" not in text or len({*said.splitlines()}) == 1
+            output = terminal.run(f"rm -f *.kv; {text}")
+            assert "a node is missing" not in output
+            assert "cluster_id" not in text or len({*output.splitlines()}) == 1
     for text in group("operator"):
         if "--action remove" in text:
             terminal.run(text)
@@ -586,7 +586,7 @@ def test_other_examples_of_the_library_run(terminal: Terminal) -> None:
     terminal.environ["RAFT_SECRET"] = "ours"
     terminal.run(certificates)
 
-    said = terminal.python(
+    output = terminal.python(
         counter.partition("port, *others")[0]
         + f"import json\n{once}\n{test}\n"
         + "test_count_survives_a_partition_and_a_crash()\n"
@@ -596,4 +596,4 @@ def test_other_examples_of_the_library_run(terminal: Terminal) -> None:
         + """print([replica.propose(b'["a", 1, 5]') for _ in range(2)])"""
     )
 
-    assert said.endswith("[5, 5]\n")
+    assert output.endswith("[5, 5]\n")

@@ -91,22 +91,22 @@ def can_be_called(what: str) -> bool:
     function = find(path)
     if function is None:
         return False
-    args = [word for word in text.split(", ") if word]
-    split = next((at for at, word in enumerate(args) if word.startswith("*")), len(args))
-    by_place, by_name = args[:split], [word for word in args[split:] if word[0] != "*"]
+    args = [arg for arg in text.split(", ") if arg]
+    split = next((at for at, arg in enumerate(args) if arg.startswith("*")), len(args))
+    by_position, by_name = args[:split], [arg for arg in args[split:] if arg[0] != "*"]
     is_method = inspect.isfunction(function) and "." in function.__qualname__
     this = [None] * is_method
-    names = {word.rstrip("="): None for word in args if word[0] != "*"}
+    names = {arg.rstrip("="): None for arg in args if arg[0] != "*"}
     signature = inspect.signature(function)
     try:
-        signature.bind(*this, *by_place, **{word.rstrip("="): None for word in by_name})
-        required = {word: None for word in by_name if word[-1] != "="}
-        signature.bind(*this, *[word for word in by_place if word[-1] != "="], **required)
+        signature.bind(*this, *by_position, **{arg.rstrip("="): None for arg in by_name})
+        required = {arg: None for arg in by_name if arg[-1] != "="}
+        signature.bind(*this, *[arg for arg in by_position if arg[-1] != "="], **required)
         if split == len(args) or args[split] == "*":
             signature.bind(*this, **names)
     except TypeError:
         return False
-    places = [word.rstrip("=") for word in by_place]
+    places = [arg.rstrip("=") for arg in by_position]
     return list(signature.parameters)[len(this) :][: len(places)] == places
 
 

@@ -43,15 +43,15 @@ NEXT_SECOND: Final = 'now=$(date +%s); until [ "$(date +%s)" != $now ]; do sleep
 
 def types(terminal: Terminal, text: str) -> str:
     """The output of a block. Servers start on their machines, and exported variables stay."""
-    said = ""
+    output = ""
     for part in re.split(r"(?m)^(kv-store-server (?:.*\\\n)*.*)\n?", text):
         if part.startswith("kv-store-server"):
             start_server(terminal, part)
         elif part.strip():
-            said += terminal.run(f"{part}\nenv > .exported")
+            output += terminal.run(f"{part}\nenv > .exported")
             exported = (terminal.directory / ".exported").read_text()
             terminal.environ |= dict(re.findall(r"(?m)^((?:KV|REDISCLI)_\w+)=(.*)", exported))
-    return said
+    return output
 
 
 def start_server(terminal: Terminal, command: str) -> None:
@@ -187,9 +187,9 @@ def type_page(terminal: Terminal, blocks: list[Example]) -> None:
         for shown, typed in TYPED.items():
             text = re.sub(shown, typed, text)
 
-        said = types(terminal, text)
+        output = types(terminal, text)
 
-        assert not FAILURE.search(said), f"{text}\n{said}"
+        assert not FAILURE.search(output), f"{text}\n{output}"
 
 
 def test_every_preparation_has_its_block() -> None:

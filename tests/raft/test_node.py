@@ -97,15 +97,15 @@ def test_cron_when_the_leaders_state_machine_wants_something_then_it_is_replicat
     index = leader.set("old", "1")
     shared_trio.await_applied(index)
     for server in shared_trio.servers:
-        server.upkeep = [command("DEL", "old")]
+        server.cron_commands = [command("DEL", "old")]
 
-    eventually(lambda: not leader.upkeep, "the leader was asked")
+    eventually(lambda: not leader.cron_commands, "the leader was asked")
 
     shared_trio.await_applied(index + 1)
     assert [server.holds("old") for server in shared_trio.servers] == [None] * 3
     for follower in shared_trio.others(leader):
-        assert follower.upkeep, "a secondary proposes nothing"
-        follower.upkeep = []
+        assert follower.cron_commands, "a secondary proposes nothing"
+        follower.cron_commands = []
 
 
 @pytest.mark.parametrize("error", [BusyError, NoLeaderError])
@@ -124,11 +124,11 @@ def test_cron_when_the_core_refuses_it_then_the_node_lives_on(
         return propose(payloads)
 
     monkeypatch.setattr(core, "propose", refuse)
-    leader.upkeep = [command("DEL", "old")]
+    leader.cron_commands = [command("DEL", "old")]
     assert refused.wait(WAIT_TIMEOUT_S)
-    leader.upkeep = [command("DEL", "old")]
+    leader.cron_commands = [command("DEL", "old")]
 
-    eventually(lambda: not leader.upkeep, "the applier asks again")
+    eventually(lambda: not leader.cron_commands, "the applier asks again")
     assert not leader.fatal
 
 
@@ -239,7 +239,7 @@ def test_client_thread_that_meets_a_bug_of_the_node_notifies_the_application(
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
-@pytest.mark.parametrize("during", ["apply", "append", "upkeep"])
+@pytest.mark.parametrize("during", ["apply", "append", "cron"])
 def test_thread_that_dies_notifies_the_application(tmp_path: Path, during: str) -> None:
     """A node that lives on without one of its threads, or without its disk, harms the cluster."""
     trio = Trio(tmp_path, QUICK, count=1).start()
@@ -399,9 +399,9 @@ def test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_sa
         leader.set("k", "right")
         eventually(lambda: wrong.status.trouble, "the difference is found")
 
-    told = f"the state of {wrong.member.node_id} differs from the majority's"
+    message = f"the state of {wrong.member.node_id} differs from the majority's"
     assert "this node's state differs from the majority's" in wrong.status.trouble
-    eventually(lambda: leader.status.trouble == told, "the primary names it")
+    eventually(lambda: leader.status.trouble == message, "the primary names it")
     with pytest.raises(NoLeaderError, match="start it with an empty one"):
         wrong.node.propose([command("SET", "k", "v")])
     with pytest.raises(OSError, match="start it with an empty one"):
@@ -413,7 +413,7 @@ def test_hash_check_when_a_secondarys_state_differs_then_it_stops_serving_and_sa
     eventually(
         lambda: leader.node._cron._next_hash_check_s > audits + 1.0, "they compare again and again"
     )
-    assert caplog.text.count(told) == 1
+    assert caplog.text.count(message) == 1
     assert caplog.text.count("this node's state differs") == 1
 
     wrong.stop()
@@ -608,13 +608,13 @@ def test_messages_of_an_old_term_are_not_believed(
     monkeypatch.setattr(secondary.driver.snapshotter, "on_chunk", chunks.append)
     index, state_hash = leader.set("k", "v"), leader.machine.state_hash
     trio.await_applied(index)
-    audit = secondary.driver.hash_check
-    eventually(lambda: audit._own[0] >= index, "it was asked for its hash")
+    hash_check = secondary.driver.hash_check
+    eventually(lambda: hash_check._own[0] >= index, "it was asked for its hash")
 
     secondary.inbox.on_messages(
         [
             SnapshotChunk(sender, me, term - 1, 7, 0, b"bytes", False),
-            HashReport(sender, me, term - 1, audit._own[0], state_hash ^ 1, True),
+            HashReport(sender, me, term - 1, hash_check._own[0], state_hash ^ 1, True),
         ]
     )
 

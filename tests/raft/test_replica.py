@@ -82,12 +82,12 @@ class ReplicaFactory:
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Iterator[ReplicaFactory]:
-    place = ReplicaFactory(tmp_path)
-    yield place
-    for replica in place.replicas:
+def factory(tmp_path: Path) -> Iterator[ReplicaFactory]:
+    factory = ReplicaFactory(tmp_path)
+    yield factory
+    for replica in factory.replicas:
         replica.close()
-    assert not place.failures
+    assert not factory.failures
 
 
 def proposed(replica: raft.Replica, word: str) -> object:
@@ -128,8 +128,8 @@ def test_errors_that_replica_names_are_public() -> None:
     assert named - {*raft.__all__, *dir(builtins)} == set()
 
 
-def test_members_that_a_node_had_in_earlier_versions_are_there(place: ReplicaFactory) -> None:
-    node: Any = place.bootstrapped()[0]._node
+def test_members_that_a_node_had_in_earlier_versions_are_there(factory: ReplicaFactory) -> None:
+    node: Any = factory.bootstrapped()[0]._node
 
     assert all(hasattr(node, name) for name in raft.node._MOVED)
     assert (node.is_alive(node.identity.member_id), node.room_trouble()) == (True, "")
@@ -137,32 +137,32 @@ def test_members_that_a_node_had_in_earlier_versions_are_there(place: ReplicaFac
 
 
 def test_node_when_it_was_bootstrapped_and_starts_again_then_it_goes_on_alone(
-    place: ReplicaFactory,
+    factory: ReplicaFactory,
 ) -> None:
     """Bootstrapping has no effect on a directory that belongs to a cluster."""
-    first, _ = place.bootstrapped()
+    first, _ = factory.bootstrapped()
     assert proposed(first, "a") == 1
     first.close()
 
-    again, words = place.start(0, found=True)
+    again, words = factory.start(0, found=True)
 
     assert proposed(again, "b") == 2
     assert again.read(lambda: words.all) == ["a", "b"]
 
 
-def test_start_when_the_port_is_taken_then_it_can_be_tried_again(place: ReplicaFactory) -> None:
+def test_start_when_the_port_is_taken_then_it_can_be_tried_again(factory: ReplicaFactory) -> None:
     """The directory must not stay locked by a node that does not run."""
-    host, _, port = place.addresses[0].rpartition(":")
+    host, _, port = factory.addresses[0].rpartition(":")
     with socket.create_server((host, int(port))), pytest.raises(AddressError, match="in use"):
-        place.start(0, found=True)
+        factory.start(0, found=True)
 
-    replica, _ = place.bootstrapped()
+    replica, _ = factory.bootstrapped()
 
     assert proposed(replica, "a") == 1
 
 
 def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
-    place: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
+    factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its other threads would find the log closed, and fail."""
     start, before = threading.Thread.start, set(threading.enumerate())
@@ -174,18 +174,18 @@ def test_start_when_no_thread_is_left_then_nothing_of_the_node_goes_on(
 
     with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="new thread"):
         patch.setattr(threading.Thread, "start", start_most)
-        place.start(0, found=True)
+        factory.start(0, found=True)
 
     assert not set(threading.enumerate()) - before
-    replica, _ = place.bootstrapped()
+    replica, _ = factory.bootstrapped()
     assert proposed(replica, "a") == 1
 
 
 def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(
-    place: ReplicaFactory,
+    factory: ReplicaFactory,
 ) -> None:
     """The node lives on: the same command would end all the others, too."""
-    replica, words = place.bootstrapped()
+    replica, words = factory.bootstrapped()
     assert proposed(replica, "a") == 1
 
     with pytest.raises(ValueError, match="an empty word"):
@@ -196,9 +196,9 @@ def test_command_when_the_state_refuses_it_then_its_caller_gets_the_exception(
 
 
 def test_call_from_within_a_read_is_refused_instead_of_waiting_for_itself(
-    place: ReplicaFactory,
+    factory: ReplicaFactory,
 ) -> None:
-    replica, _ = place.bootstrapped()
+    replica, _ = factory.bootstrapped()
 
     for call in (lambda: replica.propose(b"a"), lambda: replica.read(bool)):
         with pytest.raises(RuntimeError, match="from within read"):
@@ -221,28 +221,28 @@ def test_state_that_could_not_be_saved_and_loaded_is_refused_at_the_start(
 
 
 def test_new_node_when_nobody_has_let_it_in_then_it_says_what_is_missing(
-    place: ReplicaFactory,
+    factory: ReplicaFactory,
 ) -> None:
     """It waits, and bootstraps no cluster by itself."""
-    replica, _ = place.start(1)
+    replica, _ = factory.start(1)
 
-    with pytest.raises(raft.NoLeaderError, match=rf"add_member\('{place.addresses[1]}'\)"):
+    with pytest.raises(raft.NoLeaderError, match=rf"add_member\('{factory.addresses[1]}'\)"):
         replica.propose(b"a")
     assert not replica.is_leader
 
 
 @pytest.mark.slow
 def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(
-    place: ReplicaFactory,
+    factory: ReplicaFactory,
 ) -> None:
     """The state has all that the log has dropped, and travels as a whole."""
-    first, words = place.bootstrapped(SHORT_LOG)
+    first, words = factory.bootstrapped(SHORT_LOG)
     for number in range(40):
         proposed(first, f"{number}" * 200)
     eventually(lambda: first.status().first_index > 1, "the log lets go of its beginning")
 
-    second, copy = place.start(1, config=SHORT_LOG)
-    admit(first, place.addresses[1], voters=2)
+    second, copy = factory.start(1, config=SHORT_LOG)
+    admit(first, factory.addresses[1], voters=2)
 
     eventually(lambda: copy.all == words.all, "it has the same words")
     assert second.propose(b"a") == 41, "the state has told it that it may hand commands over"
@@ -250,29 +250,29 @@ def test_new_node_when_the_log_begins_later_then_it_gets_the_saved_state(
 
 @pytest.mark.slow
 def test_member_when_it_has_lost_its_directory_then_it_takes_its_own_place_again(
-    place: ReplicaFactory,
+    factory: ReplicaFactory,
 ) -> None:
     """As a new member: the old one's votes and promises are forgotten."""
-    first, words = place.bootstrapped()
+    first, words = factory.bootstrapped()
     proposed(first, "a")
-    place.start(1)
-    admit(first, place.addresses[1], voters=2)
-    third, _ = place.start(2)
-    admit(first, place.addresses[2], voters=3)
+    factory.start(1)
+    admit(first, factory.addresses[1], voters=2)
+    third, _ = factory.start(2)
+    admit(first, factory.addresses[2], voters=3)
     old = {m.member.member_id for m in first.status().members}
     third.close()
 
-    (place.directory / "2").rename(place.directory / "lost")
-    _, copy = place.start(2)
-    eventually(lambda: not _lives(first, place.addresses[2]), "its death is noticed")
-    admit(first, place.addresses[2], voters=3)
+    (factory.directory / "2").rename(factory.directory / "lost")
+    _, copy = factory.start(2)
+    eventually(lambda: not _lives(first, factory.addresses[2]), "its death is noticed")
+    admit(first, factory.addresses[2], voters=3)
 
     assert len({m.member.member_id for m in first.status().members} - old) == 1
     eventually(lambda: copy.all == words.all, "it has the words again")
-    first.remove_member(place.addresses[1])
+    first.remove_member(factory.addresses[1])
     assert [m.member.node_id for m in first.status().members] == [
-        place.addresses[0],
-        place.addresses[2],
+        factory.addresses[0],
+        factory.addresses[2],
     ]
 
 
@@ -332,71 +332,73 @@ def test_received_state_when_the_disk_is_full_then_it_is_refused_and_the_present
 
 
 @pytest.mark.parametrize("secret", ["other", ""])
-def test_node_with_another_secret_is_not_let_in(place: ReplicaFactory, secret: str) -> None:
-    first, _ = place.bootstrapped(secret="ours")
-    outsider, _ = place.start(1, secret=secret)
+def test_node_with_another_secret_is_not_let_in(factory: ReplicaFactory, secret: str) -> None:
+    first, _ = factory.bootstrapped(secret="ours")
+    outsider, _ = factory.start(1, secret=secret)
 
     with pytest.raises(ValueError, match="another cluster secret"):
-        first.add_member(place.addresses[1])
+        first.add_member(factory.addresses[1])
 
     assert len(first.status().members) == 1
     assert outsider.wait_for_leader(0.0) is None
 
 
-def test_node_of_another_cluster_is_not_let_in(place: ReplicaFactory) -> None:
+def test_node_of_another_cluster_is_not_let_in(factory: ReplicaFactory) -> None:
     """Most likely it has lost its directory, and was started as at the very first time."""
-    first, _ = place.bootstrapped()
-    place.start(1, found=True)
+    first, _ = factory.bootstrapped()
+    factory.start(1, found=True)
 
     with pytest.raises(ValueError, match="bootstrapped a cluster by mistake"):
-        first.add_member(place.addresses[1])
+        first.add_member(factory.addresses[1])
 
     assert len(first.status().members) == 1
 
 
 @pytest.mark.parametrize("known", [(), (b"other",)])
 def test_new_node_is_not_taken_by_a_cluster_that_lacks_its_secret(
-    place: ReplicaFactory, known: tuple[bytes, ...]
+    factory: ReplicaFactory, known: tuple[bytes, ...]
 ) -> None:
     """It would belong to that cluster permanently, and its own could never admit it."""
-    new, _ = place.start(1, secret="ours")
+    new, _ = factory.start(1, secret="ours")
     identity = new._disk.identity
     assert identity is not None
     hello = Hello("c" * 16, "d" * 16, identity.member_id, "e" * 16, False, "stranger")
-    host, _, port = place.addresses[1].rpartition(":")
+    host, _, port = factory.addresses[1].rpartition(":")
     with socket.create_connection((host, int(port))) as sock:
         PeerAuth(lambda: known).client_handshake(sock, hello, 60.0)
         sock.settimeout(60.0)
         assert sock.recv(1) == b""
 
-    first, _ = place.bootstrapped(secret="ours")
-    admit(first, place.addresses[1], voters=2)
+    first, _ = factory.bootstrapped(secret="ours")
+    admit(first, factory.addresses[1], voters=2)
 
 
 @pytest.mark.slow
 def test_secret_and_tls_are_turned_on_one_node_after_the_other(
-    place: ReplicaFactory, tmp_path: Path
+    factory: ReplicaFactory, tmp_path: Path
 ) -> None:
     """In two rounds, as the README says. Afterwards a node without a certificate is refused."""
     tls = make_certificates(tmp_path)
-    nodes = [place.bootstrapped()[0], place.start(1)[0], place.start(2)[0]]
-    admit(nodes[0], place.addresses[1], voters=2)
-    admit(nodes[0], place.addresses[2], voters=3)
+    nodes = [factory.bootstrapped()[0], factory.start(1)[0], factory.start(2)[0]]
+    admit(nodes[0], factory.addresses[1], voters=2)
+    admit(nodes[0], factory.addresses[2], voters=3)
     count = 0
 
     for secret, is_optional in ((["ours", ""], True), (["ours"], False)):
         for number in range(3):
             nodes[number].close()
-            nodes[number], _ = place.start(number, secret=secret, tls=tls, tls_optional=is_optional)
+            nodes[number], _ = factory.start(
+                number, secret=secret, tls=tls, tls_optional=is_optional
+            )
             for node in nodes:
                 count += 1
                 assert proposed(node, "a") == count
 
     nodes[2].close()
-    (place.directory / "2").rename(place.directory / "lost")
-    place.start(2, secret="ours")
+    (factory.directory / "2").rename(factory.directory / "lost")
+    factory.start(2, secret="ours")
     with pytest.raises(raft.BusyError, match="secret and TLS"):
-        eventually(lambda: nodes[0].add_member(place.addresses[2]), "its death is noticed")
+        eventually(lambda: nodes[0].add_member(factory.addresses[2]), "its death is noticed")
 
 
 @pytest.mark.parametrize(
@@ -426,11 +428,11 @@ def test_wrong_argument_is_refused_before_anything_is_written(
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 @pytest.mark.parametrize("where", ["log", "apply", "save"])
 def test_fault_ends_the_node_and_not_the_process(
-    place: ReplicaFactory, monkeypatch: pytest.MonkeyPatch, where: str
+    factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     """Its caller hears of it. Half a command is not saved, and the directory can be used again."""
     before = set(threading.enumerate())
-    replica, words = place.bootstrapped()
+    replica, words = factory.bootstrapped()
     proposed(replica, "a")
     fault = OSError(errno.EIO, "broken") if where == "log" else SystemExit("broken")
 
@@ -446,27 +448,27 @@ def test_fault_ends_the_node_and_not_the_process(
         else:
             with pytest.raises(raft.OutcomeUnknownError):
                 replica.propose(b"b")
-        eventually(lambda: place.failures, "the program is called back")
+        eventually(lambda: factory.failures, "the program is called back")
 
-    assert place.failures.pop() is fault
+    assert factory.failures.pop() is fault
     for call in (lambda: replica.propose(b"c"), lambda: replica.read(bool), replica.status):
         with pytest.raises(raft.FailedError, match="broken") as failed:
             call()
         assert failed.value.__cause__ is fault
     assert not replica.is_leader
     eventually(lambda: not set(threading.enumerate()) - before, "its threads have ended")
-    again, words = place.bootstrapped()
+    again, words = factory.bootstrapped()
     assert again.read(lambda: words.all) == (["a", "b"] if where == "apply" else ["a"])
 
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnhandledThreadExceptionWarning")
 def test_fault_while_the_node_is_closed_leaves_no_thread(
-    place: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
+    factory: ReplicaFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They would wait for the command that is being applied."""
     before, is_applying = set(threading.enumerate()), threading.Event()
-    replica, words = place.bootstrapped()
+    replica, words = factory.bootstrapped()
     node = replica._node
     assert node is not None
 
@@ -481,7 +483,7 @@ def test_fault_while_the_node_is_closed_leaves_no_thread(
 
     replica.close()
 
-    eventually(lambda: place.failures, "the program is called back").clear()
+    eventually(lambda: factory.failures, "the program is called back").clear()
     eventually(lambda: not set(threading.enumerate()) - before, "its threads have ended")
 
 
@@ -502,24 +504,24 @@ def test_saved_state_of_a_later_protocol_is_refused_with_its_number(
 
 @pytest.mark.slow
 def test_follower_without_forwarding_raises_not_leader_for_every_call(
-    place: ReplicaFactory,
+    factory: ReplicaFactory,
 ) -> None:
     """As in 0.5.0, whose programs find the leader by this error."""
-    leader, _ = place.bootstrapped(forward=False)
-    follower, words = place.start(1, forward=False)
-    admit(leader, place.addresses[1], 2)
+    leader, _ = factory.bootstrapped(forward=False)
+    follower, words = factory.start(1, forward=False)
+    admit(leader, factory.addresses[1], 2)
     assert proposed(leader, "one") == 1
     eventually(lambda: words.all, "the follower applies")
 
     for call in (
         lambda: follower.propose(b"two"),
         lambda: follower.read(lambda: words.all),
-        lambda: follower.add_member(place.addresses[2]),
-        lambda: follower.remove_member(place.addresses[1]),
+        lambda: follower.add_member(factory.addresses[2]),
+        lambda: follower.remove_member(factory.addresses[1]),
     ):
         with pytest.raises(raft.NotLeaderError) as raised:
             call()
-        assert raised.value.leader.node_id == place.addresses[0]
+        assert raised.value.leader.node_id == factory.addresses[0]
 
     assert leader.propose(b"two") == 2
     assert leader.read(lambda: leader.status().voters) == 2

@@ -28,11 +28,11 @@ def nodes() -> Iterator[Nodes]:
 @pytest.fixture(params=REQUEST_PATHS, ids=lambda row: f"{row[0].__name__}-{row[1]}")
 def open_path(request: pytest.FixtureRequest, nodes: Nodes) -> Iterator[OpenPath]:
     """Opens the request path, with a ``user`` or a ``database`` if the test gives one."""
-    kind, place = request.param
+    kind, role = request.param
     for each, why in NOT_APPLICABLE.get(request.function.__name__, {}).items():
         if issubclass(kind, each):
             request.applymarker(pytest.mark.xfail(reason=why, strict=True))
-    node_id = nodes.primary if place == PRIMARY else nodes.secondary
+    node_id = nodes.primary if role == PRIMARY else nodes.secondary
     with ExitStack() as stack:
         yield lambda **options: stack.enter_context(closing(kind(nodes, node_id, **options)))
 

@@ -188,7 +188,7 @@ class Listener:
 
     def until(self, mark: str) -> list[str]:
         """What came before the one that has the mark."""
-        return [*itertools.takewhile(lambda told: mark not in told, map(str, self.replies))]
+        return [*itertools.takewhile(lambda message: mark not in message, map(str, self.replies))]
 
     def __enter__(self) -> Self:
         return self

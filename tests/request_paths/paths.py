@@ -143,7 +143,7 @@ class BasicPath:
 
     def send(self, *requests: Args) -> None:
         with suppress(ConnectionError):  # the node may have refused the first part already
-            data = [encode_request([word.encode() for word in args]) for args in requests]
+            data = [encode_request([arg.encode() for arg in args]) for args in requests]
             self.connection.sock.sendall(b"".join(data))
 
     def next_reply(self) -> Reply:

@@ -38,9 +38,9 @@ class Outcome(NamedTuple):
 
 def requests_of(command: CommandSpec) -> Iterator[Sequence[str]]:
     """Each type of values has a key of its own."""
-    words = requests(command.usage)[-1]
-    yield [command.group if word == "k" else word for word in words]
-    if len(words) > 1:
+    args = requests(command.usage)[-1]
+    yield [command.group if arg == "k" else arg for arg in args]
+    if len(args) > 1:
         yield [command.name]
 
 
@@ -51,15 +51,15 @@ def play(nodes: Nodes, request_path: BasicPath) -> Outcome:
         if command.flags & {"read", "write"}
         if command.name not in _LEFT_OUT and request_path.refuses not in command.flags
     ]
-    sent = [words for command in commands for words in requests_of(command)]
+    sent = [args for command in commands for args in requests_of(command)]
     nodes.ask("FLUSHALL")
     before = nodes.calls()
     answers = dict(
         zip(map(" ".join, sent), map(normalized, request_path.execute_all(sent)), strict=True)
     )
 
-    for words in sent:
-        before.update((each[0], "calls") for each in request_path.requests(words) if each != words)
+    for args in sent:
+        before.update((each[0], "calls") for each in request_path.requests(args) if each != args)
     names = {command.name for command in commands}
     counts = {at: n for at, n in (nodes.calls() - before).items() if at[0] in names}
     return Outcome(answers, counts)
@@ -88,6 +88,6 @@ def test_each_command_is_answered_and_counted_as_alone(
 ) -> None:
     found = play(nodes, request_path)
 
-    answers = {words: alone.answers[words] for words in found.answers}
+    answers = {args: alone.answers[args] for args in found.answers}
     assert found.answers == answers
     assert found.counts == {at: n for at, n in alone.counts.items() if at[0] in answers}

@@ -24,10 +24,8 @@ def test_idle_time_of_a_key_is_reported_on_this_path(
     """Asking for the idle time is no access to the key."""
 
     def idle_s(*, alone: bool = False) -> int:
-        words = "OBJECT", "IDLETIME", old
-        found = (
-            nodes.ask(*words, at=request_path.node_id) if alone else request_path.execute(*words)
-        )
+        args = "OBJECT", "IDLETIME", old
+        found = nodes.ask(*args, at=request_path.node_id) if alone else request_path.execute(*args)
         assert isinstance(found, int), found
         return found
 

@@ -108,7 +108,7 @@ def test_key_that_is_read_on_this_path_is_not_evicted(
         keys = [fresh() for _ in range(5)]
         for key in keys:
             request_path.fill(key, filler)
-        nodes.ask("MSET", *(word for _ in range(300) for word in (fresh(), filler)))
+        nodes.ask("MSET", *(arg for _ in range(300) for arg in (fresh(), filler)))
         nodes.ask("SET", fresh(), "1")  # accesses are told apart by the writes between them
         for key in keys * reads:
             request_path.execute(*request_path.reading(key))

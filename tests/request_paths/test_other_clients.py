@@ -94,8 +94,8 @@ def test_write_ends_transactions_that_watch_the_key_at_each_node(
         request_path.write(key)
 
         for other in others:
-            for words in (("MULTI",), ("SET", fresh(), "1")):
-                other.ask(*words)
+            for args in (("MULTI",), ("SET", fresh(), "1")):
+                other.ask(*args)
             assert other.ask("EXEC") is None
 
 

@@ -82,8 +82,8 @@ def test_user_who_is_changed_at_the_last_moment_neither_writes_nor_reads(
             nodes.ask("ACL", what, user, *rules)  # noqa: B023
             give(key)  # noqa: B023
 
-        words = request_path.writing(key) if is_write else request_path.reading(key)
-        assert isinstance(request_path.execute(*words, meanwhile=change_user), KVError)
+        args = request_path.writing(key) if is_write else request_path.reading(key)
+        assert isinstance(request_path.execute(*args, meanwhile=change_user), KVError)
         assert not (is_write and nodes.exists(key))
 
 

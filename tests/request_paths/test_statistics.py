@@ -140,11 +140,11 @@ def slow_requests(nodes: Nodes) -> Iterator[str]:
             yield b" ".join(row[3]).decode(errors="replace")
 
 
-@pytest.mark.parametrize("words", [("LPOS", "none"), ("LREM", "0", "none")])
+@pytest.mark.parametrize("args", [("LPOS", "none"), ("LREM", "0", "none")])
 def test_slow_request_is_in_the_slow_log_by_its_own_name(
-    nodes: Nodes, request_path: BasicPath, long_list: str, words: tuple[str, ...]
+    nodes: Nodes, request_path: BasicPath, long_list: str, args: tuple[str, ...]
 ) -> None:
-    name, *rest = words
+    name, *rest = args
     nodes.everywhere("SLOWLOG", "RESET")
     with nodes.setting("slowlog-log-slower-than", "200"):
         request_path.execute(name, long_list, *rest)

@@ -39,7 +39,7 @@ from raft.requests.pending import PendingRequest
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer
-    from tests.simulation.invariants import Place
+    from tests.simulation.invariants import LogPosition
 
 CLIENTS = 4
 COMMANDS_MAX = 4  # in a batch
@@ -93,8 +93,8 @@ class BatchClient:
         cluster, self.attempt = self._cluster, attempt
         ticks = cluster.rng.uniform(0, LATE_TICKS_MAX) if cluster.chance(0.2) else cluster.delay()
         cluster.at(ticks, self._clients.serve, attempt)
-        patience_ticks = cluster.rng.choice((2, 10, 2 * cluster.config.election_ticks_max))
-        cluster.at(patience_ticks, self.resume, attempt)
+        timeout_ticks = cluster.rng.choice((2, 10, 2 * cluster.config.election_ticks_max))
+        cluster.at(timeout_ticks, self.resume, attempt)
 
     def resume(self, attempt: Attempt, answered_count: int = 0) -> None:
         """Make the next attempt, unless it was made already."""
@@ -120,7 +120,7 @@ class BatchClients:
         self.cluster = cluster
         self.are_stopped = True
         self._clients: list[BatchClient] = []
-        self._replies: dict[Place, bytes] = {}  # to all commands since the start
+        self._replies: dict[LogPosition, bytes] = {}  # to all commands since the start
         self._executed: dict[CommandId, bytes] = {}  # with the original reply
         self._never: set[CommandId] = set()  # reported as not executed
         self._last: dict[int, CommandId] = {}  # executed, by session
@@ -268,12 +268,14 @@ class BatchClients:
         (_, _, tag), argv = write
         if tag is None and argv[0] != b"FENCE":
             return
-        require, place = self.cluster.invariants.require, server.next_place
+        require, position = self.cluster.invariants.require, server.next_position
         encoded = encode_reply(reply)
-        if place in self._replies:
-            require(self._replies[place] == encoded, f"{server.name} has {reply!r} at {place}")
+        if position in self._replies:
+            require(
+                self._replies[position] == encoded, f"{server.name} has {reply!r} at {position}"
+            )
             return
-        self._replies[place] = encoded
+        self._replies[position] = encoded
         if isinstance(reply, ResumeError | BatchExpiredError):
             self.cluster.counts[f"batches: refused with {reply.resp_code}"] += 1
         elif tag is None:

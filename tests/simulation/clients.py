@@ -51,7 +51,7 @@ from tests.support.stored_rows import StoredRows
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster
-    from tests.simulation.invariants import Place
+    from tests.simulation.invariants import LogPosition
 
 # The kinds of work for clients, by name. They always use registers too.
 WORKLOADS = ("collection", "counter", "expiring", "fork", "other", "session")
@@ -194,8 +194,8 @@ class Client:
             self, self._attempt, tuple(wanted.argv), forward_to_leader=wanted.forward_to_leader
         )
         if cluster.tracing:
-            words = "_".join(word.decode() for word in wanted.argv)
-            cluster.add_trace(f"client {self.number} asks {self.home} for {words}")
+            text = "_".join(arg.decode() for arg in wanted.argv)
+            cluster.add_trace(f"client {self.number} asks {self.home} for {text}")
         if not cluster.chance(cluster.fault_rates.drop):
             cluster.at(cluster.delay(), cluster.service.serve, self.home, request)
         cluster.at(TIMEOUT_TICKS, self.on_silence, self._attempt)
@@ -238,7 +238,9 @@ class Client:
             self._clients.unknown(self, wanted)
             self.think()
 
-    def on_answer(self, attempt: int, reply: Reply, revision: int, place: Place | None) -> None:
+    def on_answer(
+        self, attempt: int, reply: Reply, revision: int, position: LogPosition | None
+    ) -> None:
         """It was done. A write was done at this place in the log, and led to ``revision``."""
         wanted = self.wanted
         if attempt != self._attempt or wanted is None:
@@ -249,7 +251,7 @@ class Client:
         self._attempt += 1
         if isinstance(reply, DeduplicatedReply):
             self._clients.counts["answered as the first time"] += 1
-            place, revision = None, reply.revision
+            position, revision = None, reply.revision
             reply = reply.reply
         session = self.session
         if isinstance(reply, NoSessionError | SerialReusedError | AnswerForgottenError):
@@ -266,7 +268,7 @@ class Client:
                 self._clients.unknown(self, wanted)
             self._clients.session_ended(self)
         else:
-            self._clients.answered(self, wanted, reply, revision, place)
+            self._clients.answered(self, wanted, reply, revision, position)
         self.think()
 
     def lose_cluster(self) -> None:
@@ -384,12 +386,12 @@ class Clients:
         self,
         kind: Kind | None,
         key: str,
-        words: bytes,
+        args: bytes,
         argument: str | None = None,
         expected_version: int | None = None,
     ) -> ClientRequest:
         cluster = self.cluster
-        wanted = ClientRequest(kind, key, words.split(), cluster.now, argument, expected_version)
+        wanted = ClientRequest(kind, key, args.split(), cluster.now, argument, expected_version)
         wanted.forward_to_leader = wanted.is_read and cluster.chance(cluster.habits.reads_anywhere)
         return wanted
 
@@ -410,8 +412,8 @@ class Clients:
                 return self._wanted(Kind.WRITE, key, b"SET %b %b" % (name, value.encode()), value)
             case "cas":
                 version = client.versions.get(key, 0)
-                words = b"CAS %b %d %b" % (name, version, value.encode())
-                wanted = self._wanted(Kind.CAS, key, words, value, version)
+                args = b"CAS %b %d %b" % (name, version, value.encode())
+                wanted = self._wanted(Kind.CAS, key, args, value, version)
                 wanted.seen = client.values.get(key)
                 return wanted
             case _:
@@ -429,8 +431,8 @@ class Clients:
             f"v{next(self.cluster.numbers)}",
             self.cluster.rng.choice((300, 3000, 20_000)),
         )
-        words = b"SET %b %b PX %d" % (key.encode(), value.encode(), ttl_ms)
-        return self._wanted(Kind.WRITE, key, words, value)
+        args = b"SET %b %b PX %d" % (key.encode(), value.encode(), ttl_ms)
+        return self._wanted(Kind.WRITE, key, args, value)
 
     def _do_other(self) -> ClientRequest:
         """Any other command. It changes the state, but is not noted in the history."""
@@ -461,8 +463,8 @@ class Clients:
         }
         template = rng.choice(COLLECTION_WRITES)
         self.counts["writes to collections"] += 1
-        words = "".join(str(some[char]()) if char in some else char for char in template)
-        return self._wanted(None, "", words.encode())
+        args = "".join(str(some[char]()) if char in some else char for char in template)
+        return self._wanted(None, "", args.encode())
 
     # ---- What came of it ----
 
@@ -507,24 +509,24 @@ class Clients:
         wanted: ClientRequest,
         reply: Reply,
         revision: int,
-        place: Place | None,
+        position: LogPosition | None,
     ) -> None:
         """A client has its answer. Without a place, the write was done by an earlier attempt."""
         cluster = self.cluster
         self.counts["answers"] += 1
         if cluster.tracing:
-            where = "" if wanted.is_read else f" at {place}, revision {revision}"
+            where = "" if wanted.is_read else f" at {position}, revision {revision}"
             heard = None if reply is NULL_ARRAY else reply  # whose repr is a memory address
             cluster.add_trace(f"client {client.number} hears {heard!r}{where}")
         if not wanted.is_read:
             done = cluster.ledger.commands.get(revision, [])
-            if place is not None:
-                entry = cluster.invariants.committed[place[0] - 1]
+            if position is not None:
+                entry = cluster.invariants.committed[position[0] - 1]
                 entry = cluster.ledger.joined.get(entry.index, entry)
-                done = [decode_payload(entry.data)[1][place[1]][1]]
+                done = [decode_payload(entry.data)[1][position[1]][1]]
             argv = wanted.argv[5:] if wanted.is_once else wanted.argv
             if argv not in [command[: len(argv)] for command in done]:
-                text = f"client {client.number} was answered for {place}, revision {revision}"
+                text = f"client {client.number} was answered for {position}, revision {revision}"
                 raise ViolationError(f"{text}, which is {done} and not {argv}")
         if wanted.kind is Kind.CAS and wanted.seen is not None and isinstance(reply, int):
             replaced = cluster.ledger.replaced[str(wanted.argument)]

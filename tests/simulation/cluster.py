@@ -205,10 +205,10 @@ class SimServer(ObservedServer):
         self.installing = ""
         self.last_chunk: SnapshotChunk | None = None  # the last one of the state that is installed
         # The hash check. The reported state hash is wrong by ``lie``.
-        self.audit = HashCheck(name)
-        self.next_audit = 0.0
+        self.hash_check = HashCheck(name)
+        self.next_hash_check = 0.0
         self.lie = 0
-        self.upkeep_ticks = 0
+        self.cron_ticks = 0
         self.is_leaving = False  # it has heard that it was removed
         self.lonely_ticks = 0  # since it last knew a leader
 
@@ -251,7 +251,7 @@ class SimCluster(World):
         self.tail_entries = self.rng.choice((0, 3, 20))  # stay in the log though the state has them
         self.apply_bytes = self.rng.choice((200, 2000))
         self.gather_ticks = self.rng.choice((0, 1, 4))  # until writes are proposed, together
-        self.upkeep_ticks = self.rng.choice((10, 10, 1000))
+        self.cron_ticks = self.rng.choice((10, 10, 1000))
         self.chunk_bytes = self.rng.choice((200, 1000, 10_000))
         self.names = "abcde"[: self.rng.choice((1, 2, 3, 3, 3, 3, 5, 5, 5))]
 
@@ -307,7 +307,7 @@ class SimCluster(World):
         if founder.level == 1:
             return []
         now_ns = founder.clock.wall_ms() * 1_000_000
-        payloads: list[bytes] = program_of(founder.level).upkeep.bootstrap_payloads(
+        payloads: list[bytes] = program_of(founder.level).cron.bootstrap_payloads(
             now_ns, is_restored=is_restored
         )
         return payloads
@@ -400,8 +400,8 @@ class SimCluster(World):
         is_lonely = server.lonely_ticks > 2 * self.config.election_ticks_max
         if is_lonely and self.members.retire_if_removed(server):
             return
-        server.upkeep_ticks += 1
-        if server.upkeep_ticks % self.upkeep_ticks == 0:
+        server.cron_ticks += 1
+        if server.cron_ticks % self.cron_ticks == 0:
             self.service.cron(server)
         self.audits.compare(server)
         server.callers.tick()
@@ -413,7 +413,7 @@ class SimCluster(World):
         core = server.core
         server.writing_ticks = server.writing_ticks + 1 if core.is_writing else 0
         hangs = server.writing_ticks > self.config.election_ticks_min
-        core.may_campaign = not (hangs or server.halt_reason or server.audit.halt_reason)
+        core.may_campaign = not (hangs or server.halt_reason or server.hash_check.halt_reason)
         self.health.monitor(server, disk_hangs=hangs)
         if hangs and core.role is Role.LEADER:
             self.counts["way given for a disk"] += not core.leadership.steps_down_after_transfer
@@ -537,7 +537,7 @@ class SimCluster(World):
             if self.chance(self.fault_rates.late):
                 continue
             # A link looks for entries by itself, or the core is asked what is due.
-            told = self.chance(self.habits.looks) or self.chance(self.habits.commits_told)
+            reported = self.chance(self.habits.looks) or self.chance(self.habits.commits_told)
             while peer not in server.reading:
                 is_late = (
                     core.leadership.has_entries_to_pipeline(peer)
@@ -545,7 +545,7 @@ class SimCluster(World):
                     and self.chance(self.habits.pipelines)
                 )
                 append = core.leadership.next_append_for_follower(
-                    peer, send_commit=told, is_late=is_late
+                    peer, send_commit=reported, is_late=is_late
                 )
                 if append is None:
                     break
@@ -707,7 +707,7 @@ class SimCluster(World):
             return
         self.later(self.pause(self.save_ticks), server, self._save)
         index = server.applied_index
-        is_due = index > server.disk.state.snapshot.index and not server.audit.halt_reason
+        is_due = index > server.disk.state.snapshot.index and not server.hash_check.halt_reason
         if is_due and not (server.saving or server.installing):
             membership_index, members = server.core.membership_at(index)
             snapshot = Snapshot(index, server.core.log.term_at(index), members, membership_index)

@@ -43,36 +43,40 @@ class HashChecks:
 
     def compare(self, server: SimServer) -> None:
         """Ask the others, as leader; answer the leader's question, as follower."""
-        core, audit, question = server.core, server.audit, server.audit.request
+        core, hash_check, question = server.core, server.hash_check, server.hash_check.request
         if core.is_witness:
             return
         if server.lie:
             self._differed_at[server.name] = self._cluster.now
         applied_index, reports = server.applied_index, []
         if core.role is Role.LEADER:
-            if self._cluster.now >= server.next_audit:
-                server.next_audit = self._cluster.now + self._ask_ticks
+            if self._cluster.now >= server.next_hash_check:
+                server.next_hash_check = self._cluster.now + self._ask_ticks
                 state_hash = server.store.hash_at(applied_index)
                 assert state_hash is not None
                 state_hash ^= server.lie
-                reports = audit.start_check(
+                reports = hash_check.start_check(
                     core.term, core.leadership.progress, applied_index, state_hash
                 )
         elif question is not None:
             there = server.store.hash_at(question.applied_index)
-            reports = audit.answer(applied_index, None if there is None else there ^ server.lie)
+            reports = hash_check.answer(
+                applied_index, None if there is None else there ^ server.lie
+            )
         self._cluster.send_reports(server, reports)
 
     def on_report(self, server: SimServer, report: HashReport) -> None:
         """A question, an answer or a verdict has arrived."""
-        core, audit, counts = server.core, server.audit, self._cluster.counts
+        core, hash_check, counts = server.core, server.hash_check, self._cluster.counts
         if report.term != core.term:
             return
-        was_well, leads = not audit.halt_reason, core.role is Role.LEADER
-        counts["states compared"] += leads and report.applied_index == audit._own[0]
-        self._cluster.send_reports(server, audit.on_report(report, core.membership, leads=leads))
-        if audit.halt_reason and was_well:
-            self._cluster.add_trace(f"{server.name} serves no more: {audit.halt_reason}")
+        was_well, leads = not hash_check.halt_reason, core.role is Role.LEADER
+        counts["states compared"] += leads and report.applied_index == hash_check._own[0]
+        self._cluster.send_reports(
+            server, hash_check.on_report(report, core.membership, leads=leads)
+        )
+        if hash_check.halt_reason and was_well:
+            self._cluster.add_trace(f"{server.name} serves no more: {hash_check.halt_reason}")
             counts["differing states found"] += 1
             if not server.lie:
                 counts["stopped by a majority that differs"] += 1
@@ -80,7 +84,7 @@ class HashChecks:
                 text = f"{server.name} is stopped without a cause"
                 self._cluster.invariants.require(misled, text)
             core.step_down_permanently()
-            server.callers.node.fail_all(audit.halt_reason)
+            server.callers.node.fail_all(hash_check.halt_reason)
             self._cluster.at(RESTART_TICKS, self._restart, server)
 
     def _is_misled(self, server: SimServer) -> bool:

@@ -143,7 +143,9 @@ class History(SimCluster):
         for name in sorted(self.disks.keys() - self.away):
             server, machine = self.servers.get(name), self.machines[name]
             is_downgraded = machine.level < machine.level_max
-            if server is not None and (server.lie or server.audit.halt_reason or is_downgraded):
+            if server is not None and (
+                server.lie or server.hash_check.halt_reason or is_downgraded
+            ):
                 self.crash(server)  # only a restart fixes its state
             machine.level = machine.level_max
             self.restart(name)
@@ -299,12 +301,12 @@ class History(SimCluster):
         if server.core.is_witness or not is_outvoted:
             return
         self.audits.lie(server)
-        self._wait(REST_TIMEOUTS, lambda: bool(server.audit.halt_reason), "a difference stays")
-        stopped = [other.name for other in self.servers.values() if other.audit.halt_reason]
+        self._wait(REST_TIMEOUTS, lambda: bool(server.hash_check.halt_reason), "a difference stays")
+        stopped = [other.name for other in self.servers.values() if other.hash_check.halt_reason]
         differs = f"the state of {server.name} differs"
         self.invariants.require(stopped == [server.name], f"{differs}, but {stopped} stopped")
-        is_named = leader.audit.mismatch.startswith(differs) or leader not in self.leaders()
-        self.invariants.require(is_named, f"{differs}, but it says {leader.audit.mismatch!r}")
+        is_named = leader.hash_check.mismatch.startswith(differs) or leader not in self.leaders()
+        self.invariants.require(is_named, f"{differs}, but it says {leader.hash_check.mismatch!r}")
         self._wait(REST_TIMEOUTS, lambda: not server.up, "it was not restarted")
         self._settle()
         self.counts["differing states found in the calm"] += 1
@@ -358,8 +360,8 @@ class History(SimCluster):
         self.fault_rates = CALM._replace(duplicate=0.2, slow=0.1, slow_ticks=4, late=0.2)
         self.pipelines.start(WRITERS, pause_ticks=4)
         for _ in range(CHANGES):
-            moment = self.now + self.rng.uniform(1, 12)
-            while self.now < moment and not any(map(self._is_in_doubt, self.servers.values())):
+            at = self.now + self.rng.uniform(1, 12)
+            while self.now < at and not any(map(self._is_in_doubt, self.servers.values())):
                 self.run_until(self.now + 0.2)
             term = max((leader.core.term for leader in self.leaders()), default=0)
             self.faults.change_leader()
@@ -396,7 +398,7 @@ class History(SimCluster):
 
     def _step_all_clocks(self) -> None:
         """When all wall clocks are stepped alike, the cluster agrees on a new offset to Unix time."""
-        if self.has_level_1 or self.upkeep_ticks > self.config.election_ticks_max:
+        if self.has_level_1 or self.cron_ticks > self.config.election_ticks_max:
             return
         (leader,) = self.leaders()
         offset_ms = leader.store.cluster_level.clock_offset_ms

@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster
 
 # Of a command in the log: the index of its entry, and its number there from 0 on.
-Place = tuple[int, int]
+LogPosition = tuple[int, int]
 
 EVERYTHING_BYTES = 1 << 30
 # How many of the entries that a follower acknowledges are compared with the leader's.
@@ -123,7 +123,7 @@ class ObservedServer:
         return len(self.applied)
 
     @property
-    def next_place(self) -> Place:
+    def next_position(self) -> LogPosition:
         """The place of the next command. The state machine has applied all before it."""
         return self.applied_index + 1, len(self.results)
 
@@ -131,7 +131,7 @@ class ObservedServer:
 def _named_rows(server: ObservedServer, argv: Argv) -> dict[bytes, KeyRow | None]:
     """The row of every key that the command may name. Any of its arguments may be a key."""
     keys = server.store._system if argv[0] == b"SYSTEM" else server.store.keys
-    return {word: keys.row(word) for word in argv[1:]}
+    return {arg: keys.row(arg) for arg in argv[1:]}
 
 
 # Majorities are counted here, and not by the code that is under test.
@@ -179,10 +179,10 @@ class Invariants:
         self._sent: dict[int, tuple[Entry, ...]] = {}
         self._hashes: dict[int, int] = {}  # of the state after each entry
         self._chunks: dict[int, list[bytes]] = {}  # of long commands, in the same
-        self._revisions: dict[Place, int] = {}  # of the state after each command
+        self._revisions: dict[LogPosition, int] = {}  # of the state after each command
         # By revision: which cluster made it, and with which command. Lost clusters count too.
         self._life: int = 0 if before is None else before._life + 1
-        self._made: dict[int, tuple[int, Place]] = {} if before is None else before._made
+        self._made: dict[int, tuple[int, LogPosition]] = {} if before is None else before._made
         self._timeouts_ticks: list[int] = []  # of all servers that stood for election
         self._reads: dict[int, int] = {}  # by token: what was committed when the read was asked for
         self._served_index = 0  # the newest state that any client may have seen
@@ -443,7 +443,7 @@ class Invariants:
             # Only the newest entries: the others were compared before.
             recent = range(max(0, count - ACKNOWLEDGED_COMPARED), count)
             self.require(
-                all(disk.found_at(place + 1) == leader.log[place] for place in recent),
+                all(disk.found_at(position + 1) == leader.log[position] for position in recent),
                 f"what {server.name} acknowledges is not the leader's log",
             )
 
@@ -477,16 +477,16 @@ class Invariants:
 
     def after_command(self, server: ObservedServer, argv: Argv, result: Result) -> None:
         """The command is done. Check its revision."""
-        place, store, before = server.next_place, server.store, server.revision
-        self.require(result[1] == store.revision, f"the result of {place} has another revision")
+        position, store, before = server.next_position, server.store, server.revision
+        self.require(result[1] == store.revision, f"the result of {position} has another revision")
         rows = _named_rows(server, argv)
         changed = [row for key, row in rows.items() if row != server.rows_before[key]]
         # What consumers do to a stream shows in no version, and may show in its blocks alone.
         is_of_consumers = argv[0] in {b"XGROUP", b"XREADGROUP"}
-        due = place[0]
+        due = position[0]
         if store.cluster_level.level > 1:
-            known = self._revisions.setdefault(place, store.revision)
-            text = f"{server.name} makes revision {store.revision} of {place}"
+            known = self._revisions.setdefault(position, store.revision)
+            text = f"{server.name} makes revision {store.revision} of {position}"
             self.require(known == store.revision, f"{text}, another {known}")
             if argv[0] in {b"LEVEL", b"RENEW", b"CLOCK"}:
                 self.require(store.revision >= before, f"{text}, after {before}")
@@ -497,10 +497,10 @@ class Invariants:
                 is_right or (is_of_consumers and store.revision == due), f"{text}, after {before}"
             )
             if store.revision != before:
-                made_by = self._made.setdefault(store.revision, (self._life, place))
-                self.require(made_by == (self._life, place), f"{text}, once more: {made_by}")
+                made_by = self._made.setdefault(store.revision, (self._life, position))
+                self.require(made_by == (self._life, position), f"{text}, once more: {made_by}")
         if any(row is not None and row[1] != due for row in changed) and not is_of_consumers:
-            text = f"{b' '.join(argv)!r} at {place}, revision {before}"
+            text = f"{b' '.join(argv)!r} at {position}, revision {before}"
             raise ViolationError(f"{text}, makes of {server.rows_before} {rows}")
 
     def after_apply(self, server: ObservedServer, entry: Entry) -> None:

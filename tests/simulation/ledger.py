@@ -28,7 +28,7 @@ from tests.support.stored_rows import StoredRows
 
 if TYPE_CHECKING:
     from tests.simulation.cluster import SimCluster, SimServer
-    from tests.simulation.invariants import Place
+    from tests.simulation.invariants import LogPosition
 
 Argv = Sequence[bytes]
 
@@ -40,7 +40,7 @@ NOT_DONE = (DeduplicatedReply, NoSessionError, AnswerForgottenError, SerialReuse
 class Lifetime:
     """A value that expires, as it is from one command of the log on; None: there is no value."""
 
-    place: Place
+    position: LogPosition
     value: bytes | None = None
     deadline_ms: int = 0
     revision: int = 0
@@ -64,7 +64,7 @@ class Ledger:
         self._proposed: dict[bytes, tuple[float, float]] = {}
         self._written: set[bytes] = set()  # by callers, without their timestamps
         self.joined: dict[int, Entry] = {}  # the long commands, by index
-        self._next_place = applied_index + 1, 0  # of the server that is furthest
+        self._next_position = applied_index + 1, 0  # of the server that is furthest
         self._log_ms = rows.last_stamp_ms  # the latest timestamp in the log
         self._lifetimes: dict[bytes, list[Lifetime]] = {}  # of each key, in the log's order
 
@@ -87,10 +87,10 @@ class Ledger:
 
     def on_command(self, server: SimServer, entry: Entry, argv: Argv, reply: Reply) -> None:
         """A server has done the next command of an entry. Only the first one to do so counts."""
-        place = server.next_place
-        if place < self._next_place:
+        position = server.next_position
+        if position < self._next_position:
             return
-        self._next_place = place[0], place[1] + 1
+        self._next_position = position[0], position[1] + 1
         args = argv
         if not isinstance(reply, NOT_DONE):
             self.commands.setdefault(server.store.context.next_revision, []).append(args)
@@ -102,41 +102,45 @@ class Ledger:
         if args[:1] == [b"CAS"] and (row := server.rows_before[args[1]]) is not None:
             assert isinstance(row[3], bytes)
             self.replaced[args[3].decode()] = row[3].decode()
-        self.done |= {word.decode(): revision for word in args if word.startswith(b"v")}
+        self.done |= {arg.decode(): revision for arg in args if arg.startswith(b"v")}
         self._log_ms = max(self._log_ms, decode_payload(entry.data)[0])
-        self._follow_lifetimes(place, entry, args, revision)
+        self._follow_lifetimes(position, entry, args, revision)
 
     def _check_once(self, argv: Argv) -> None:
         """A client gives each value to one request, and sends it again only if it was not done."""
-        for word in argv:
-            if word.startswith(b"v") and word[1:].isdigit():
+        for arg in argv:
+            if arg.startswith(b"v") and arg[1:].isdigit():
                 text = f"{b' '.join(argv)!r} was done before"
-                self._cluster.invariants.require(word not in self._tried, text)
-                self._tried.add(word)
+                self._cluster.invariants.require(arg not in self._tried, text)
+                self._tried.add(arg)
 
     # ---- Keys that expire ----
 
-    def _follow_lifetimes(self, place: Place, entry: Entry, args: Argv, revision: int) -> None:
+    def _follow_lifetimes(
+        self, position: LogPosition, entry: Entry, args: Argv, revision: int
+    ) -> None:
         match args:
             case [b"SET", key, value, b"PX", ttl] if key.startswith(b"t"):
                 ttl_ms, proposed = int(ttl), self._proposed.get(entry.data, (0.0, 0.0))
                 deadline_ms = self._log_ms + ttl_ms
-                life = Lifetime(place, value, deadline_ms, revision, ttl_ms, *proposed)
+                life = Lifetime(position, value, deadline_ms, revision, ttl_ms, *proposed)
                 self._lifetimes.setdefault(key, []).append(life)
             case [b"PURGE", *pairs]:
                 for key, deadline in zip(pairs[::2], pairs[1::2], strict=True):
-                    life = self._life_before(key, place)
+                    life = self._life_before(key, position)
                     if life.value and life.deadline_ms == int(deadline) <= self._log_ms:
-                        self._lifetimes[key].append(Lifetime(place))
+                        self._lifetimes[key].append(Lifetime(position))
                         self._check_duration(life, is_over=True)
 
-    def _life_before(self, key: bytes, place: Place) -> Lifetime:
+    def _life_before(self, key: bytes, position: LogPosition) -> Lifetime:
         lifetimes = self._lifetimes.get(key, ())
-        return next((one for one in reversed(lifetimes) if one.place < place), Lifetime((0, 0)))
+        return next(
+            (one for one in reversed(lifetimes) if one.position < position), Lifetime((0, 0))
+        )
 
     def check_read(self, server: SimServer, key: bytes, reply: Reply, now_ms: int) -> None:
         """A server is about to give this answer for a key that expires, as of this time."""
-        life = self._life_before(key, server.next_place)
+        life = self._life_before(key, server.next_position)
         is_gone = life.value is None or life.deadline_ms <= server.store.last_stamp_ms
         expected = None if is_gone else [life.value, life.revision]
         is_over = reply is not None and now_ms >= life.deadline_ms

@@ -129,14 +129,14 @@ class Network:
     def _chain(self, names: list[MemberId], ticks: float) -> None:
         """Let each server reach only the one before and the one after it."""
         self._trace_cut("chain", names, ticks)
-        for place, name in enumerate(names):
-            self.cut(both_ways(name, names[place + 2 :]), ticks)
+        for index, name in enumerate(names):
+            self.cut(both_ways(name, names[index + 2 :]), ticks)
 
     def _ring(self, names: list[MemberId], ticks: float) -> None:
         """As a chain with its ends joined: of five servers, each reaches a different majority."""
         self._trace_cut("ring", names, ticks)
-        for place, name in enumerate(names):
-            far = names[place + 2 : len(names) - (place == 0)]
+        for index, name in enumerate(names):
+            far = names[index + 2 : len(names) - (index == 0)]
             self.cut(both_ways(name, far), ticks)
 
     def _bridge(self, names: list[MemberId], ticks: float) -> None:

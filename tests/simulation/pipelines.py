@@ -71,7 +71,7 @@ class Pipeline:
             self.think()
             return
         try:
-            server.callers.write([words.split() for words in commands], end)
+            server.callers.write([line.split() for line in commands], end)
         except RaftError as error:
             self.waits = False
             self._pipelines.on_answer(connection, run, error)
@@ -128,10 +128,10 @@ class Pipelines:
             return
         connection, number = int(argv[1][1:]), int(argv[2])
         logged = self._logged.setdefault(connection, [0])
-        place = f"write {number} of connection {connection}"
+        label = f"write {number} of connection {connection}"
         require = self.cluster.invariants.require
-        require(number > logged[-1], f"{place} comes after {logged[-1]}")
-        require((connection, number) not in self._refused, f"{place} was refused, and is done")
+        require(number > logged[-1], f"{label} comes after {logged[-1]}")
+        require((connection, number) not in self._refused, f"{label} was refused, and is done")
         logged.append(number)
 
     def on_answer(self, connection: int, run: range, error: RaftError | None) -> None:

@@ -109,7 +109,7 @@ class SimRequestTracker:
             core=server.core,
             cluster_clock=server.cluster_clock,
             lease=server.lease,
-            hash_check=server.audit,
+            hash_check=server.hash_check,
             boot_id=f"{self.boot:016x}",
             callbacks=self._calls,
             wake=lambda: None,
@@ -142,7 +142,7 @@ class SimRequestTracker:
         payloads = encode(clock.now_ms() if knows_time else 0)
         self._cluster.ledger.on_written(payloads)
         pending = self._pending(on_done, payloads, needs_timestamp=not knows_time)
-        pending.preserve_order = self._cluster.chance(self._cluster.habits.keeps_place)
+        pending.preserve_order = self._cluster.chance(self._cluster.habits.preserve_order)
         self.node.write(pending)
 
     def read(self, on_done: Callable[[PendingRequest], None], *, needs_timestamp: bool) -> None:
@@ -208,5 +208,5 @@ class SimRequestTracker:
         self.node.tick(NODE_TICKS, self._cluster.now)
 
 
-def _disk_alarm(room: DiskSpace) -> str:
-    return "the disk is full" if room is DiskSpace.NONE else ""
+def _disk_alarm(disk_space: DiskSpace) -> str:
+    return "the disk is full" if disk_space is DiskSpace.NONE else ""

@@ -38,7 +38,7 @@ from tests.support.states import read_one
 if TYPE_CHECKING:
     from tests.simulation.clients import Client
     from tests.simulation.cluster import SimCluster, SimServer
-    from tests.simulation.invariants import Place
+    from tests.simulation.invariants import LogPosition
 
 
 @dataclass(slots=True, eq=False)
@@ -88,8 +88,8 @@ class Service:
     def ask_at_once(self, name: MemberId, delay: float) -> None:
         """Send a server a write and a read that nobody waits for."""
         number = next(self._cluster.numbers)
-        for words in (b"SET awake %d" % number, b"GETS awake"):
-            self._cluster.at(delay, self.serve, name, Request(None, 0, words.split()))
+        for line in (b"SET awake %d" % number, b"GETS awake"):
+            self._cluster.at(delay, self.serve, name, Request(None, 0, line.split()))
 
     # ---- A request arrives ----
 
@@ -99,7 +99,7 @@ class Service:
         if server is None:
             self._refuse(request, None)
         elif not cluster.sleeps(server, self.serve, name, request):
-            if server.audit.halt_reason or server.core.is_witness:
+            if server.hash_check.halt_reason or server.core.is_witness:
                 self._counts["a witness was asked"] += server.core.is_witness
                 self._refuse(request, server.core.serving_id if server.core.is_witness else None)
                 return
@@ -320,7 +320,11 @@ class Service:
     def on_read_index_request(self, server: SimServer, question: ReadIndexRequest) -> None:
         """A follower asks what its reads have to see."""
         core = server.core
-        if question.term != core.term or not core.is_serving_leader or server.audit.halt_reason:
+        if (
+            question.term != core.term
+            or not core.is_serving_leader
+            or server.hash_check.halt_reason
+        ):
             return
         request = Request(None, 0, (b"GETS", b""), question=question, term=core.term)
         try:
@@ -356,10 +360,10 @@ class Service:
                 self._notify(request.client.on_silence, request.attempt)
 
     def _answer(
-        self, request: Request, reply: Reply, revision: int, place: Place | None = None
+        self, request: Request, reply: Reply, revision: int, position: LogPosition | None = None
     ) -> None:
         if request.client is not None:
-            self._notify(request.client.on_answer, request.attempt, reply, revision, place)
+            self._notify(request.client.on_answer, request.attempt, reply, revision, position)
 
     def _refuse(self, request: Request, leader: MemberId | None) -> None:
         if request.client is not None:
@@ -386,10 +390,10 @@ class Service:
         )
         if not core.is_serving_leader:
             return
-        if payloads := server.program.upkeep.due_payloads(server, server.store):
+        if payloads := server.program.cron.due_payloads(server, server.store):
             try:
                 core.propose(payloads)
                 for payload in payloads:
                     self._counts[f"proposed: {decode_payload(payload)[1][0][1][0].decode()}"] += 1
             except (NoLeaderError, BusyError):
-                self._counts["upkeep put off"] += 1
+                self._counts["cron put off"] += 1

@@ -19,7 +19,7 @@ def describe_command(data: bytes) -> str:
 
 def _describe_write(write: Write) -> str:
     envelope, argv = write
-    text = "_".join(word.decode(errors="replace") for word in argv)
+    text = "_".join(arg.decode(errors="replace") for arg in argv)
     return (
         f"{text}@{envelope.session_tag[0]}#{envelope.session_tag[1]}"
         if envelope.session_tag

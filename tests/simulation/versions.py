@@ -46,13 +46,13 @@ class SimProgram:
         commands: ModuleType,
         functions: ModuleType,
         store: ModuleType,
-        upkeep: ModuleType,
+        cron: ModuleType,
     ) -> None:
         self.program = program
         self.level = program.level
         self.commands: Any = commands
         self.functions: Any = functions
-        self.upkeep: Any = upkeep
+        self.cron: Any = cron
         self.store: type[kvstore.state.store.KeyValueStore] = store.KeyValueStore
 
 

@@ -87,7 +87,7 @@ class Tendencies(NamedTuple):
     reads_anywhere: float  # a client lets any server answer its read
     writes_anywhere: float  # a client without a session lets any server do its write
     writes_long: float  # a write in a pipeline is several times as long as the others
-    keeps_place: float  # a long write lets no others pass
+    preserve_order: float  # a long write lets no others pass
 
 
 def draw_tendencies(rng: random.Random) -> Tendencies:
@@ -107,7 +107,7 @@ def draw_tendencies(rng: random.Random) -> Tendencies:
         reads_anywhere=rng.choice((0, 0.3, 0.8)),
         writes_anywhere=rng.choice((0, 0.5, 1)),
         writes_long=rng.choice((0.05, 0.2, 0.5)),
-        keeps_place=rng.choice((0, 0.1, 0.5)),
+        preserve_order=rng.choice((0, 0.1, 0.5)),
     )
 
 

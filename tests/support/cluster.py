@@ -120,8 +120,8 @@ class RespConnection(_Connection):
 
     def send(self, *argv: str | bytes) -> None:
         """Send one request without waiting for its reply."""
-        words = [word.encode() if isinstance(word, str) else word for word in argv]
-        self.sock.sendall(encode_request(words))
+        args = [arg.encode() if isinstance(arg, str) else arg for arg in argv]
+        self.sock.sendall(encode_request(args))
 
     def replies(self) -> Iterator[Reply]:
         """The replies as they come, until the node closes the connection."""

@@ -64,9 +64,9 @@ class Operation:
     def __str__(self) -> str:
         times = f"{self.called_at:.6f}..{'?' if self.ended_at is None else f'{self.ended_at:.6f}'}"
         names = ("argument", "expected", "expected_version", "result", "version")
-        told = {name: getattr(self, name) for name in names}
-        words = [f"{name}={value!r}" for name, value in told.items() if value is not None]
-        return " ".join([f"client {self.client}", times, self.kind, self.key, *words])
+        fields = {name: getattr(self, name) for name in names}
+        parts = [f"{name}={value!r}" for name, value in fields.items() if value is not None]
+        return " ".join([f"client {self.client}", times, self.kind, self.key, *parts])
 
 
 class Outcome(StrEnum):
@@ -105,7 +105,7 @@ class _Model:
     def __init__(self, operations: Sequence[Operation]) -> None:
         # All versions of writes that the history tells. They grow, so this is the order of the
         # writes.
-        self._told = sorted(
+        self._reported = sorted(
             o.version for o in operations if o.version is not None and _writes(o) and o.is_known
         )
 
@@ -145,7 +145,7 @@ class _Model:
 
     def _skips_one(self, floor: int, version: int) -> bool:
         """Whether the history has a write between these versions, which would now come too late."""
-        return bisect_right(self._told, version) != bisect_right(self._told, floor)
+        return bisect_right(self._reported, version) != bisect_right(self._told, floor)
 
     def _compared(self, state: _Register, operation: Operation) -> _Register | None:
         if operation.is_known and not operation.result:

@@ -80,7 +80,7 @@ def set_command_line(command: Sequence[str]) -> None:
     """
     fields = Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()
     start, end = int(fields[48 - 3]), int(fields[49 - 3])
-    rest = b"".join(b"\0" + os.fsencode(word) for word in command[1:]) + b"\0"
+    rest = b"".join(b"\0" + os.fsencode(arg) for arg in command[1:]) + b"\0"
     ctypes.memmove(
         start, os.fsencode(command[0]).ljust(end - start - len(rest)) + rest, end - start
     )

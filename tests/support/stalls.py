@@ -38,8 +38,8 @@ class Staller:
         path = code.co_filename.removeprefix(f"{ROOT}{os.sep}")
         is_ours = path != code.co_filename and not path.startswith(".venv")
         if is_ours and self._left_s > 0 and _has_other_threads():
-            chance = TEST_LINE_CHANCE if "/test_" in path else OTHER_LINE_CHANCE
-            if self._random.random() < chance:
+            probability = TEST_LINE_CHANCE if "/test_" in path else OTHER_LINE_CHANCE
+            if self._random.random() < probability:
                 stall_s = self._random.choice(STALLS_S)
                 self._left_s -= stall_s
                 self.stalls.append(f"{threading.current_thread().name} {path}:{line} {stall_s} s")

@@ -14,7 +14,7 @@ from tests.support.states import read_one
 
 def command(*argv: str) -> bytes:
     """The payload of a command's log entry."""
-    return encode_payload(1, [word.encode() for word in argv])
+    return encode_payload(1, [arg.encode() for arg in argv])
 
 
 class StoreServer(BaseServer):

@@ -38,9 +38,9 @@ def cas(start: float, end: float | None, old: Value, new: Value, done: bool = Tr
     return op(Kind.CAS, start, end, new, expected=old, result=done)
 
 
-def failed_cas(start: float, end: float, compared: int, told: int | None = None) -> Operation:
+def failed_cas(start: float, end: float, compared: int, reported: int | None = None) -> Operation:
     """A compare-and-set that fails because the version is not ``compared``."""
-    return op(Kind.CAS, start, end, 9, expected_version=compared, result=False, version=told)
+    return op(Kind.CAS, start, end, 9, expected_version=compared, result=False, version=reported)
 
 
 def delete(start: float, end: float | None, existed: bool = True) -> Operation:
@@ -81,7 +81,7 @@ GOOD = {
         op(Kind.CAS, 4, 5, 3, expected_version=4, result=False, version=5),
         read(6, 7, 2, version=5),
     ],
-    "no swap, and the version is told": [write(0, 1, 1), failed_cas(2, 3, 4, told=5)],
+    "no swap, and the version is told": [write(0, 1, 1), failed_cas(2, 3, 4, reported=5)],
 }
 
 BAD = {
@@ -109,7 +109,7 @@ BAD = {
         write(2, 3, 2, version=5),
         op(Kind.CAS, 4, 5, 3, expected_version=4, result=True, version=6),
     ],
-    "no swap of the very version that it finds": [write(0, 1, 1), failed_cas(2, 3, 4, told=4)],
+    "no swap of the very version that it finds": [write(0, 1, 1), failed_cas(2, 3, 4, reported=4)],
     "no swap, and then a swap of the same": [
         write(0, 1, 1),
         failed_cas(2, 3, 4),
@@ -173,19 +173,19 @@ def _explains(order: Sequence[Operation]) -> bool:
     states = [Written(None, 0)]
     if not all(_explained(one, states) for one in order):
         return False
-    told = [s.version for s in states if s.value is not None and s.version is not None]
+    reported = [s.version for s in states if s.value is not None and s.version is not None]
     return (
-        all(0 < earlier < later for earlier, later in itertools.pairwise(told))
-        and all(version > 0 for version in told)
+        all(0 < earlier < later for earlier, later in itertools.pairwise(reported))
+        and all(version > 0 for version in reported)
         and not any(state.version in state.others for state in states)
     )
 
 
 def _explained(one: Operation, states: list[Written]) -> bool:
     """Whether the last state can have led to this answer. A new state is added after a write."""
-    state, told = states[-1], one.version if one.is_known else None
+    state, reported = states[-1], one.version if one.is_known else None
     if one.kind is Kind.READ:
-        return one.result == state.value and state.tells(told)
+        return one.result == state.value and state.tells(reported)
     if one.kind is Kind.DELETE:
         states.append(Written(None, 0))
         return not one.is_known or one.result == (state.value is not None)
@@ -194,10 +194,10 @@ def _explained(one: Operation, states: list[Written]) -> bool:
         if one.is_known and not one.result:
             if compared is not None:
                 state.others.add(compared)
-            return (compared is not None or one.expected != state.value) and state.tells(told)
+            return (compared is not None or one.expected != state.value) and state.tells(reported)
         if not (state.tells(compared) if compared is not None else one.expected == state.value):
             return not one.is_known
-    states.append(Written(one.argument, told))
+    states.append(Written(one.argument, reported))
     return True
 
 
@@ -261,7 +261,7 @@ def test_counter_when_counted_once_each_then_is_accepted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("history", "word"),
+    ("history", "text"),
     [
         ([increment(0, 1, 1), increment(2, 3, 1)], "answered 1"),
         ([increment(0, 1, 1), increment(2, 3, 2), read(4, 5, 1)], "not within"),
@@ -273,8 +273,8 @@ def test_counter_when_counted_once_each_then_is_accepted() -> None:
     ],
     ids=("one lost", "read too low", "twice", "too high", "back to 0", "back", "unknown twice"),
 )
-def test_counter_when_it_goes_wrong_then_is_rejected(history: list[Operation], word: str) -> None:
-    assert any(word in problem for problem in check_counter(history))
+def test_counter_when_it_goes_wrong_then_is_rejected(history: list[Operation], text: str) -> None:
+    assert any(text in problem for problem in check_counter(history))
 
 
 def test_bank_when_money_appears_vanishes_or_is_owed_then_is_rejected() -> None:

@@ -81,15 +81,15 @@ _DEPTHS: Final = {"[": 1, "<": 1, "]": -1, ">": -1}
 def requests(usage: str) -> list[list[str]]:
     """The arguments of each: ``GETDEL key`` teaches one, ``SET key value [NX|XX]`` three."""
     choices = _SUBCOMMANDS.get(usage.split()[0]) or _choices(of_keys(usage, 1))
-    return [_filled([word for word in choice.split() if word != "..."]) for choice in choices]
+    return [_filled([arg for arg in choice.split() if arg != "..."]) for choice in choices]
 
 
 def _filled(args: list[str]) -> list[str]:
     """These arguments with a value for each placeholder."""
-    is_by_name = any("LEX" in word for word in args)
+    is_by_name = any("LEX" in arg for arg in args)
     return [
-        "-" if is_by_name and word in _LIMITS else _ARGUMENTS.get(word, word.split("|")[0])
-        for word in args
+        "-" if is_by_name and arg in _LIMITS else _ARGUMENTS.get(arg, arg.split("|")[0])
+        for arg in args
     ]
 
 

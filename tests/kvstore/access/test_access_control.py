@@ -53,10 +53,10 @@ def connect_to(server: TCPServer) -> socket.socket:
 
 def ann_on(server: TCPServer) -> RawClient:
     """A connection on which ann has logged in."""
-    talk = RawClient(server)
-    talk.send_lines("AUTH ann pw")
-    talk.expect("+OK")
-    return talk
+    client = RawClient(server)
+    client.send_lines("AUTH ann pw")
+    client.expect("+OK")
+    return client
 
 
 @pytest.fixture
@@ -95,28 +95,28 @@ def test_client_that_got_in_before_its_node_knew_the_password_is_disconnected(
         assert (b"default" in reply) == has_caught_up
 
 
-@pytest.mark.parametrize("request_words", ["AUTH ann pw", "HELLO 2 AUTH ann pw"])
+@pytest.mark.parametrize("request_line", ["AUTH ann pw", "HELLO 2 AUTH ann pw"])
 def test_user_when_another_node_has_just_set_it_then_it_can_log_in(
-    server: TCPServer, monkeypatch: pytest.MonkeyPatch, request_words: str
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch, request_line: str
 ) -> None:
     _set_ann_at_another_node(server, monkeypatch)
 
-    reply = client(server).execute_command(*request_words.split())  # type: ignore[no-untyped-call]
+    reply = client(server).execute_command(*request_line.split())  # type: ignore[no-untyped-call]
 
     assert reply
 
 
 @pytest.mark.parametrize(
-    "words",
+    "line",
     ["GETUSER ann", "DRYRUN ann GET k", "LIST", "USERS"],
-    ids=lambda words: words.split()[0],
+    ids=lambda line: line.split()[0],
 )
 def test_user_when_another_node_has_just_set_it_then_it_is_shown(
-    server: TCPServer, monkeypatch: pytest.MonkeyPatch, words: str
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch, line: str
 ) -> None:
     _set_ann_at_another_node(server, monkeypatch)
 
-    shown = acl(server, *words.split())
+    shown = acl(server, *line.split())
 
     assert shown == "OK" or len(shown) >= 2
 
@@ -210,10 +210,10 @@ def test_user_when_it_deletes_itself_then_gets_the_reply_before_the_connection_c
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "+acl", "+ping")
-    talk = RawClient(server)
-    talk.send_lines("AUTH ann pw", "ACL DELUSER ann", "PING")
-    talk.expect("+OK :1")
-    assert talk.file.read() == b""
+    client = RawClient(server)
+    client.send_lines("AUTH ann pw", "ACL DELUSER ann", "PING")
+    client.expect("+OK :1")
+    assert client.file.read() == b""
 
 
 @pytest.mark.parametrize(
@@ -253,20 +253,20 @@ def test_user_when_it_logs_in_then_its_rules_are_not_parsed_under_the_lock_of_al
 
     monkeypatch.setattr("kvstore.access.access_control.parse_stored_user", parse)
     acl(server, "SETUSER", "ann", "on", ">pw")
-    talk = ann_on(server)
+    client = ann_on(server)
     acl(server, "SETUSER", "ann", "+ping")
-    talk.send_lines("PING")
-    talk.expect("+PONG")
+    client.send_lines("PING")
+    client.expect("+PONG")
 
     assert locked == [False, False]
 
 
 def test_denial_when_it_is_in_a_transaction_then_the_log_says_so(server: TCPServer) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "+multi")
-    talk = RawClient(server)
-    talk.send_lines("AUTH ann pw", "GET a", "MULTI", "GET a")
+    client = RawClient(server)
+    client.send_lines("AUTH ann pw", "GET a", "MULTI", "GET a")
     for _ in range(4):
-        talk.file.readline()
+        client.file.readline()
     assert [entry["context"] for entry in acl(server, "LOG")] == ["multi", "toplevel"]
 
 
@@ -291,14 +291,14 @@ def test_subscriber_when_it_loses_the_permission_then_is_disconnected(
 
     rules = ("on", ">pw", "&news", "&n*", "+subscribe", "+psubscribe", "+ssubscribe", "+monitor")
     acl(server, "SETUSER", "ann", *rules)
-    talk = ann_on(server)
-    talk.send_lines(request_)
-    assert talk.sock.recv(1000)
+    raw = ann_on(server)
+    raw.send_lines(request_)
+    assert raw.sock.recv(1000)
     acl(server, "SETUSER", "ann", "-ping")
     publish("public")
     acl(server, "SETUSER", "ann", rule)
     publish("secret")
-    heard = talk.file.read()  # until the end of the connection
+    heard = raw.file.read()  # until the end of the connection
     assert b"public" in heard
     assert b"secret" not in heard
 
@@ -314,32 +314,32 @@ def test_subscriber_when_its_user_changes_just_before_it_subscribes_then_is_disc
         acl(server, "SETUSER", "ann", "resetchannels")
         subscribe(*arguments)
 
-    talk = ann_on(server)
+    client = ann_on(server)
     monkeypatch.setattr(server.service.feeds.pubsub, "subscribe", change_user)
-    talk.send_lines("SUBSCRIBE news")
-    talk.expect("*3 $9 subscribe $4 news :1")
-    assert talk.file.read() == b""
+    client.send_lines("SUBSCRIBE news")
+    client.expect("*3 $9 subscribe $4 news :1")
+    assert client.file.read() == b""
 
 
 def test_request_when_it_takes_the_fast_path_then_the_rules_apply_too(server: TCPServer) -> None:
     """Fast-path requests on an idle connection are read by another thread."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~a:*", "+get", "+set")
-    talk = ann_on(server)
+    client = ann_on(server)
     for line in ("GET b", "GET b", "SET b x", "SET b x"):
-        talk.send_lines(line)
-        assert talk.file.readline().startswith(b"-NOPERM")
+        client.send_lines(line)
+        assert client.file.readline().startswith(b"-NOPERM")
 
 
 def test_transaction_when_the_user_loses_a_permission_before_exec_then_nothing_is_executed(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
-    talk = ann_on(server)
-    talk.send_lines("MULTI", "SET k v")
-    talk.expect("+OK +QUEUED")
+    raw = ann_on(server)
+    raw.send_lines("MULTI", "SET k v")
+    raw.expect("+OK +QUEUED")
     acl(server, "SETUSER", "ann", "-set")
-    talk.send_lines("EXEC")
-    assert talk.file.readline().startswith(b"-NOPERM")
+    raw.send_lines("EXEC")
+    assert raw.file.readline().startswith(b"-NOPERM")
     assert client(server).get("k") is None
 
 
@@ -386,11 +386,11 @@ def test_script_that_asks_what_its_user_may_do(
     ann = client(server, "ann", "pw")
 
     try:
-        said = ann.eval(f"return tostring(redis.acl_check_cmd({command}))", 0)
+        output = ann.eval(f"return tostring(redis.acl_check_cmd({command}))", 0)
     except redis.ResponseError as error:
-        said = str(error)
+        output = str(error)
 
-    assert said.startswith(answer)
+    assert output.startswith(answer)
 
 
 @pytest.mark.slow
@@ -423,8 +423,8 @@ def test_script_when_it_has_broken_out_of_lua_then_it_still_writes_only_what_its
     assert ann.eval("return redis.call('SET', 'a:1', 'x')", 0) == "OK"
     process = server.service.scripts._worker
     assert process is not None
-    said = [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"SET", b"b", b"x"]]
-    monkeypatch.setattr(process._pipe, "receive", lambda _: (0, said))
+    output = [[b"DONE", b"1", b"0"], [b"+OK\r\n"], [b"SET", b"b", b"x"]]
+    monkeypatch.setattr(process._pipe, "receive", lambda _: (0, output))
 
     with pytest.raises(redis.ResponseError, match="Nothing of it was done"):
         ann.eval("return 1", 0)
@@ -508,10 +508,10 @@ def test_denials_when_several_threads_record_them_at_once_then_none_fails(
     def refuse(thread: int) -> None:
         for number in range(500):
             error = ForbiddenError("no", "key", f"{thread}:{number}")
-            server.service.access.record_denial(visitor, error)
+            server.service.access.record_denial(newcomer, error)
 
     with socket.socket() as sock, ThreadPoolExecutor(4) as threads:
-        visitor = Client(server.service, sock, "a test")
+        newcomer = Client(server.service, sock, "a test")
         for future in [threads.submit(refuse, thread) for thread in range(4)]:
             future.result()
 
@@ -706,10 +706,10 @@ def test_unauthenticated_client_when_it_sends_much_then_is_asked_to_log_in(
     server: TCPServer,
 ) -> None:
     acl(server, "SETUSER", "default", ">pw")
-    with connect_to(server) as stranger:
-        stranger.sendall(encode_request([b"SET", b"k", b"v" * 20_000]))
+    with connect_to(server) as anonymous:
+        anonymous.sendall(encode_request([b"SET", b"k", b"v" * 20_000]))
         assert (
-            stranger.recv(1000) == b"-ERR the request is larger than 16384 bytes: log in first\r\n"
+            anonymous.recv(1000) == b"-ERR the request is larger than 16384 bytes: log in first\r\n"
         )
 
 
@@ -770,23 +770,23 @@ def test_guesser_when_it_logs_in_as_somebody_else_then_its_guesses_still_count(
     for name in ("ann", "bob"):
         acl(server, "SETUSER", name, "on", f">{name}-pw")
 
-    talk = RawClient(server)
+    raw = RawClient(server)
     for number in range(AUTH_FAILURES_FREE + 2):
-        talk.send_lines(f"AUTH ann guess{number}", "AUTH bob bob-pw")
-        assert talk.file.readline().startswith(b"-WRONGPASS")
-        talk.expect("+OK")
+        raw.send_lines(f"AUTH ann guess{number}", "AUTH bob bob-pw")
+        assert raw.file.readline().startswith(b"-WRONGPASS")
+        raw.expect("+OK")
 
     assert [pause_s for pause_s in pauses if pause_s > 0.5]
-    talk.send_lines("AUTH ann ann-pw")
-    talk.expect("+OK")
+    raw.send_lines("AUTH ann ann-pw")
+    raw.expect("+OK")
 
 
 def test_guesser_when_it_makes_up_names_then_one_count_has_them_all(server: TCPServer) -> None:
     """Else they would take memory, or push out the count of a real user."""
-    talk = RawClient(server)
+    client = RawClient(server)
     for number in range(AUTH_FAILURES_FREE):
-        talk.send_lines(f"AUTH user{number} guess")
-        assert talk.file.readline().startswith(b"-WRONGPASS")
+        client.send_lines(f"AUTH user{number} guess")
+        assert client.file.readline().startswith(b"-WRONGPASS")
     assert server.service.access._throttle.reserve_attempt(("127.0.0.1", ""), "first") == 0
     assert server.service.access._throttle.reserve_attempt(("127.0.0.1", ""), "second") > 0
 
@@ -796,17 +796,17 @@ def test_change_when_a_client_logs_in_meanwhile_then_it_has_the_new_rules(server
     """Whoever logs in just then must not keep the old ones."""
     acl(server, "SETUSER", "ann", "on", ">pw", "~*", "+@all")
 
-    talk = RawClient(server)
+    client = RawClient(server)
 
     def log_in_again_and_again() -> None:
         for _ in range(300):
-            talk.send_lines("AUTH ann pw")
-            talk.expect("+OK")
+            client.send_lines("AUTH ann pw")
+            client.expect("+OK")
 
     thread = threading.Thread(target=log_in_again_and_again)
     thread.start()
     for rule in ("-get", "+get") * 20 + ("-@all",):
         acl(server, "SETUSER", "ann", rule)
     thread.join()
-    talk.send_lines("GET k")
-    assert talk.file.readline().startswith(b"-NOPERM")
+    client.send_lines("GET k")
+    assert client.file.readline().startswith(b"-NOPERM")

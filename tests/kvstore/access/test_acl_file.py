@@ -63,7 +63,7 @@ def test_lines_of_the_manual_of_redis_for_sentinels_and_replicas_are_accepted(pa
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("user ann on hunter2 +get", "word 4: not an ACL rule"),
         ("user ann on >my hunter2", "word 5: not an ACL rule"),
@@ -89,14 +89,14 @@ def test_lines_of_the_manual_of_redis_for_sentinels_and_replicas_are_accepted(pa
         ("user admin on >hunter2", "line 2 has this user already"),
     ],
 )
-def test_wrong_line_is_named_without_its_password(path: Path, line: str, said: str) -> None:
+def test_wrong_line_is_named_without_its_password(path: Path, line: str, message: str) -> None:
     path.write_bytes(f"{FILE}\n{line}\n".encode(errors="surrogateescape"))
 
     with pytest.raises(AclFileError) as raised:
         read_acl_file(path)
 
     assert str(raised.value).startswith(f"{path}: line 5: ")
-    assert said in str(raised.value)
+    assert message in str(raised.value)
     assert "hunter2" not in str(raised.value)
 
 
@@ -108,7 +108,7 @@ def test_error_lists_the_first_wrong_lines(path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("data", "said"),
+    ("data", "message"),
     [
         (FILE.encode("utf-16"), "UTF-16"),
         (codecs.BOM_UTF16_BE + FILE.encode("utf-16-be"), "UTF-16"),
@@ -116,11 +116,11 @@ def test_error_lists_the_first_wrong_lines(path: Path) -> None:
     ],
     ids=["little", "big", "bare"],
 )
-def test_file_in_utf_16_is_recognised_and_refused(path: Path, data: bytes, said: str) -> None:
+def test_file_in_utf_16_is_recognised_and_refused(path: Path, data: bytes, message: str) -> None:
     path.write_bytes(data)
 
     assert is_acl_file(path)
-    with pytest.raises(AclFileError, match=said):
+    with pytest.raises(AclFileError, match=message):
         read_acl_file(path)
 
 

@@ -72,8 +72,8 @@ def requests_to_try(arities: dict[str, int]) -> Iterator[list[bytes]]:
         for line in (b"SELECT 1", b"GET a", b"PSUBSCRIBE a*", b"SUBSCRIBE a bc", b"EVAL x 2 a b")
     ]
     for name, arity in arities.items():
-        words = name.encode().split(b"|")
-        candidates.append(words + [b"b"] * (abs(arity) - len(words)))
+        args = name.encode().split(b"|")
+        candidates.append(args + [b"b"] * (abs(arity) - len(args)))
     for argv in candidates:
         name = registry.full_command_name(argv).lower()
         try:

@@ -84,7 +84,7 @@ def test_overview_fits_on_one_screen(capsys) -> None:
 
 
 @pytest.mark.parametrize(
-    ("line", "said"),
+    ("line", "message"),
     [
         ("stauts", "Did you mean status?"),
         ("snapshot f", "Did you mean backup?"),
@@ -104,11 +104,11 @@ def test_overview_fits_on_one_screen(capsys) -> None:
         ("completion csh", "only for bash, zsh, fish"),
     ],
 )
-def test_mistake_exits_with_2_and_says_what_is_right(line: str, said: str, capsys) -> None:
+def test_mistake_exits_with_2_and_says_what_is_right(line: str, message: str, capsys) -> None:
     status, text = exit_of(line, capsys)
 
     assert status == 2
-    assert said in text
+    assert message in text
 
 
 def test_hints_are_in_the_spelling_that_was_typed(capsys) -> None:

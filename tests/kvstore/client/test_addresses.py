@@ -241,12 +241,12 @@ def test_address_when_a_redis_is_there_then_the_error_says_so() -> None:
 
 def test_view_when_a_learner_serves_another_machine_then_it_is_no_address_to_try() -> None:
     """Older nodes do not report which members are permanent learners."""
-    places = [{"host": "10.0.0.1", "port": 6379, "voter": True}]
-    places += [{"host": "10.0.0.2", "port": 6379, "voter": False}]
-    places += [{"host": "10.0.0.9", "port": 6379, "voter": False, "stays_learner": True}]
+    members = [{"host": "10.0.0.1", "port": 6379, "voter": True}]
+    members += [{"host": "10.0.0.2", "port": 6379, "voter": False}]
+    members += [{"host": "10.0.0.9", "port": 6379, "voter": False, "stays_learner": True}]
 
     view = ClusterView.parse(
-        json.dumps({"cluster_id": "c", "primary": None, "members": places}).encode()
+        json.dumps({"cluster_id": "c", "primary": None, "members": members}).encode()
     )
 
     assert view.members == (("10.0.0.1", 6379), ("10.0.0.2", 6379))

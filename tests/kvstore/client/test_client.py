@@ -791,19 +791,19 @@ def test_status_when_requested_then_describes_one_node_or_all(
 
 
 @pytest.mark.parametrize(
-    ("word", "why"),
+    ("name", "why"),
     [
         # In a pool, READONLY could make a later get of another thread stale.
-        *((word, word) for word in ("READONLY", "hello", "QUIT")),
+        *((name, name) for name in ("READONLY", "hello", "QUIT")),
         # Its answer is a stream, not a reply.
         ("BACKUP", "^BACKUP is not supported by this client: .*cluster_manager.py backup"),
     ],
 )
 def test_request_when_it_concerns_the_connection_then_is_refused(
-    client: KVStoreClient, word: str, why: str
+    client: KVStoreClient, name: str, why: str
 ) -> None:
     with pytest.raises(BadRequestError, match=why):
-        client.execute(word)
+        client.execute(name)
 
 
 def test_node_that_closes_on_a_request_when_it_said_why_then_that_is_the_answer(

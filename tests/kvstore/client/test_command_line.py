@@ -36,9 +36,9 @@ def kv(cluster: Cluster, monkeypatch) -> Iterator[KVStoreClient]:
 
 
 def replies(kv: KVStoreClient, lines: Iterable[str]) -> list[str]:
-    said: list[str] = []
-    interact(kv, lines, said.append)
-    return [re.sub(r"\n  \[.*ms\]$", "", text) for text in said]
+    output: list[str] = []
+    interact(kv, lines, output.append)
+    return [re.sub(r"\n  \[.*ms\]$", "", text) for text in output]
 
 
 def test_single_command_prints_raw_lines_and_a_status_for_scripts(kv, capsysbinary) -> None:
@@ -91,11 +91,11 @@ def test_transaction_runs_at_exec_and_not_after_discard(kv) -> None:
         "EXEC",
     ]
 
-    said = replies(kv, [*lines, "MULTI", "INCR n"])
+    output = replies(kv, [*lines, "MULTI", "INCR n"])
 
-    assert said[:4] == ["OK", "QUEUED", "OK", "(BAD_REQUEST) EXEC without MULTI"]
-    assert said[8] == '1) 1\n2) "a": 1\n3) 1'
-    assert "there was no EXEC" in said[-1]
+    assert output[:4] == ["OK", "QUEUED", "OK", "(BAD_REQUEST) EXEC without MULTI"]
+    assert output[8] == '1) 1\n2) "a": 1\n3) 1'
+    assert "there was no EXEC" in output[-1]
     assert kv.get("n") == 1
 
 
@@ -108,18 +108,18 @@ def test_transaction_runs_at_exec_and_not_after_discard(kv) -> None:
     ],
 )
 def test_transaction_after_an_error_does_nothing(kv, lines: list[str]) -> None:
-    said = replies(kv, [*lines, "INCR n", "EXEC", "GET n"])
+    output = replies(kv, [*lines, "INCR n", "EXEC", "GET n"])
 
-    assert "EXECABORT" in said[-2]
-    assert said[-1] == "(nothing)"
+    assert "EXECABORT" in output[-2]
+    assert output[-1] == "(nothing)"
 
 
 @pytest.mark.parametrize(("between", "value"), [("GET n", 1), ("SET n 7", 7)])
 def test_watch_lets_exec_run_only_if_the_key_is_unchanged(kv, between: str, value: int) -> None:
-    said = replies(kv, ["WATCH n", "SELECT 1", between, "MULTI", "INCR n", "EXEC"])
+    output = replies(kv, ["WATCH n", "SELECT 1", between, "MULTI", "INCR n", "EXEC"])
 
-    assert "UNWATCH first" in said[1]
-    assert ("A watched key has changed" in said[-1]) == (value == 7)
+    assert "UNWATCH first" in output[1]
+    assert ("A watched key has changed" in output[-1]) == (value == 7)
     assert kv.get("n") == value
 
 
@@ -139,10 +139,10 @@ def test_exec_whose_reply_is_lost_is_not_repeated(kv, monkeypatch) -> None:
 
 
 def test_subscribe_shows_messages_until_ctrl_c_and_the_prompt_goes_on(kv) -> None:
-    said: list[str] = []
+    printed: list[str] = []
 
     def output(text: str) -> None:
-        said.append(text)
+        printed.append(text)
         if text == 'Subscribed to "n*".':
             kv.execute("PUBLISH", "news", "hello")
         elif text == '"news": "hello"':
@@ -150,8 +150,8 @@ def test_subscribe_shows_messages_until_ctrl_c_and_the_prompt_goes_on(kv) -> Non
 
     interact(kv, ["PSUBSCRIBE n*", "PING"], output)
 
-    assert said[-2] == "Unsubscribed."
-    assert said[-1].startswith("PONG")
+    assert printed[-2] == "Unsubscribed."
+    assert printed[-1].startswith("PONG")
 
 
 def test_idle_subscription_pings_and_hides_the_answer(kv, monkeypatch) -> None:
@@ -181,12 +181,12 @@ def test_death_of_the_primary_ends_a_watch_and_renews_a_subscription(kv, cluster
 
     with closing(subscription.subscribe(kv, [b"SUBSCRIBE", b"c"])) as messages:
         next(messages)
-        said = replies(kv, typed())
+        output = replies(kv, typed())
         assert next(messages)[0] == b"subscribe"
         kv.execute("PUBLISH", "c", "hello")
         assert next(messages) == [b"message", b"c", b"hello"]
 
-    assert "Nothing was done" in said[-2]
-    assert said[-1] == "(nothing)"
+    assert "Nothing was done" in output[-2]
+    assert output[-1] == "(nothing)"
     assert "are missed" in capsys.readouterr().err
     cluster.heal()

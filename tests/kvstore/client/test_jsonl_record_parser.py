@@ -152,8 +152,8 @@ def test_line_when_its_value_is_not_clear_then_is_refused(fields: str, cause: st
 def test_line_when_a_field_may_surprise_then_has_a_note(fields: str, note: str) -> None:
     entry = parse(f'"value": "v", {fields}')
 
-    [said] = entry.notes
-    assert entry.content == b"v" and note in said
+    [output] = entry.notes
+    assert entry.content == b"v" and note in output
 
 
 def test_line_when_it_is_not_utf8_or_has_two_key_fields_then_says_so() -> None:

@@ -49,12 +49,12 @@ def test_url_when_wrong_then_the_error_does_not_show_its_password(url: str) -> N
 
 
 @pytest.mark.parametrize(
-    ("path", "said"), [("", "^127.0.0.1:[0-9]+ does not answer"), ("/name", "expected")]
+    ("path", "message"), [("", "^127.0.0.1:[0-9]+ does not answer"), ("/name", "expected")]
 )
 def test_import_when_it_fails_then_the_error_does_not_show_the_password(
-    path: str, said: str
+    path: str, message: str
 ) -> None:
-    with closed_address() as address, pytest.raises(ManagerError, match=said) as caught:
+    with closed_address() as address, pytest.raises(ManagerError, match=message) as caught:
         import_data(f"redis://:s3cret@{address}{path}", [], Login(), lambda _: None)
     assert "s3cret" not in str(caught.value)
 

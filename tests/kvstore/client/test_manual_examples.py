@@ -67,9 +67,9 @@ def test_every_error_code_is_documented() -> None:
     section = COMMANDS.partition("\n## Errors\n")[2].partition("\n## ")[0]
     named = vars(errors).values()
     kinds = [each for each in named if inspect.isclass(each) and issubclass(each, errors.KVError)]
-    words = {word for kind in kinds for word in (kind.code, kind.resp_code)}
+    codes = {code for kind in kinds for code in (kind.code, kind.resp_code)}
 
-    assert words - {*re.findall(r"`(\w+)", section)} == set()
+    assert codes - {*re.findall(r"`(\w+)", section)} == set()
 
 
 def test_every_field_of_status_is_there(node: PromptNode, server: TCPServer) -> None:

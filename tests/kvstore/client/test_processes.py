@@ -115,9 +115,14 @@ def interrupt_at(step: int, work: Callable[[], object], handler: Callable[[], ob
         nonlocal left
         frame.f_trace_opcodes, frame.f_trace_lines = True, False
         caller = frame.f_back
-        place = (frame.f_code, frame.f_lasti, caller and caller.f_code, caller and caller.f_lasti)
-        if event == "opcode" and place not in seen:
-            seen.add(place)
+        location = (
+            frame.f_code,
+            frame.f_lasti,
+            caller and caller.f_code,
+            caller and caller.f_lasti,
+        )
+        if event == "opcode" and location not in seen:
+            seen.add(location)
             left -= 1
             if left == 0:
                 handler()

@@ -78,9 +78,9 @@ def test_watchers_when_nodes_are_killed_again_and_again_then_each_change_comes_o
 
         counts = {name: kv.get(name) for name in names}
     for restart_every, changes in heard.items():
-        told = {name: [c.value for c in changes if c.key == name] for name in names}
+        reported = {name: [c.value for c in changes if c.key == name] for name in names}
         wanted = {name: [*range(1, cast("int", count) + 1)] for name, count in counts.items()}
-        assert told == wanted, (seed, restart_every)
+        assert reported == wanted, (seed, restart_every)
         versions = [change.version for change in changes]
         assert versions == sorted(versions), (seed, restart_every)
 
@@ -182,8 +182,8 @@ def test_browser_when_its_node_restarts_then_it_goes_on_with_the_last_id(trio: C
         assert answer.status == 200
         assert answer.getheader("Content-Type") == "text/event-stream"
         version = kv.cas("e:1", {"a": 1}, 0)
-        told, last_id = events(answer, 1)
-        assert told == [{"key": "e:1", "value": {"a": 1}, "version": version}]
+        reported, last_id = events(answer, 1)
+        assert reported == [{"key": "e:1", "value": {"a": 1}, "version": version}]
         assert last_id == str(version)
         trio.kill(node)
         connection.close()
@@ -191,8 +191,8 @@ def test_browser_when_its_node_restarts_then_it_goes_on_with_the_last_id(trio: C
         trio.heal()
 
         connection, answer = stream(trio, node, "/changes?keys=e:*", last_id)
-        told, _ = events(answer, 1)
-        assert told[0]["key"] == "e:2"
+        reported, _ = events(answer, 1)
+        assert reported[0]["key"] == "e:2"
         connection.close()
         connection, answer = stream(trio, node, "/changes?keys=e:*&since=0")
         assert {each["key"] for each in events(answer, 2)[0]} == {"e:1", "e:2"}

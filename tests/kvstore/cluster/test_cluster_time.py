@@ -54,10 +54,10 @@ def test_lock_after_a_wall_clock_was_ahead_lasts_as_long_as_it_should(
             assert client.ask("SET", "lock", "me", "NX", "PX", str(LOCK_MS)) == OK
             cluster.eventually(lambda: client.ask("GET", "lock") is None, "the lock ends")
             assert time.monotonic() - begun_s >= LOCK_MS / 1000
-            moment = int(time.time()) + 600
+            unix_s = int(time.time()) + 600
             cluster.eventually(
                 lambda: (
-                    client.ask("SET", "e", "1", "EXAT", str(moment)) == OK
+                    client.ask("SET", "e", "1", "EXAT", str(unix_s)) == OK
                     and client.ask("EXISTS", "e")
                 ),
                 "a moment in the future is in the future",
@@ -77,8 +77,8 @@ def test_lock_when_a_primary_whose_clock_is_ahead_dies_keeps_its_time(cluster: C
             assert client.ask("SET", "lock", "me", "PX", "600000") == OK
         cluster.kill(primary)
 
-        heir = cluster.primary(among=cluster.others(primary))
-        assert 0 < left_ms(cluster, "lock", heir) <= 600_000
+        successor = cluster.primary(among=cluster.others(primary))
+        assert 0 < left_ms(cluster, "lock", successor) <= 600_000
 
 
 def test_time_while_all_nodes_are_down_counts_by_most_of_the_clocks(cluster: Cluster) -> None:
@@ -104,10 +104,10 @@ def test_time_to_live_after_clocks_were_corrected_and_the_power_failed_goes_on(
         with cluster.resp(cluster.primary()) as client:
             assert client.ask("SET", "k", "v", "EX", "1800") == OK
             set_clocks(cluster, HOUR_S)
-            moment = str(int(time.time()) + HOUR_S + 600)
+            unix_s = str(int(time.time()) + HOUR_S + 600)
             cluster.eventually(
                 lambda: (
-                    client.ask("SET", "e", "1", "EXAT", moment) == OK
+                    client.ask("SET", "e", "1", "EXAT", unix_s) == OK
                     and left_ms(cluster, "e") <= 600_000
                 ),
                 "the new time is agreed on",

@@ -31,11 +31,11 @@ class Nodes:
     def start(self, number: int, *flags: str, join: Sequence[int] | None = None) -> Process:
         """Start node 1, 2, ...; ``join`` has the numbers of the nodes that --join names."""
         named = range(1, len(self.ports) + 1) if join is None else join
-        places = ",".join(f"127.0.0.1:{self.ports[other - 1]}" for other in named)
+        addresses = ",".join(f"127.0.0.1:{self.ports[other - 1]}" for other in named)
         self.processes[number] = Process(
             self.directory,
             *("--node-id", f"node{number}", "--port", str(self.ports[number - 1])),
-            *("--data-dir", f"node{number}", "--join", places, *SHORT_TIMERS, *flags),
+            *("--data-dir", f"node{number}", "--join", addresses, *SHORT_TIMERS, *flags),
         )
         return self.processes[number]
 
@@ -105,15 +105,15 @@ def test_unauthenticated_peer_when_it_offers_a_cluster_then_a_waiting_node_does_
     (closed,) = find_free_ports(1)
     with socketserver.ThreadingTCPServer(
         ("127.0.0.1", nodes.ports[1]), UnauthenticatedPeer
-    ) as stranger:
-        stranger.daemon_threads = True
-        threading.Thread(target=stranger.serve_forever, args=(0.05,), daemon=True).start()
+    ) as foreign:
+        foreign.daemon_threads = True
+        threading.Thread(target=foreign.serve_forever, args=(0.05,), daemon=True).start()
         nodes.start(1, "--bootstrap-expect", "2", join=[2])
         nodes.eventually(lambda: len(asked) > 2, "it has asked the stranger again and again")
         join = f"MEMBER JOIN mallory {new_id()} 127.0.0.1 {nodes.ports[1]} {closed} {new_id()}"
         assert "waiter" not in nodes.ask(1, join)
         assert nodes.status(1)["cluster_id"] is None
-        stranger.shutdown()
+        foreign.shutdown()
 
 
 def test_bootstrap_expect_when_all_are_there_then_one_cluster_is_bootstrapped(nodes: Nodes) -> None:

@@ -65,13 +65,13 @@ class Pusher:
             number = next(self._numbers)
             sent.append((number, len(form)))
             for line in form:
-                words = [word.format(key=self.key, n=number, push=PUSH) for word in line.split()]
-                data.append(encode_request([word.encode() for word in words]))
+                args = [arg.format(key=self.key, n=number, push=PUSH) for arg in line.split()]
+                data.append(encode_request([arg.encode() for arg in args]))
         client.sock.sendall(b"".join(data))
         for number, replies_count in sent:
             found = [next(replies) for _ in range(replies_count)]
-            told = found[-1] if replies_count != 3 or found[0] == "OK" else found[1]
-            last = told[-1] if isinstance(told, list) else told
+            reply = found[-1] if replies_count != 3 or found[0] == "OK" else found[1]
+            last = reply[-1] if isinstance(reply, list) else reply
             if isinstance(last, int):
                 self.done.add(number)
             elif isinstance(last, KVError) and last.resp_code != "UNKNOWN":

@@ -50,9 +50,9 @@ def test_cluster_when_it_has_a_password_and_tls_then_clients_and_tools_work_thro
         authority = tmp_path / "ca.pem"
         login = Login(password="open sesame", speaks_tls=True, authority=authority)
         addresses = [f"{host}:{port}" for host, port in manager.addresses]
-        stranger = replace(login, authority=None)
+        untrusting = replace(login, authority=None)
         with (
-            KVStoreClient(addresses, login=stranger, timeout_s=0.5) as client,
+            KVStoreClient(addresses, login=untrusting, timeout_s=0.5) as client,
             pytest.raises(NoPrimaryError, match="see KV_TLS_CA"),
         ):
             client.get("k")
@@ -133,15 +133,15 @@ def test_unauthenticated_peer_when_it_reaches_the_peer_port_then_is_ignored(
     """
     with Cluster(*SHORT_TIMERS) as cluster:
         target, other = cluster.secondaries()
-        told, them = cluster.status(target), cluster.status(other)
-        assert told is not None
+        reported, them = cluster.status(target), cluster.status(other)
+        assert reported is not None
         assert them is not None
         if has_crashed:
             cluster.kill(*cluster.node_ids)
             cluster.start(target)
             cluster.eventually(lambda: cluster.status(target), "it answers, without a primary")
-        before = told["term"]
-        ids = (told["cluster_id"], them["member_id"], told["member_id"], new_id())
+        before = reported["term"]
+        ids = (reported["cluster_id"], them["member_id"], reported["member_id"], new_id())
         hello = Hello(*ids, lease_reads=False, node_id=other)
         address = ("127.0.0.1", cluster.node(target).peer_port)
         for number in ("", "ab" * 16):  # an old version, and a peer that forges its authentication

@@ -228,7 +228,7 @@ def test_pipeline_of_scripts_and_transactions_is_done_in_clusters_of_two_version
     increment = "EVAL", "return redis.call('INCR', KEYS[1])", "1", "n"
     transaction = ("MULTI",), ("INCR", "n"), increment, ("EXEC",)
     requests = ("INCR", "n"), increment, increment, *transaction, ("GET", "n")
-    pipeline = b"".join(encode_request([word.encode() for word in words]) for words in requests * 3)
+    pipeline = b"".join(encode_request([arg.encode() for arg in args]) for args in requests * 3)
     done = 0
 
     def check(cluster: Cluster) -> None:

@@ -148,8 +148,8 @@ def test_witness_is_a_sentinel_and_in_no_list_of_replicas(shared: Cluster) -> No
 
     for node_id in shared.node_ids:
         more = ["ROLE", "CLUSTER NODES"] if node_id in FULL else []
-        told = {each: str(ask(shared, node_id, *each.split())) for each in lists + more}
-        assert [each for each, text in told.items() if its_port in text] == []
+        reported = {each: str(ask(shared, node_id, *each.split())) for each in lists + more}
+        assert [each for each, text in reported.items() if its_port in text] == []
         assert len(ask(shared, node_id, "SENTINEL", "REPLICAS", "mymaster")) == 1
         assert "3 usable" in ask(shared, node_id, "SENTINEL", "CKQUORUM", "mymaster")
     assert its_port in str(ask(shared, "node1", "SENTINEL", "SENTINELS", "mymaster"))

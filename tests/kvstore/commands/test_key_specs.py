@@ -96,7 +96,7 @@ def _requests(seed: int) -> Iterator[tuple[CommandSpec, Argv]]:
     """Good requests of all commands on keys."""
     writer = HistoryGenerator(seed, for_redis=False)
     while True:
-        argv = [_RENAMED.get(word, word) for word in writer.random_args()]
+        argv = [_RENAMED.get(arg, arg) for arg in writer.random_args()]
         with suppress(KVError):
             spec = validate(argv)
             if spec.name not in _ABOUT_ALL:

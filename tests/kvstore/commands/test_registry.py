@@ -32,7 +32,7 @@ _KEYS = {"key", "source", "destination", "channel"}
 
 
 def to_argv(line: str) -> list[bytes]:
-    return [word.encode() for word in line.split()]
+    return [arg.encode() for arg in line.split()]
 
 
 def refusal(line: str) -> str:
@@ -57,8 +57,8 @@ def test_table_when_read_then_each_spec_agrees_with_its_usage() -> None:
         # QUIT ignores arguments, as in Redis, and CLUSTER says what is wrong with them.
         if name not in {"QUIT", "CLUSTER"}:
             assert (command.arity < 0) == ("[" in command.usage), command.usage
-        words = re.sub(r"[\[\]]", " ", command.usage).split()
-        assert not command.first_key or words[command.first_key] in _KEYS, command.usage
+        tokens = re.sub(r"[\[\]]", " ", command.usage).split()
+        assert not command.first_key or tokens[command.first_key] in _KEYS, command.usage
         assert command.first_key or command.more_keys or "key" not in required, command.usage
         assert command.summary.endswith("."), command.usage
 
@@ -90,7 +90,7 @@ def test_help_when_typed_as_a_line_then_that_is_the_request() -> None:
         for request in requests(usage):
             parser = RequestParser(KEY_BYTES_MAX)
             parser.feed(" ".join(request).encode() + b"\n")
-            assert parser.take() == [[word.encode() for word in request]]
+            assert parser.take() == [[arg.encode() for arg in request]]
 
 
 @pytest.mark.parametrize(

@@ -387,10 +387,10 @@ def test_line_when_split_then_value_is_verbatim(
     assert outcome(b"PING\n" + line + ending) == ([[b"PING"], argv], False)
 
 
-@pytest.mark.parametrize("word", [b"[1 ", b"[1]x ", b'{"', b'["\\"] ', b"[1] "])
-def test_line_when_it_is_full_of_brackets_then_linear(word: bytes) -> None:
+@pytest.mark.parametrize("arg", [b"[1 ", b"[1]x ", b'{"', b'["\\"] ', b"[1] "])
+def test_line_when_it_is_full_of_brackets_then_linear(arg: bytes) -> None:
     """Text that only begins like JSON is searched once, not again at each bracket."""
-    line = b"MGET " + word * (LINE_BYTES_MAX // len(word) - 2) + b"\n"
+    line = b"MGET " + arg * (LINE_BYTES_MAX // len(arg) - 2) + b"\n"
     began_s = time.process_time()
 
     parse([line])

@@ -34,7 +34,7 @@ def large() -> KeyValueStore:
     """Collections of 5,000 elements, which no test changes."""
     store = new_store()
     write(store, b"SADD", b"s", *_NUMBERS)
-    write(store, b"ZADD", b"z", *(word for number in _NUMBERS for word in (number, number)))
+    write(store, b"ZADD", b"z", *(arg for number in _NUMBERS for arg in (number, number)))
     write(store, b"RPUSH", b"l", *_NUMBERS)
     return store
 
@@ -86,7 +86,7 @@ def store(monkeypatch: pytest.MonkeyPatch) -> KeyValueStore:
 def test_long_read_is_made_later_of_the_state_at_its_start(
     store: KeyValueStore, line: str, other_keys: int
 ) -> None:
-    write(store, b"MSET", b"k", b"", *(word for n in _NUMBERS[:other_keys] for word in (n, n)))
+    write(store, b"MSET", b"k", b"", *(arg for n in _NUMBERS[:other_keys] for arg in (n, n)))
     write(store, b"SET", b"now", b"later", stamp_ms=NOW + 10)  # w3 and w-hash have expired
 
     reply = read_one(store, _to_argv(line), NOW + 10)

@@ -41,14 +41,16 @@ _GROUPS = [
 
 
 def _contents(count: int) -> list[RdbValue]:
-    words = _ELEMENTS[:count]
+    args = _ELEMENTS[:count]
     return [
-        b"".join(words) * 100,
-        ListValue(words),
-        SetValue(sorted(words)),
-        HashValue((word, word) for word in sorted(words)),
-        ExpiringHashValue((word, word, (NOW + 10**6) * (word < b"5")) for word in sorted(words)),
-        SortedSetValue((word, float(word)) for word in words),
+        b"".join(args) * 100,
+        ListValue(args),
+        SetValue(sorted(args)),
+        HashValue((element, element) for element in sorted(args)),
+        ExpiringHashValue(
+            (element, element, (NOW + 10**6) * (element < b"5")) for element in sorted(args)
+        ),
+        SortedSetValue((element, float(element)) for element in args),
         StreamValue(
             [(number + 1, [b"f", b"v"]) for number in range(count)], 2**70, 5, 10**6, _GROUPS
         ),
@@ -113,9 +115,9 @@ def test_entries_that_nobody_owned_in_redis_are_handed_out_here() -> None:
     given_back = next(data for data in VALUES if data[0] == 27)
     write(store, b"RESTORE", b"k", b"0", with_trailer(given_back))
 
-    words = b"XAUTOCLAIM", b"k", b"g", b"ann", b"%d" % NOW, b"0", b"JUSTID"
+    args = b"XAUTOCLAIM", b"k", b"g", b"ann", b"%d" % NOW, b"0", b"JUSTID"
 
-    assert write(store, *words) == [b"0-0", [b"7-0"], []]
+    assert write(store, *args) == [b"0-0", [b"7-0"], []]
 
 
 @given(st.binary(max_size=40))

@@ -50,15 +50,15 @@ def test_search_finds_each_point_that_is_near_enough(seed: int) -> None:
     rng = random.Random(seed)
     store, width = new_store(), rng.choice((0.01, 1, 30))
     middle = GeoPoint(rng.choice((-180, 0, 77.7, 179.9)), rng.uniform(-50, 50))
-    words = []
+    args = []
     for number in range(1000):
         longitude = (middle.longitude + rng.uniform(-width, width) + 180) % 360 - 180
         latitude = middle.latitude + rng.uniform(-width, width) / 3
-        words += [b"%r" % longitude, b"%r" % latitude, b"%d" % number]
-    write(store, b"GEOADD", b"a", *words)
+        args += [b"%r" % longitude, b"%r" % latitude, b"%d" % number]
+    write(store, b"GEOADD", b"a", *args)
     members = read_made(store, [b"ZRANGE", b"a", b"0", b"-1", b"WITHSCORES"], NOW)
     assert isinstance(members, list)
-    places = {name: geohash.decode(score) for name, score in members}
+    points = {name: geohash.decode(score) for name, score in members}
     for _ in range(5):
         half = width * 1e5 * rng.random()
         area = SearchArea(half, half * rng.random(), is_circle=False)
@@ -72,5 +72,5 @@ def test_search_finds_each_point_that_is_near_enough(seed: int) -> None:
 
         assert isinstance(found, list)
         assert len(found) == len(set(found))
-        near = {name for name, at in places.items() if area.distance_m(middle, at) is not None}
+        near = {name for name, at in points.items() if area.distance_m(middle, at) is not None}
         assert set(found) == near

@@ -71,7 +71,7 @@ def test_fields_while_clocks_jump_expire_by_the_time_that_they_were_given(
             ("HSET", "HDEL", "HPEXPIRE", "HPEXPIREAT", "HPERSIST", "HINCRBY")
         ):
             case "HSET":
-                args = [word for name in some for word in (name, b"1")]
+                args = [arg for name in some for arg in (name, b"1")]
                 model.fields.update(dict.fromkeys(some, (b"1", "", 0)))
             case "HDEL":
                 args = some

@@ -38,10 +38,10 @@ def test_rows_say_where_the_table_grows(one: bytes, another: bytes) -> None:
         assert [bits >> j & 1 for j in range(len(another))] == [
             after - before for before, after in pairwise(row)
         ]
-    places = list(backtrack_matches(one, another, rows))[::-1]
-    assert len(places) == table[-1][-1]
-    assert all(one[i] == another[j] for i, j in places)
-    assert places == sorted(places)
+    matches = list(backtrack_matches(one, another, rows))[::-1]
+    assert len(matches) == table[-1][-1]
+    assert all(one[i] == another[j] for i, j in matches)
+    assert matches == sorted(matches)
 
 
 def test_lcs_when_values_are_too_long_then_says_so(server: TCPServer) -> None:

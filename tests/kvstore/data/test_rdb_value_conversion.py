@@ -97,7 +97,7 @@ def test_large_collection_is_stored_in_chunks(
 
     requests = value_to_commands.requests_to_set(b"k", content, NOW + 5000)
     for request in requests:
-        elements = [word if isinstance(word, bytes) else str(word).encode() for word in request]
+        elements = [arg if isinstance(arg, bytes) else str(arg).encode() for arg in request]
         assert not isinstance(write(store, *elements), KVError)
 
     dump = read_one(store, [b"DUMP", b"k"], NOW)

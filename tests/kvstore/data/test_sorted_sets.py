@@ -96,7 +96,7 @@ def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) 
     store = new_store()
     for key in (b"a", b"b"):
         pairs = ((b"%d" % rng.randrange(99), b"%d" % rng.randrange(999)) for _ in range(700))
-        write(store, b"ZADD", key, *(word for pair in pairs for word in pair))
+        write(store, b"ZADD", key, *(arg for pair in pairs for arg in pair))
     with open_db(tmp_path) as db:
         flush(store, db)
     restarted = load(tmp_path)

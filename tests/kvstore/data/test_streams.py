@@ -46,9 +46,9 @@ def test_entries_are_those_that_a_list_has(seed: int) -> None:
     for _ in range(rng.choice((30, 300, 3000))):
         if rng.random() < 0.8 or not expected:
             number += 1 + rng.getrandbits(rng.choice((1, 8, 70)))
-            words = [b"%b%d" % (rng.choice(texts), rng.randrange(5)) for _ in range(4)]
-            entries.append(number, words)
-            expected.append((number, words))
+            args = [b"%b%d" % (rng.choice(texts), rng.randrange(5)) for _ in range(4)]
+            entries.append(number, args)
+            expected.append((number, args))
         else:
             entries.discard([expected.pop(rng.randrange(len(expected)))[0]])
         entries = StreamEntries(blocks, entries.part, entries.layouts)
@@ -80,12 +80,12 @@ def test_restarted_node_makes_the_same_of_all_writes(tmp_path: Path, seed: int) 
     """What a command does may depend on nothing that is not on the disk."""
     rng = random.Random(seed)
     ids = [f"{NOW}-{number}" for number in range(900)]
-    words = {"key": "ab", "group": "gh", "consumer": "cde", "field": "fff", "id": ids}
-    words["count"] = [*map(str, (1, 9, 99))]
+    args = {"key": "ab", "group": "gh", "consumer": "cde", "field": "fff", "id": ids}
+    args["count"] = [*map(str, (1, 9, 99))]
 
     def line() -> str:
         template = rng.choice(_WRITES)
-        return re.sub("{(.*?)}", lambda match: rng.choice(words[match[1]]), template)
+        return re.sub("{(.*?)}", lambda match: rng.choice(args[match[1]]), template)
 
     store = new_store()
     write_lines(store, *(line() for _ in range(1500)))

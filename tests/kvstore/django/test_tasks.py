@@ -475,7 +475,7 @@ def test_primary_and_a_worker_are_killed_then_every_task_is_done(tmp_path: Path)
     def noted(text: str) -> list[int]:
         """The processes that have written this."""
         lines = [line.split() for line in notes.read_text().splitlines()]
-        return [int(pid) for word, pid in lines if word == text]
+        return [int(pid) for noted_text, pid in lines if noted_text == text]
 
     with Cluster() as cluster:
         primary = cluster.primary()

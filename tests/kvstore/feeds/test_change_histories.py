@@ -102,14 +102,14 @@ def test_followers_when_they_begin_at_any_revision_then_all_know_the_same_in_the
             writer.ask("SET", END, "1")
 
         for database, follower in zip(DATABASES, always, strict=True):
-            told = [*messages(follower)]
-            revisions = [revision for revision, fields in told if fields]
+            reported = [*messages(follower)]
+            revisions = [revision for revision, fields in reported if fields]
             assert revisions == sorted(set(revisions)), "each write is told once, and in order"
             newcomer = stack.enter_context(follow(server, database, "SINCE", "0"))
             present = after(messages(newcomer), {})
             assert len(present) > 1
-            assert after(told, {}) == present
+            assert after(reported, {}) == present
             for since in random.sample(revisions[:-1], 5):
-                known = after([each for each in told if each[0] <= since], {})
+                known = after([each for each in reported if each[0] <= since], {})
                 back = stack.enter_context(follow(server, database, "SINCE", str(since)))
                 assert after(messages(back), known) == present, since

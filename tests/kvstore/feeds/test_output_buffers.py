@@ -130,12 +130,12 @@ def test_push_that_comes_while_a_long_reply_is_sent_then_after_it() -> None:
     """A client would take it for a part of the value."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        outbox = OutputBuffer(ours, ReplySender())
+        buffer = OutputBuffer(ours, ReplySender())
         reply = ChunkedBytes([b"r" * CHUNK_BYTES] * 50)
-        sender = threading.Thread(target=outbox.send, args=(reply,))
+        sender = threading.Thread(target=buffer.send, args=(reply,))
         sender.start()
         received = theirs.recv(1)  # so the reply has begun
-        outbox.push(b"push")
+        buffer.push(b"push")
         while not received.endswith(b"push"):
             received += theirs.recv(MIB)
         sender.join()
@@ -150,10 +150,10 @@ def test_client_that_reads_no_push_is_cut_off_once(
     monkeypatch.setattr(output_buffers, "PUSHES_WAITING_BYTES_MAX", 1_000_000)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        outbox = OutputBuffer(ours, ReplySender())
+        buffer = OutputBuffer(ours, ReplySender())
         for _ in range(10):
-            outbox.push(bytes(1_000_000))
-        outbox.close()
+            buffer.push(bytes(1_000_000))
+        buffer.close()
 
     assert caplog.text.count("cut off") == 1
 
@@ -176,12 +176,12 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
     now_s, message = 0, bytes(MIB)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        outbox = OutputBuffer(ours, ReplySender(), lambda: limit, lambda: now_s, "127.0.0.1:7")
+        buffer = OutputBuffer(ours, ReplySender(), lambda: limit, lambda: now_s, "127.0.0.1:7")
         for _ in range(40):
-            outbox.push(message)
+            buffer.push(message)
         now_s += later_s
-        outbox.enforce_limit()
-        outbox.close()
+        buffer.enforce_limit()
+        buffer.close()
 
     assert ("cut off" in caplog.text) is is_cut_off
     assert ("for 127.0.0.1:7, more than client-output-buffer-limit" in caplog.text) is is_cut_off

@@ -239,10 +239,10 @@ def test_subscriber_that_goes_is_forgotten(server: TCPServer) -> None:
 def test_channel_when_its_name_is_very_long_then_refused(server: TCPServer) -> None:
     """Every pattern that somebody listens to is compared with it."""
     name = "n" * (CHANNEL_BYTES_MAX + 1)
-    talk = RawClient(server)
+    client = RawClient(server)
     for request in (f"PUBLISH {name} x", f"SPUBLISH {name} x", f"SUBSCRIBE a {name}"):
-        talk.send_lines(request)
-        assert b"the name of a channel may have" in talk.file.readline()
+        client.send_lines(request)
+        assert b"the name of a channel may have" in client.file.readline()
 
 
 def test_subscriber_in_the_text_protocol_is_refused(server: TCPServer) -> None:

@@ -61,10 +61,10 @@ def test_advertised_status_when_another_node_leads_then_the_advertised_master_se
     me: int,
 ) -> None:
     """All nodes say the same, also the two that it is about."""
-    told = with_advertised_leader(status_of(me, leads=1), "m2")
-    assert told.leader == member(2).member
-    assert [each.is_leader for each in told.members] == [False, True, False]
-    assert (told.role is Role.LEADER) == (me == 2)
+    advertised = with_advertised_leader(status_of(me, leads=1), "m2")
+    assert advertised.leader == member(2).member
+    assert [each.is_leader for each in advertised.members] == [False, True, False]
+    assert (advertised.role is Role.LEADER) == (me == 2)
 
 
 def test_advertised_status_when_nobody_serves_then_there_is_no_master() -> None:
@@ -78,8 +78,8 @@ def test_advertised_status_when_nobody_serves_then_there_is_no_master() -> None:
 @pytest.mark.parametrize("advertised", ["m1", "m2"])
 def test_secondary_when_it_is_stalled_or_cut_off_then_names_no_master(advertised: str) -> None:
     """Not itself either: the others may have chosen another one."""
-    told = with_advertised_leader(replace(status_of(me=2), is_serving=False), advertised)
-    assert (known_primary(told), told.role) == (None, Role.FOLLOWER)
+    reported = with_advertised_leader(replace(status_of(me=2), is_serving=False), advertised)
+    assert (known_primary(reported), reported.role) == (None, Role.FOLLOWER)
 
 
 def test_advertised_status_when_no_member_is_advertised_then_the_leader_is_the_master() -> None:
@@ -95,8 +95,8 @@ def test_advertised_status_when_a_learner_serves_local_clients_then_others_are_n
     learner = as_learner(member(2))
 
     def seen_by(me: int) -> list[str]:
-        told = without_other_learners(status_of(me, second=learner))
-        return [each.member.node_id for each in told.members]
+        advertised = without_other_learners(status_of(me, second=learner))
+        return [each.member.node_id for each in advertised.members]
 
     assert seen_by(1) == ["node1", "node3"]
     assert seen_by(2) == ["node1", "node2", "node3"]
@@ -163,8 +163,8 @@ def test_clients_when_they_ask_a_node_by_any_command_then_all_agree_on_the_maste
     with client_of(scene.server) as client:
         for me, role in ((1, "slave"), (2, "master"), (3, "slave")):
             scene.node.seen = status_of(me, leads=1)
-            info, (said, *more) = client.info("replication"), client.execute_command("ROLE")
-            assert info["role"] == said == role
+            info, (output, *more) = client.info("replication"), client.execute_command("ROLE")
+            assert info["role"] == output == role
             assert client.execute_command("HELLO")["role"] == role.replace("slave", "replica")
             if role == "slave":
                 assert (info["master_port"], info["master_link_status"]) == (2, "up")
@@ -205,30 +205,30 @@ def test_subscribers_when_another_master_is_advertised_then_are_notified_with_it
     node = LeadingNode()
     with serving(node, tmp_path) as server:
         agree_on(node.store, PROGRAM.level)
-        talk = RawClient(server)
-        talk.send_lines("PSUBSCRIBE +s*")
-        talk.expect("*3 $10 psubscribe $3 +s* :1")
+        client = RawClient(server)
+        client.send_lines("PSUBSCRIBE +s*")
+        client.expect("*3 $10 psubscribe $3 +s* :1")
 
         def expect(channel: str, message: str) -> None:
-            talk.expect(f"*4 $8 pmessage $3 +s* ${len(channel)} {channel} ${len(message)}")
-            assert talk.file.readline() == f"{message}\r\n".encode()
+            client.expect(f"*4 $8 pmessage $3 +s* ${len(channel)} {channel} ${len(message)}")
+            assert client.file.readline() == f"{message}\r\n".encode()
 
         for former, new, replicas in ((2, 2, (1, 3)), (2, 3, (1, 2))):
             write(node.store, *advertise_master_request(node.store, f"m{new}"), stamp_ms=0)
             expect("+switch-master", f"mymaster 10.0.0.1 {former} 10.0.0.1 {new}")
             for port in replicas:
-                place = f"10.0.0.1:{port} 10.0.0.1 {port}"
-                expect("+slave", f"slave {place} @ mymaster 10.0.0.1 {new}")
+                address = f"10.0.0.1:{port} 10.0.0.1 {port}"
+                expect("+slave", f"slave {address} @ mymaster 10.0.0.1 {new}")
 
 
 def test_query_when_the_master_has_just_died_then_waits_for_the_next_one(scene: Scene) -> None:
     """The dead one would answer nobody."""
     scene.node.dead = "m2"
-    talk = RawClient(scene.server)
-    talk.send_lines("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
+    client = RawClient(scene.server)
+    client.send_lines("SENTINEL GET-MASTER-ADDR-BY-NAME mymaster")
     eventually(lambda: scene.node.was_asked, "somebody looks whether it lives")
     scene.advertise("m3")
-    talk.expect("*2 $8 10.0.0.1 $1 3")
+    client.expect("*2 $8 10.0.0.1 $1 3")
 
 
 # ---- When the leader advertises itself -----------------------------------------------------------
@@ -271,21 +271,21 @@ def test_advertised_master_when_sick_then_is_replaced_by_a_healthy_leader(
     assert scene.announcer.due_master() is None
 
 
-@pytest.mark.parametrize(("dead", "patience_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
+@pytest.mark.parametrize(("dead", "timeout_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
 def test_advertised_master_when_unreachable_then_is_replaced_soon(
-    scene: Scene, times: list[float], dead: str, patience_s: float
+    scene: Scene, times: list[float], dead: str, timeout_s: float
 ) -> None:
     """Not at once: a connection may break, and be there again."""
     for _ in range(2):
         scene.node.seen, scene.node.dead = status_of(second=member(2, link="refused")), dead
         assert scene.announcer.due_master() is None
-        times.append(times[-1] + 0.9 * patience_s)
+        times.append(times[-1] + 0.9 * timeout_s)
         assert scene.announcer.due_master() is None
         scene.node.seen = status_of()
         assert scene.announcer.due_master() is None
     scene.node.seen = status_of(second=member(2, link="refused"))
     assert scene.announcer.due_master() is None
-    times.append(times[-1] + 1.1 * patience_s)
+    times.append(times[-1] + 1.1 * timeout_s)
     assert scene.announcer.due_master() == "m1"
 
 
@@ -320,9 +320,9 @@ def test_master_when_it_stops_then_another_one_is_advertised_and_not_before(lead
             found = set()
             for node_id in running:
                 with cluster.resp(node_id) as client:
-                    place = client.ask(*asked)
-                    assert isinstance(place, list)
-                    found.add(int(str(place[1], "ascii")))
+                    address = client.ask(*asked)
+                    assert isinstance(address, list)
+                    found.add(int(str(address[1], "ascii")))
             return found
 
         first = cluster.primary()
@@ -344,9 +344,9 @@ def test_master_when_it_stops_then_another_one_is_advertised_and_not_before(lead
 # ---- Learners that are away ----------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("link", "is_told"), [("up", True), ("refused", False)])
+@pytest.mark.parametrize(("link", "is_announced"), [("up", True), ("refused", False)])
 def test_metrics_when_a_learner_is_away_then_do_not_say_that_it_lags(
-    scene: Scene, link: str, is_told: bool
+    scene: Scene, link: str, is_announced: bool
 ) -> None:
     """Its machine may be switched off for days. Nobody has to be woken for that."""
     learner = replace(as_learner(member(2, link=link)), lag=10**6)
@@ -354,4 +354,4 @@ def test_metrics_when_a_learner_is_away_then_do_not_say_that_it_lags(
 
     text, _ = render_metrics(scene.server.service)
 
-    assert (b'kv_member_lag_entries{member="node2"} 1e+06' in text) == is_told
+    assert (b'kv_member_lag_entries{member="node2"} 1e+06' in text) == is_announced

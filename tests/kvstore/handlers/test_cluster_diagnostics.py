@@ -39,7 +39,7 @@ def address_of(client: RespConnection) -> bytes:
 def slow(client: RespConnection, *args: str) -> list[Any]:
     """The slow log entries with these arguments, as this node reports them."""
     rows: Any = client.ask("SLOWLOG", "GET", "-1")
-    return [row for row in rows if row[3] == [word.encode() for word in args]]
+    return [row for row in rows if row[3] == [arg.encode() for arg in args]]
 
 
 def test_slow_requests_when_any_node_is_asked_then_each_is_shown_once_with_its_client(

@@ -30,7 +30,7 @@ def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: 
 
 
 @pytest.mark.parametrize(
-    ("words", "error"),
+    ("line", "error"),
     [
         (
             "Daemonize yes",
@@ -52,10 +52,10 @@ def test_config_when_several_are_set_and_one_is_wrong_then_none_changes(server: 
     ],
 )
 def test_config_set_when_it_can_not_be_done_here_then_the_error_says_why(
-    server: TCPServer, words: str, error: str
+    server: TCPServer, line: str, error: str
 ) -> None:
     with client_of(server) as client, pytest.raises(redis.ResponseError) as caught:
-        client.execute_command("CONFIG SET", *words.split())
+        client.execute_command("CONFIG SET", *line.split())
 
     assert str(caught.value).endswith(error)
 

@@ -68,10 +68,10 @@ def test_kill_when_a_filter_matches_then_that_client_is_cut_off(server: TCPServe
         assert bystander.recv(1) == b""
 
     eventually(lambda: not server.service.clients, "all are gone")
-    talk = RawClient(server)
-    talk.send_lines("CLIENT KILL TYPE normal SKIPME no")
-    talk.expect(":1")
-    assert talk.sock.recv(1) == b""
+    raw = RawClient(server)
+    raw.send_lines("CLIENT KILL TYPE normal SKIPME no")
+    raw.expect(":1")
+    assert raw.sock.recv(1) == b""
 
 
 def test_kill_when_by_user_age_or_own_address_then_only_those_end(server: TCPServer) -> None:
@@ -81,13 +81,13 @@ def test_kill_when_by_user_age_or_own_address_then_only_those_end(server: TCPSer
     with client_of(server) as client:
         for none in ("LADDR 127.0.0.1:1", "MAXAGE 1000", "USER default ID 99999"):
             assert client.execute_command("CLIENT KILL", *none.split()) == 0
-        for words, says in (
+        for line, says in (
             ("USER nobody", "No such user 'nobody'"),
             ("MAXAGE x", "maxage is not an integer or out of range"),
             ("MAXAGE 0", "maxage should be greater than 0"),
         ):
             with pytest.raises(redis.ResponseError, match=says):
-                client.execute_command("CLIENT KILL", *words.split())
+                client.execute_command("CLIENT KILL", *line.split())
 
         assert client.execute_command("CLIENT KILL", "LADDR", f"{host}:{port}") == 1
         assert victim.recv(1) == b""
@@ -169,13 +169,13 @@ def test_pause_when_the_node_closes_its_clients_then_they_are_refused(
 ) -> None:
     """The pause holds at the other nodes too, so their writes must not execute here."""
     agree_on(node.store, PROGRAM.level)
-    talk = RawClient(server)
-    talk.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n", "INCR n")
-    talk.expect("+OK")
+    client = RawClient(server)
+    client.send_lines("CLIENT PAUSE 100000 WRITE", "INCR n", "INCR n")
+    client.expect("+OK")
 
     server.close_clients()
 
-    assert [line.split()[0] for line in talk.file] == [b"-LOADING"] * 2
+    assert [line.split()[0] for line in client.file] == [b"-LOADING"] * 2
     assert b"n" not in node.store.keys
 
 
@@ -186,49 +186,49 @@ def test_unblock_when_a_client_waits_for_others_then_it_gets_its_answer(server: 
         number = next(c.id for c in server.service.clients.values())
         assert client.client_unblock(number) == 0
 
-        for words, answer in (("", ":0"), (" ERROR", "-UNBLOCKED")):
+        for line, answer in (("", ":0"), (" ERROR", "-UNBLOCKED")):
             waiter.send_lines("WAIT 5 0")
             eventually(lambda: client.info("clients")["blocked_clients"] == 1, "it waits")
-            assert client.execute_command(f"CLIENT UNBLOCK {number}{words}") == 1
+            assert client.execute_command(f"CLIENT UNBLOCK {number}{line}") == 1
             assert waiter.file.readline().decode().startswith(answer)
 
 
 def test_reply_when_it_is_off_then_requests_are_done_in_silence(server: TCPServer) -> None:
     """Also those that came with the one that turns replies on again."""
-    talk = RawClient(server)
-    talk.send_lines(
+    client = RawClient(server)
+    client.send_lines(
         "CLIENT REPLY OFF", "INCR n", "GET n", "NOSUCH", "INCR n", "CLIENT REPLY ON", "GET n"
     )
-    talk.expect("+OK $1 2")
+    client.expect("+OK $1 2")
 
-    talk.send_lines("CLIENT REPLY OFF")
-    talk.send_lines("INCR n")
-    talk.send_lines("CLIENT REPLY ON")
-    talk.expect("+OK")
-    talk.send_lines("GET n")
-    talk.expect("$1 3")
+    client.send_lines("CLIENT REPLY OFF")
+    client.send_lines("INCR n")
+    client.send_lines("CLIENT REPLY ON")
+    client.expect("+OK")
+    client.send_lines("GET n")
+    client.expect("$1 3")
 
 
 def test_reply_when_one_is_skipped_then_the_next_request_has_none(server: TCPServer) -> None:
     """Nor has CLIENT REPLY SKIP itself."""
-    talk = RawClient(server)
-    talk.send_lines("CLIENT REPLY SKIP", "INCR n", "INCR n")
-    talk.expect(":2")
-    talk.send_lines("CLIENT REPLY SKIP")
-    talk.sock.sendall(encode_request([b"INCR", b"n"]))
-    talk.send_lines("INCR n")
-    talk.expect(":4")
+    client = RawClient(server)
+    client.send_lines("CLIENT REPLY SKIP", "INCR n", "INCR n")
+    client.expect(":2")
+    client.send_lines("CLIENT REPLY SKIP")
+    client.sock.sendall(encode_request([b"INCR", b"n"]))
+    client.send_lines("INCR n")
+    client.expect(":4")
 
 
 def test_reply_that_is_skipped_when_replies_are_off_then_they_stay_off(
     server: TCPServer, node: PromptNode
 ) -> None:
-    talk = RawClient(server)
-    talk.send_lines(
+    client = RawClient(server)
+    client.send_lines(
         "CLIENT REPLY OFF", "CLIENT REPLY SKIP", "PING", "PING", "CLIENT REPLY ON", "ECHO end"
     )
 
-    talk.expect("+OK $3 end")
+    client.expect("+OK $3 end")
 
 
 def test_name_when_it_is_very_long_then_refused(server: TCPServer) -> None:
@@ -249,10 +249,10 @@ def test_client_reply_when_queued_in_multi_then_every_request_still_gets_its_rep
     server: TCPServer, mode: str
 ) -> None:
     agree_on(server.service.store, PROGRAM.level)
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines("MULTI", f"CLIENT REPLY {mode}", "SET a 1", "EXEC", "GET a")
+    client.send_lines("MULTI", f"CLIENT REPLY {mode}", "SET a 1", "EXEC", "GET a")
 
-    talk.expect("+OK +QUEUED +QUEUED *2")
-    assert b"not allowed inside a transaction" in talk.file.readline()
-    talk.expect("+OK $1 1")
+    client.expect("+OK +QUEUED +QUEUED *2")
+    assert b"not allowed inside a transaction" in client.file.readline()
+    client.expect("+OK $1 1")

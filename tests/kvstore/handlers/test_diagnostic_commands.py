@@ -24,7 +24,7 @@ from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 
 
 @pytest.mark.parametrize(
-    ("word", "shown"),
+    ("arg", "shown"),
     [
         (b"plain", '"plain"'),
         (b'a "b" \\', r'"a \"b\" \\"'),
@@ -32,9 +32,9 @@ from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
         (b"\x00\x7f\xff", r'"\x00\x7f\xff"'),
     ],
 )
-def test_argument_is_shown_as_redis_shows_it(word: bytes, shown: str) -> None:
+def test_argument_is_shown_as_redis_shows_it(arg: bytes, shown: str) -> None:
     """So that a line stays a line."""
-    assert quoted(word).decode() == shown
+    assert quoted(arg).decode() == shown
 
 
 def test_monitor_sees_what_is_done_until_reset(server: TCPServer, node: PromptNode) -> None:
@@ -126,9 +126,9 @@ def test_monitor_when_an_argument_is_long_then_it_is_quoted_in_chunks(
     """As a whole, one of 60 MB would stop all threads for seconds, and the primary would be replaced."""
     lengths: list[int] = []
 
-    def noted(word: bytes) -> bytes:
-        lengths.append(len(word))
-        return quoted(word)
+    def noted(arg: bytes) -> bytes:
+        lengths.append(len(arg))
+        return quoted(arg)
 
     monkeypatch.setattr(monitor, "quoted", noted)
     watcher, other = RawClient(server), RawClient(server)
@@ -148,9 +148,9 @@ def test_slow_log_when_commands_touch_no_data_then_they_are_in_it_without_passwo
     with client_of(server) as client:
         client.config_set("slowlog-log-slower-than", 0)
         secret = "CONFIG SET timeout 0 requirepass"
-        for words in ("ECHO a", f"{secret} b", "AUTH ann secret"):
+        for line in ("ECHO a", f"{secret} b", "AUTH ann secret"):
             with suppress(redis.RedisError):
-                client.execute_command(*words.split())
+                client.execute_command(*line.split())
         client.config_set("slowlog-log-slower-than", 10_000)
         client.execute_command("WAIT 5 30")
 

@@ -44,8 +44,8 @@ def test_subscribers_when_another_node_leads_then_are_notified_as_by_a_sentinel(
         def expect(message: str) -> None:
             by_name.expect(f"*3 $7 message $14 +switch-master ${len(message)}")
             by_pattern.expect(f"*4 $8 pmessage $1 * $14 +switch-master ${len(message)}")
-            for talk in (by_name, by_pattern):
-                assert talk.file.readline() == f"{message}\r\n".encode()
+            for client in (by_name, by_pattern):
+                assert client.file.readline() == f"{message}\r\n".encode()
 
         node.set_leader(1)
         expect("accounts 10.0.0.1 6379 10.0.0.1 6379")

@@ -100,9 +100,9 @@ def test_info_when_asked_what_commands_did_then_each_has_its_line(
     with client_of(server) as client:
         client.mset({"a": "x", "b": "y"})
         client.config_resetstat()
-        for words in ("GET a", "GET a", "GET", "INCR a", "NOSUCH"):
+        for line in ("GET a", "GET a", "GET", "INCR a", "NOSUCH"):
             with suppress(redis.ResponseError):
-                client.execute_command(*words.split())
+                client.execute_command(*line.split())
 
         found = client.info("commandstats")
         assert found["cmdstat_get"] | {"usec": 0, "usec_per_call": 0} == {

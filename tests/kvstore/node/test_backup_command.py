@@ -179,11 +179,11 @@ def test_schedule_without_a_command_then_the_newest_backup_is_good(tmp_path: Pat
 
 
 def test_setting_when_it_is_a_list_in_the_file_then_its_words_stay(tmp_path: Path) -> None:
-    words = ["up", "a b", "it's", "c,d", "", "$HOME"]
-    (tmp_path / "kv.toml").write_text(f'backup-every = "1h"\nbackup-command = {json.dumps(words)}')
+    args = ["up", "a b", "it's", "c,d", "", "$HOME"]
+    (tmp_path / "kv.toml").write_text(f'backup-every = "1h"\nbackup-command = {json.dumps(args)}')
     flag = f"--config={tmp_path}/kv.toml"
 
-    assert parse_settings([flag], {}).backup_command == tuple(words)
+    assert parse_settings([flag], {}).backup_command == tuple(args)
     assert parse_settings([flag, "--witness"], {}).backup_command == ()
 
 

@@ -33,10 +33,10 @@ def test_default_file_when_there_is_no_home_then_nodes_still_find_the_same(
     def no_home() -> Path:
         raise RuntimeError("Could not determine home directory.")
 
-    places = cluster_secret.default_paths()
-    assert len(places) == 2
+    paths = cluster_secret.default_paths()
+    assert len(paths) == 2
     monkeypatch.setattr(Path, "home", no_home)
-    assert cluster_secret.default_paths() == places[1:]
+    assert cluster_secret.default_paths() == paths[1:]
     monkeypatch.setattr(
         cluster_secret, "default_paths", lambda: [Path("/proc/no/s"), tmp_path / "shared" / "s"]
     )
@@ -60,19 +60,19 @@ def test_default_file_when_somebody_else_may_have_put_it_there_then_another_path
     """Everybody may write to /var/tmp, and could let root believe in a secret of theirs."""
     if os.getuid() != 0 and planted != "in a place for everybody":
         pytest.skip("only root can make files of others")
-    theirs, place = tmp_path / "theirs", tmp_path / "place"
+    theirs, default_path = tmp_path / "theirs", tmp_path / "place"
     theirs.mkdir()
     (theirs / "cluster-secret").write_text("a secret that somebody else knows\n")
     if planted == "link":
-        place.symlink_to(theirs)
-        os.chown(place, 1, 1, follow_symlinks=False)
+        default_path.symlink_to(theirs)
+        os.chown(default_path, 1, 1, follow_symlinks=False)
     else:
-        theirs.rename(place)
+        theirs.rename(default_path)
     if planted == "in a place for everybody":
-        place.chmod(0o1777)
+        default_path.chmod(0o1777)
     elif planted != "link":
-        os.chown(place if planted == "directory" else place / "cluster-secret", 1, 1)
-    monkeypatch.setattr(cluster_secret, "default_paths", lambda: [place / "cluster-secret"])
+        os.chown(default_path if planted == "directory" else default_path / "cluster-secret", 1, 1)
+    monkeypatch.setattr(cluster_secret, "default_paths", lambda: [default_path / "cluster-secret"])
 
     assert SecretFile(None, tmp_path / "data").path == tmp_path / "data" / "cluster-secret"
 

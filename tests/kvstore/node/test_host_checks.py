@@ -82,15 +82,15 @@ def test_files_when_deleted_under_a_node_then_it_says_so_and_exits(
 
 @pytest.mark.cluster
 @pytest.mark.parametrize(
-    ("host", "said"),
+    ("host", "message"),
     [("192.0.2.1", "does not have that address"), ("no-such-host.invalid", "no address is known")],
 )
 def test_start_when_the_host_has_no_such_address_yet_then_it_waits(
-    start: Callable[..., SingleNode], host: str, said: str
+    start: Callable[..., SingleNode], host: str, message: str
 ) -> None:
     """At boot the network may come later than the node. SIGTERM ends the wait."""
     node = start("--host", host)
-    node.await_output(said)
+    node.await_output(message)
 
     assert node.popen.poll() is None
     assert node.stop() == 0

@@ -111,10 +111,10 @@ def test_bootstrap_when_another_might_do_it_too_then_waits_and_says_for_whom(
     answers, expected, objection
 ):
     """Each node decides by the same rule, from the answers of all others."""
-    said = reason_not_to_bootstrap(ME, answers, expected)
+    output = reason_not_to_bootstrap(ME, answers, expected)
 
-    assert said.startswith(objection) if objection.startswith("waiting") else objection in said
-    assert bool(said) == bool(objection)
+    assert output.startswith(objection) if objection.startswith("waiting") else objection in output
+    assert bool(output) == bool(objection)
 
 
 def test_join_request_when_the_answer_is_nested_without_end_then_it_is_none() -> None:
@@ -157,12 +157,12 @@ def test_join_request_when_a_member_runs_the_first_version_then_the_refusal_says
         thread.start()
         trust = PeerAuth(lambda: [b"secret"], is_required=lambda: True)
         caller = AdminClient(Identity("", "0a" * 8, "node1"), "0e" * 8, trust)
-        said = caller.request(Address(*clients.getsockname()), "MEMBER JOIN")
+        output = caller.request(Address(*clients.getsockname()), "MEMBER JOIN")
         thread.join()
 
-    assert said is not None
-    assert said["code"] == AccessError.code
-    assert "--access-optional" in str(said["message"])
+    assert output is not None
+    assert output["code"] == AccessError.code
+    assert "--access-optional" in str(output["message"])
 
 
 def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> None:
@@ -170,14 +170,14 @@ def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> Non
     trust = PeerAuth(certificates=Mock(alarm=lambda now_s: "its certificate is for servers only"))
     settings = parse_settings(["--join", "127.0.0.1:1"], {})
     me = Member("m", "node1", "127.0.0.1", 6379, 1, voter=False)
-    lobby = UnjoinedNodeListener(
+    listener = UnjoinedNodeListener(
         me, AdminClient(Identity("", "m", "node1"), "boot", trust), settings
     )
 
     with pytest.raises(Killed):
-        join_cluster(lobby, Mock(side_effect=Killed))
+        join_cluster(listener, Mock(side_effect=Killed))
 
-    assert lobby.waits_for.startswith("its certificate is for servers only; waiting for ")
+    assert listener.waits_for.startswith("its certificate is for servers only; waiting for ")
 
 
 @pytest.mark.parametrize(
@@ -210,8 +210,8 @@ def test_answer_when_only_the_cluster_speaks_tls_then_says_what_the_node_lacks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Before, the node seemed to wait for a cluster that was not there."""
-    told = {**LOCKED, "message": "this port speaks TLS: use rediss://", "peer_port": 16379}
-    monkeypatch.setattr(joining, "_request_as_client", lambda *_: told)
+    reported = {**LOCKED, "message": "this port speaks TLS: use rediss://", "peer_port": 16379}
+    monkeypatch.setattr(joining, "_request_as_client", lambda *_: reported)
     monkeypatch.setattr(joining, "send_admin_request", Mock(side_effect=ConnectionResetError))
     caller = AdminClient(Identity("", new_id(), "n"), new_id(), PeerAuth(is_required=lambda: True))
 
@@ -300,7 +300,7 @@ class Node:
         caller = AdminClient(
             Identity("", self.me.member_id, settings.node_id), self.boot_id, PeerAuth()
         )
-        self.lobby = UnjoinedNodeListener(self.me, caller, settings)
+        self.listener = UnjoinedNodeListener(self.me, caller, settings)
         self.cluster_id: str | None = None
         self.is_killed = False
         self.has_turn = threading.Semaphore(0)
@@ -312,7 +312,7 @@ class Node:
         try:
             if self.is_killed:
                 return
-            found = join_cluster(self.lobby, self.wait)
+            found = join_cluster(self.listener, self.wait)
             self.cluster_id = found or self.stage.bootstrap(self)
         except Killed:
             pass
@@ -393,7 +393,7 @@ class Simulation:
             return None
         answer: dict[str, object] = {"status": "OK", "cluster_id": node.cluster_id}
         if not node.cluster_id:
-            answer = json.loads(node.lobby.handle_admin_request(join_request(me, boot_id)))
+            answer = json.loads(node.listener.handle_admin_request(join_request(me, boot_id)))
         asker.wait()
         return None if self.rng.random() < self.losses else answer
 
@@ -401,7 +401,7 @@ class Simulation:
         """Members ask a node that waits to join, if --join names it, because it may not know of them."""
         for other in self.nodes.values():
             if other.cluster_id and node.address in other.settings.join:
-                node.lobby.handle_admin_request(join_request(other.me, other.boot_id))
+                node.listener.handle_admin_request(join_request(other.me, other.boot_id))
 
     def run(self) -> None:
         """Let nodes run and die for a while, then run without faults until all belong to a cluster."""

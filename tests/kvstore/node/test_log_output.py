@@ -143,9 +143,9 @@ def test_lines_when_nobody_reads_them_then_nobody_waits_and_their_loss_is_report
     queue.flush()
     lines = (text.lstrip("x") + pipe.read()).splitlines()
 
-    *kept, told, last = [line.split(" ", 2)[2] for line in lines]
+    *kept, reported, last = [line.split(" ", 2)[2] for line in lines]
     assert kept == [f"number {number}" for number in range(len(kept))]
-    assert f"{5 * RECORDS_MAX - len(kept)} lines" in told
+    assert f"{5 * RECORDS_MAX - len(kept)} lines" in reported
     assert len(kept) == RECORDS_MAX + 1
     assert last == "the next"
 

@@ -47,77 +47,79 @@ class RetainingNode:
 
 
 @pytest.fixture
-def keeper(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RetainingNode:
+def retaining(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RetainingNode:
     return RetainingNode(tmp_path, monkeypatch)
 
 
-def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(keeper: RetainingNode) -> None:
-    assert keeper.remove_old((1, 4), (3, 2)) == [1, 2, 3, 4, 5]
-    keeper.service.settings.backup_keep = 2
-    assert keeper.remove_old((3, 2), (5, 0)) == [3, 4, 5]
+def test_kept_log_when_nothing_is_said_then_as_long_as_the_backups(
+    retaining: RetainingNode,
+) -> None:
+    assert retaining.remove_old((1, 4), (3, 2)) == [1, 2, 3, 4, 5]
+    retaining.service.settings.backup_keep = 2
+    assert retaining.remove_old((3, 2), (5, 0)) == [3, 4, 5]
 
 
-def test_kept_log_when_a_time_is_set_then_older_segments_go(keeper: RetainingNode) -> None:
+def test_kept_log_when_a_time_is_set_then_older_segments_go(retaining: RetainingNode) -> None:
     """But for those that follow the backup with which the oldest restore begins."""
-    keeper.service.settings.backup_log_s = 5400.0
-    assert keeper.remove_old((1, 4), (2, 3), (4, 1)) == [3, 4, 5]
-    assert keeper.remove_old() == [4, 5]
+    retaining.service.settings.backup_log_s = 5400.0
+    assert retaining.remove_old((1, 4), (2, 3), (4, 1)) == [3, 4, 5]
+    assert retaining.remove_old() == [4, 5]
 
 
 def test_kept_log_when_the_clock_was_a_year_ahead_then_old_segments_go_all_the_same(
-    keeper: RetainingNode,
+    retaining: RetainingNode,
 ) -> None:
     """The first one would keep all that follow."""
-    first = min(keeper.directory.glob("*.kept"))
+    first = min(retaining.directory.glob("*.kept"))
     os.utime(first, (NOW_S + 10**7,) * 2)
-    keeper.service.settings.backup_keep = 1
+    retaining.service.settings.backup_keep = 1
 
-    assert keeper.remove_old((3, 2), (5, 0)) == [4, 5]
+    assert retaining.remove_old((3, 2), (5, 0)) == [4, 5]
 
 
 def test_kept_log_when_no_backup_was_made_for_long_then_all_since_the_last_one_stays(
-    keeper: RetainingNode,
+    retaining: RetainingNode,
 ) -> None:
-    keeper.service.settings.backup_keep = 1
-    assert keeper.remove_old((2, 30)) == [3, 4, 5]
+    retaining.service.settings.backup_keep = 1
+    assert retaining.remove_old((2, 30)) == [3, 4, 5]
 
 
 def test_kept_log_when_the_node_has_just_started_then_its_own_clock_removes_nothing(
-    keeper: RetainingNode,
+    retaining: RetainingNode,
 ) -> None:
     """That clock may be a year ahead."""
-    keeper.service.settings.backup_log_s = 1.0
-    keeper.clock.is_synchronized = False
-    assert keeper.remove_old() == [1, 2, 3, 4, 5]
+    retaining.service.settings.backup_log_s = 1.0
+    retaining.clock.is_synchronized = False
+    assert retaining.remove_old() == [1, 2, 3, 4, 5]
 
 
-def test_kept_log_when_it_is_turned_off_then_nothing_stays(keeper: RetainingNode) -> None:
-    keeper.service.settings.backup_log_s = 0.0
-    LogRetention(keeper.service).cron()
-    assert keeper.left() == []
+def test_kept_log_when_it_is_turned_off_then_nothing_stays(retaining: RetainingNode) -> None:
+    retaining.service.settings.backup_log_s = 0.0
+    LogRetention(retaining.service).cron()
+    assert retaining.left() == []
 
 
 def test_kept_log_when_the_disk_gets_full_then_leaves_as_much_as_it_takes(
-    keeper: RetainingNode,
+    retaining: RetainingNode,
 ) -> None:
     """That raises an alarm only if a retention time is configured."""
-    keeper.free_bytes = FREE_BYTES_MIN + 2 * SIZE_BYTES
-    LogRetention(keeper.service).cron()
-    assert keeper.left() == [3, 4, 5]
-    keeper.service.alarms.set_alarm.assert_called_with("kept log", "")
-    keeper.service.settings.backup_log_s = 86400.0
-    keeper.free_bytes = FREE_BYTES_MIN
-    LogRetention(keeper.service).cron()
-    assert keeper.left() == [5]
-    assert "--backup-log" in keeper.service.alarms.set_alarm.call_args.args[1]
+    retaining.free_bytes = FREE_BYTES_MIN + 2 * SIZE_BYTES
+    LogRetention(retaining.service).cron()
+    assert retaining.left() == [3, 4, 5]
+    retaining.service.alarms.set_alarm.assert_called_with("kept log", "")
+    retaining.service.settings.backup_log_s = 86400.0
+    retaining.free_bytes = FREE_BYTES_MIN
+    LogRetention(retaining.service).cron()
+    assert retaining.left() == [5]
+    assert "--backup-log" in retaining.service.alarms.set_alarm.call_args.args[1]
 
 
 def test_kept_log_when_a_segment_goes_during_the_check_then_there_is_no_alarm(
-    keeper: RetainingNode, monkeypatch: pytest.MonkeyPatch
+    retaining: RetainingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread removes what is too old."""
-    stretches = archived_ranges(keeper.directory)
+    stretches = archived_ranges(retaining.directory)
     monkeypatch.setattr("kvstore.node.log_retention.archived_ranges", lambda _: stretches)
     stretches[0].path.unlink()
-    LogRetention(keeper.service).cron()
-    assert not [call for call in keeper.service.alarms.set_alarm.mock_calls if call.args[1]]
+    LogRetention(retaining.service).cron()
+    assert not [call for call in retaining.service.alarms.set_alarm.mock_calls if call.args[1]]

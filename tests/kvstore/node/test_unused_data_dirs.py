@@ -48,7 +48,7 @@ def open_member(name: str, *, cluster_id: str = "c" * 16, directory: str = "") -
     return disk
 
 
-def lobby_of(*flags: str) -> UnjoinedNodeListener:
+def listener_of(*flags: str) -> UnjoinedNodeListener:
     settings = parse_settings(flags, {})
     me = Member("m", settings.node_id, "127.0.0.1", 1, 1, voter=False)
     return UnjoinedNodeListener(
@@ -69,7 +69,7 @@ def test_stopped_peer_on_the_same_machine_is_waited_for() -> None:
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
     assert (
-        lobby_of(*BY_ADDRESS)
+        listener_of(*BY_ADDRESS)
         .bootstrap_blocker_from_peers({OTHER: None})
         .startswith("waiting for 127.0.0.1:2")
     )
@@ -81,7 +81,7 @@ def test_node_whose_data_was_moved_aside_may_join_but_creates_no_cluster() -> No
     check_address_unchanged(parse_settings(BY_ADDRESS, {}))
 
     with pytest.raises(JoinError, match=r"\.broken"):
-        lobby_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
+        listener_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
             {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
         )
 
@@ -97,7 +97,7 @@ def test_nodes_that_have_swapped_addresses_create_no_cluster() -> None:
     open_member("127.0.0.1-2").close()
 
     with pytest.raises(JoinError, match=re.escape("data/127.0.0.1-2")):
-        lobby_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
+        listener_of(*BY_ADDRESS).bootstrap_blocker_from_peers(
             {OTHER: UnjoinedNode("127.0.0.1-2", "b", True, (), ("boot",))}
         )
 
@@ -106,25 +106,25 @@ def test_renamed_primary_stops_and_names_the_directory() -> None:
     open_member("old", directory="moved here").close()
 
     with pytest.raises(JoinError, match="--node-id old --data-dir 'data/moved here'"):
-        lobby_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({})
+        listener_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({})
 
 
 def test_node_beside_data_lets_no_other_node_create_a_cluster() -> None:
     open_member("old").close()
-    lobby = lobby_of("--node-id=new")
+    listener = listener_of("--node-id=new")
     founder = UnjoinedNode("first", "b", may_found=True)
 
-    lobby.bootstrap_blocker_from_peers({OTHER: founder, Address("127.0.0.1", 3): None})
-    assert not lobby._describe_self_locked().heard  # which the bootstrap node waits for
+    listener.bootstrap_blocker_from_peers({OTHER: founder, Address("127.0.0.1", 3): None})
+    assert not listener._describe_self_locked().heard  # which the bootstrap node waits for
     with pytest.raises(JoinError, match="data/old"):
-        lobby.bootstrap_blocker_from_peers({OTHER: founder})
+        listener.bootstrap_blocker_from_peers({OTHER: founder})
 
 
 def test_node_that_only_joins_waits_for_the_stopped_cluster() -> None:
     open_member("node1").close()
 
     assert (
-        lobby_of("--node-id=node2")
+        listener_of("--node-id=node2")
         .bootstrap_blocker_from_peers({})
         .startswith("waiting for a cluster")
     )
@@ -133,16 +133,16 @@ def test_node_that_only_joins_waits_for_the_stopped_cluster() -> None:
 def test_running_nodes_and_directories_without_a_cluster_are_no_obstacle() -> None:
     open_member("never-joined", cluster_id="").close()
     with closing(open_member("running")):
-        assert lobby_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({}) == ""
+        assert listener_of("--primary", "--node-id=new").bootstrap_blocker_from_peers({}) == ""
 
 
 def test_explicit_data_directory_creates_a_second_cluster() -> None:
     open_member("old").close()
 
     assert (
-        lobby_of("--primary", "--node-id=new", "--data-dir=data/new").bootstrap_blocker_from_peers(
-            {}
-        )
+        listener_of(
+            "--primary", "--node-id=new", "--data-dir=data/new"
+        ).bootstrap_blocker_from_peers({})
         == ""
     )
 
@@ -160,11 +160,11 @@ def test_primary_stops_if_its_data_is_one_level_above_or_below(
     open_member("old", directory=directory).close()
 
     with pytest.raises(JoinError, match=rf"start it with {way_back}\. ") as stopped:
-        lobby_of("--primary", "--node-id=old", *flags).bootstrap_blocker_from_peers({})
+        listener_of("--primary", "--node-id=old", *flags).bootstrap_blocker_from_peers({})
 
     assert "rebuild" not in str(stopped.value)
-    assert lobby_of("--primary", *way_back.split()).bootstrap_blocker_from_peers({}) == ""
-    assert lobby_of("--primary", "--node-id=old", way_out).bootstrap_blocker_from_peers({}) == ""
+    assert listener_of("--primary", *way_back.split()).bootstrap_blocker_from_peers({}) == ""
+    assert listener_of("--primary", "--node-id=old", way_out).bootstrap_blocker_from_peers({}) == ""
 
 
 def test_advice_for_data_that_was_moved_aside_offers_the_rebuild() -> None:

@@ -68,7 +68,7 @@ def test_requests_when_nothing_else_came_then_as_the_parser_takes_them(
 ) -> None:
     """Or they are left to the parser, whatever their arguments hold."""
     data = b"".join(map(encode_request, requests))
-    holds_line_end = any(b"\r\n" in word for words in requests for word in words)
+    holds_line_end = any(b"\r\n" in arg for args in requests for arg in args)
     assert (len(scan_complete_requests(data)) == len(requests)) != holds_line_end
 
     for received in (data, data[: len(data) - cut], data[:-cut] + more + data[-cut:]):

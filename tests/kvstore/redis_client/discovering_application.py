@@ -29,8 +29,8 @@ def url(user):
     return f"redis://{user}:secret@{ADDRESS}?discover=true&failover_timeout=60"
 
 
-def say(*words):
-    os.write(1, (" ".join(map(str, words)) + "\n").encode())
+def say(*args):
+    os.write(1, (" ".join(map(str, args)) + "\n").encode())
 
 
 def await_input():

@@ -109,8 +109,8 @@ def test_requests_when_the_data_begins_a_new_life_then_are_forgotten(store: KeyV
 
 def encode_script_request(deadline_ms: int, *request: bytes) -> bytes:
     run = [(NO_ENVELOPE, request or [b"EVAL", b"return 1", b"0"])]
-    words = [b"%d" % deadline_ms, b"2", b"default", b"", b"", *encode_exec(run, {})]
-    return encode_argvs(0, [words])
+    args = [b"%d" % deadline_ms, b"2", b"default", b"", b"", *encode_exec(run, {})]
+    return encode_argvs(0, [args])
 
 
 def at_a_primary(
@@ -124,12 +124,12 @@ def at_a_primary(
     wants_argv: bool = False,
 ) -> ScriptForwarder:
     """A primary that finds these script requests in the state."""
-    clock, agreement = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
+    clock, cluster_level = SimpleNamespace(now_ms=now_ms), SimpleNamespace(level=level)
     machine = cast(
         Any,
         SimpleNamespace(
             store=SimpleNamespace(
-                forwarded_scripts=jobs, cluster_level=agreement, system_value=lambda _: None
+                forwarded_scripts=jobs, cluster_level=cluster_level, system_value=lambda _: None
             ),
             add_observer=lambda _: None,
         ),

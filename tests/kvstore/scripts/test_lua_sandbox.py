@@ -122,8 +122,8 @@ def test_call_with_as_many_arguments_as_unpack_gives(
 def test_number_in_a_call_is_written_with_17_digits(sandbox: Sandbox) -> None:
     code = "return redis.call('echo', 1, 1.5, 2^53, 1e20, -0.1)"
 
-    words = run(sandbox, code).split()[2::2]
-    assert words == ["echo", "1", "1.5", "9007199254740992", "1e+20", "-0.10000000000000001"]
+    args = run(sandbox, code).split()[2::2]
+    assert args == ["echo", "1", "1.5", "9007199254740992", "1e+20", "-0.10000000000000001"]
 
 
 def test_resp3_client_gets_the_types_of_resp3(sandbox: Sandbox) -> None:

@@ -64,7 +64,7 @@ class Script:
         (UUIDS, [each for at, each in enumerate(UUIDS) if at % 10]),
         (SetReply(UUIDS), UUIDS),
         (Pairs((each, Double(7)) for each in UUIDS), UUIDS),
-        ([word for each in UUIDS for word in (each, b"17.5")], UUIDS),
+        ([arg for each in UUIDS for arg in (each, b"17.5")], UUIDS),
         ({b"field %d" % at: each for at, each in enumerate(UUIDS)}, UUIDS),
         ([[b"%d-0" % at, [b"name", b"mail", b"id", each]] for at, each in enumerate(UUIDS)], UUIDS),
         ([b"0", UUIDS], UUIDS),

@@ -141,8 +141,8 @@ def test_script_that_fails_then_it_is_counted_as_other_errors_are(
             client.evalsha("0" * 40, 0)
     with client.pipeline(transaction=False) as pipeline:
         pipeline.ping()
-        for word in ("MINE", "MINE", "YOURS"):
-            pipeline.eval(f"return redis.error_reply('{word} it is')", 0)
+        for arg in ("MINE", "MINE", "YOURS"):
+            pipeline.eval(f"return redis.error_reply('{arg} it is')", 0)
         pipeline.eval("return 1", 0)
         pipeline.execute(raise_on_error=False)
 
@@ -508,16 +508,16 @@ def test_worker_that_sends_nonsense_is_killed(
         assert client.eval(INCREMENT, 1, "n") > 0
         process = server.service.scripts._worker
         assert process is not None
-        monkeypatch.setattr(process._pipe, "receive", lambda _, said=message: (0, said))
+        monkeypatch.setattr(process._pipe, "receive", lambda _, output=message: (0, output))
 
         with pytest.raises(redis.ResponseError, match=r"crashed Lua\. Nothing of it was done"):
             client.eval(INCREMENT, 1, "n")
 
 
-@pytest.mark.parametrize("words", ["'EVAL', 'return 1', 0", "'SESSION', 'OPEN'", "'MULTI'"])
-def test_script_may_not_call_what_is_no_command_on_keys(connect: Connect, words: str) -> None:
+@pytest.mark.parametrize("line", ["'EVAL', 'return 1', 0", "'SESSION', 'OPEN'", "'MULTI'"])
+def test_script_may_not_call_what_is_no_command_on_keys(connect: Connect, line: str) -> None:
     with pytest.raises(redis.ResponseError, match="This Redis command is not allowed from script"):
-        connect().eval(f"return redis.call({words})", 0)
+        connect().eval(f"return redis.call({line})", 0)
 
 
 def test_script_in_a_transaction_is_a_part_of_it(connect: Connect) -> None:
@@ -662,7 +662,7 @@ def test_script_when_memory_is_short_then_its_flags_decide(
 
 
 @pytest.mark.parametrize(
-    ("place", "error"),
+    ("target", "error"),
     [
         ("subprocess.Popen", OSError("Too many open files")),
         ("subprocess.Popen", AttributeError("this Python lacks something")),
@@ -672,12 +672,12 @@ def test_script_when_memory_is_short_then_its_flags_decide(
     ],
 )
 def test_script_when_anything_goes_wrong_then_the_node_goes_on(
-    connect: Connect, monkeypatch: pytest.MonkeyPatch, place: str, error: Exception
+    connect: Connect, monkeypatch: pytest.MonkeyPatch, target: str, error: Exception
 ) -> None:
     """Otherwise the next primary would run the script too, and crash as well."""
     client = connect()
     with monkeypatch.context() as patch:
-        patch.setattr(place, Mock(side_effect=error))
+        patch.setattr(target, Mock(side_effect=error))
         with pytest.raises(redis.ResponseError, match=str(error)):
             client.eval(INCREMENT, 1, "n")
     assert client.set("a", 1)
@@ -771,12 +771,12 @@ def test_expired_key_when_a_script_scans_then_it_is_deleted_permanently(
 
 
 def test_script_when_a_key_expires_at_a_unix_timestamp_then_keeps_it(connect: Connect) -> None:
-    client, moment = connect(), 4102444800
+    client, unix_s = connect(), 4102444800
 
-    client.eval("return redis.call('SET', KEYS[1], 1, 'EXAT', ARGV[1])", 1, "n", moment)
+    client.eval("return redis.call('SET', KEYS[1], 1, 'EXAT', ARGV[1])", 1, "n", unix_s)
 
     assert client.eval(INCREMENT, 1, "n") == 2
-    assert client.expiretime("n") == moment
+    assert client.expiretime("n") == unix_s
 
 
 def test_script_when_many_large_ones_ran_before_then_it_has_enough_memory(connect: Connect) -> None:
@@ -984,22 +984,22 @@ def test_restore_when_a_member_would_not_know_the_dump_then_no_request_path_logs
     script = "return redis.call('RESTORE', KEYS[1], 0, ARGV[1])"
 
     def restore_all() -> list[str]:
-        said = []
+        output = []
         with client_of(server) as client:
             for way in itertools.product((True, False), ("RESTORE", "EVAL")):
                 with client.pipeline(transaction=way[0]) as pipe:
                     key = f"by {way}"
-                    words = (
+                    args = (
                         ("EVAL", script, 1, key, dump)
                         if way[1] == "EVAL"
                         else ("RESTORE", key, 0, dump)
                     )
-                    pipe.execute_command(*words)
+                    pipe.execute_command(*args)
                     try:
-                        said += pipe.execute()
+                        output += pipe.execute()
                     except redis.ResponseError as error:
-                        said.append(str(error))
-        return said
+                        output.append(str(error))
+        return output
 
     agree_on(node.store, NEW_DUMPS_LEVEL - 1)
     refusals = restore_all()

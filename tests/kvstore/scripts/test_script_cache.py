@@ -111,8 +111,8 @@ def test_script_when_one_node_has_loaded_it_then_all_run_it_on_every_request_pat
             with trio.resp(node_id) as client:
                 assert client.ask("SCRIPT", "EXISTS", sha) == [1]
                 assert client.ask("EVALSHA", sha, "0") == wanted
-                for words in (("MULTI",), ("EVALSHA", sha, "0"), ("PING",), ("EXEC",)):
-                    client.send(*words)
+                for args in (("MULTI",), ("EVALSHA", sha, "0"), ("PING",), ("EXEC",)):
+                    client.send(*args)
                 *_, last = itertools.islice(client.replies(), 4)
                 assert last == [wanted, "PONG"]
 
@@ -122,11 +122,11 @@ def test_script_when_one_node_has_loaded_it_then_all_run_it_on_every_request_pat
 def test_script_when_a_transaction_loads_it_then_the_same_one_can_run_it(trio: Cluster) -> None:
     for node_id in trio.node_ids:
         code, sha = script(f"loaded and run at {node_id}")
-        words = ("MULTI",), ("SCRIPT", "LOAD", code), ("EVALSHA", sha, "0"), ("EXEC",)
+        args = ("MULTI",), ("SCRIPT", "LOAD", code), ("EVALSHA", sha, "0"), ("EXEC",)
         with trio.resp(node_id) as client:
-            for each in words:
+            for each in args:
                 client.send(*each)
-            *_, last = itertools.islice(client.replies(), len(words))
+            *_, last = itertools.islice(client.replies(), len(args))
         assert last == [sha.encode(), f"loaded and run at {node_id}".encode()]
 
 

@@ -48,11 +48,11 @@ _COMMANDS = (
 def _some_commands(rng: random.Random) -> list[list[str]]:
     found = []
     for _ in range(rng.randrange(1, 8)):
-        words = rng.choice(_COMMANDS).replace("#", "{}").split()
+        args = rng.choice(_COMMANDS).replace("#", "{}").split()
         found.append(
             [
-                f"{rng.randrange(90):-<100}" if word == "?" else word.format(rng.randrange(2))
-                for word in words
+                f"{rng.randrange(90):-<100}" if arg == "?" else arg.format(rng.randrange(2))
+                for arg in args
             ]
         )
     return found
@@ -89,9 +89,7 @@ def _replayed(entries: list[bytes]) -> dict[str, list[tuple[list[str], object]]]
             assert isinstance(replies, list)
             for (_, script), of_script in zip(decode_exec(argv).commands, replies, strict=True):
                 assert isinstance(of_script, list)
-                commands = [
-                    [*map(bytes.decode, words)] for _, words in decode_exec(script).commands
-                ]
+                commands = [[*map(bytes.decode, args)] for _, args in decode_exec(script).commands]
                 mark, *done = zip(commands, map(_in_json, of_script), strict=True)
                 found[mark[0][1]] = done
     return found
@@ -103,7 +101,7 @@ def test_replies_that_scripts_got_are_what_every_node_makes_of_their_writes(
 ) -> None:
     """Of the first and the second command, script and batch, while others write between them."""
     agree_on(node.store, PROGRAM.level)
-    told: dict[str, list[tuple[list[str], object]]] = {}
+    reported: dict[str, list[tuple[list[str], object]]] = {}
 
     def run(number: int) -> None:
         rng = random.Random(number)
@@ -118,7 +116,7 @@ def test_replies_that_scripts_got_are_what_every_node_makes_of_their_writes(
                     replies = [
                         reply for text in transaction.execute() for reply in json.loads(text)
                     ]
-                told[mark] = [*zip(chain(*scripts), replies, strict=True)][1:]
+                reported[mark] = [*zip(chain(*scripts), replies, strict=True)][1:]
                 client.spop("set0")
 
     with ThreadPoolExecutor(5) as threads:
@@ -126,9 +124,9 @@ def test_replies_that_scripts_got_are_what_every_node_makes_of_their_writes(
             future.result()
         done = _replayed(node.entries)
 
-    assert done.keys() == told.keys()
+    assert done.keys() == reported.keys()
     for mark, writes in done.items():
-        rest = iter(told[mark])
+        rest = iter(reported[mark])
         for write in writes:
             assert write in rest, mark  # those that changed nothing are not in the log
     assert sum(map(len, done.values())) > 300

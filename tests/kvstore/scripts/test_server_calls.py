@@ -30,7 +30,7 @@ def node(cluster: LocalCluster, request: pytest.FixtureRequest) -> Node:
 
 @pytest.mark.parametrize("script", [READS, WRITES], ids=["reads", "writes"])
 def test_pubsub_covers_all_nodes(node: Node, script: str) -> None:
-    for words, expected in {
+    for args, expected in {
         "PUBSUB NUMSUB room hall": [b"room", 3, b"hall", 0],
         "pubsub numsub": [],
         "PUBSUB CHANNELS r*": [b"room"],
@@ -38,7 +38,7 @@ def test_pubsub_covers_all_nodes(node: Node, script: str) -> None:
         "PUBSUB SHARDCHANNELS": [b"room"],
         "PUBSUB SHARDNUMSUB room": [b"room", 3],
     }.items():
-        assert node.call("EVAL", script, "0", *words.split()) == expected
+        assert node.call("EVAL", script, "0", *args.split()) == expected
 
 
 def test_info_describes_the_node_that_runs_the_script(cluster: LocalCluster, node: Node) -> None:
@@ -62,17 +62,17 @@ def test_function_in_a_transaction_can_call_them(node: Node) -> None:
     assert replies[-1] == ["OK", 1]
 
 
-@pytest.mark.parametrize("words", ["PUBSUB", "PUBSUB NO", "PUBSUB NUMPAT 1", "PUBSUB CHANNELS a b"])
-def test_wrong_call_is_an_error_that_the_script_can_catch(node: Node, words: str) -> None:
+@pytest.mark.parametrize("line", ["PUBSUB", "PUBSUB NO", "PUBSUB NUMPAT 1", "PUBSUB CHANNELS a b"])
+def test_wrong_call_is_an_error_that_the_script_can_catch(node: Node, line: str) -> None:
     script = "return redis.pcall(unpack(ARGV)).err"
 
-    assert node.call("EVAL", script, "0", *words.split()).startswith(b"ERR ")
+    assert node.call("EVAL", script, "0", *line.split()).startswith(b"ERR ")
 
 
-@pytest.mark.parametrize("words", ["PUBSUB NUMPAT", "INFO"])
-def test_call_needs_the_permission(node: Node, words: str) -> None:
+@pytest.mark.parametrize("line", ["PUBSUB NUMPAT", "INFO"])
+def test_call_needs_the_permission(node: Node, line: str) -> None:
     client = node.connect()
     client.call("ACL", "SETUSER", "ann", "on", ">password", "+eval")
     client.call("AUTH", "ann", "password")
 
-    assert "can't run this command" in str(client.ask("EVAL", READS, "0", *words.split()))
+    assert "can't run this command" in str(client.ask("EVAL", READS, "0", *line.split()))

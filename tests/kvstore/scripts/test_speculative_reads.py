@@ -66,12 +66,12 @@ class SpeculativeRuns:
         self.cache = ScriptCache(cast("Any", machine))
         for code in (READ, OTHER):
             self.cache.add_local(code)
-        self.told: set[bytes] = set()
+        self.reported: set[bytes] = set()
         self._attempts = SpeculativeRunner(
             *(cast("Any", self), self.cache, SlowLog()),
             run=self._run,
             forward=self.forwarded.extend,
-            has_sent_script=self.told.__contains__,
+            has_sent_script=self.reported.__contains__,
             observer=Mock(),
         )
         self.ask([call(READ)])  # the first one finds no process
@@ -264,7 +264,7 @@ def test_request_with_watched_keys_then_is_not_tried(tried: SpeculativeRuns) -> 
 def test_script_that_comes_along_when_the_primary_has_it_then_is_tried(
     tried: SpeculativeRuns,
 ) -> None:
-    tried.told.add(sha_of(READ))
+    tried.reported.add(sha_of(READ))
     tried.results = [reads]
 
     tried.ask([[b"EVAL", READ, b"1", b"k"], [b"GET", b"k"]])
@@ -402,9 +402,9 @@ def test_script_that_asks_for_the_time_at_a_secondary_then_nobody_gets_the_same(
     )
     found = [ends.get(timeout=WAIT_TIMEOUT_S) for _ in range(20)]
 
-    moments = {end[0].data for end in found if isinstance(end, list)}
-    assert len(moments) == 20
-    assert len({moment[-3:] for moment in moments}) == 1  # the digit of this node
+    time_replies = {end[0].data for end in found if isinstance(end, list)}
+    assert len(time_replies) == 20
+    assert len({time_reply[-3:] for time_reply in time_replies}) == 1  # the digit of this node
     assert forwarded.empty()
 
 
@@ -459,10 +459,10 @@ def test_scripts_at_all_nodes_when_the_primary_changes_then_each_gets_its_own_ti
     with ThreadPoolExecutor(6) as threads:
         asked = [threads.submit(ask, node_id) for node_id in trio.node_ids * 2]
         trio.ask(trio.primary(), "FAILOVER")
-        moments = [moment for each in asked for moment in each.result()]
+        time_replies = [time_reply for each in asked for time_reply in each.result()]
 
-    assert all(isinstance(moment, bytes) for moment in moments)
-    assert len({*map(str, moments)}) == 600
+    assert all(isinstance(time_reply, bytes) for time_reply in time_replies)
+    assert len({*map(str, time_replies)}) == 600
 
 
 def load(client: RespConnection, code: str) -> bytes:

@@ -64,14 +64,14 @@ KEYS = {"H": 0, "SA": 2, "SP": 2, "SM": 2, "R": 4, "L": 4, "Z": 6, "X": 8, "G": 
 def some_command(rng: random.Random) -> Argv:
     command = rng.choice(RARE if rng.random() < 0.02 else COMMANDS)
     first_key = KEYS.get(command[0], KEYS.get(command[:2]))
-    words = []
-    for word in command.split():
-        kind = {"{k}": "key", "{f}": "field", "{v}": "value"}.get(word)
+    args = []
+    for arg in command.split():
+        kind = {"{k}": "key", "{f}": "field", "{v}": "value"}.get(arg)
         number = rng.randrange({"key": 12, "field": 300}.get(kind or "", 10**9))
         if kind == "key" and first_key is not None and rng.random() < 0.95:
             number = first_key + number % 2
-        words.append(f"{kind}{number}" + 30 * "-" * (kind != "key") if kind else word)
-    return [word.encode() for word in words]
+        args.append(f"{kind}{number}" + 30 * "-" * (kind != "key") if kind else arg)
+    return [arg.encode() for arg in args]
 
 
 class StoreAndWorker:
@@ -80,10 +80,10 @@ class StoreAndWorker:
     def __init__(self) -> None:
         self.store = KeyValueStore()
         write(self.store, b"LEVEL", b"%d" % PROGRAM.level, b"test")
-        self._moment = ExecutionContext()
-        self._moment.set_cluster_settings(PROGRAM.level, 0)
+        self._context = ExecutionContext()
+        self._context.set_cluster_settings(PROGRAM.level, 0)
         self._sent = SentRows(self.store)
-        self._copy = WorkerState(self._moment, self._ask, PROGRAM.level)
+        self._copy = WorkerState(self._context, self._ask, PROGRAM.level)
         self.questions_count = 0
 
     def _ask(self, question: Sequence[Argv]) -> Sequence[Argv]:
@@ -95,7 +95,7 @@ class StoreAndWorker:
         if not self._sent.is_valid_for(self.store):
             self._sent.close()
             self._sent = SentRows(self.store)
-            self._copy = WorkerState(self._moment, self._ask, PROGRAM.level)
+            self._copy = WorkerState(self._context, self._ask, PROGRAM.level)
         named_rows = self._sent.unsent_rows([(0, key) for key in named])
         self._copy.discard_changes(rows := [*self._sent.changed_rows(), *named_rows])
         self._copy.load_rows(rows)
@@ -125,8 +125,8 @@ class StoreAndWorker:
     def run(self, commands: Sequence[Argv]) -> list[bytes]:
         """The replies of the copy. Each key that is missing there may bring others."""
         self._copy.prefetcher.observe_reply([b"key%d" % number for number in range(12)])
-        self._moment.now_ms, self._moment.draws = NOW, (0, 0)
-        self._moment.next_revision = self.store.revision + 1
+        self._context.now_ms, self._context.draws = NOW, (0, 0)
+        self._context.next_revision = self.store.revision + 1
         return [encode_reply(self._reply(argv)) for argv in commands]
 
     def call(self, *argv: bytes) -> Reply:
@@ -222,7 +222,7 @@ def test_scripts_that_go_through_much_ask_seldom(commands: Sequence[str]) -> Non
 def test_keys_of_what_scripts_take_one_by_one_come_together(pop: str) -> None:
     turns, ids = StoreAndWorker(), [b"%x-" % (at * 7919**3) for at in range(1, 1000)]
     if pop.startswith("Z"):
-        write(turns.store, b"ZADD", b"queue", *(word for each in ids for word in (b"1", each)))
+        write(turns.store, b"ZADD", b"queue", *(arg for each in ids for arg in (b"1", each)))
     else:
         write(turns.store, b"RPUSH", b"queue", *ids)
     turns.begin(b"queue", b"x")
@@ -235,7 +235,7 @@ def test_keys_of_what_scripts_take_one_by_one_come_together(pop: str) -> None:
         turns.call(b"HGETALL", b"job:" + reply)
 
     assert turns.questions_count < 50
-    assert (turns._moment.local.hits, turns._moment.local.misses) == (0, len(ids))
+    assert (turns._context.local.hits, turns._context.local.misses) == (0, len(ids))
 
 
 def test_long_rows_do_not_come_ahead() -> None:

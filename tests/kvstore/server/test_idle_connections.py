@@ -95,7 +95,7 @@ def test_connection_when_it_is_idle_then_keeps_nothing_of_its_requests(
         write(node.store, b"SET", b"long", text)
         write(node.store, b"RPUSH", b"list", text)
         requests = [
-            [text if word == "?" else word.encode() for word in line.split()]
+            [text if arg == "?" else arg.encode() for arg in line.split()]
             for line in REQUESTS[kind]
         ]
         with closing(connect(server)) as client:

@@ -504,9 +504,9 @@ def test_read_when_it_waits_for_others_while_users_change_then_admitted_again(
     with monkeypatch.context() as patch:
         patch.setattr(service, "blocked_clients", waiting)
         assert batch.try_add(early, [[b"GET", b"a"]])
-    talk = RawClient(server)
-    talk.send_lines("ACL SETUSER someone on")
-    talk.expect("+OK")
+    client = RawClient(server)
+    client.send_lines("ACL SETUSER someone on")
+    client.expect("+OK")
 
     assert batch.try_add(late, [[b"GET", b"a"]])
     _, begin = waiting.call_after_pops.call_args.args
@@ -524,13 +524,13 @@ def test_read_when_users_change_while_it_is_checked_then_admitted_again(
 ) -> None:
     """Another thread may apply that."""
     agree_on(node.store, PROGRAM.level)
-    batch, talk = Batch(server.service), RawClient(server)
+    batch, client = Batch(server.service), RawClient(server)
 
     def check(run: Sequence[list[bytes]]) -> str:
         if run[0][0] != b"GET":
             return ""
-        talk.send_lines("ACL SETUSER someone on")
-        talk.expect("+OK")
+        client.send_lines("ACL SETUSER someone on")
+        client.expect("+OK")
         return "read"
 
     monkeypatch.setattr("kvstore.server.batch.simple_request_kind", check)
@@ -604,9 +604,9 @@ def test_read_that_needs_a_level_goes_through_admission() -> None:
     st.lists(st.binary(max_size=9), max_size=4),
 )
 def test_request_on_the_fast_path_has_nothing_left_to_check(
-    session: str, name: bytes, words: list[bytes]
+    session: str, name: bytes, args: list[bytes]
 ) -> None:
-    argv = [*session.encode().split(), name, *words]
+    argv = [*session.encode().split(), name, *args]
     if way := dispatch.simple_request_kind([argv]):
         assert way in dispatch.validate(argv).flags
         assert not registry.has_absolute_expiry(argv)

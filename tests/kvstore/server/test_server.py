@@ -80,8 +80,8 @@ def receive_all(sock: socket.socket) -> bytes:
 
 
 def _as_resp(argv: Sequence[str]) -> bytes:
-    words = b"".join(b"$%d\r\n%s\r\n" % (len(word), word.encode()) for word in argv)
-    return b"*%d\r\n%s" % (len(argv), words)
+    args = b"".join(b"$%d\r\n%s\r\n" % (len(arg), arg.encode()) for arg in argv)
+    return b"*%d\r\n%s" % (len(argv), args)
 
 
 def test_line_when_the_client_ends_without_a_newline_then_it_changes_nothing(
@@ -132,13 +132,13 @@ def test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wro
 ) -> None:
     """Each command and each option that HELP teaches on a connection works on that connection."""
     for line in single.ask("node1", "HELP")["commands"]:
-        for words in requests(line):
-            if words[0] in {"EXEC", "DISCARD"}:
+        for args in requests(line):
+            if args[0] in {"EXEC", "DISCARD"}:
                 continue  # they end a transaction, and each line here has a connection of its own
-            single.ask("node1", "SET k v" if "RENAME" in words[0] else "DEL k")
-            answer = single.ask("node1", " ".join(words))
+            single.ask("node1", "SET k v" if "RENAME" in args[0] else "DEL k")
+            answer = single.ask("node1", " ".join(args))
             is_wrong = answer.get("code") == "BAD_REQUEST"
-            assert not is_wrong or AS_THINGS_ARE.search(answer["message"]), words
+            assert not is_wrong or AS_THINGS_ARE.search(answer["message"]), args
 
     assert "redis-cli" in single.ask("node1", "HELP FCALL")["syntax"]
 
@@ -149,14 +149,14 @@ def test_help_when_followed_in_either_protocol_then_no_request_is_refused_as_wro
         assert isinstance(usage, bytes)
         if usage.startswith((b"EVALSHA", b"FCALL", b"RESTORE", b"PSYNC", b"SYNC")):
             continue  # they need a script or a function that was loaded, a dump, or are for replicas
-        for words in requests(usage.decode()):
+        for args in requests(usage.decode()):
             with single.resp("node1") as connection:
-                connection.ask(*("SET k v" if "RENAME" in words[0] else "DEL k").split())
-                if words[0] in {"EXEC", "DISCARD"}:
+                connection.ask(*("SET k v" if "RENAME" in args[0] else "DEL k").split())
+                if args[0] in {"EXEC", "DISCARD"}:
                     connection.ask("MULTI")
-                reply = connection.ask(*words)
+                reply = connection.ask(*args)
                 assert not isinstance(reply, BadRequestError) or AS_THINGS_ARE.search(str(reply)), (
-                    words
+                    args
                 )
 
 
@@ -283,7 +283,7 @@ def test_address_when_all_have_moved_then_they_find_each_other_by_join(start: St
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [
         ("--port=many", "--port"),
         *(
@@ -293,13 +293,13 @@ def test_address_when_all_have_moved_then_they_find_each_other_by_join(start: St
     ],
 )
 def test_settings_when_wrong_then_the_server_says_which_exits_with_2_and_enters_no_cluster(
-    start: Start, wrong: str, said: str
+    start: Start, wrong: str, message: str
 ) -> None:
     """A member that can't start would count for the majority."""
     node = start(wrong)
 
     assert node.exit_status() == EXIT_USAGE
-    assert said in node.output
+    assert message in node.output
     assert "bootstrapped" not in node.output
     assert "Traceback" not in node.output
 
@@ -564,7 +564,7 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
 
 
 @pytest.mark.parametrize(
-    ("answer", "said"),
+    ("answer", "message"),
     [
         ({"code": "NOT_PRIMARY", "message": "Writes not allowed."}, "once it reaches a primary"),
         ({"code": "NO_PRIMARY", "message": "no primary"}, "once it reaches a primary"),
@@ -573,7 +573,7 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
     ],
 )
 def test_moved_node_says_why_its_address_is_not_known_yet(
-    answer: dict[str, str] | None, said: str
+    answer: dict[str, str] | None, message: str
 ) -> None:
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, is_leader=False, identity=Identity("x", "aa", "a"))
@@ -581,7 +581,7 @@ def test_moved_node_says_why_its_address_is_not_known_yet(
     watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
     watch._settings = Mock(join=())
 
-    assert watch._report_address(Mock()).endswith(said)
+    assert watch._report_address(Mock()).endswith(message)
 
 
 def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_after_a_while(

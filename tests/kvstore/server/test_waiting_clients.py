@@ -55,7 +55,7 @@ def service_of(node: Node) -> Service:
 
 
 def encoded(request: Request) -> bytes:
-    return encode_request([word.encode() for word in request])
+    return encode_request([arg.encode() for arg in request])
 
 
 def await_blocked(node: Node) -> None:
@@ -181,14 +181,14 @@ def test_paused_write_delays_no_read(node: Node, clients: tuple[Client, Client],
 def test_client_without_a_login_reserves_no_memory(
     node: Node, clients: tuple[Client, Client], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    stranger, other = clients
+    anonymous, other = clients
     monkeypatch.setattr(request_budget, "LEASE_S", math.inf)
     other.call("ACL", "SETUSER", "default", ">password")
-    stranger.call("RESET")
+    anonymous.call("RESET")
     received = service_of(node).statistics.traffic.received
     for part in (b"*2\r\n$4\r\nAUTH\r\n$100\r\n", b"half"):
         before = received.totals()
-        stranger.sock.sendall(part)
+        anonymous.sock.sendall(part)
         eventually(lambda before=before: received.totals() != before, "it is read")
 
     other.call(*REQUESTS["large_request"])

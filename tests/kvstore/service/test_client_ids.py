@@ -29,14 +29,14 @@ class Machine:
         self.wall_ms = self.steady_ms = now_ms
 
     def start(
-        self, place: int | None, last_stamp_ms: int = 0, *, is_sure: bool = True
+        self, node_number: int | None, last_stamp_ms: int = 0, *, is_sure: bool = True
     ) -> ClientIdGenerator:
         clock = ClusterClock(
             *("m", last_stamp_ms, 0), steady=lambda: self.steady_ms, wall=lambda: self.wall_ms
         )
         if is_sure:
             clock.become_authoritative(())
-        return ClientIdGenerator(clock, lambda: place)
+        return ClientIdGenerator(clock, lambda: node_number)
 
 
 def is_growing(found: list[int]) -> bool:
@@ -86,7 +86,7 @@ def test_ids_when_the_node_was_restarted_and_its_clock_set_back_then_go_on() -> 
 
 def test_ids_of_numbered_nodes_when_given_at_the_same_time_then_differ() -> None:
     machine = Machine()
-    nodes = [machine.start(place) for place in range(NODE_NUMBERS_MAX)]
+    nodes = [machine.start(node_number) for node_number in range(NODE_NUMBERS_MAX)]
 
     found = [node.next() for node in nodes for _ in range(10)]
 
@@ -123,22 +123,22 @@ def test_node_number_when_others_leave_and_come_then_stays() -> None:
 
 def test_node_number_when_all_are_taken_then_is_that_of_the_member_that_left_first() -> None:
     names = [f"{number:03}" for number in range(NODE_NUMBERS_MAX)]
-    places = assign_node_numbers({}, {*names})
+    numbers = assign_node_numbers({}, {*names})
 
-    places = assign_node_numbers(places, {*names, "new"} - {names[9], names[7]})
-    places = assign_node_numbers(places, {*names[10:], "new", "newer", "newest"})
+    numbers = assign_node_numbers(numbers, {*names, "new"} - {names[9], names[7]})
+    numbers = assign_node_numbers(numbers, {*names[10:], "new", "newer", "newest"})
 
-    assert (places["new"], places["newer"], places["newest"]) == (7, 9, 0)
-    assert sorted(places.values()) == [*range(NODE_NUMBERS_MAX)]
+    assert (numbers["new"], numbers["newer"], numbers["newest"]) == (7, 9, 0)
+    assert sorted(numbers.values()) == [*range(NODE_NUMBERS_MAX)]
 
 
 def test_node_numbers_when_there_are_more_members_then_some_have_none() -> None:
     members = {f"{number:03}" for number in range(NODE_NUMBERS_MAX + 2)}
 
-    places = assign_node_numbers({}, members)
+    numbers = assign_node_numbers({}, members)
 
-    assert len(places) == NODE_NUMBERS_MAX
-    assert assign_node_numbers(places, members) == places
+    assert len(numbers) == NODE_NUMBERS_MAX
+    assert assign_node_numbers(numbers, members) == numbers
 
 
 # ---- In a node -----------------------------------------------------------------------------------

@@ -291,7 +291,7 @@ def test_environment_when_a_variable_is_empty_then_counts_as_unset():
 
 
 @pytest.mark.parametrize(
-    ("text", "said"),
+    ("text", "expected"),
     [
         ("prot = 1", "unknown setting 'prot'; did you mean 'port'?"),
         ("port = '6379'", "port must be an integer, not '6379'"),
@@ -308,16 +308,16 @@ def test_environment_when_a_variable_is_empty_then_counts_as_unset():
         ("port = 70000", "port: expected a port from 1 to 65535, not '70000'"),
     ],
 )
-def test_file_when_it_is_wrong_then_names_file_key_and_remedy(toml, text, said):
+def test_file_when_it_is_wrong_then_names_file_key_and_remedy(toml, text, expected):
     """An error names the file, the key and what would be right."""
     message = refusal(toml(text))
 
     assert "kv.toml" in message
-    assert said in message
+    assert expected in message
 
 
 @pytest.mark.parametrize(
-    ("argv", "said"),
+    ("argv", "message"),
     [
         (["--prot", "1"], "unknown argument '--prot'; did you mean '--port'?"),
         (["--nod", "b"], "unknown argument '--nod'"),
@@ -352,9 +352,9 @@ def test_file_when_it_is_wrong_then_names_file_key_and_remedy(toml, text, said):
         (["--max-request-bytes", "65mb"], "is not from 1024 to 67108864"),
     ],
 )
-def test_command_line_when_it_is_wrong_then_names_flag_value_and_remedy(argv, said):
+def test_command_line_when_it_is_wrong_then_names_flag_value_and_remedy(argv, message):
     """An error names the flag, the value and what would be right. Flags can't be abbreviated."""
-    assert said in refusal(*argv)
+    assert message in refusal(*argv)
 
 
 def test_environment_when_kubernetes_describes_a_service_then_it_is_no_setting():
@@ -371,9 +371,9 @@ def test_environment_when_kubernetes_describes_a_service_then_it_is_no_setting()
 
 def test_environment_when_a_value_is_wrong_then_names_the_variable():
     """Nobody remembers what is in the environment."""
-    said = refusal(KV_PORT="abc")
+    output = refusal(KV_PORT="abc")
 
-    assert said == "KV_PORT: expected a port from 1 to 65535, not 'abc'"
+    assert output == "KV_PORT: expected a port from 1 to 65535, not 'abc'"
 
 
 def test_relations_when_just_met_then_are_accepted():

@@ -68,7 +68,7 @@ def _run(
     while True:
         argv = writer.mutate(writer.random_args())
         if argv[0] == b"XADD" and has_ids_of_time:
-            argv = [b"*" if re.fullmatch(rb"\d+-\d", word) else word for word in argv]
+            argv = [b"*" if re.fullmatch(rb"\d+-\d", arg) else arg for arg in argv]
         if argv[0] == b"RESTORE" and len(argv) > 3:
             argv[3] = rng.choice(dumps)
         with suppress(KVError):

@@ -255,9 +255,9 @@ def test_unix_timestamp_when_the_clocks_are_corrected_then_stays(
 
     An absolute expiry takes effect at that time. A time to live does not end early.
     """
-    hour_ms, moment = 3_600_000, NOW + 5_400_000
+    hour_ms, unix_ms = 3_600_000, NOW + 5_400_000
     for key in (b"soon", b"later"):
-        write(store, b"SET", key, b"1", b"PXAT", b"%d" % moment)
+        write(store, b"SET", key, b"1", b"PXAT", b"%d" % unix_ms)
     write(store, b"PEXPIREAT", b"soon", b"%d" % (NOW + 1000))
     write(store, b"INCR", b"later")
     write(store, b"RENAME", b"later", b"renamed")
@@ -268,8 +268,8 @@ def test_unix_timestamp_when_the_clocks_are_corrected_then_stays(
         flush(store, db)
 
     for each in (store, load(tmp_path)):
-        assert read_one(each, [b"PEXPIRETIME", b"renamed"], NOW) == moment
-        assert read_one(each, [b"PTTL", b"renamed"], NOW) == moment - NOW - hour_ms
+        assert read_one(each, [b"PEXPIRETIME", b"renamed"], NOW) == unix_ms
+        assert read_one(each, [b"PTTL", b"renamed"], NOW) == unix_ms - NOW - hour_ms
         assert read_one(each, [b"PTTL", b"lock"], NOW) == 1000
         assert read_one(each, [b"EXISTS", b"soon"], NOW) == 0
         assert [key for key, _ in each.expired_keys(NOW, 10)] == [b"soon"]
@@ -297,8 +297,8 @@ def test_keys_while_clocks_jump_expire_by_the_time_that_they_were_given(seed: in
                 write(store, b"SET", key, b"1", b"PX", b"%d" % span_ms, stamp_ms=now_ms)
             case "PXAT":
                 model[key] = "PXAT", now_ms + offset_ms + span_ms
-                moment = b"%d" % model[key][1]
-                write(store, b"SET", key, b"1", b"PXAT", moment, stamp_ms=now_ms)
+                unix_ms = b"%d" % model[key][1]
+                write(store, b"SET", key, b"1", b"PXAT", unix_ms, stamp_ms=now_ms)
             case "keep":
                 write(store, b"SET", key, b"2", b"XX", b"KEEPTTL", stamp_ms=now_ms)
             case "jump":
@@ -441,11 +441,11 @@ def test_write_when_the_node_has_just_started_then_waits_for_what_was_agreed_on(
         return 1
 
     monkeypatch.setattr(node, "wait_until_applied", apply_log)
-    talk = RawClient(server)
+    client = RawClient(server)
 
     for line, reply in NEW_WRITES:
-        talk.send_lines(line)
-        talk.expect(reply)
+        client.send_lines(line)
+        client.expect(reply)
 
     assert len(waits) == 1
 
@@ -466,9 +466,9 @@ def test_session_when_opened_before_there_is_a_primary_then_has_an_id(
 
     monkeypatch.setattr(node, "stamp_ms", stamp_ms)
     monkeypatch.setattr(node, "wait_for_leader", wait_for_leader)
-    talk = RawClient(server)
-    talk.send_lines("SESSION OPEN", "PING")  # not alone, so that its own thread takes them
-    assert talk.file.readline().startswith(b":")
+    client = RawClient(server)
+    client.send_lines("SESSION OPEN", "PING")  # not alone, so that its own thread takes them
+    assert client.file.readline().startswith(b":")
 
 
 def test_write_when_the_node_does_not_lead_then_the_client_is_redirected(
@@ -481,20 +481,20 @@ def test_write_when_the_node_does_not_lead_then_the_client_is_redirected(
 
     monkeypatch.setattr(node, "wait_until_applied", refuse)
     server.service.apply_settings(replace(server.service.settings, secondaries="refuse"))
-    talk = RawClient(server)
+    client = RawClient(server)
 
     for lines in (["GETEX k"], ["MULTI", "GETEX k"]):
-        talk.send_lines(*lines)
+        client.send_lines(*lines)
         for _ in lines[:-1]:
-            talk.expect("+OK")
-        assert talk.file.readline() == b"-MOVED 7629 10.0.0.2:6379\r\n"
+            client.expect("+OK")
+        assert client.file.readline() == b"-MOVED 7629 10.0.0.2:6379\r\n"
 
 
 def test_write_when_not_all_members_know_it_then_is_refused(server: TCPServer) -> None:
     """During an upgrade. In a transaction, and in another database, too."""
-    talk = RawClient(server)
+    client = RawClient(server)
     for lines in (["GETEX k"], ["SELECT 1", "SET k v"], ["SELECT 0", "MULTI", "SET k v", "EXEC"]):
-        talk.send_lines(*lines)
+        client.send_lines(*lines)
         for line in lines[:-1]:
-            talk.expect("+QUEUED" if line.startswith("SET") else "+OK")
-        assert b"not all members know this command" in talk.file.readline()
+            client.expect("+QUEUED" if line.startswith("SET") else "+OK")
+        assert b"not all members know this command" in client.file.readline()

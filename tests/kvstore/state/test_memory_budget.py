@@ -161,10 +161,10 @@ def fill(cluster: Cluster, value_bytes: int) -> None:
     value = os.urandom(value_bytes // 2).hex()
     with cluster.resp("node1") as connection:
         for start in itertools.count(0, count):
-            words = [
+            args = [
                 text for n in range(start, start + count) for text in (f"{value[:8]}{n}", value)
             ]
-            reply = connection.ask("MSET", *words)
+            reply = connection.ask("MSET", *args)
             if isinstance(reply, KVError):
                 assert "maxmemory" in str(reply)
                 return

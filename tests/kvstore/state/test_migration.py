@@ -110,9 +110,9 @@ def test_writes_have_stopped_then_scripts_run_again(log: Log) -> None:
     """No reply reports that to them. An error would look as if they had written."""
     log.migrate(MigrationState(100).encode())
     write = [(NO_ENVELOPE, [b"INCR", b"k"])]
-    basis = ReadVersion(log.store.revision, 1)
+    read_version = ReadVersion(log.store.revision, 1)
 
-    assert log.do(*encode_exec(write, read_version=basis)) is None
+    assert log.do(*encode_exec(write, read_version=read_version)) is None
     assert isinstance(log.do(*encode_exec(write)), WritesPausedError)
     assert log.get() == b"1"
 
@@ -225,8 +225,8 @@ def test_keys_have_moved_then_all_maps_of_the_slots_agree(client: Any) -> None:
     (first, second) = client.execute_command("CLUSTER", "SHARDS")
     assert [first["slots"], second["slots"]] == [[0, 99, 101, SLOTS - 1], [100, 100]]
     assert [node["role"] for node in second["nodes"]] == ["master", "replica"]
-    told = client.cluster("INFO")
-    assert (told["cluster_known_nodes"], told["cluster_size"]) == ("4", "2")
+    reported = client.cluster("INFO")
+    assert (reported["cluster_known_nodes"], reported["cluster_size"]) == ("4", "2")
     assert [*client.cluster("REPLICAS", other[2])] == ["10.0.0.1:7002"]
     with pytest.raises(redis.ResponseError, match="is not a master"):
         client.cluster("REPLICAS", replica[2])

@@ -151,8 +151,8 @@ def believed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def joining(member: Member, boot_id: str = "0" * 16) -> list[bytes]:
     """The messages of a new node."""
-    words = (member.node_id, member.member_id, member.host, member.port, member.peer_port)
-    return [b"MEMBER", b"JOIN", *(str(word).encode() for word in words), boot_id.encode()]
+    args = (member.node_id, member.member_id, member.host, member.port, member.peer_port)
+    return [b"MEMBER", b"JOIN", *(str(arg).encode() for arg in args), boot_id.encode()]
 
 
 @pytest.mark.usefixtures("believed")
@@ -183,7 +183,7 @@ def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(
 
 
 @pytest.mark.parametrize(
-    ("place", "word"),
+    ("position", "arg"),
     [
         (2, b"../n9"),
         (3, b"0123"),
@@ -196,12 +196,12 @@ def test_add_member_when_name_or_address_is_anothers_then_it_is_refused(
     ],
 )
 def test_add_member_when_nobody_could_dial_it_then_it_is_refused(
-    shared_trio: StoreTrio, place: int, word: bytes
+    shared_trio: StoreTrio, position: int, arg: bytes
 ) -> None:
     """Every node dials the addresses in the log, for ever. So they are checked before (promise G8)."""
     leader = shared_trio.leader()
     argv = joining(shared_trio.new_member("n9"))
-    argv[place] = word
+    argv[position] = arg
 
     with pytest.raises(BadRequestError):
         change_members(leader.node, argv)

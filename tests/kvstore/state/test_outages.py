@@ -106,8 +106,8 @@ def test_expiries_and_locks_when_power_fails_repeatedly_then_both_keep_their_tim
     for number in range(60):
         match rng.choice(("moment", "lock", "run", "power", "set right", "set right")):
             case "moment":
-                moments[f"m{number}"] = moment_ms = world.true_ms + rng.randrange(1000, 100_000)
-                world.write(f"SET m{number} v PXAT {moment_ms}")
+                moments[f"m{number}"] = unix_ms = world.true_ms + rng.randrange(1000, 100_000)
+                world.write(f"SET m{number} v PXAT {unix_ms}")
             case "lock":
                 locks[f"l{number}"] = ttl_ms = rng.randrange(1000, 50_000)
                 world.write(f"SET l{number} me NX PX {ttl_ms}")
@@ -124,11 +124,11 @@ def test_expiries_and_locks_when_power_fails_repeatedly_then_both_keep_their_tim
         locks = {key: ttl_ms - passed_ms for key, ttl_ms in locks.items() if ttl_ms > passed_ms}
         assert all(world.read(f"EXISTS {key}") for key in locks)
         are_right = not any(member.behind_ms for member in world.members)
-        for key, moment_ms in moments.items():
+        for key, unix_ms in moments.items():
             found = world.read(f"PEXPIRETIME {key}")
-            assert found in ((-2,) if key in gone else (-2, moment_ms))
+            assert found in ((-2,) if key in gone else (-2, unix_ms))
             if found == -2:
                 gone.add(key)
-                assert world.true_ms >= moment_ms - STEP_MS
+                assert world.true_ms >= unix_ms - STEP_MS
             elif are_right:
-                assert world.true_ms <= moment_ms + STEP_MS
+                assert world.true_ms <= unix_ms + STEP_MS

@@ -63,7 +63,7 @@ class Node:
 
 
 def to_argv(line: str) -> list[bytes]:
-    return [word.encode() for word in line.split()]
+    return [arg.encode() for arg in line.split()]
 
 
 def comparable(reply: Reply) -> Reply:

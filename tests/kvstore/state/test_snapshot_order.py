@@ -143,15 +143,15 @@ def test_save_when_the_state_can_not_be_saved_then_the_log_stays_whole(
         raise OSError("no space")
 
     with open_db(tmp_path) as db:
-        keeper, host = snapshotter_of(log, db)
+        snapshotter, host = snapshotter_of(log, db)
         for number in range(30):
             write(host.machine.store, b"SET", b"key", b"%d" % number)
         with monkeypatch.context() as patch:
             patch.setattr(db, "save", fail)
-            keeper.save()
+            snapshotter.save()
         assert host.did == ["tried"]
-        assert (log.first_index, keeper.alarm) == (1, "the state can't be saved: no space")
-        keeper.save()
+        assert (log.first_index, snapshotter.alarm) == (1, "the state can't be saved: no space")
+        snapshotter.save()
 
         assert host.did[1:] == ["log dropped"]
         assert log.first_index > 1
@@ -186,13 +186,13 @@ def test_chunk_of_another_transfer_while_one_is_installed_gets_no_answer_yet(
     with open_db(tmp_path) as db:
         [whole] = chunks(db, sent, transfer=7)
         other, _ = chunks(db, sent, 100, transfer=8)
-        keeper, host = snapshotter_of(log, db)
+        snapshotter, host = snapshotter_of(log, db)
 
         for chunk in (whole, whole, other):
-            keeper.on_chunk(chunk)
+            snapshotter.on_chunk(chunk)
         assert host.answers == [(7, len(whole.data), MORE)], "the leader hears that this node lives"
-        keeper._install_received()
-        keeper.on_chunk(other)
+        snapshotter._install_received()
+        snapshotter.on_chunk(other)
 
     assert host.answers[1:] == [(7, len(whole.data), INSTALLED), (8, 100, MORE)]
 
@@ -207,11 +207,11 @@ def test_chunk_of_another_transfer_starts_over_and_the_old_one_is_refused(
         first, first_rest = chunks(db, store, 100, transfer=1)
         write(store, b"SET", b"key", b"value 2")
         second, second_rest = chunks(db, store, 100, transfer=2)
-        keeper, host = snapshotter_of(log, db)
+        snapshotter, host = snapshotter_of(log, db)
 
         for chunk in (first, second, first_rest, second_rest):
-            keeper.on_chunk(chunk)
-        keeper._install_received()
+            snapshotter.on_chunk(chunk)
+        snapshotter._install_received()
 
     assert host.answers[:-1] == [(1, 100, MORE), (2, 100, MORE), (1, 0, REFUSED)]
     assert host.answers[-1][::2] == (2, INSTALLED)
@@ -226,11 +226,11 @@ def test_chunk_when_it_is_repeated_or_too_early_then_it_is_not_written(
     write(sent, b"SET", b"key", b"value")
     with open_db(tmp_path) as db:
         first, second, last = chunks(db, sent, 100, 200)
-        keeper, host = snapshotter_of(log, db)
+        snapshotter, host = snapshotter_of(log, db)
 
         for chunk in (second, first, first, last, second, first, second, last):
-            keeper.on_chunk(chunk)
-        keeper._install_received()
+            snapshotter.on_chunk(chunk)
+        snapshotter._install_received()
 
     assert host.answers[0] == (1, 0, REFUSED)
     got = [received_bytes for _, received_bytes, _ in host.answers[1:]]

@@ -60,7 +60,7 @@ class KeptNode(PromptNode):
         return PendingRequest(1, 0.0, lambda _: None)
 
     def save_state(self) -> None:
-        self._kept.keeper.save()
+        self._kept.snapshotter.save()
 
 
 @pytest.fixture
@@ -134,9 +134,9 @@ def test_receiving_when_the_disk_is_full_then_the_leader_is_notified(
             patch.setattr(kept.state, "receive_snapshot", lambda: full)
         else:
             patch.setattr(kept.state, "receive_snapshot", no_space)
-        kept.keeper.on_chunk(CHUNK)
+        kept.snapshotter.on_chunk(CHUNK)
         assert not (tmp_path / "incoming.db").exists()
 
-    kept.keeper.on_chunk(CHUNK)
+    kept.snapshotter.on_chunk(CHUNK)
 
     assert kept.host.answers == [SnapshotOutcome.REFUSED, SnapshotOutcome.MORE]

@@ -201,12 +201,12 @@ class _BrokenOffError(Exception):
 def test_save_when_given_any_history_keeps_the_state_at_the_begin_of_the_flush(
     tmp_path_factory: pytest.TempPathFactory,
     history: list[tuple[list[bytes], int] | str],
-    chance: random.Random,
+    rng: random.Random,
 ) -> None:
     """Commands between slices, flushes that fail halfway, restarts: what is loaded is exact."""
     directory = tmp_path_factory.mktemp("history")
     store, saved = KeyValueStore(), NOTHING
-    write_lines(store, f"LEVEL {chance.randint(1, PROGRAM.level)} test")
+    write_lines(store, f"LEVEL {rng.randint(1, PROGRAM.level)} test")
     db = StateDb(directory, fsync=False)
     commands = [step for step in history if not isinstance(step, str)]
 
@@ -216,9 +216,9 @@ def test_save_when_given_any_history_keeps_the_state_at_the_begin_of_the_flush(
     def slices(is_to_fail: bool) -> Iterator[RowBatch]:
         for part in store.begin_flush().slices(UNLOCKED, rows_max=1):
             yield part
-            if is_to_fail and chance.random() < 0.3:
+            if is_to_fail and rng.random() < 0.3:
                 raise _BrokenOffError
-            do(*chance.choice(commands or [([b"FLUSHALL"], NOW)]))
+            do(*rng.choice(commands or [([b"FLUSHALL"], NOW)]))
         if is_to_fail:
             raise _BrokenOffError
 
@@ -256,14 +256,14 @@ def test_save_when_large_values_come_and_go_then_the_file_is_never_copied(
     tmp_path: Path, failpoints: Failpoints, level: int
 ) -> None:
     """They are saved in place, with their pointers, and reuse the pages of those that went."""
-    store, chance = KeyValueStore(), random.Random(1)
+    store, rng = KeyValueStore(), random.Random(1)
     write_lines(store, f"LEVEL {level} test")
     steps: list[str] = []
     failpoints.append(steps.append)
     with open_db(tmp_path) as db:
         for number in range(20):
-            write(store, b"SET", b"rewritten", chance.randbytes(50_000))
-            write(store, b"SET", b"%d" % number, chance.randbytes(50_000))
+            write(store, b"SET", b"rewritten", rng.randbytes(50_000))
+            write(store, b"SET", b"%d" % number, rng.randbytes(50_000))
             write_lines(store, f"DEL {number - 1}")
             flush(store, db)
 
@@ -299,14 +299,14 @@ def test_save_when_values_change_between_small_and_large_then_the_newest_is_load
 ) -> None:
     """No older change overrides a row in place, and shadowed rows do not pile up."""
     monkeypatch.setattr(state_schema, "_SORT_ROWS", 10_000)
-    store, chance = KeyValueStore(), random.Random(seed)
+    store, rng = KeyValueStore(), random.Random(seed)
     write_lines(store, "LEVEL 4 0.4.0")
     with open_db(tmp_path) as db:
         for _ in range(40):
-            for _ in range(chance.randrange(1, 12)):
-                where = b"IN", b"%d" % chance.randrange(2)
-                key, size = b"%d" % chance.randrange(6), chance.choice((0, 0, 5, 5, 5, 2000, 9000))
-                command = (b"SET", key, chance.randbytes(size)) if size else (b"DEL", key)
+            for _ in range(rng.randrange(1, 12)):
+                where = b"IN", b"%d" % rng.randrange(2)
+                key, size = b"%d" % rng.randrange(6), rng.choice((0, 0, 5, 5, 5, 2000, 9000))
+                command = (b"SET", key, rng.randbytes(size)) if size else (b"DEL", key)
                 write(store, *where, *command)
             flush(store, db)
 

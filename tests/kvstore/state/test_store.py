@@ -59,7 +59,7 @@ class Node:
 
     def do(self, line: str) -> Reply:
         """Execute a line of blank-separated arguments; ``""`` is the empty value."""
-        argv = [b"" if word == '""' else word.encode() for word in line.split()]
+        argv = [b"" if arg == '""' else arg.encode() for arg in line.split()]
         is_write = argv[0].upper() in ENTRY_HANDLERS
         return self.write(*argv) if is_write else self.read(*argv)
 

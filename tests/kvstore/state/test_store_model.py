@@ -120,7 +120,7 @@ HISTORIES = st.lists(st.tuples(COMMANDS, st.integers(NOW, NOW + 12)), max_size=4
 @settings(max_examples=300, deadline=None)
 @given(HISTORIES, st.randoms(use_true_random=False))
 def test_two_stores_when_given_the_same_log_are_equal_at_every_index(
-    history: list[tuple[list[bytes], int]], chance: random.Random
+    history: list[tuple[list[bytes], int]], rng: random.Random
 ) -> None:
     """Same log, same replies and hashes; what is read in between, on one, takes no part."""
     log = [encode_payload(stamp_ms, argv) for argv, stamp_ms in history]
@@ -130,10 +130,10 @@ def test_two_stores_when_given_the_same_log_are_equal_at_every_index(
     for index, data in enumerate(log, 1):
         assert comparable(apply_one(busy, data)) == replies[index - 1]
         assert busy.state_hash == quiet.hash_at(index)
-        busy.expired_keys(NOW * 2, chance.randrange(4))
+        busy.expired_keys(NOW * 2, rng.randrange(4))
         for argv in ([b"GET", b"a"], [b"MGET", b"a", b"b"], [b"KEYS", b"*"]):
             with suppress(ExpiredKeysError):
-                read_one(busy, argv, NOW + chance.randrange(-20, 20))
+                read_one(busy, argv, NOW + rng.randrange(-20, 20))
 
     assert (busy.memory_bytes, len(busy)) == (quiet.memory_bytes, len(quiet))
     assert (busy.last_stamp_ms, busy.applied_index) == (quiet.last_stamp_ms, len(log))
@@ -154,11 +154,11 @@ ENTRIES = st.lists(
 @settings(max_examples=300, deadline=None)
 @given(ENTRIES, st.randoms(use_true_random=False))
 def test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone(
-    entries: list[tuple[list[list[bytes]], int]], chance: random.Random
+    entries: list[tuple[list[list[bytes]], int]], rng: random.Random
 ) -> None:
     """Replies, versions and hash are the same, whoever reads between two commands of an entry."""
     together, alone = KeyValueStore(), KeyValueStore()
-    level = chance.choice((USERS_LEVEL, PROGRAM.level))
+    level = rng.choice((USERS_LEVEL, PROGRAM.level))
     for store in (together, alone):
         write(store, b"LEVEL", b"%d" % level, b"test", stamp_ms=NOW)
     for commands, stamp_ms in entries:
@@ -169,7 +169,7 @@ def test_commands_when_they_share_an_entry_then_they_do_what_each_would_do_alone
         ):
             results.append((comparable(reply), revision))
             with suppress(ExpiredKeysError):
-                read_one(together, [b"MGET", *KEYS], NOW + chance.randrange(-20, 20))
+                read_one(together, [b"MGET", *KEYS], NOW + rng.randrange(-20, 20))
 
         for argv, result in zip(commands, results, strict=True):
             ((reply, revision),) = alone.apply(

@@ -34,14 +34,16 @@ KEYS = st.tuples(st.integers(0, 15), ARGS)
     st.none() | st.builds(ReadVersion, st.integers(0, 2**60), st.integers(0, 2**60)),
 )
 def test_transaction_when_decoded_then_as_encoded(
-    run: list[list[bytes]], watched: dict[tuple[int, bytes], int], basis: ReadVersion | None
+    run: list[list[bytes]], watched: dict[tuple[int, bytes], int], read_version: ReadVersion | None
 ) -> None:
     """Any arguments, and any number of them."""
     conditions = [(database, key, version) for (database, key), version in watched.items()]
 
     writes = [(IN_DATABASE[number % 16], argv) for number, argv in enumerate(run)]
 
-    assert decode_exec(encode_exec(writes, watched, basis)) == LoggedExec(basis, conditions, writes)
+    assert decode_exec(encode_exec(writes, watched, read_version)) == LoggedExec(
+        read_version, conditions, writes
+    )
 
 
 # ---- In the store --------------------------------------------------------------------------------

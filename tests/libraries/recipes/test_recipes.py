@@ -145,7 +145,7 @@ class Application:
 
     def numbers(self, file: str) -> list[int]:
         path = self._directory / file
-        return [int(word) for word in path.read_text().split()] if path.exists() else []
+        return [int(token) for token in path.read_text().split()] if path.exists() else []
 
     def has_exited(self) -> bool:
         return self.workload.popen.poll() is not None

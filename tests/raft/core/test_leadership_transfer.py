@@ -204,11 +204,13 @@ def test_successor_when_the_leaders_disk_is_low_is_one_with_which_a_majority_has
     flush(core)
     core.disk_space = own
 
-    for follower, room in zip("bcde", others, strict=False):
+    for follower, disk_space in zip("bcde", others, strict=False):
         appends(core, follower)
-        if room is not None:
+        if disk_space is not None:
             last, round_ = core.log.last_index - (follower == "b"), core.leadership.round
-            core.step(AppendReply(follower, "a", core.term, True, last, round_, disk_space=room))
+            core.step(
+                AppendReply(follower, "a", core.term, True, last, round_, disk_space=disk_space)
+            )
 
-    heir = core.leadership.transferee_with_disk_space(core.disk_space)
-    assert heir in tuple(heirs) if heirs else heir is None
+    transferee = core.leadership.transferee_with_disk_space(core.disk_space)
+    assert transferee in tuple(heirs) if heirs else transferee is None

@@ -223,13 +223,13 @@ def test_learner_that_is_heard_of_is_kept_however_far_behind(sign: str) -> None:
 
 def test_learner_that_is_heard_of_but_does_not_catch_up_is_dropped_in_the_end() -> None:
     """Otherwise it would keep its name, and cost the leader work, for ever (thesis 4.2.1)."""
-    patience_ticks = 200
-    core = lead(server(config=replace(SHORT_LEARNER_TIMEOUT, catch_up_ticks_max=patience_ticks)))
+    timeout_ticks = 200
+    core = lead(server(config=replace(SHORT_LEARNER_TIMEOUT, catch_up_ticks_max=timeout_ticks)))
     put_member(core, member("d", voter=False))
     flush(core)
     acknowledge(core, "b", "c")
 
-    for tick_count in range(patience_ticks):
+    for tick_count in range(timeout_ticks):
         assert core.membership.get("d") is not None, tick_count
         acknowledge(core, "d", index=0)
         tick_heard(core, 1, "b", "c")
@@ -457,9 +457,11 @@ def test_leader_relies_on_the_free_space_that_a_majority_of_the_disks_has(
     core = lead()
     core.disk_space = own
 
-    for follower, room in zip("bc", others, strict=True):
+    for follower, disk_space in zip("bc", others, strict=True):
         core.step(
-            AppendReply(follower, "a", core.term, True, 1, core.leadership.round, disk_space=room)
+            AppendReply(
+                follower, "a", core.term, True, 1, core.leadership.round, disk_space=disk_space
+            )
         )
 
     assert core.leadership.effective_disk_space(core.disk_space) is left

@@ -61,8 +61,8 @@ class Server:
         rng = random.Random(self.name)
         self.core: RaftCore | None = self.disk.start(self.name, self.config, rng)
         self.writing: Ready | None = None
-        self.told_role = (Role.FOLLOWER, self.core.term)
-        self.told_removed = False
+        self.reported_role = (Role.FOLLOWER, self.core.term)
+        self.reported_removed = False
         self.applied = list(self.disk.state.entries)
 
 
@@ -143,8 +143,8 @@ class Stage:
         core.check_invariants()
 
     def _trace_changes(self, server: Server, core: RaftCore) -> None:
-        if server.told_role != (core.role, core.term):
-            server.told_role = (core.role, core.term)
+        if server.reported_role != (core.role, core.term):
+            server.reported_role = (core.role, core.term)
             self.trace.append(f"{server.name} is {core.role} of term {core.term}")
         if core.log.commit_index > len(server.applied):
             entries: list[Entry] = list(
@@ -152,8 +152,8 @@ class Stage:
             )
             server.applied += entries
             self.trace.append(f"{server.name} commits {' '.join(map(describe_entry, entries))}")
-        if core.is_removed and not server.told_removed:
-            server.told_removed = True
+        if core.is_removed and not server.reported_removed:
+            server.reported_removed = True
             self.trace.append(f"{server.name} knows that it was removed")
         self.trace += [f"{server.name} says: {notice}" for notice in core.take_log_events()]
         for index, tokens in self._readers(core).take():

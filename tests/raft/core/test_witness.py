@@ -328,9 +328,9 @@ def test_no_failure_is_tolerated_while_the_other_full_voter_is_far_behind() -> N
 
 def test_two_full_states_that_differ_then_the_leader_stops() -> None:
     """The witness never answers, so nobody can wait for it to decide."""
-    audit = HashCheck("a")
-    audit.start_check(1, "bw", 7, 111)
+    hash_check = HashCheck("a")
+    hash_check.start_check(1, "bw", 7, 111)
 
-    audit.on_report(HashReport("b", "a", 1, 7, 222, False), MEMBERS, leads=True)
+    hash_check.on_report(HashReport("b", "a", 1, 7, 222, False), MEMBERS, leads=True)
 
-    assert "no majority agrees" in audit.halt_reason
+    assert "no majority agrees" in hash_check.halt_reason

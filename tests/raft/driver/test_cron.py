@@ -41,37 +41,37 @@ def due() -> Iterator[Sequence[bytes]]:
 
 
 def test_batch_is_proposed_when_the_one_before_it_has_been_applied(leader: Any) -> None:
-    upkeep = Cron(leader, due)
+    cron = Cron(leader, due)
 
-    waits_s = [upkeep(), upkeep()]
+    waits_s = [cron(), cron()]
     assert leader.log == [b"a", b"b"]
     leader.applied_index = 2
-    waits_s.append(upkeep())
+    waits_s.append(cron())
     assert leader.log == [b"a", b"b", b"c"]
     assert waits_s == [BATCH_POLL_INTERVAL_S] * 3
 
     leader.applied_index = 3
-    assert upkeep() == INTERVAL_S, "nothing is left"
+    assert cron() == INTERVAL_S, "nothing is left"
 
 
 def test_batch_that_was_lost_with_its_term_then_the_next_leader_starts_over(leader: Any) -> None:
     """Its log may never be as long again."""
-    upkeep = Cron(leader, due)
-    upkeep()
+    cron = Cron(leader, due)
+    cron()
     leader.core.role = Role.FOLLOWER
     leader.core.term = 2
-    assert upkeep() == INTERVAL_S
+    assert cron() == INTERVAL_S
 
     leader.core.role, leader.log = Role.LEADER, []
-    upkeep()
+    cron()
 
     assert leader.log == [b"a", b"b"]
 
 
 def test_leader_that_lost_its_majority_then_polls_less_often_again(leader: Any) -> None:
     """It may stay in its term for days."""
-    upkeep = Cron(leader, due)
-    upkeep()
+    cron = Cron(leader, due)
+    cron()
     leader.core.role = Role.FOLLOWER
 
-    assert upkeep() == INTERVAL_S
+    assert cron() == INTERVAL_S

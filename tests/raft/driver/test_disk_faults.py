@@ -109,9 +109,9 @@ def test_disk_when_a_secondarys_is_full_then_it_names_the_primary_to_who_writes(
     monkeypatch.setattr(victim.disk, "bytes_free", lambda: DISK_FLOOR_BYTES - 1)
     eventually(lambda: victim.node.driver.tracker.disk_space is DiskSpace.NONE, "it notices")
 
-    with pytest.raises(NotLeaderError) as told:
+    with pytest.raises(NotLeaderError) as raised:
         victim.set("k", "v")
-    assert told.value.leader.node_id == leader.status.identity.node_id
+    assert raised.value.leader.node_id == leader.status.identity.node_id
     leader.set("k", "v")
 
 
@@ -241,11 +241,11 @@ def test_follower_when_its_own_disk_hangs_then_it_does_not_doubt_its_leader(
     index = leader.set("k", "v")
     hangs.wait()
     ticks: list[None] = []
-    looks: list[None] = []
+    checks: list[None] = []
     monkeypatch.setattr(core, "tick", lambda: ticks.append(None))
-    monkeypatch.setattr(core, "check_invariants", lambda: looks.append(None))
+    monkeypatch.setattr(core, "check_invariants", lambda: checks.append(None))
 
-    eventually(lambda: len(looks) > 20, "the timer runs")
+    eventually(lambda: len(checks) > 20, "the timer runs")
 
     assert ticks == []
     answers.set()

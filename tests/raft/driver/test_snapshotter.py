@@ -35,9 +35,9 @@ def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
 ) -> None:
     """The thread lives on, and with it the primary; the follower gets its state later."""
     monkeypatch.setattr(snapshots, "POLL_S", 0.01)
-    kept.keeper.set_leader_term(1)
-    kept.keeper.request_snapshot("follower", 0)
-    thread = threading.Thread(target=kept.keeper.run)
+    kept.snapshotter.set_leader_term(1)
+    kept.snapshotter.request_snapshot("follower", 0)
+    thread = threading.Thread(target=kept.snapshotter.run)
     with monkeypatch.context() as patch:
         patch.setattr(kept.machine, "open_snapshot", no_space)
         thread.start()
@@ -48,8 +48,8 @@ def test_sending_when_the_disk_has_no_space_for_the_copy_then_it_is_tried_again(
     kept.clock.advance(snapshots.RETRY_S)
     eventually(lambda: kept.host.posted, "it is sent")
 
-    kept.keeper.set_leader_term(0)
-    kept.keeper.stop()
+    kept.snapshotter.set_leader_term(0)
+    kept.snapshotter.stop()
     thread.join()
 
 
@@ -57,34 +57,34 @@ def test_sending_when_the_follower_is_silent_for_long_then_it_is_given_up(
     kept: SnapshotterHarness,
 ) -> None:
     """Who died, and was removed meanwhile, would keep a copy of the state and the log for ever."""
-    kept.keeper.set_leader_term(1)
-    kept.keeper._begin_sending("follower")
-    assert kept.keeper.progress()
+    kept.snapshotter.set_leader_term(1)
+    kept.snapshotter._begin_sending("follower")
+    assert kept.snapshotter.progress()
 
-    kept.keeper._check_transfer_timeouts()
+    kept.snapshotter._check_transfer_timeouts()
     assert kept.host.ended == []
     kept.clock.advance(snapshots.TRANSFER_TIMEOUT_S + 1)
-    kept.keeper._check_transfer_timeouts()
+    kept.snapshotter._check_transfer_timeouts()
 
     assert kept.host.ended == [("follower", None)]
-    assert not kept.keeper.progress()
+    assert not kept.snapshotter.progress()
 
 
 def test_sending_when_the_leadership_ends_then_it_is_over(kept: SnapshotterHarness) -> None:
     """Nobody answers a former leader: its copies of the state would stay open for ever."""
-    kept.keeper.set_leader_term(1)
-    kept.keeper._begin_sending("follower")
-    reader = kept.keeper._outgoing["follower"].reader
+    kept.snapshotter.set_leader_term(1)
+    kept.snapshotter._begin_sending("follower")
+    reader = kept.snapshotter._outgoing["follower"].reader
 
-    kept.keeper.set_leader_term(0)
+    kept.snapshotter.set_leader_term(0)
 
-    assert not kept.keeper.progress()
-    thread = threading.Thread(target=kept.keeper.run)
+    assert not kept.snapshotter.progress()
+    thread = threading.Thread(target=kept.snapshotter.run)
     thread.start()
     try:
         eventually(lambda: _is_closed(reader), "the copy is closed")
     finally:
-        kept.keeper.stop()
+        kept.snapshotter.stop()
         thread.join()
 
 
@@ -102,16 +102,18 @@ def test_follower_when_it_needs_a_state_again_at_once_then_it_is_named(
     """To install one takes longer than the log behind it lasts: it would go on for ever."""
     follower = Member("follower", "node2", "127.0.0.1", 1, 2, voter=True)
     members = Membership((follower,))
-    kept.keeper.set_leader_term(1)
-    kept.keeper.request_snapshot("follower", 0)
-    assert kept.keeper.left_behind(members) == ()
+    kept.snapshotter.set_leader_term(1)
+    kept.snapshotter.request_snapshot("follower", 0)
+    assert kept.snapshotter.left_behind(members) == ()
     kept.let_follower_install()
 
-    kept.keeper.request_snapshot("follower", 1)  # it had made progress before it fell behind again
-    assert kept.keeper.left_behind(members) == ()
-    kept.keeper.request_snapshot("follower", 0)
+    kept.snapshotter.request_snapshot(
+        "follower", 1
+    )  # it had made progress before it fell behind again
+    assert kept.snapshotter.left_behind(members) == ()
+    kept.snapshotter.request_snapshot("follower", 0)
 
-    assert kept.keeper.left_behind(members) == ("node2",)
+    assert kept.snapshotter.left_behind(members) == ("node2",)
     assert "can't keep up" in caplog.text
 
 
@@ -119,16 +121,16 @@ def test_log_behind_a_state_just_installed_is_kept_for_a_while(
     kept: SnapshotterHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Between "installed" and the first append a save must not drop what comes next."""
-    kept.keeper.set_leader_term(1)
+    kept.snapshotter.set_leader_term(1)
     kept.let_follower_install()
     kept.disk.append(HardState(1, None), [Entry(i, 1, EntryKind.NOOP, b"") for i in range(1, 30)])
     monkeypatch.setattr(snapshots, "TAIL_ENTRIES_MAX", 5)
-    kept.keeper._saved_index = 29
+    kept.snapshotter._saved_index = 29
 
-    kept.keeper._compact_log()
+    kept.snapshotter._compact_log()
     assert kept.host.dropped == []
     kept.clock.advance(snapshots.PINNED_AFTER_S)
-    kept.keeper._compact_log()
+    kept.snapshotter._compact_log()
 
     assert kept.host.dropped == [25]  # the tail is bounded in entries, however small they are
 
@@ -138,7 +140,7 @@ def _append(kept: SnapshotterHarness, count: int, size_bytes: int = 0) -> None:
         kept.disk.append(
             HardState(1, None), [Entry(index, 1, EntryKind.COMMAND, bytes(size_bytes))]
         )
-    kept.keeper._saved_index = count
+    kept.snapshotter._saved_index = count
 
 
 def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
@@ -147,14 +149,14 @@ def test_log_is_kept_for_a_live_follower_and_dropped_as_that_catches_up(
     monkeypatch.setattr(snapshots, "TAIL_ENTRIES_MAX", 5)
     _append(kept, 29)
     kept.host.matched = [29, 5]
-    kept.keeper._compact_log()
+    kept.snapshotter._compact_log()
 
     for kept.host.matched in ([29, 15], [29, 27]):
-        assert kept.keeper._is_log_pinned
-        kept.keeper._compact_unpinned_entries()
+        assert kept.snapshotter._is_log_pinned
+        kept.snapshotter._compact_unpinned_entries()
 
     assert kept.host.dropped == [6, 16, 25]
-    assert not kept.keeper._is_log_pinned
+    assert not kept.snapshotter._is_log_pinned
 
 
 @pytest.mark.parametrize(
@@ -170,11 +172,11 @@ def test_short_log_keeps_large_commands_during_a_transfer_within_bounds(
     """The log's usual size is 1 MiB, and 6 MiB are written while the snapshot is sent."""
     monkeypatch.setattr(kept.disk, "bytes_free", lambda: free_mib << 20)
     monkeypatch.setattr(snapshots, "PINNED_BYTES_MIN", floor_mib << 20)
-    kept.keeper.set_leader_term(1)
-    kept.keeper._begin_sending("follower")
+    kept.snapshotter.set_leader_term(1)
+    kept.snapshotter._begin_sending("follower")
     _append(kept, 3, 2 << 20)
 
-    kept.keeper._compact_log()
+    kept.snapshotter._compact_log()
 
     assert kept.host.dropped == ([] if is_kept else [3])
 
@@ -186,33 +188,33 @@ def test_saves_of_nodes_whose_logs_grow_alike_are_due_at_different_moments(
     log_bytes = 0
     monkeypatch.setattr(ReplicationLog, "size_bytes", property(lambda _: log_bytes))
     monkeypatch.setattr(random, "uniform", lambda low, _: low)
-    kept.keeper.save()
+    kept.snapshotter.save()
     due_at = (1 << 20) / 2 * snapshots.SAVE_SHARE_MIN  # of the fixture's log
 
     log_bytes = int(due_at)
-    assert not kept.keeper._is_save_due()
+    assert not kept.snapshotter._is_save_due()
     log_bytes += 1
-    assert kept.keeper._is_save_due()
+    assert kept.snapshotter._is_save_due()
     monkeypatch.setattr(random, "uniform", lambda _, high: high)
-    kept.keeper.save()
+    kept.snapshotter.save()
     log_bytes += int(due_at) + 1
-    assert not kept.keeper._is_save_due(), "another one's save would be due by now"
+    assert not kept.snapshotter._is_save_due(), "another one's save would be due by now"
     log_bytes += int(due_at)
-    assert kept.keeper._is_save_due()
+    assert kept.snapshotter._is_save_due()
 
 
 def test_transfers_when_many_followers_need_one_then_few_run_at_a_time(
     kept: SnapshotterHarness,
 ) -> None:
     """Each is a copy of the state on this node's disk."""
-    kept.keeper.set_leader_term(1)
+    kept.snapshotter.set_leader_term(1)
     for name in "abcd":
-        kept.keeper.request_snapshot(name, 0)
-    with kept.keeper._lock:
-        assert len(kept.keeper._startable_transfers_locked()) == 2
-    kept.keeper._begin_sending("a")
-    with kept.keeper._lock:
-        assert len(kept.keeper._startable_transfers_locked()) == 1
+        kept.snapshotter.request_snapshot(name, 0)
+    with kept.snapshotter._lock:
+        assert len(kept.snapshotter._startable_transfers_locked()) == 2
+    kept.snapshotter._begin_sending("a")
+    with kept.snapshotter._lock:
+        assert len(kept.snapshotter._startable_transfers_locked()) == 1
 
 
 class InterposingLock:
@@ -237,12 +239,12 @@ def test_last_chunk_when_the_installer_polls_at_any_time_then_it_installs_once(
 ) -> None:
     """It was whole for the installer before it was handed over, and was then handed over again."""
     data = kept.snapshot()
-    kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 5, 0, data[:10], False))
-    meddled = InterposingLock(kept.keeper._lock, kept.keeper._install_received)
-    monkeypatch.setattr(kept.keeper, "_lock", meddled)
+    kept.snapshotter.on_chunk(SnapshotChunk("leader", "me", 1, 5, 0, data[:10], False))
+    meddled = InterposingLock(kept.snapshotter._lock, kept.snapshotter._install_received)
+    monkeypatch.setattr(kept.snapshotter, "_lock", meddled)
 
-    kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 5, 10, data[10:], True))
-    kept.keeper._install_received()
+    kept.snapshotter.on_chunk(SnapshotChunk("leader", "me", 1, 5, 10, data[10:], True))
+    kept.snapshotter._install_received()
 
     assert kept.host.answers == [SnapshotOutcome.MORE, SnapshotOutcome.INSTALLED]
 
@@ -253,7 +255,7 @@ def test_backup_while_a_state_is_installed_waits_for_it(kept: SnapshotterHarness
     backed_up: list[bool] = []
 
     def back_up() -> None:
-        kept.keeper.save()
+        kept.snapshotter.save()
         backed_up.append(True)
 
     thread = threading.Thread(target=back_up)
@@ -264,8 +266,8 @@ def test_backup_while_a_state_is_installed_waits_for_it(kept: SnapshotterHarness
         assert not backed_up
 
     kept.host.while_installing = while_installing
-    kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 5, 0, data, True))
-    kept.keeper._install_received()
+    kept.snapshotter.on_chunk(SnapshotChunk("leader", "me", 1, 5, 0, data, True))
+    kept.snapshotter._install_received()
     thread.join()
 
     assert backed_up
@@ -286,34 +288,34 @@ def test_follower_when_it_installs_a_state_for_very_long_then_its_leader_waits(
         while leader.host.posted:
             chunk = leader.host.posted.pop(0)
             assert isinstance(chunk, SnapshotChunk)
-            follower.keeper.on_chunk(chunk)
+            follower.snapshotter.on_chunk(chunk)
 
     def answer(chunk: SnapshotChunk, received_bytes: int, outcome: SnapshotOutcome) -> None:
         ids = "follower", "me", 1, chunk.snapshot_id
-        leader.keeper.on_reply(SnapshotReply(*ids, received_bytes, outcome))
+        leader.snapshotter.on_reply(SnapshotReply(*ids, received_bytes, outcome))
 
     def load() -> None:
         for _ in range(round(3 * snapshots.TRANSFER_TIMEOUT_S / 5)):
             leader.clock.advance(5)
             follower.clock.advance(5)
-            leader.keeper._check_transfer_timeouts()
+            leader.snapshotter._check_transfer_timeouts()
             carry()
 
     monkeypatch.setattr(follower.host, "reply_to_snapshot_chunk", answer)
     follower.host.while_installing = load
-    leader.keeper.set_leader_term(1)
-    leader.keeper._begin_sending("follower")
+    leader.snapshotter.set_leader_term(1)
+    leader.snapshotter._begin_sending("follower")
     carry()
 
-    follower.keeper._install_received()
+    follower.snapshotter._install_received()
 
     assert leader.host.ended == [("follower", 0)]
     follower.disk.close()
 
 
 def _make_moves(kept: SnapshotterHarness) -> None:
-    while not kept.keeper.transfer_tasks.empty():
-        move = kept.keeper.transfer_tasks.get()
+    while not kept.snapshotter.transfer_tasks.empty():
+        move = kept.snapshotter.transfer_tasks.get()
         assert move is not None
         move()
 
@@ -323,20 +325,21 @@ def test_half_a_state_when_its_leader_is_gone_then_it_is_dropped(
 ) -> None:
     """The next leader may still have the log, and send none. It takes as much space as all the data."""
     monkeypatch.setattr(snapshots, "POLL_S", 0.01)
-    kept.keeper.on_chunk(SnapshotChunk("leader", "me", 1, 7, 0, b"half", is_last=False))
-    kept.keeper._abort_stalled_incoming()
-    assert kept.keeper.is_receiving, "its leader was heard just now"
+    kept.snapshotter.on_chunk(SnapshotChunk("leader", "me", 1, 7, 0, b"half", is_last=False))
+    kept.snapshotter._abort_stalled_incoming()
+    assert kept.snapshotter.is_receiving, "its leader was heard just now"
     kept.clock.advance(snapshots.TRANSFER_TIMEOUT_S)
     threads = [
-        threading.Thread(target=run) for run in (kept.keeper.run, kept.keeper.run_transfer_tasks)
+        threading.Thread(target=run)
+        for run in (kept.snapshotter.run, kept.snapshotter.run_transfer_tasks)
     ]
     for thread in threads:
         thread.start()
 
     try:
-        eventually(lambda: not kept.keeper.is_receiving, "it is dropped")
+        eventually(lambda: not kept.snapshotter.is_receiving, "it is dropped")
     finally:
-        kept.keeper.stop()
+        kept.snapshotter.stop()
         for thread in threads:
             thread.join()
 
@@ -346,8 +349,8 @@ def test_save_is_not_due_for_chunks_of_a_long_command(kept: SnapshotterHarness) 
     parts, _ = split_commands(1, [bytes(1 << 20)], 0, 1 << 18)
     entries = [Entry(index, 1, EntryKind.CHUNK, part) for index, part in enumerate(parts, 1)]
     kept.disk.append(HardState(1, None), entries)
-    assert kept.keeper._is_save_due()
+    assert kept.snapshotter._is_save_due()
 
     kept.machine.parts.apply(entries, lambda seen: [None] * len(seen), kept.machine.stamped)
 
-    assert not kept.keeper._is_save_due()
+    assert not kept.snapshotter._is_save_due()

@@ -75,8 +75,8 @@ def test_message_when_it_leaves_then_what_it_says_is_on_the_disk(
 
     def checked(server: Server, link: PeerLink, message: Message) -> None:
         seen.add(type(message))
-        if flaw := _broken_promise(server, message):
-            broken.append(f"{type(message).__name__}: {flaw}")
+        if violation := _broken_promise(server, message):
+            broken.append(f"{type(message).__name__}: {violation}")
         put(link, message)
 
     servers: dict[MemberId, Server] = {s.member.member_id: s for s in trio.servers}
@@ -161,8 +161,8 @@ def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_
     put, apply = PeerLink.put, leader.machine.apply
 
     def recording_put(link: PeerLink, message: Message) -> None:
-        is_told = isinstance(message, AppendEntries) and message.commit_index >= index
-        if is_told and message.to == follower.member.member_id:
+        announces_commit = isinstance(message, AppendEntries) and message.commit_index >= index
+        if announces_commit and message.to == follower.member.member_id:
             steps.append("told")
         put(link, message)
 

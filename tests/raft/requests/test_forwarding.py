@@ -79,9 +79,9 @@ def test_follower_forwards_what_has_gathered_and_numbers_it_from_1_in_each_term(
 
 def test_batch_has_the_lowest_admitted_index_of_its_callers() -> None:
     follower = Follower()
-    for basis in (9, 7, 8):
+    for admitted_index in (9, 7, 8):
         pending = PendingRequest(
-            0, 100.0, lambda _: None, [b"x"], forward_to_leader=True, admitted_index=basis
+            0, 100.0, lambda _: None, [b"x"], forward_to_leader=True, admitted_index=admitted_index
         )
         follower.writes.add(pending)
 
@@ -216,7 +216,7 @@ class Leader:
 
     def __init__(self) -> None:
         self.core = lead()
-        self.intake = ProposalReceiver(self.core)
+        self.receiver = ProposalReceiver(self.core)
         self.taken: list[tuple[bytes, Sequence[bytes]]] = []
         self.error: RaftError | None = None
 
@@ -227,7 +227,7 @@ class Leader:
         commands = (b"%d" % number,) if number else ()
         in_term = self.core.term if term is None else term
         proposal = Proposal("b", "a", in_term, boot, stream, number, commands)
-        reply = self.intake.receive(proposal, self._propose)
+        reply = self.receiver.receive(proposal, self._propose)
         assert reply is None or reply[:5] == ("a", "b", in_term, boot, stream)
         return None if reply is None else (reply.last_accepted, reply.reject_reason)
 
@@ -264,7 +264,7 @@ def test_leader_that_is_asked_says_how_far_it_has_come_and_takes_nothing_of_befo
     assert leader.numbers == [b"1", b"2"]
 
 
-def test_leader_that_has_heard_nothing_yet_answers_a_question() -> None:
+def test_leader_when_no_proposal_has_come_yet_then_it_reports_none_accepted() -> None:
     """All before it may be lost. What comes late is not taken."""
     leader = Leader()
 
@@ -330,10 +330,10 @@ def test_batch_when_its_link_breaks_then_it_is_taken_once(arrives: bool) -> None
     follower, taken = Follower(), list[bytes]()
     leader = lead(server("b", term=2))
     follow(follower.core, leader.term)
-    intake = ProposalReceiver(leader)
+    receiver = ProposalReceiver(leader)
 
     def deliver(proposal: Proposal) -> None:
-        reply = intake.receive(proposal, lambda _, commands: taken.extend(commands))
+        reply = receiver.receive(proposal, lambda _, commands: taken.extend(commands))
         if reply is not None:
             follower.forwarding.on_reply(reply)
 

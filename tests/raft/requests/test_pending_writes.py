@@ -25,12 +25,12 @@ FOREVER = float("inf")
 
 
 def write(
-    *commands: bytes, deadline_s: float = 100.0, may_follow: bool = True, basis: int = 0
+    *commands: bytes, deadline_s: float = 100.0, may_follow: bool = True, admitted_index: int = 0
 ) -> PendingRequest:
     return PendingRequest(
         *(1, deadline_s, lambda _: None, commands or (b"w",)),
         forward_to_leader=may_follow,
-        admitted_index=basis,
+        admitted_index=admitted_index,
     )
 
 
@@ -56,8 +56,8 @@ def place(all_writes: PendingWrites, *writes: PendingRequest, first: int, term: 
 def with_batches_in_flight(*batches: tuple[int, int, Sequence[PendingRequest]]) -> PendingWrites:
     """These forwarded batches are in flight: term, number and writes of each."""
     all_writes = PendingWrites()
-    for parcel in batches:
-        all_writes.record_forwarded(ForwardedBatch(*parcel))
+    for batch in batches:
+        all_writes.record_forwarded(ForwardedBatch(*batch))
     return all_writes
 
 
@@ -346,7 +346,12 @@ def test_write_when_it_is_refused_after_a_part_was_done_then_its_outcome_is_unkn
 
 def test_write_whose_admitted_index_is_too_old_ends_unless_a_leader_has_it() -> None:
     """It may have been allowed by rules that hold no more."""
-    half, old, new, on_its_way = write(b"1", b"2", basis=8), write(basis=8), write(basis=9), write()
+    half, old, new, on_its_way = (
+        write(b"1", b"2", admitted_index=8),
+        write(admitted_index=8),
+        write(admitted_index=9),
+        write(),
+    )
     writes = placed(half, first=5, term=2)
     applied(writes, *commands(5, 5, term=2), noop(6, 3))
     writes.add(old)

@@ -27,7 +27,7 @@ from tests.raft.support.clock import SteppedClock
 
 
 @pytest.mark.parametrize(
-    ("total_mib", "free_mib", "room"),
+    ("total_mib", "free_mib", "disk_space"),
     [
         (64, 60, DiskSpace.PLENTY),  # /dev/shm of a container
         (64, 15, DiskSpace.LOW),
@@ -38,7 +38,7 @@ from tests.raft.support.clock import SteppedClock
     ],
 )
 def test_disk_when_it_is_small_then_its_reserve_is_a_share_of_it(
-    total_mib: int, free_mib: int, room: DiskSpace
+    total_mib: int, free_mib: int, disk_space: DiskSpace
 ) -> None:
     """A reserve as large as the disk would refuse every write."""
     disk = Mock(bytes_total=lambda: total_mib << 20, bytes_free=lambda: free_mib << 20)
@@ -46,7 +46,7 @@ def test_disk_when_it_is_small_then_its_reserve_is_a_share_of_it(
 
     watch.check_disk_space()
 
-    assert watch.disk_space is room
+    assert watch.disk_space is disk_space
 
 
 def test_free_space_when_it_shrinks_and_grows_then_each_step_is_logged(

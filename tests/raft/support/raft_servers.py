@@ -98,7 +98,7 @@ class SimState(NamedTuple):
 class SimDisk:
     """Everything that a server finds again after a crash, which is what it has synced."""
 
-    def __init__(self, founding: Membership, *, is_witness: bool = False) -> None:
+    def __init__(self, first_membership: Membership, *, is_witness: bool = False) -> None:
         self.is_witness = is_witness
         self.hard_state = HardState(0, None)
         # The log: entries after the base, which is (index, term).
@@ -106,7 +106,7 @@ class SimDisk:
         self.entries: list[Entry] = []
         # The bootstrap membership stands as if before the first entry; it has no members for a
         # server that joins later.
-        self.state = SimState(Snapshot(0, 0, founding, 0), ())
+        self.state = SimState(Snapshot(0, 0, first_membership, 0), ())
 
     # ---- What the driver does ----
 
@@ -133,10 +133,10 @@ class SimDisk:
             assert not is_second, f"a second vote in term {term}"
             self.hard_state = hard_state
         for entry in entries:
-            place = entry.index - self.base[0] - 1
-            assert 0 <= place <= len(self.entries), "a gap in the log"
+            offset = entry.index - self.base[0] - 1
+            assert 0 <= offset <= len(self.entries), "a gap in the log"
             assert self.term_at(entry.index - 1) <= entry.term <= self.hard_state.term
-            del self.entries[place:]
+            del self.entries[offset:]
             self.entries.append(entry)
 
     def read(self, first: int, last: int, bytes_max: int) -> list[Entry]:
@@ -234,14 +234,14 @@ class SimDisk:
         assert self.base[0] <= index, "a hole between state and log"
         if index == self.base[0]:
             return term == self.base[1]
-        place = index - self.base[0] - 1
-        return place < len(self.entries) and self.entries[place].term == term
+        offset = index - self.base[0] - 1
+        return offset < len(self.entries) and self.entries[offset].term == term
 
     def found_at(self, index: int) -> Entry | None:
         """The entry of this index that a restart would find, in the state or in the log."""
         if index > self.base[0] and self._log_holds_state():
-            place = index - self.base[0] - 1
-            return self.entries[place] if place < len(self.entries) else None
+            offset = index - self.base[0] - 1
+            return self.entries[offset] if offset < len(self.entries) else None
         return self.state.entries[index - 1] if 0 < index <= len(self.state.entries) else None
 
     def found_last_index(self) -> int:
@@ -433,10 +433,10 @@ def describe(message: Message, describe_command: Callable[[bytes], str] = as_tex
         case AppendEntries():
             described = (describe_entry(entry, describe_command) for entry in message.entries)
             entries = " ".join(described) or "nothing"
-            place = f"after {message.prev_index}.{message.prev_term}"
+            offset = f"after {message.prev_index}.{message.prev_term}"
             commit = f"commit {message.commit_index}"
             heartbeat = f", round {message.round}" if message.round else ""
-            return f"{head}: append {entries} {place}, {commit}{heartbeat}"
+            return f"{head}: append {entries} {offset}, {commit}{heartbeat}"
         case AppendReply(success=True):
             heartbeat = f", round {message.round}" if message.round else ""
             return f"{head}: holds up to {message.match_index}{heartbeat}"
@@ -450,8 +450,8 @@ def describe(message: Message, describe_command: Callable[[bytes], str] = as_tex
             answer = "yes" if message.granted else "no"
             return f"{head}: {'would vote' if message.pre_vote else 'votes'} {answer}"
         case SnapshotChunk():
-            place = "last" if message.is_last else "next" if message.offset else "first"
-            return f"{head}: the {place} chunk of state {message.snapshot_id}"
+            offset = "last" if message.is_last else "next" if message.offset else "first"
+            return f"{head}: the {offset} chunk of state {message.snapshot_id}"
         case SnapshotReply(outcome=SnapshotOutcome.MORE):
             what = "more" if message.received_bytes else "the beginning"
             return f"{head}: asks for {what} of state {message.snapshot_id}"

@@ -72,7 +72,9 @@ class SnapshotterHarness:
         self.host = FakeHost()
         self.machine = machine
         self.clock = SteppedClock()
-        self.keeper = Snapshotter("me", self.disk, self.machine, self.host, 1 << 20, self.clock)
+        self.snapshotter = Snapshotter(
+            "me", self.disk, self.machine, self.host, 1 << 20, self.clock
+        )
 
     def snapshot(self) -> bytes:
         """The state as it travels."""
@@ -81,8 +83,10 @@ class SnapshotterHarness:
 
     def let_follower_install(self) -> None:
         """Send the state to a follower, which installs it."""
-        self.keeper._begin_sending("follower")
+        self.snapshotter._begin_sending("follower")
         (chunk,) = self.host.posted
         assert isinstance(chunk, SnapshotChunk)
         installed = SnapshotOutcome.INSTALLED
-        self.keeper.on_reply(SnapshotReply("follower", "me", 1, chunk.snapshot_id, 0, installed))
+        self.snapshotter.on_reply(
+            SnapshotReply("follower", "me", 1, chunk.snapshot_id, 0, installed)
+        )

@@ -98,7 +98,7 @@ class BaseServer(ABC):
         self.config = config
         self.fatal: list[BaseException] = []
         self.step_downs = 0
-        self.upkeep: list[bytes] = []
+        self.cron_commands: list[bytes] = []
         self.is_up = False
 
     @abstractmethod
@@ -140,7 +140,7 @@ class BaseServer(ABC):
         self.step_downs += 1
 
     def _cron(self) -> Iterator[Sequence[bytes]]:
-        due, self.upkeep = self.upkeep, []
+        due, self.cron_commands = self.cron_commands, []
         yield due
 
     @property
@@ -168,11 +168,11 @@ class BaseTrio(Generic[S]):
         self.cluster_id = new_id()
         self._ports = iter(find_free_ports(PORTS))
         members = [self.new_member(f"n{number}", voter=True) for number in range(1, count + 1)]
-        founding = Entry(1, 1, EntryKind.MEMBERSHIP, Membership(tuple(members)).encode())
+        bootstrap = Entry(1, 1, EntryKind.MEMBERSHIP, Membership(tuple(members)).encode())
         for member in members:
             disk = ReplicationLog(directory / member.node_id)
             disk.save_identity(Identity(self.cluster_id, member.member_id, member.node_id))
-            disk.append(HardState(1, None), [founding])
+            disk.append(HardState(1, None), [bootstrap])
             disk.close()
         self.servers = [self.server_type(self, member, config) for member in members]
 
@@ -184,8 +184,8 @@ class BaseTrio(Generic[S]):
     def move(self, server: S) -> S:
         """Stop it; it will start at another address."""
         server.stop()
-        place = self.new_member("elsewhere")
-        server.member = server.member._replace(port=place.port, peer_port=place.peer_port)
+        elsewhere = self.new_member("elsewhere")
+        server.member = server.member._replace(port=elsewhere.port, peer_port=elsewhere.peer_port)
         return server
 
     def start(self) -> Self:

@@ -167,7 +167,7 @@ def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEnt
 
 
 @pytest.mark.parametrize(
-    ("lie", "said"),
+    ("lie", "message"),
     [
         (
             entries_after(7, 2, Entry(9, 3, EntryKind.COMMAND, b"")),
@@ -188,9 +188,9 @@ def entries_after(prev_index: int, prev_term: int, *entries: Entry) -> AppendEnt
         (AppendReference(A, B, 4, 7, 3, 5, NO_PAYLOAD, 6, 11), "body is wrong"),
     ],
 )
-def test_decoder_fed_what_no_leader_can_send_refuses_it(lie: Message, said: str) -> None:
+def test_decoder_fed_what_no_leader_can_send_refuses_it(lie: Message, message: str) -> None:
     """Core and disk rely on it: a bad sender could fill the memory, or make terms go back."""
-    with pytest.raises(FrameError, match=said):
+    with pytest.raises(FrameError, match=message):
         decode(encode_message(CLUSTER, lie))
 
 
@@ -353,10 +353,12 @@ def test_decode_handshake_of_an_encoded_one_gives_it_back_fit_to_print(
     assert len(encode_handshake(refused)) <= HANDSHAKE_BYTES_MAX
 
 
-@pytest.mark.parametrize(("told", "protocol"), [("4 0.4.0", 4), ("6 0.5.0 ab cd", 6), ("9 1.0", 6)])
-def test_hello_without_a_protocol_has_that_of_its_level(told: str, protocol: int) -> None:
+@pytest.mark.parametrize(
+    ("version", "protocol"), [("4 0.4.0", 4), ("6 0.5.0 ab cd", 6), ("9 1.0", 6)]
+)
+def test_hello_without_a_protocol_has_that_of_its_level(version: str, protocol: int) -> None:
     """Up to version 0.5.0 one number was both. A program's own level says nothing of later ones."""
-    assert frames._parse_version_and_auth(told.encode())[0].protocol == protocol
+    assert frames._parse_version_and_auth(version.encode())[0].protocol == protocol
 
 
 def test_chunks_stay_chunks_on_their_way_to_the_leader() -> None:

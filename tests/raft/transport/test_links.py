@@ -671,8 +671,8 @@ def test_caller_that_does_not_belong_gets_the_reason_once(
     assert reason in link.last_error
     assert not link.is_up
     assert heard.events == []
-    told = [r for r in caplog.records if reason in r.getMessage()]
-    assert sorted(r.levelname for r in told) == ["ERROR", "WARNING"]  # the caller's, the other's
+    records = [r for r in caplog.records if reason in r.getMessage()]
+    assert sorted(r.levelname for r in records) == ["ERROR", "WARNING"]  # the caller's, the other's
 
 
 @pytest.mark.parametrize(

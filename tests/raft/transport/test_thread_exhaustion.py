@@ -139,5 +139,5 @@ def test_garbage_when_it_differs_in_numbers_alone_then_it_is_logged_once(
             unauthenticated.sendall(struct.pack(">I", 2000 + number))
             assert is_closed_by_peer(unauthenticated)
 
-    (said,) = [r.getMessage() for r in caplog.records if "no peer from" in r.getMessage()]
-    assert "a frame claims 2000 bytes" in said
+    (output,) = [r.getMessage() for r in caplog.records if "no peer from" in r.getMessage()]
+    assert "a frame claims 2000 bytes" in output

@@ -69,7 +69,7 @@ COMMANDS = st.one_of(
     st.tuples(_KEY, st.lists(_FIELD, min_size=1, max_size=3)).map(
         lambda made: [
             *(b"BITFIELD", made[0]),
-            *(word for kind, bit in made[1] for word in (b"INCRBY", kind, bit, b"1")),
+            *(arg for kind, bit in made[1] for arg in (b"INCRBY", kind, bit, b"1")),
         ]
     ),
     _command(b"BITOP", st.sampled_from([b"AND", b"OR", b"XOR"]), _KEY, _KEY, _KEY),

@@ -134,17 +134,17 @@ def test_many_names_at_once_are_as_one_after_the_other(seed: int) -> None:
     assert names.slice(0, len(expected)) == sorted(expected.items())
 
 
-@pytest.mark.parametrize("place", range(40, 60))
-def test_many_names_are_removed_beside_a_long_value(place: int) -> None:
+@pytest.mark.parametrize("position", range(40, 60))
+def test_many_names_are_removed_beside_a_long_value(position: int) -> None:
     """Its block may be too long with all that is in it, and stays so until something is added."""
     blocks = Blocks(17)
     names = BlockMap(blocks)
     expected = {b"%03d" % number: b"x" * 50 for number in range(200)}
     names.fill(expected.items())
-    expected[b"%03d" % place] = b"x" * 2000
-    names.put(b"%03d" % place, b"x" * 2000)
+    expected[b"%03d" % position] = b"x" * 2000
+    names.put(b"%03d" % position, b"x" * 2000)
 
-    gone = [b"%03d" % number for number in (place + 1, *range(100, 140))]
+    gone = [b"%03d" % number for number in (position + 1, *range(100, 140))]
     assert names.remove_all(gone) == len(gone)
 
     for name in gone:
@@ -175,8 +175,8 @@ def test_list_in_blocks_holds_what_a_list_does(seed: int) -> None:
         elif kind > 0.97:
             found = [i for i, each in enumerate(expected) if each == b"a"][:: -1 if left else 1]
             assert values.remove(b"a", 3, backwards=left) == len(found[:3])
-            for place in sorted(found[:3], reverse=True):
-                del expected[place]
+            for position in sorted(found[:3], reverse=True):
+                del expected[position]
         elif at < len(expected):
             if kind < 0.9:
                 values.insert(at, value)
@@ -190,9 +190,9 @@ def test_list_in_blocks_holds_what_a_list_does(seed: int) -> None:
             assert len(values) == len(expected)
             assert values.slice(0, len(expected)) == expected
             assert values.slice(at, end) == expected[at:end]
-            places = [i for i, each in enumerate(expected) if each == value]
-            assert [*values.indexes(value)] == places
-            assert [*values.indexes(value, backwards=True)] == places[::-1]
+            positions = [i for i, each in enumerate(expected) if each == value]
+            assert [*values.indexes(value)] == positions
+            assert [*values.indexes(value, backwards=True)] == positions[::-1]
     BlockList(blocks, part).clear()
 
     assert {*blocks} <= {b""}
@@ -273,11 +273,11 @@ def test_directory_finds_an_element_among_many_blocks() -> None:
     directory, rng = BlockDirectory(1), random.Random(1)
     for number in range(700):
         directory.insert(number, (b"%03d" % number, b"%03d" % number, rng.randrange(1, 5)))
-    places = [(at, i) for at, count in enumerate(directory.counts) for i in range(count)]
+    positions = [(at, i) for at, count in enumerate(directory.counts) for i in range(count)]
 
-    assert [directory.find(index) for index in range(directory.count)] == places
-    assert [*directory.locate_ranks(range(directory.count))] == places
-    assert all(directory.count_before(at) + i == index for index, (at, i) in enumerate(places))
+    assert [directory.find(index) for index in range(directory.count)] == positions
+    assert [*directory.locate_ranks(range(directory.count))] == positions
+    assert all(directory.count_before(at) + i == index for index, (at, i) in enumerate(positions))
 
 
 @pytest.mark.parametrize("in_order", [True, False])

@@ -127,11 +127,11 @@ def test_commands_that_name_databases_then_they_reach_all_of_them(server: TCPSer
 
 
 @pytest.mark.parametrize(
-    "words",
+    "line",
     ["MOVE k 20", "COPY k l DB 20", "SWAPDB 0 20", "SELECT 20", "SESSION DO 1 1 1 MOVE k 20"],
 )
 def test_nonexistent_database_is_refused_on_every_request_path(
-    server: TCPServer, node: PromptNode, words: str
+    server: TCPServer, node: PromptNode, line: str
 ) -> None:
     """An older member would stop at an entry that names one."""
     client: Any = redis.Redis(port=server.socket.getsockname()[1], db=19)
@@ -140,14 +140,14 @@ def test_nonexistent_database_is_refused_on_every_request_path(
 
     for transaction in (False, True):
         pipe = client.pipeline(transaction=transaction)
-        pipe.execute_command(*words.split())
+        pipe.execute_command(*line.split())
         pipe.get("k")
         error, value = pipe.execute(raise_on_error=False)
 
         assert str(error).endswith("DB index is out of range")
         assert value == b"v"
     with pytest.raises(redis.ResponseError, match="DB index is out of range"):
-        client.execute_command(*words.split())
+        client.execute_command(*line.split())
     assert node.store.applied_index == last
 
 

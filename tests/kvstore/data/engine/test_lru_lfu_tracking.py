@@ -135,15 +135,15 @@ def test_uses_of_very_many_keys_wait_until_most_were_used_again(
     """That is what they cost. At this node nobody sees it."""
     monkeypatch.setattr(lru_lfu_tracking, "FLUSHED_KEYS_PER_S", 100)
     monkeypatch.setattr(lru_lfu_tracking, "PENDING_BYTES_MAX", 10**6)
-    node, told = Node(), list[int]()
+    node, reported = Node(), list[int]()
     for _ in range(100):
         node.now_ms += 100
         node.uses.record(0, (b"%d" % number for number in range(50)))
-        told.append(len(node.uses.flush(node.now_ms, 1, 0)))
+        reported.append(len(node.uses.flush(node.now_ms, 1, 0)))
         assert node.idle_s(b"0") == 0
 
-    assert sum(told) == 50 * len([*filter(None, told)])
-    assert 15 <= len([*filter(None, told)]) <= 20
+    assert sum(reported) == 50 * len([*filter(None, reported)])
+    assert 15 <= len([*filter(None, reported)]) <= 20
 
 
 def test_uses_when_long_keys_are_read_then_they_are_not_kept(
@@ -252,12 +252,12 @@ class ClusterNode(Node):
 
     def __init__(self, *, counts: bool, level: int = PROGRAM.level) -> None:
         super().__init__(counts=counts)
-        self.told: list[bytes] = []
+        self.reported: list[bytes] = []
         clock = SimpleNamespace(is_synchronized=True, now_ms=lambda: self.now_ms)
         self.node = SimpleNamespace(
             cluster_clock=clock,
             peers=SimpleNamespace(
-                broadcast=lambda notice, level: self.told.append(notice), message_gaps={"b": 0}
+                broadcast=lambda notice, level: self.reported.append(notice), message_gaps={"b": 0}
             ),
         )
         store = KeyValueStore()
@@ -265,14 +265,14 @@ class ClusterNode(Node):
         parts: Any = self.node, SimpleNamespace(key_access=self.uses, store=store)
         self.notices = KeyAccessGossip(*parts)
         self.look()
-        self.told.clear()
+        self.reported.clear()
 
     def look(self) -> None:
         for _ in range(10):
             self.notices.cron()
 
-    def receive(self, told: Sequence[bytes]) -> None:
-        for notice in told:
+    def receive(self, reported: Sequence[bytes]) -> None:
+        for notice in reported:
             _, [(_, one, other)] = decode_argvs(notice)
             self.notices.on_message(one, other)
 
@@ -285,12 +285,12 @@ def test_key_that_is_used_at_one_node_is_so_at_the_others(counts: bool) -> None:
     here.uses.record(3, [b"b"])
     here.look()
 
-    there.receive(here.told)
+    there.receive(here.reported)
 
-    assert sum(map(len, here.told)) < 50
-    places = ((0, b"a", 1, DAY_MS), (3, b"b", 1, DAY_MS), (0, b"b", 1, DAY_MS))
-    assert [there.uses.eviction_rank(*place) for place in places] == [
-        here.uses.eviction_rank(*place) for place in places
+    assert sum(map(len, here.reported)) < 50
+    key_versions = ((0, b"a", 1, DAY_MS), (3, b"b", 1, DAY_MS), (0, b"b", 1, DAY_MS))
+    assert [there.uses.eviction_rank(*key_version) for key_version in key_versions] == [
+        here.uses.eviction_rank(*key_version) for key_version in key_versions
     ]
 
 
@@ -300,8 +300,8 @@ def test_node_that_has_missed_something_is_sent_everything(counts: bool) -> None
     here = ClusterNode(counts=counts)
     here.use(*(b"%d" % number for number in range(12_000)))
     here.now_ms += DAY_MS
-    there, stranger = ClusterNode(counts=counts), ClusterNode(counts=not counts)
-    for other in (there, stranger):
+    there, other_policy = ClusterNode(counts=counts), ClusterNode(counts=not counts)
+    for other in (there, other_policy):
         other.now_ms = here.now_ms
         other.uses.invalidate()
         other.look()
@@ -309,17 +309,17 @@ def test_node_that_has_missed_something_is_sent_everything(counts: bool) -> None
     here.node.peers.message_gaps = {"b": 1}
     here.look()
     for _ in range(2):  # receiving it twice does no harm
-        there.receive(here.told)
-        stranger.receive(here.told)
+        there.receive(here.reported)
+        other_policy.receive(here.reported)
 
-    assert max(map(len, here.told)) < 64 * 1024, "heartbeats pass between them"
+    assert max(map(len, here.reported)) < 64 * 1024, "heartbeats pass between them"
     marks = here.uses.all_fingerprints()
     assert {*there.uses.all_fingerprints()} == {*marks}
     assert there.uses.export_history(marks) == here.uses.export_history(marks)
     assert there.uses.since_ms == here.uses.since_ms < here.now_ms
     assert there.uses.revision_times.points() == here.uses.revision_times.points()
-    assert not stranger.uses.all_fingerprints(), "its policy asks for something else"
-    assert stranger.uses.since_ms == here.now_ms
+    assert not other_policy.uses.all_fingerprints(), "its policy asks for something else"
+    assert other_policy.uses.since_ms == here.now_ms
 
 
 def test_uses_while_a_member_is_older_then_nothing_is_sent_and_no_key_looks_idle() -> None:
@@ -329,7 +329,7 @@ def test_uses_while_a_member_is_older_then_nothing_is_sent_and_no_key_looks_idle
     node.look()
     node.now_ms += DAY_MS
 
-    assert node.told == []
+    assert node.reported == []
     assert node.idle_s(b"b") == 0
 
 

@@ -61,9 +61,9 @@ def store() -> KeyValueStore:
     names = [b"%040d" % number for number in range(COUNT)]
     write(store, b"SADD", b"set", *names)
     write(store, b"RPUSH", b"list", *names)
-    write(store, b"HSET", b"hash", *(word for name in names for word in (name, name)))
-    places = ((b"%f" % random.random(), b"%f" % random.random(), name) for name in names)
-    write(store, b"GEOADD", b"zset", *(word for place in places for word in place))
+    write(store, b"HSET", b"hash", *(arg for name in names for arg in (name, name)))
+    points = ((b"%f" % random.random(), b"%f" % random.random(), name) for name in names)
+    write(store, b"GEOADD", b"zset", *(arg for point in points for arg in point))
     write(store, b"SET", b"bits", random.randbytes(2 * MIB))
     write(store, b"RPUSH", b"few", *[b"bits"] * 3)
     write(store, b"PFADD", b"hll", *names)
@@ -87,8 +87,8 @@ def peak_bytes(action: Callable[[], object]) -> int:
 
 
 def request(store: KeyValueStore, line: str) -> Sequence[bytes]:
-    *words, last = line.encode().split()
-    if words[0] == b"RESTORE":
+    *args, last = line.encode().split()
+    if args[0] == b"RESTORE":
         dumps = {
             b"runs": with_trailer(b"\0" + compressed(b"", b"x", 2 * MIB)),
             b"nodes": list_dump(5),
@@ -96,7 +96,7 @@ def request(store: KeyValueStore, line: str) -> Sequence[bytes]:
         dump = dumps.get(last) or read_made(store, [b"DUMP", last], NOW)
         assert isinstance(dump, bytes)
         last = dump
-    return [*words, last]
+    return [*args, last]
 
 
 CREATING = [

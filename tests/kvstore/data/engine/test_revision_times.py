@@ -24,8 +24,8 @@ def test_time_of_an_old_revision_is_late_by_a_fiftieth_at_most() -> None:
     """It is never too early: the key would look unused for longer than it was."""
     random, times, made_ms = Random(1), RevisionTimes(), dict[int, int]()
     now_ms = revision = 0
-    for look in range(30_000):
-        now_ms += CRON_INTERVAL_MS if look % 1000 else 10**7  # sometimes nothing changes for hours
+    for poll in range(30_000):
+        now_ms += CRON_INTERVAL_MS if poll % 1000 else 10**7  # sometimes nothing changes for hours
         for _ in range(random.choice((0, 0, 1, 3))):
             revision += 1
             made_ms[revision] = now_ms - random.randrange(CRON_INTERVAL_MS)

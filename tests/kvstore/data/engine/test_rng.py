@@ -25,25 +25,25 @@ def test_numbers_are_the_same_in_every_version() -> None:
 
 def test_ranks_are_fair() -> None:
     """Also between seeds that follow each other, as revisions do."""
-    moment = ExecutionContext()
+    context = ExecutionContext()
     counts: Counter[tuple[int, ...]] = Counter()
-    for moment.next_revision in range(10_000):
-        counts[tuple(sorted(DeterministicRng.for_write(moment, b"k", 5).sample_ranks(5, 2)))] += 1
+    for context.next_revision in range(10_000):
+        counts[tuple(sorted(DeterministicRng.for_write(context, b"k", 5).sample_ranks(5, 2)))] += 1
 
     assert set(counts) == set(combinations(range(5), 2))
     assert all(850 < count < 1150 for count in counts.values())
 
 
 def test_ranks_when_count_is_negative_then_may_repeat() -> None:
-    moment = ExecutionContext()
-    one, other = (DeterministicRng.for_read(moment).sample_ranks(3, -100) for _ in range(2))
+    context = ExecutionContext()
+    one, other = (DeterministicRng.for_read(context).sample_ranks(3, -100) for _ in range(2))
 
     assert set(one) == set(other) == {0, 1, 2}
     assert one != other
     assert len(one) == 100
-    assert DeterministicRng.for_read(moment).sample_ranks(0, -5) == []
+    assert DeterministicRng.for_read(context).sample_ranks(0, -5) == []
     with pytest.raises(TooLargeError):
-        DeterministicRng.for_read(moment).sample_ranks(3, -REPEATED_MAX - 1)
+        DeterministicRng.for_read(context).sample_ranks(3, -REPEATED_MAX - 1)
 
 
 @pytest.mark.parametrize("count", [0, 1, 9, 10, 11])

@@ -20,7 +20,7 @@ def names(kind: str, count: int) -> list[bytes]:
 
 
 def fill(store: KeyValueStore, keys: list[bytes]) -> None:
-    write(store, b"MSET", *(word for key in keys for word in (key, b"1")))
+    write(store, b"MSET", *(arg for key in keys for arg in (key, b"1")))
 
 
 def scan(store: KeyValueStore, cursor: bytes, *options: bytes) -> tuple[bytes, list[Reply]]:

@@ -44,10 +44,10 @@ def wait(server: TCPServer, node: PromptNode) -> Wait:
     agree_on(node.store, PROGRAM.level)
 
     def wait(line: str) -> RawClient:
-        count, talk = blocked(server), RawClient(server)
-        talk.send_lines(line)
+        count, client = blocked(server), RawClient(server)
+        client.send_lines(line)
         eventually(lambda: blocked(server) == count + 1, f"{line} waits")
-        return talk
+        return client
 
     return wait
 
@@ -69,8 +69,8 @@ def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, w
     client_of(server).rpush("q", 1, 2)
     client_of(server).rpush("q", 3)
 
-    for talk, value in ((first, "1"), (second, "2"), (third, "3")):
-        talk.expect(f"*2 $1 q $1 {value}")
+    for client, value in ((first, "1"), (second, "2"), (third, "3")):
+        client.expect(f"*2 $1 q $1 {value}")
 
 
 @pytest.mark.slow
@@ -92,11 +92,11 @@ def test_element_that_comes_then_the_longest_waiter_gets_it(server: TCPServer, w
 def test_each_command_then_it_gets_what_comes(
     server: TCPServer, wait: Wait, line: str, push: str, reply: str
 ) -> None:
-    talk = wait(line)
+    client = wait(line)
 
     say(server, push)
 
-    talk.expect(reply)
+    client.expect(reply)
 
 
 @pytest.mark.parametrize(
@@ -116,15 +116,15 @@ def test_consumer_of_a_group_then_it_is_notified_if_nothing_can_come(
     server: TCPServer, wait: Wait, change: str, reply: str
 ) -> None:
     client_of(server).xgroup_create("s", "g", mkstream=True)
-    talk = wait("XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
+    client = wait("XREADGROUP GROUP g c BLOCK 0 STREAMS s >")
 
     say(server, change)
 
-    assert talk.file.readline() == f"{reply}\r\n".encode()
+    assert client.file.readline() == f"{reply}\r\n".encode()
 
 
 def test_transaction_then_only_what_it_leaves_is_given(server: TCPServer, wait: Wait) -> None:
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
     with client_of(server).pipeline() as pipe:
         pipe.rpush("q", "gone")
         pipe.lpop("q")
@@ -132,7 +132,7 @@ def test_transaction_then_only_what_it_leaves_is_given(server: TCPServer, wait: 
 
     client_of(server).rpush("q", "there")
 
-    talk.expect("*2 $1 q $5 there")
+    client.expect("*2 $1 q $5 there")
 
 
 def test_client_that_has_left_then_the_next_one_gets_the_element(
@@ -156,12 +156,12 @@ def test_client_that_has_left_then_the_next_one_gets_the_element(
 def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
     server: TCPServer, wait: Wait
 ) -> None:
-    talk = wait("BLPOP q 0")
-    talk.send_lines("PING", "BLPOP q 0")
+    client = wait("BLPOP q 0")
+    client.send_lines("PING", "BLPOP q 0")
 
     client_of(server).rpush("q", 1, 2)
 
-    talk.expect("*2 $1 q $1 1 +PONG *2 $1 q $1 2")
+    client.expect("*2 $1 q $1 1 +PONG *2 $1 q $1 2")
 
 
 @pytest.mark.parametrize(
@@ -169,33 +169,33 @@ def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
 )
 def test_time_that_is_over_then_null(server: TCPServer, node: PromptNode, line: str) -> None:
     agree_on(node.store, PROGRAM.level)
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines(line)
+    client.send_lines(line)
 
-    talk.expect("*-1")
+    client.expect("*-1")
     assert blocked(server) == 0
 
 
 def test_time_without_end_then_the_node_goes_on(server: TCPServer, wait: Wait) -> None:
     """``epoll`` can't wait for as long as a client may."""
-    talk = wait("BLPOP q 1000000000")
+    client = wait("BLPOP q 1000000000")
 
     client_of(server).rpush("q", 1)
 
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
 
 
 def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """No request comes to this node that would notice the end of the pause."""
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
     server.service.pause_clients(20)
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
 
 
 @pytest.mark.parametrize(("only_writes", "left"), [(True, 1), (False, 2)])
@@ -224,23 +224,23 @@ def test_pause_of_writes_then_a_reader_that_comes_gets_what_is_there(
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"XADD", b"s", b"1-1", b"f", b"v")
     server.service.pause_clients(60_000, only_writes=True)
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines("XREAD BLOCK 0 STREAMS s 0")
+    client.send_lines("XREAD BLOCK 0 STREAMS s 0")
 
-    talk.expect("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
+    client.expect("*1 *2 $1 s *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
 def test_time_that_is_over_while_writes_are_paused_then_null(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """Though there is an element: as in Redis, the time of those who wait goes on."""
-    talk = wait("BLPOP q 2")
+    client = wait("BLPOP q 2")
     server.service.pause_clients(60_000, only_writes=True)
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    talk.expect("*-1")
+    client.expect("*-1")
 
 
 def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
@@ -274,13 +274,13 @@ def test_first_one_may_not_take_it_any_more_then_the_next_one_gets_it(
     refused.send_lines("AUTH worker x", "BLPOP q 0")
     refused.expect("+OK")
     eventually(lambda: blocked(server) == 1, "the first one waits")
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
     operator.execute_command("ACL", "SETUSER", "worker", "-blpop")  # type: ignore[no-untyped-call]
 
     come_from_elsewhere(node, "RPUSH q 1")
 
     assert refused.file.readline().startswith(b"-NOPERM")
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
 
 
 @pytest.mark.parametrize("wait_s", ["0", "0.001"])
@@ -291,43 +291,43 @@ def test_no_primary_then_a_new_request_gets_an_error(
     agree_on(node.store, PROGRAM.level)
     come_from_elsewhere(node, "RPUSH q 1")
     node.refusals = 10**9
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines(f"BLPOP q {wait_s}")
+    client.send_lines(f"BLPOP q {wait_s}")
 
-    assert talk.file.readline().startswith(b"-LOADING")
+    assert client.file.readline().startswith(b"-LOADING")
 
 
 def test_node_without_contact_to_a_primary_then_its_clients_wait_elsewhere(
     server: TCPServer, wait: Wait
 ) -> None:
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
 
     server.service.disconnect_waiting_clients()
 
-    assert talk.file.readline() == b""
+    assert client.file.readline() == b""
 
 
 def test_primary_that_may_come_soon_then_clients_wait_on(server: TCPServer, wait: Wait) -> None:
     """Here the first election has failed, so that it is repeated."""
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
 
     server.service.disconnect_waiting_clients(is_sure=False)
     client_of(server).rpush("q", 1)
 
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
 
 
 def test_time_that_was_not_needed_then_nothing_is_kept_until_it_is_over(
     server: TCPServer, wait: Wait
 ) -> None:
     """What the client has got may be large."""
-    talk = wait("BLPOP q 3600")
+    client = wait("BLPOP q 3600")
     (waiter,) = (ref(each.blocked) for each in server.service.clients.values() if each.blocked)
 
     client_of(server).rpush("q", 1)
 
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
     eventually(lambda: waiter() is None, "the memory is free")
 
 
@@ -336,13 +336,13 @@ def test_wait_that_was_long_then_its_client_does_not_count_as_idle(
     server: TCPServer, wait: Wait, line: str
 ) -> None:
     """CONFIG SET timeout would end the connection while it works on what it got."""
-    talk = wait(line)
+    raw = wait(line)
     (client,) = (each for each in server.service.clients.values() if each.blocked)
     client.last_request.at_s -= 3600
 
     client_of(server).rpush("q", 1)
     client_of(server).xadd("s", {"f": "v"})
-    talk.file.readline()
+    raw.file.readline()
 
     assert " idle=0 " in client.describe()
 
@@ -350,22 +350,22 @@ def test_wait_that_was_long_then_its_client_does_not_count_as_idle(
 def test_memory_is_short_then_an_element_still_moves_to_another_list(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
-    talk = wait("BLMOVE q r LEFT RIGHT 0")
+    client = wait("BLMOVE q r LEFT RIGHT 0")
     client_of(server).config_set("maxmemory", 1)
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    talk.expect("$1 1")
+    client.expect("$1 1")
 
 
 def test_entry_that_is_deleted_at_once_then_a_reader_has_it_all_the_same(
     server: TCPServer, wait: Wait
 ) -> None:
-    talk, other = wait("XREAD COUNT 5 BLOCK 0 STREAMS a b $ $"), RawClient(server)
+    client, other = wait("XREAD COUNT 5 BLOCK 0 STREAMS a b $ $"), RawClient(server)
 
     other.send_lines("XADD b 1-1 f v", "XDEL b 1-1")
 
-    talk.expect("*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v")
+    client.expect("*1 *2 $1 b *1 *2 $3 1-1 *2 $1 f $1 v")
 
 
 def test_clients_that_feed_each_other_then_one_entry_has_all_that_they_do(
@@ -397,7 +397,7 @@ def test_element_on_its_way_to_a_client_then_others_do_not_see_it(
     server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch, look: str
 ) -> None:
     """Not even while the log takes long to give it to that client."""
-    talk, reader = wait("BLPOP q 0"), RawClient(server)
+    client, reader = wait("BLPOP q 0"), RawClient(server)
     propose_later, kept = node.propose_later, list[Callable[[], None]]()
 
     def keep(commands: Sequence[bytes], *args: Any, **options: Any) -> None:
@@ -415,7 +415,7 @@ def test_element_on_its_way_to_a_client_then_others_do_not_see_it(
     client_of(server).ping()
     kept[0]()
 
-    talk.expect("*2 $1 q $1 x")
+    client.expect("*2 $1 q $1 x")
     reader.expect("*0")
 
 
@@ -423,23 +423,23 @@ def test_no_reply_is_wanted_then_those_before_it_come_at_once(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines("PING", "CLIENT REPLY SKIP", "BLPOP q 0", "LLEN q")
+    client.send_lines("PING", "CLIENT REPLY SKIP", "BLPOP q 0", "LLEN q")
 
-    talk.expect("+PONG")
+    client.expect("+PONG")
     client_of(server).rpush("q", 1, 2)
-    talk.expect(":1")
+    client.expect(":1")
 
 
 def test_too_many_keys_then_an_error(server: TCPServer, node: PromptNode) -> None:
     """Handling all of them would take too long for the thread that receives from other nodes."""
     agree_on(node.store, PROGRAM.level)
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines("BLPOP" + " q" * 10_000 + " 0")
+    client.send_lines("BLPOP" + " q" * 10_000 + " 0")
 
-    assert b"10000 arguments at most" in talk.file.readline()
+    assert b"10000 arguments at most" in client.file.readline()
 
 
 @pytest.mark.parametrize(
@@ -449,12 +449,12 @@ def test_too_many_keys_then_an_error(server: TCPServer, node: PromptNode) -> Non
 def test_unblock_then_null_or_an_error(
     server: TCPServer, wait: Wait, how: list[str], reply: str
 ) -> None:
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
     (row,) = [row for row in client_of(server).client_list() if "b" in row["flags"]]
 
     assert say(server, " ".join(("CLIENT UNBLOCK", row["id"], *how))) == 1
 
-    assert talk.file.readline() == f"{reply}\r\n".encode()
+    assert client.file.readline() == f"{reply}\r\n".encode()
     assert say(server, f"CLIENT UNBLOCK {row['id']}") == 0
 
 
@@ -472,12 +472,12 @@ def test_many_who_wait_and_one_element_then_one_request_is_in_the_log(
 
 
 def test_no_primary_for_a_moment_then_nobody_notices(node: PromptNode, wait: Wait) -> None:
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
     node.refusals = 3
 
     node.propose([encode_payload(node.stamp_ms(), [b"RPUSH", b"q", b"1"])])  # of another node
 
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
 
 
 def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
@@ -492,11 +492,11 @@ def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
         read_later(on_done, **options)
 
     monkeypatch.setattr(node, "read_later", catch_up)
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines("BLPOP q 0.05")  # otherwise a failure would take until the timeout
+    client.send_lines("BLPOP q 0.05")  # otherwise a failure would take until the timeout
 
-    assert talk.file.readline() == b"*2\r\n"
+    assert client.file.readline() == b"*2\r\n"
 
 
 def test_all_keys_go_while_a_client_leaves_then_the_others_are_still_checked() -> None:
@@ -521,12 +521,12 @@ def test_stream_that_is_named_twice_then_each_id_counts(
     server: TCPServer, node: PromptNode
 ) -> None:
     agree_on(node.store, PROGRAM.level)
-    talk = RawClient(server)
+    client = RawClient(server)
     say(server, "XADD s 2-0 f v")
 
-    talk.send_lines("XREAD BLOCK 1 STREAMS s s 1-0 3-0")
+    client.send_lines("XREAD BLOCK 1 STREAMS s s 1-0 3-0")
 
-    assert talk.file.readline() == b"*1\r\n"
+    assert client.file.readline() == b"*1\r\n"
 
 
 @pytest.mark.slow
@@ -561,12 +561,12 @@ def may_pop_early(server: TCPServer) -> bool:
 def hold_write(server: TCPServer, line: str) -> RawClient:
     """Send a write, and keep it in flight until the write gate opens."""
     eventually(lambda: in_next_iteration(server, partial(may_pop_early, server)), "all is checked")
-    gate, talk = server.service.scripts.gate, RawClient(server)
+    gate, client = server.service.scripts.gate, RawClient(server)
     gate.close()
-    talk.send_lines(line)
+    client.send_lines(line)
     eventually(lambda: gate._deferred, "the write is in flight")
     in_next_iteration(server)
-    return talk
+    return client
 
 
 @pytest.mark.parametrize(
@@ -612,7 +612,7 @@ def test_push_that_fails_then_the_client_keeps_its_position(server: TCPServer, w
 def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_the_next_pops(
     server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
     hold_write(server, "SET other 1")
     server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
     for _ in range(2):  # the second comes after a whole iteration
@@ -622,7 +622,7 @@ def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_t
     eventually(lambda: len(server.service.scripts.gate._deferred) == 2, "the pop is proposed")
     server.service.scripts.gate.open()
 
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
     entries = [[argv[0] for argv in commands_in(data)] for data in node.entries]
     assert [b"DELIVER", b"DELIVERED"] in entries
 
@@ -632,11 +632,11 @@ def test_element_that_comes_soon_then_the_primary_needs_no_read_barrier(
 ) -> None:
     monkeypatch.setattr(blocked_clients, "CONFIRM_DELAY_S", 3600.0)
     node.read_errors.append(NoLeaderError())
-    talk = wait("BLPOP q 0")
+    client = wait("BLPOP q 0")
 
     come_from_elsewhere(node, "RPUSH q 1")
 
-    talk.expect("*2 $1 q $1 1")
+    client.expect("*2 $1 q $1 1")
     assert node.read_errors
 
 
@@ -652,8 +652,8 @@ def test_primary_that_was_deposed_then_its_client_gets_an_error_and_no_null(
     agree_on(node.store, PROGRAM.level)
     monkeypatch.setattr(blocked_clients, "CONFIRM_DELAY_S", delay_s)
     node.read_errors.append(NoLeaderError())
-    talk = RawClient(server)
+    client = RawClient(server)
 
-    talk.send_lines(f"BLPOP q {wait_s}")
+    client.send_lines(f"BLPOP q {wait_s}")
 
-    assert talk.file.readline().startswith(b"-LOADING")
+    assert client.file.readline().startswith(b"-LOADING")

@@ -52,17 +52,17 @@ def has_settled(node: PromptNode) -> bool:
 @pytest.fixture(params=[b"", encode_request([b"PING"])], ids=["alone", "in a pipeline"])
 def waiter(server: TCPServer, node: PromptNode, request: pytest.FixtureRequest) -> RawClient:
     agree_on(node.store, PROGRAM.level)
-    talk = RawClient(server)
-    talk.sock.sendall(request.param + encode_request([b"BLPOP", b"q", b"0"]))
+    client = RawClient(server)
+    client.sock.sendall(request.param + encode_request([b"BLPOP", b"q", b"0"]))
     if request.param:
-        talk.expect("+PONG")
+        client.expect("+PONG")
     eventually(lambda: server.service.blocked_clients._queues[0].by_key, "it waits")
-    return talk
+    return client
 
 
-def close(talk: RawClient) -> None:
-    talk.file.close()
-    talk.sock.close()
+def close(client: RawClient) -> None:
+    client.file.close()
+    client.sock.close()
 
 
 def test_reply_that_is_not_read_then_the_element_is_requeued(
@@ -312,7 +312,7 @@ def test_unknown_outcome_of_a_requeue_then_the_element_is_there_once(
 
 
 def lose_outcome(
-    node: PromptNode, word: bytes, monkeypatch: pytest.MonkeyPatch
+    node: PromptNode, arg: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> list[OutcomeUnknownError]:
     """Apply the first entry with this argument, but lose its outcome. Then the result is empty."""
     unsure = [OutcomeUnknownError("the connection to the primary broke")]
@@ -322,7 +322,7 @@ def lose_outcome(
         commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
     ) -> None:
         def end(pending: PendingRequest) -> None:
-            pending.error = unsure.pop() if unsure and word in commands[0] else None
+            pending.error = unsure.pop() if unsure and arg in commands[0] else None
             on_done(pending)
 
         propose_later(commands, end, **options)

@@ -21,14 +21,14 @@ def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
     with client_of(server) as client:
         client.set("a-key", "v")
         client.function_load(LIBRARY)
-    talk = RawClient(server)
-    talk.sock.sendall(encode_request([b"REPLCONF", b"rdb-filter-only", wanted.encode()]))
-    talk.send_lines("SYNC")
+    raw = RawClient(server)
+    raw.sock.sendall(encode_request([b"REPLCONF", b"rdb-filter-only", wanted.encode()]))
+    raw.send_lines("SYNC")
 
-    talk.expect("+OK")
-    head = talk.file.readline()
+    raw.expect("+OK")
+    head = raw.file.readline()
     assert head.startswith(b"$")
-    data = talk.file.read()
+    data = raw.file.read()
     assert len(data) == int(head[1:])
     assert data.startswith(b"REDIS")
     assert b"a-key" not in data
@@ -36,6 +36,6 @@ def test_functions_rdb_when_asked_for_then_the_file_has_no_keys(
 
 
 def test_filter_when_it_is_unknown_then_it_is_refused(server: TCPServer) -> None:
-    talk = RawClient(server)
-    talk.send_lines("REPLCONF rdb-filter-only keys")
-    assert talk.file.readline() == b"-ERR Unrecognized rdb-filter-only option: keys\r\n"
+    client = RawClient(server)
+    client.send_lines("REPLCONF rdb-filter-only keys")
+    assert client.file.readline() == b"-ERR Unrecognized rdb-filter-only option: keys\r\n"

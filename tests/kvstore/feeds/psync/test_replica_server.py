@@ -71,10 +71,10 @@ class FakeReplica:
         line = b"\n"
         while line == b"\n":  # a sign of life
             line = self._file.readline()
-        self.answer, *words = line.split(maxsplit=2)
+        self.answer, *args = line.split(maxsplit=2)
         self.stream_id, self.offset, self.file = stream_id, offset, b""
         if self.answer == b"+FULLRESYNC":
-            self.stream_id, self.offset = words[0], int(words[1])
+            self.stream_id, self.offset = args[0], int(args[1])
             self.file = self._file.read(int(self._file.readline()[1:]))
 
     def expect(self, *argv: bytes) -> None:

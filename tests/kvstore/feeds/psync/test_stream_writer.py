@@ -72,7 +72,7 @@ class Written:
         data = stream.read(0, 10_000)
         assert data is not None
         lines = data.decode().split("\r\n")
-        return " ".join(word for word in lines if word[:1] != "$").replace("*", "\n*")
+        return " ".join(arg for arg in lines if arg[:1] != "$").replace("*", "\n*")
 
 
 @pytest.fixture
@@ -118,8 +118,8 @@ def test_command_in_another_database_leaves_the_replica_in_the_first(node: Writt
 
 
 def test_transaction_is_written_between_multi_and_exec(node: Written) -> None:
-    words = encode_exec([(NO_ENVELOPE, [b"INCR", b"a"]), (NO_ENVELOPE, [b"INCR", b"b"])])
-    node.apply((NO_ENVELOPE, words))
+    args = encode_exec([(NO_ENVELOPE, [b"INCR", b"a"]), (NO_ENVELOPE, [b"INCR", b"b"])])
+    node.apply((NO_ENVELOPE, args))
 
     assert node.text.split("\n")[1:] == ["*1 MULTI ", "*2 INCR a ", "*2 INCR b ", "*1 EXEC "]
 

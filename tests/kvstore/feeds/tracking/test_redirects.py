@@ -42,7 +42,7 @@ class Wire:
     def __init__(self) -> None:
         self.now_s = 0.0
         self.is_up = True
-        self.said: list[tuple[str, bytes]] = []  # sent but not yet delivered
+        self.sent: list[tuple[str, bytes]] = []  # sent but not yet delivered
         self.lost: list[int] = []  # targets of node1
         self.listener = Listener()
         self.clients = {TARGET: self.listener}  # of node2
@@ -59,15 +59,15 @@ class Wire:
 
     def _send(self, to: str, notice: bytes, *, level: int) -> bool:
         if self.is_up:
-            self.said.append((to, notice))
+            self.sent.append((to, notice))
         return self.is_up
 
     def deliver(self) -> None:
         """Deliver all messages that were sent."""
-        while self.said:
-            to, notice = self.said.pop(0)
-            _, [(kind, *words)] = decode_argvs(notice)
-            (self.one if to == "node1" else self.two).message_handlers[kind](*words)
+        while self.sent:
+            to, notice = self.sent.pop(0)
+            _, [(kind, *args)] = decode_argvs(notice)
+            (self.one if to == "node1" else self.two).message_handlers[kind](*args)
 
     def begin(self) -> bool:
         """A client of node1 names the target."""
@@ -149,7 +149,7 @@ def test_quiet_time_then_nobody_is_cut_off(wire: Wire) -> None:
 def test_message_that_is_lost_then_the_target_is_cut_off(wire: Wire, more: int) -> None:
     """With the next message, or when the other node says how many there were."""
     wire.one.send_invalidations(TARGET, [[b"a"]])
-    wire.said.clear()
+    wire.sent.clear()
     for _ in range(more):
         wire.one.send_invalidations(TARGET, [[b"b"]])
         wire.deliver()

@@ -25,9 +25,9 @@ def server(server: TCPServer, node: PromptNode) -> TCPServer:
     return server
 
 
-def id_of(talk: RawClient) -> int:
-    talk.send_lines("CLIENT ID")
-    return int(talk.file.readline()[1:])
+def id_of(client: RawClient) -> int:
+    client.send_lines("CLIENT ID")
+    return int(client.file.readline()[1:])
 
 
 def invalidation(*keys: str) -> str:
@@ -181,9 +181,9 @@ def test_noloop_when_several_are_unblocked_then_each_is_notified_only_of_the_oth
 ) -> None:
     """What they ask for is proposed at the same time."""
     one, two = RawClient(server, 3), RawClient(server, 3)
-    for talk, move in ((one, "a b"), (two, "c d")):
-        talk.send_lines("CLIENT TRACKING ON NOLOOP", "MGET b d", f"BLMOVE {move} LEFT LEFT 0")
-        talk.expect("+OK *2 _ _")
+    for client, move in ((one, "a b"), (two, "c d")):
+        client.send_lines("CLIENT TRACKING ON NOLOOP", "MGET b d", f"BLMOVE {move} LEFT LEFT 0")
+        client.expect("+OK *2 _ _")
     eventually(lambda: blocked(server) == 2, "both wait")
 
     with client_of(server).pipeline() as pipe:
@@ -200,9 +200,9 @@ def test_noloop_when_another_node_takes_the_element_then_the_client_still_gets_i
     server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Invalidations are held while it is about to get an element. But now it may wait for hours."""
-    talk = RawClient(server, 3)
-    talk.send_lines("CLIENT TRACKING ON NOLOOP", "GET k", "BLMOVE a b LEFT LEFT 0")
-    talk.expect("+OK _")
+    raw = RawClient(server, 3)
+    raw.send_lines("CLIENT TRACKING ON NOLOOP", "GET k", "BLMOVE a b LEFT LEFT 0")
+    raw.expect("+OK _")
     eventually(lambda: blocked(server) == 1, "it waits")
     propose, taken = node.propose_later, []
 
@@ -219,7 +219,7 @@ def test_noloop_when_another_node_takes_the_element_then_the_client_still_gets_i
     with client_of(server) as client:
         client.set("k", "1")
 
-    talk.expect(invalidation("k"))
+    raw.expect(invalidation("k"))
 
 
 @pytest.mark.parametrize(
@@ -261,9 +261,9 @@ def test_redirection_when_a_key_changes_then_the_other_connection_is_notified(
 def test_info_when_clients_track_then_counts_what_is_tracked(server: TCPServer) -> None:
     """And nothing follows the state when the last one has left."""
     one, two, all_keys = (RawClient(server, 3) for _ in range(3))
-    for talk in (one, two):
-        talk.send_lines("CLIENT TRACKING ON", "MGET a b")
-        talk.expect("+OK *2 _ _")
+    for raw in (one, two):
+        raw.send_lines("CLIENT TRACKING ON", "MGET a b")
+        raw.expect("+OK *2 _ _")
     all_keys.send_lines("CLIENT TRACKING ON BCAST NOLOOP", "CLIENT TRACKINGINFO")
     all_keys.expect("+OK %3 $5 flags ~3 $2 on $5 bcast $6 noloop $8 redirect :0 $8 prefixes *1 $0 ")
     names = ("clients", "total_keys", "total_items", "total_prefixes")
@@ -277,8 +277,8 @@ def test_info_when_clients_track_then_counts_what_is_tracked(server: TCPServer) 
         one.expect("_ " + invalidation("b"))
         two.expect(invalidation("b"))
 
-        for talk in (one, two, all_keys):
-            talk.send_lines("QUIT")
+        for raw in (one, two, all_keys):
+            raw.send_lines("QUIT")
         eventually(lambda: client.info()["tracking_clients"] == 0, "all have left")
         eventually(lambda: not server.service.feeds.tracking.table.tracked, "nothing is left")
         eventually(
@@ -329,12 +329,12 @@ ON = "CLIENT TRACKING ON"
 def test_options_when_they_make_no_sense_then_refused_with_redis_errors(
     server: TCPServer, before: str, line: str, error: str
 ) -> None:
-    talk = RawClient(server, 3)
+    client = RawClient(server, 3)
     if before:
-        talk.send_lines(before)
-        talk.expect("+OK")
-    talk.send_lines(line)
-    assert talk.file.readline().startswith(f"-ERR {error}".encode())
+        client.send_lines(before)
+        client.expect("+OK")
+    client.send_lines(line)
+    assert client.file.readline().startswith(f"-ERR {error}".encode())
 
 
 def test_node_when_it_loses_contact_to_the_primary_then_its_clients_drop_everything_once(

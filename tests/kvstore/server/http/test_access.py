@@ -246,8 +246,8 @@ def test_changes_when_followed_over_tls_then_a_user_gets_the_keys_that_it_may_re
             for key in ("b", "a"):
                 assert ask(port, "/command", f'["SET", "{key}", "1"]', tls=tls) == 200
             lines = iter(answer.readline, b"")
-            told = next(line for line in lines if line.startswith(b"data"))
-            assert b'"key": "a"' in told
+            reported = next(line for line in lines if line.startswith(b"data"))
+            assert b'"key": "a"' in reported
 
 
 @pytest.mark.slow
@@ -263,7 +263,7 @@ def test_changes_when_the_user_is_deleted_after_the_login_then_they_are_not_sent
         user = with_rules(new_user("ann"), (b"on", b">secret", b"~*", b"+follow"))
         write(service.store, b"SYSTEM", USER + b"ann", b"0", user.text.encode())
 
-        def add_client(client: Client, place: ConnectionSlot) -> bool:
+        def add_client(client: Client, slot: ConnectionSlot) -> bool:
             version = b"%d" % service.store.system_version(USER + b"ann")
             assert write(service.store, b"SYSTEM", USER + b"ann", version, b"")
             service.on_acl_change()
@@ -287,15 +287,15 @@ def test_changes_when_only_the_head_is_asked_for_then_it_ends(port: HttpServer) 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("said", ["GET /livez HTTP/1.1\r\n", WRONG_LOGIN])
+@pytest.mark.parametrize("message", ["GET /livez HTTP/1.1\r\n", WRONG_LOGIN])
 def test_health_when_all_connection_slots_are_taken_then_is_still_answered(
-    guarded: HttpServer, said: str
+    guarded: HttpServer, message: str
 ) -> None:
     """Somebody would take the node for dead, and restart it."""
     with ExitStack() as stack:
         for _ in range(SLOTS_MAX + 10):
             sock = socket.create_connection(guarded.socket.getsockname(), timeout=30.0)
-            stack.enter_context(sock).sendall(said.encode())
+            stack.enter_context(sock).sendall(message.encode())
         assert ask(guarded, "/livez") == 200
 
 

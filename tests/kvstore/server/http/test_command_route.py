@@ -37,9 +37,9 @@ def service_of(port: HttpServer) -> Service:
     return port.service
 
 
-def begin(port: HttpServer, *words: str, head: str = "") -> socket.socket:
+def begin(port: HttpServer, *args: str, head: str = "") -> socket.socket:
     """A connection that has asked this."""
-    body = json.dumps(words)
+    body = json.dumps(args)
     sock = socket.create_connection(port.socket.getsockname(), timeout=WAIT_TIMEOUT_S)
     sock.sendall(
         f"POST /command HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
@@ -48,11 +48,11 @@ def begin(port: HttpServer, *words: str, head: str = "") -> socket.socket:
     return sock
 
 
-def wait(port: HttpServer, *words: str, head: str = "") -> socket.socket:
+def wait(port: HttpServer, *args: str, head: str = "") -> socket.socket:
     """A connection whose request is blocked."""
     clients = service_of(port).clients
     known = set(clients)
-    sock = begin(port, *words, head=head)
+    sock = begin(port, *args, head=head)
 
     def waits() -> bool:
         new = [clients[each] for each in [*clients] if each not in known]
@@ -72,8 +72,8 @@ def value(sock: socket.socket) -> object:
         return fields["value"]
 
 
-def do(port: HttpServer, *words: str) -> object:
-    return value(begin(port, *words))
+def do(port: HttpServer, *args: str) -> object:
+    return value(begin(port, *args))
 
 
 @pytest.mark.slow
@@ -172,7 +172,7 @@ def test_waits_when_there_are_many_then_health_is_answered_until_there_are_too_m
 
 
 @pytest.mark.parametrize(
-    ("words", "message"),
+    ("args", "message"),
     [
         (["GET"], "wrong number of arguments for 'get' command"),
         (["NONSENSE"], "unknown command 'NONSENSE', with args beginning with: "),
@@ -180,9 +180,9 @@ def test_waits_when_there_are_many_then_health_is_answered_until_there_are_too_m
     ],
 )
 def test_command_when_it_is_wrong_then_the_error_is_that_of_other_clients(
-    port: HttpServer, words: list[str], message: str
+    port: HttpServer, args: list[str], message: str
 ) -> None:
-    status, text = answer(port, "/command", json.dumps(words))
+    status, text = answer(port, "/command", json.dumps(args))
     assert status == 200
     assert json.loads(text) == {"status": "ERROR", "code": "BAD_REQUEST", "message": message}
 

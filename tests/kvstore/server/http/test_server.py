@@ -359,7 +359,7 @@ def test_page_warns_of_an_old_backup_only_at_the_node_that_makes_them(
     assert [*map(colour, (here, None, trio.others(here)[0]))] == ["warn", "warn", "quiet"]
 
 
-def test_keys_when_a_user_has_few_rights_then_they_apply(trio: Cluster) -> None:
+def test_keys_when_a_user_has_few_permissions_then_they_apply(trio: Cluster) -> None:
     primary = trio.primary()
     login = {"Authorization": f"Basic {base64.b64encode(b'lister:pw').decode()}"}
     keys, command = url(trio, primary, "/keys"), url(trio, primary, "/command")
