@@ -145,7 +145,7 @@ class _Model:
 
     def _skips_one(self, floor: int, version: int) -> bool:
         """Whether the history has a write between these versions, which would now come too late."""
-        return bisect_right(self._reported, version) != bisect_right(self._told, floor)
+        return bisect_right(self._reported, version) != bisect_right(self._reported, floor)
 
     def _compared(self, state: _Register, operation: Operation) -> _Register | None:
         if operation.is_known and not operation.result:
@@ -271,11 +271,11 @@ def check_register(operations: Sequence[Operation], steps_max: int = STEPS_MAX) 
             event.put_back()
             done ^= event.bit
             todo += event.operation.is_known
-            told_nothing, state = before == state, before
+            is_unchanged, state = before == state, before
             # If this operation changed nothing, any order that goes on from here could also have it
             # here. So there is no need to try another one in its place, and the search goes back
             # further.
-            if not (told_nothing and _is_read_only(event.operation)):
+            if not (is_unchanged and _is_read_only(event.operation)):
                 break
         else:
             return Verdict(Outcome.VIOLATION, steps, longest[1])
