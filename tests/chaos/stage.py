@@ -18,7 +18,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import select
 import threading
 import time
 from collections import Counter
@@ -70,12 +69,9 @@ class ProcessLifetime(Interval):
 
     def watch(self, pid: int) -> None:
         """Wait until it ends. Leaves its exit status to others."""
-        process = os.pidfd_open(pid)
-        poll = select.poll()
-        poll.register(process, select.POLLIN)
-        poll.poll()
+        with contextlib.suppress(ChildProcessError):  # another thread has taken it already
+            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
         self.ended_s = time.monotonic()
-        os.close(process)
 
 
 class ChaosCluster(Cluster):
