@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
+from importlib.util import cache_from_source
 from pathlib import Path
 from typing import Final
 
@@ -42,7 +43,10 @@ def run_program(argv: Sequence[object], cwd: Path, environ: Mapping[str, str]) -
 
 def copy_program(to: Path, root: Path = ROOT) -> Path:
     """The programs and packages of ``root``, in a directory that is made if it is missing."""
-    for path in (*sources(root), *root.glob("kvstore/scripts/*.lua")):
+    # What is compiled already stays valid, since the copies keep their times.
+    compiled = (Path(cache_from_source(path)) for path in sources(root))
+    lua = root.glob("kvstore/scripts/*.lua")
+    for path in (*sources(root), *filter(Path.exists, compiled), *lua):
         target = to / path.relative_to(root)
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(path, target)
