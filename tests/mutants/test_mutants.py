@@ -17,7 +17,7 @@ import pytest
 from tests.mutants.runner import ForkRunner, Verdict, apply, copy_tree, judge
 from tests.mutants.table import MUTANTS, READS_WITHOUT_A_LEASE, Mutant
 from tests.support.program import ROOT
-from tests.support.sampling import sample
+from tests.support.sampling import rotating_sample
 
 pytestmark = pytest.mark.proof
 
@@ -72,7 +72,9 @@ def verdicts(
         pool.shutdown(cancel_futures=True)
 
 
-@pytest.mark.parametrize("mutant", sample(MUTANTS, every=5), ids=lambda mutant: mutant.name)
+@pytest.mark.parametrize(
+    "mutant", rotating_sample(MUTANTS, every=5), ids=lambda mutant: mutant.name
+)
 def test_mutant_is_caught_by_each_of_its_tests(
     mutant: Mutant, verdicts: Mapping[str, Future[list[Verdict]]]
 ) -> None:
