@@ -3,6 +3,7 @@
 import importlib
 import subprocess
 import sys
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
@@ -11,6 +12,8 @@ from kv_store_server import KeyValueStore
 from kvstore import aliases
 from kvstore.aliases import STORE_FIELDS
 from kvstore.errors import NotPrimaryError
+from kvstore.manager.migration import migrate
+from raft import Replica
 from raft.requests.pending import PendingRequest
 from raft.util.aliases import MOVED_MODULES, NODE_KEYWORDS, RENAMED, REQUEST_FIELDS, old_keywords
 from tests.support.program import ROOT
@@ -102,3 +105,14 @@ def test_redirect_error_gives_its_address_under_the_old_name():
             return f"host:{slot}"
 
     assert RedirectError.__new__(RedirectError).place(7) == "host:7"
+
+
+def test_replica_and_manager_take_the_old_keywords(monkeypatch):
+    replica, migrate_keys = MagicMock(), Mock()
+    replica._use_running_node().__enter__().is_outdated.return_value = False
+    monkeypatch.setattr(migrate, "migrate_keys", migrate_keys)
+
+    assert Replica.read(replica, look=lambda: 7) == 7
+    ClusterManager.move(Mock(), "redis://target", only_look=True)
+
+    assert migrate_keys.call_args.kwargs == {"dry_run": True}

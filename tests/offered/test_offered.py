@@ -106,8 +106,9 @@ def can_be_called(what: str) -> bool:
             signature.bind(*this, **names)
     except TypeError:
         return False
-    places = [arg.rstrip("=") for arg in by_position]
-    return list(signature.parameters)[len(this) :][: len(places)] == places
+    renamed = getattr(function, "old_keywords", {})
+    order = [renamed.get(name := arg.rstrip("="), name) for arg in by_position]
+    return list(signature.parameters)[len(this) :][: len(order)] == order
 
 
 def is_understood(command_line: str) -> bool:
