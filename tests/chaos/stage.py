@@ -16,8 +16,10 @@ Rule 4: a round that did not take effect raises ``NotDoneError``, and does not c
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import os
 import random
+import select
 import threading
 import time
 from collections import Counter
@@ -36,7 +38,9 @@ from kvstore.settings.address import Address
 from tests.chaos.links import OUTSIDE, Link, LinkConditions, Network
 from tests.crash_points.failpoint_server import DISK
 from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Answer, Cluster
+from tests.support.node_forks import spawn_node
 
+SYS_PIDFD_OPEN: Final = 434  # the number of Linux' system call
 ELECTION_TIMEOUT_S: Final = 1.0
 # A client may notice the end of a process before the test does, or read an answer after a break.
 NOTICED_WITHIN_S: Final = 2.0
@@ -69,8 +73,13 @@ class ProcessLifetime(Interval):
 
     def watch(self, pid: int) -> None:
         """Wait until it ends. Leaves its exit status to others."""
-        with contextlib.suppress(ChildProcessError):  # another thread has taken it already
-            os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+        # Some builds of Python lack ``os.pidfd_open``.
+        process = ctypes.CDLL(None).syscall(SYS_PIDFD_OPEN, pid, 0)
+        if process >= 0:  # or it is gone already
+            poll = select.poll()
+            poll.register(process, select.POLLIN)
+            poll.poll()
+            os.close(process)
         self.ended_s = time.monotonic()
 
 
@@ -121,7 +130,7 @@ class ChaosCluster(Cluster):
 
     def _spawn(
         self, command: Sequence[str], *, env: Mapping[str, str], **more: Any
-    ) -> psutil.Popen:
+    ) -> psutil.Process:
         flags = dict(w.removeprefix("--").split("=", 1) for w in command if "=" in w)
         node_id = flags["node-id"]
         if self._first_server_script and node_id == self.node_ids[0]:
@@ -131,7 +140,7 @@ class ChaosCluster(Cluster):
         env = {**env, DISK: str(self._disk_faults)}
         life = ProcessLifetime(int(flags["port"]), time.monotonic())
         self._lives.append(life)
-        process = psutil.Popen(command, env=env, **more)
+        process = spawn_node(command, env=env, **more)
         threading.Thread(target=life.watch, args=(process.pid,), name="life", daemon=True).start()
         return process
 

@@ -35,7 +35,7 @@ from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.settings.address import Address
 from tests.raft.support.waits import WAIT_TIMEOUT_S as WAIT_TIMEOUT_S
 from tests.raft.support.waits import eventually as eventually
-from tests.support.node_forks import spawn_node
+from tests.support.node_forks import spawn_node, waitable
 
 T = TypeVar("T")
 # A reply of the plain-text protocol, as a test reads it.
@@ -297,7 +297,8 @@ class Cluster:
             process = psutil.Process(mark["pid"])
             runs = process.status() != psutil.STATUS_ZOMBIE
             # This also raises if the process has become a zombie meanwhile.
-            return process if runs and f"--node-id={node_id}" in process.cmdline() else None
+            is_node = runs and f"--node-id={node_id}" in process.cmdline()
+            return waitable(process) if is_node else None
         except (FileNotFoundError, psutil.NoSuchProcess):
             return None
 

@@ -1,7 +1,7 @@
 """Starts nodes as forks of a process that has imported the server, which is most of a start.
 
 Rule 1: only today's server is forked. Another program gets a new Python, and so does a node whose
-test has set a limit or one of ``_STARTUP_VARIABLES``, or whose system lacks Linux' ``/proc``.
+test has set one of ``_STARTUP_VARIABLES``, or whose system lacks Linux' ``/proc``.
 Rule 2: each node id has its own fork server. The nodes of a cluster then hash strings differently,
 so a result that depends on the order of a set still splits their states.
 Rule 3: a fork has a node's command line, by which the manager knows it.
@@ -14,10 +14,10 @@ from __future__ import annotations
 import atexit
 import json
 import os
-import resource
 import subprocess
 import sys
 import threading
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -33,17 +33,15 @@ _PROGRAM: Final = Path(__file__).with_name("node_fork_server.py")
 _STARTUP_VARIABLES: Final = ("PYTHON", "LD_", "MALLOC_", "LANG", "LC_", "KV_")
 
 
-def _inherited(environ: Mapping[str, str]) -> object:
-    """What a new process gets from this one, and a fork would get too late."""
-    limits = resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE, resource.RLIMIT_AS
+def _startup_variables(environ: Mapping[str, str]) -> dict[str, str]:
     variables = {
         name: text for name, text in environ.items() if name.startswith(_STARTUP_VARIABLES)
     }
     variables.pop("PYTHONDONTWRITEBYTECODE", None)  # as ``tests/conftest.py`` does
-    return variables, [*map(resource.getrlimit, limits)]
+    return {name: text for name, text in variables.items() if not name.startswith("KV_TEST_")}
 
 
-_AT_FIRST: Final = _inherited(node_environment())
+_AT_FIRST: Final = _startup_variables(node_environment())
 
 
 class _ForkServer:
@@ -86,9 +84,19 @@ class ForkedNode(psutil.Process):
             self._exit_status = self._server.call("poll", self.pid)
         return self._exit_status
 
+    def wait(self, timeout: float | None = None) -> int:
+        """The exit status. psutil would wait for ever, since only the fork server can reap it."""
+        began_s = time.monotonic()
+        while (status := self.poll()) is None:
+            if timeout is not None and time.monotonic() - began_s >= timeout:
+                raise psutil.TimeoutExpired(timeout, self.pid)
+            time.sleep(0.005)
+        return status
+
 
 _servers: Final[dict[str, _ForkServer]] = {}  # by the flag with the node's id
 _servers_lock: Final = threading.Lock()
+_nodes: Final[dict[int, ForkedNode]] = {}  # by pid
 
 
 def fork_server_pids() -> set[int]:
@@ -96,11 +104,17 @@ def fork_server_pids() -> set[int]:
     return {server.process.pid for server in list(_servers.values())}
 
 
+def waitable(process: psutil.Process) -> psutil.Process:
+    """The same process, with a ``wait`` that works for a fork too."""
+    node = _nodes.get(process.pid)
+    return node if node == process else process
+
+
 def spawn_node(command: Sequence[str], **options: Any) -> ForkedNode | psutil.Popen:
     """A ``spawn`` for ``ClusterManager``."""
     can_fork = (
         [*command[:2]] == [sys.executable, str(SERVER_SCRIPT)]
-        and _inherited(options["env"]) == _AT_FIRST
+        and _startup_variables(options["env"]) == _AT_FIRST
         and len(os.fsencode(" ".join(command))) < COMMAND_BYTES_MAX
         and Path("/proc/self/stat").exists()
     )
@@ -111,4 +125,6 @@ def spawn_node(command: Sequence[str], **options: Any) -> ForkedNode | psutil.Po
         if name not in _servers:
             _servers[name] = _ForkServer(options["env"])
     server, log = _servers[name], os.path.abspath(options["stdout"].name)
-    return ForkedNode(server, server.call("fork", command, options["env"], os.getcwd(), log))
+    pid = server.call("fork", command, options["env"], os.getcwd(), log)
+    _nodes[pid] = ForkedNode(server, pid)
+    return _nodes[pid]

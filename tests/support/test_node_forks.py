@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from kvstore.manager.manager import SERVER_SCRIPT
-from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
+from tests.support.cluster import SHORT_TIMERS, WAIT_TIMEOUT_S, Cluster
 from tests.support.node_fork_server import OF_ONE_PROCESS
 from tests.support.node_forks import ForkedNode, fork_server_pids
 from tests.support.program import ROOT
@@ -39,7 +39,7 @@ def test_forks_have_their_own_command_line_session_run_id_and_exit_status() -> N
         parents = {process.ppid() for process in processes}
         assert len(parents & fork_server_pids()) == 2  # each hashes strings in its own way
         assert processes[1].cmdline()[1:3] == [str(SERVER_SCRIPT), "--node-id=node2"]
-        forked = cluster.manager._processes.find(cluster.node("node2"))
+        forked = processes[1]
         assert isinstance(forked, ForkedNode)
         before = run_id(cluster, "node2")
 
@@ -48,10 +48,10 @@ def test_forks_have_their_own_command_line_session_run_id_and_exit_status() -> N
         cluster.heal()
         assert run_id(cluster, "node2") != before
 
-        forked = cluster.manager._processes.find(cluster.node("node2"))
+        forked = cluster.process("node2")
         forked.terminate()
-        eventually(lambda: forked.poll() is not None, "it stops")
-        assert forked.poll() == 0
+        assert forked.wait(WAIT_TIMEOUT_S) == 0
+        assert not forked.is_running()
 
 
 def test_node_in_another_environment_is_started_anew(monkeypatch: pytest.MonkeyPatch) -> None:
