@@ -23,14 +23,16 @@ def eventually(
     explain: Callable[[], str] = str,
 ) -> T:
     """The first true value of ``condition``. If there is none in time, fails with ``what``."""
-    deadline = time.monotonic() + within_s
+    began = time.monotonic()
     while True:
         value = condition()
         if value:
             return value
-        if time.monotonic() > deadline:
+        waited_s = time.monotonic() - began
+        if waited_s > within_s:
             raise AssertionError(f"not within {within_s:g} s: {what}\n{explain()}")
-        time.sleep(0.01)
+        # Many conditions ask nodes, and a hundred rounds a second would take most of a core.
+        time.sleep(min(max(0.01, waited_s / 20), 0.05))
 
 
 def in_thread(call: Callable[[], T]) -> Future[T]:
