@@ -367,6 +367,8 @@ def test_monitoring_finds_all_that_was_offered(
 def test_subcommands_that_were_offered_are_there(node: Address) -> None:
     def are_there(what: str) -> bool:
         name, *args = what.split()
+        if name == "ONCE":  # it is for programs, and has no HELP of its own
+            return {*args} <= {*re.findall("[A-Z]+", str(connection.ask("HELP", name)))}
         usages = cast(list[str], connection.ask(name, "HELP"))
         return {*args} <= {usage.split()[0] for usage in usages}
 
