@@ -64,13 +64,14 @@ def _children_processor_s() -> float:
 
 
 def report(path: Path) -> str:
-    """A table of the recorded files, those with the most seconds first."""
+    """A table of the recorded files and the folders of ``tests``, those with the most seconds first."""
     rows: defaultdict[str, list[float]] = defaultdict(lambda: [0.0] * 4)
     for line in path.read_text().splitlines():
         _, seconds, own, children, _, name = line.split("\t", 5)
-        for row in (rows["all"], rows[name.partition("::")[0]]):
+        file = name.partition("::")[0]
+        for group in {"all", "/".join(file.split("/")[:2]), file}:
             for column, value in enumerate((1, seconds, own, children)):
-                row[column] += float(value)
+                rows[group][column] += float(value)
     lines = ["   tests seconds  pytest children"]
     for file, row in sorted(rows.items(), key=lambda each: -each[1][1]):
         lines.append("".join(f"{value:8.0f}" for value in row) + f"  {file}")
