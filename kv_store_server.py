@@ -111,6 +111,7 @@ from raft.transport.listener import PeerListener
 from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import AddressError, AddressNotAvailableError, PortTakenError
 from raft.transport.tls import CertificateError, Certificates
+from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
 
 __all__ = ["KeyValueStore", "NodeInfo", "NodeRole", "ReplicationLog", "TCPServer", "main"]
 
@@ -207,11 +208,12 @@ def _run(settings: Settings) -> int:
 class Server:
     """One node: creates all of its components and wires them together."""
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(self, settings: Settings, clock: Clock = REAL_CLOCK) -> None:
         """Open the directory and the ports, and join or bootstrap a cluster.
 
         Raises one of IN_USE_ERRORS or STARTUP_ERRORS, ConfigError or OSError.
         """
+        self._clock = clock
         check_files(settings)  # first: a node that has joined counts for the majority
         check_address_unchanged(settings)
         self._settings = settings
@@ -250,19 +252,19 @@ class Server:
         if (settings.witness or not identity.cluster_id) and not settings.access_optional:
             self._auth_policy.require()
         # The ports.
-        self._clients = wait_for_host(lambda: TCPServer(settings.host, settings.port))
+        self._clients = wait_for_host(lambda: TCPServer(settings.host, settings.port, clock=clock))
         self._peers = wait_for_host(self._open_peer_port)
         if (path := settings.unix_socket) is not None:
             wait_for_host(lambda: self._clients.open_unix_socket(path))
         self._http: HttpServer | None = None
         if settings.http_port is not None:
-            self._http = wait_for_host(lambda: HttpServer(settings, certificates))
+            self._http = wait_for_host(lambda: HttpServer(settings, certificates, clock))
             self._http.start()
         # The cluster.
         if not identity.cluster_id:
             identity = self._enter_cluster(identity)
             self._reopen_log()
-        machine = StoreMachine(self._state)  # that of a witness stays empty
+        machine = StoreMachine(self._state, clock)  # that of a witness stays empty
         self._had_saved_users = bool(machine.store.system_value(PEER_AUTH_REQUIRED))
         replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
         if reconcile_log(self._disk, replicated.position):
@@ -328,12 +330,16 @@ class Server:
             on_fatal=self._crash,
             own_version=PROGRAM,
             auth=self._auth,
+            clock=self._clock,
         )
 
     def _enter_cluster(self, identity: Identity) -> Identity:
         """Join or bootstrap a cluster. Meanwhile both ports report what this node waits for."""
         bootstrap_listener = UnjoinedNodeListener(
-            joining_member(identity, self._settings), self._admin_client, self._settings
+            joining_member(identity, self._settings),
+            self._admin_client,
+            self._settings,
+            self._clock,
         )
         self._peers.on_admin_request = bootstrap_listener.handle_admin_request
         if self._http is not None:
@@ -395,7 +401,7 @@ class Server:
         if settings.acl_file is None or settings.witness or self._had_saved_users:
             return True
         me = joining_member(self._node.identity, settings)
-        listener = UnjoinedNodeListener(me, self._admin_client, settings)
+        listener = UnjoinedNodeListener(me, self._admin_client, settings, self._clock)
         listener.waits_for = "this node is waiting for the cluster's log, which has the users"
         if self._http is not None:
             self._http.startup_status = lambda: listener.waits_for
@@ -531,7 +537,7 @@ def wait_for_host(attempt: Callable[[], T]) -> T:
     At boot an address or a name may appear arbitrarily late. A port or a directory may be held by a
     process that is about to exit: after IN_USE_TIMEOUT_S the error is raised.
     """
-    until_s = time.monotonic() + IN_USE_TIMEOUT_S
+    deadline = RealDeadline(IN_USE_TIMEOUT_S)
     last_logged = ""
     while True:
         try:
@@ -539,7 +545,7 @@ def wait_for_host(attempt: Callable[[], T]) -> T:
         except AddressNotAvailableError as error:
             text = f"waiting until this host has the address: {error}. If it never will, correct --host"
         except IN_USE_ERRORS as error:
-            if time.monotonic() > until_s:
+            if not deadline.left_s:
                 raise
             text = f"waiting for up to {IN_USE_TIMEOUT_S:g} s: {_with_port_owner(error)}"
         if text != last_logged:

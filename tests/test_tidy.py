@@ -316,6 +316,42 @@ def test_pure_modules_call_nothing_that_touches_the_world() -> None:
     assert not impure
 
 
+# ---- One clock -----------------------------------------------------------------------------------
+
+# The modules of a node that read the machine's monotonic clock themselves.
+READS_REAL_TIME: Final = {
+    "raft.util.clock",  # the default of ``Clock``, and ``RealDeadline``
+    "kvstore.node.child_process",  # runs as a supervisor process, with the standard library alone
+    "kvstore.scripts.runner",  # runs in the script worker, a process without a node
+    "kvstore.scripts.worker_process",  # kills that process once it has used up its processor time
+}
+# Those that name ``REAL_CLOCK``, as the default of a parameter or a field.
+DEFAULTS_TO_REAL_CLOCK: Final = {
+    *("kv_store_server", "raft.replica"),  # the two ways to start a node
+    *("raft.transport.listener", "kvstore.server.listener"),  # released constructors
+    *("raft.apply.file_state", "kvstore.state.state_machine"),  # they load a state without a node
+    "kvstore.state.local.slow_log",  # every store has one, also outside a node
+    "kvstore.node.thread_limit",  # the checks of the host use it before there is a node
+}
+
+
+def _modules_of_a_node_with(pattern: str) -> set[str]:
+    elsewhere = (*TOOLS, "kvstore.client", "kvstore.progress_reports", "test_replication")
+    return {
+        module
+        for module, path in MODULES.items()
+        if not _is_in(module, elsewhere) and re.search(pattern, path.read_text())
+    }
+
+
+def test_node_reads_time_from_its_clock() -> None:
+    """Otherwise a test could only race that timer. See ``raft/util/clock.py``."""
+    reads = r"\btime\.(monotonic|perf_counter|thread_time|clock_gettime)|from time import|\bClock\("
+
+    assert _modules_of_a_node_with(reads) == READS_REAL_TIME
+    assert _modules_of_a_node_with(r"import .*\bREAL_CLOCK\b") == DEFAULTS_TO_REAL_CLOCK
+
+
 # ---- What must not land ------------------------------------------------------------------------
 
 

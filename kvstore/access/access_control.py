@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
@@ -52,6 +51,7 @@ from kvstore.settings.config import Settings
 from kvstore.settings.passwords import DEFAULT_USER, read_passwords
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import USER
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -153,7 +153,7 @@ class AuthThrottle:
     The caller holds a lock.
     """
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         # By host and user, the latest last. Unknown names all count as "", so that invented names
         # can't evict the others.
@@ -173,7 +173,7 @@ class AuthThrottle:
         """
         if not self.delays(source, attempt_hash):
             return 0.0
-        failures, now_s = self._failures[source], self._clock()
+        failures, now_s = self._failures[source], self._clock.now_s()
         pause_s = max(0.0, failures.next_s - now_s)
         if pause_s > AUTH_THROTTLE_WAIT_S_MAX:
             raise WrongPasswordError(
@@ -222,7 +222,7 @@ class AccessControl:
         self._lock = threading.Lock()
         # Parsed users by name, each with its source: the stored text, and the file's hashes.
         self._users: dict[str, tuple[tuple[bytes | None, tuple[str, ...]], User]] = {}
-        self._throttle = AuthThrottle()
+        self._throttle = AuthThrottle(machine.clock)
         self.reload_password_file()
 
     # ---- Users ----
@@ -420,7 +420,10 @@ class AccessControl:
 
     def _add_to_acl_log(self, client: AclClient, reason: str, what: str, user: str) -> bool:
         """Add a denial to ACL LOG; returns False if it repeats a recent one."""
-        now_s, context = time.monotonic(), "toplevel" if client.queue is None else "multi"
+        now_s, context = (
+            self._machine.clock.now_s(),
+            "toplevel" if client.queue is None else "multi",
+        )
         for record in self.denials.copy():  # other threads add to them
             known = record.reason, record.context, record.object, record.user
             if known == (reason, context, what, user) and now_s - record.began_s < DENIAL_REPEATS_S:

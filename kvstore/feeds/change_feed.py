@@ -19,7 +19,6 @@ from __future__ import annotations
 import logging
 import math
 import threading
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Sequence
 from typing import Final
@@ -338,21 +337,25 @@ class ChangeFeed(ApplyObserver):
                     self._notify_watchers(number, changes)
         self._end = end
         has_more = [self._catch_up(watcher) for watcher in [*self._behind]]
-        self._send_progress(math.inf if final_progress else time.monotonic())
+        self._send_progress(math.inf if final_progress else self._machine.clock.now_s())
         if final_progress:
             final_progress.set()
         if any(has_more):
             return 0.0
         if self._behind:
             return LAG_CHECK_S
-        return max(0.0, self._progress_due[0][0] - time.monotonic()) if self._progress_due else None
+        return (
+            max(0.0, self._progress_due[0][0] - self._machine.clock.now_s())
+            if self._progress_due
+            else None
+        )
 
     def _update_index_locked(self, watcher: Watcher) -> None:
         index = self._index[watcher.database]
         if not watcher.is_closed:
             index.add(watcher, watcher.patterns)
             self._watchers[watcher] = self._behind[watcher] = None
-            self._progress_due.append((time.monotonic() + PROGRESS_INTERVAL_S, watcher))
+            self._progress_due.append((self._machine.clock.now_s() + PROGRESS_INTERVAL_S, watcher))
         elif watcher in self._watchers:
             index.discard(watcher, watcher.patterns)
             del self._watchers[watcher]
@@ -428,7 +431,7 @@ class ChangeFeed(ApplyObserver):
 
     def _send_progress(self, due_s: float) -> None:
         """Send the progress notifications that are due by ``due_s``."""
-        next_s = time.monotonic() + PROGRESS_INTERVAL_S
+        next_s = self._machine.clock.now_s() + PROGRESS_INTERVAL_S
         messages: dict[MessageFormat, bytes] = {}
         for _ in range(len(self._progress_due)):
             if self._progress_due[0][0] > due_s:

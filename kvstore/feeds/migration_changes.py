@@ -6,7 +6,6 @@ another has the changes too. No cleanup is needed: a node that is no longer poll
 
 from __future__ import annotations
 
-import time
 from collections import OrderedDict
 from collections.abc import Iterable
 from itertools import chain
@@ -44,7 +43,7 @@ class ChangedKeys(ApplyObserver):
 
     def changed_after(self, revision: int) -> KeyChanges:
         """Return the keys changed or deleted after this revision."""
-        self._last_poll_s = time.monotonic()
+        self._last_poll_s = self._machine.clock.now_s()
         with self._machine.lock:
             store = self._machine.store
             if not self._is_tracking:
@@ -99,4 +98,4 @@ class ChangedKeys(ApplyObserver):
                     self._set_tracking(is_tracking=False)
 
     def _is_polled(self) -> bool:
-        return time.monotonic() - self._last_poll_s <= IDLE_TIMEOUT_S
+        return self._machine.clock.now_s() - self._last_poll_s <= IDLE_TIMEOUT_S

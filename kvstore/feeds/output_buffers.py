@@ -18,7 +18,6 @@ import select
 import socket
 import sys
 import threading
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -28,6 +27,7 @@ from typing import Final, NamedTuple, Protocol
 from kvstore.client_sockets import send_nonblocking_without_gil
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, reply_size_bytes
 from raft.transport.sockets import SocketReader, send_nonblocking, shutdown_socket
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -152,12 +152,12 @@ class ReplySender:
 
     def __init__(
         self,
+        clock: Clock,
         bytes_max: int = REPLIES_WAITING_BYTES_MAX,
-        clock: Callable[[], float] = time.monotonic,
         traffic: Traffic | None = None,
     ) -> None:
         self._bytes_max = bytes_max
-        self._clock = clock
+        self.clock = clock
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
         self._waiting: set[_PendingSend] = set()
@@ -186,7 +186,7 @@ class ReplySender:
             return
         buffers = replies if isinstance(replies, ChunkedBytes) else (replies,)
         size_bytes = reply_size_bytes(replies)
-        waiting = _PendingSend(buffers, disconnect, self._clock())
+        waiting = _PendingSend(buffers, disconnect, self.clock.now_s())
         with self._lock:
             self._waiting.add(waiting)
             self._bytes += size_bytes
@@ -194,7 +194,7 @@ class ReplySender:
             for chunk in rechunk(buffers):
                 sock.sendall(chunk)
                 self.traffic.sent.record(len(chunk))
-                waiting.progress_s = self._clock()
+                waiting.progress_s = self.clock.now_s()
         finally:
             with self._lock:
                 self._waiting.discard(waiting)
@@ -212,7 +212,7 @@ class ReplySender:
             {id(buffer): len(buffer) for w in waiting for buffer in w.buffers}.values()
         )
         for slowest in waiting:
-            if held_bytes <= self._bytes_max or slowest.progress_s > self._clock() - IDLE_S:
+            if held_bytes <= self._bytes_max or slowest.progress_s > self.clock.now_s() - IDLE_S:
                 break
             for buffer in slowest.buffers:
                 sharers[id(buffer)] -= 1
@@ -266,14 +266,14 @@ class DuplexSocket:
     def sendall(self, data: bytes | memoryview, /) -> None:
         """Raises OSError, such as BlockingIOError if the client neither reads nor sends."""
         with memoryview(data) as view:
-            at, progress_s = 0, time.monotonic()
+            at, progress_s = 0, self._replies.clock.now_s()
             while at < len(view):
                 try:
                     at += send_nonblocking_without_gil(self._sock, view[at:])
                 except BlockingIOError:
                     if self._poll():
-                        progress_s = time.monotonic()
-                    elif time.monotonic() > progress_s + self._stall_s:
+                        progress_s = self._replies.clock.now_s()
+                    elif self._replies.clock.now_s() > progress_s + self._stall_s:
                         raise
 
     def _poll(self) -> bool:
@@ -335,7 +335,6 @@ class OutputBuffer:
         sock: socket.socket,
         replies: ReplySender,
         limit: Callable[[], BufferLimit | None] = lambda: None,
-        clock: Callable[[], float] = time.monotonic,
         address: str = "",
     ) -> None:
         """``limit`` returns the client's current limit, or None for the default. It must not block."""
@@ -343,7 +342,6 @@ class OutputBuffer:
         self._replies = replies
         self._limit = limit
         self._address = address  # of the client, for the log
-        self._clock = clock
         # Guards the fields below, and every use of the socket except by ``output-drain``.
         self._lock = threading.Lock()
         self._progress = threading.Condition(self._lock)
@@ -376,9 +374,9 @@ class OutputBuffer:
         if not 0 < limit.soft_bytes < self._waiting_bytes:
             self._over_soft_limit_since_s = None
         elif self._over_soft_limit_since_s is None:
-            self._over_soft_limit_since_s = self._clock()
+            self._over_soft_limit_since_s = self._replies.clock.now_s()
         else:
-            is_over |= self._clock() - self._over_soft_limit_since_s > limit.soft_s
+            is_over |= self._replies.clock.now_s() - self._over_soft_limit_since_s > limit.soft_s
         if is_over and not self._is_closed:
             log.warning(
                 "a subscriber that does not read is cut off: %d bytes of messages wait%s, more than %s allows",

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 import secrets
-import time
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from operator import itemgetter
@@ -170,7 +169,7 @@ def _dry_run(client: Client, argv: Argv) -> Reply:
 
 def _local_denials(service: Service, args: Argv) -> Sequence[bytes]:
     """Return this node's newest ACL denials, up to the given count, encoded for ``_acl_log``."""
-    now_s = time.monotonic()
+    now_s = service.clock.now_s()
     newest = list(service.access.denials)[::-1][: int(args[0])]
     return [
         encode_argvs(

@@ -12,7 +12,6 @@ from __future__ import annotations
 import json
 import logging
 import struct
-import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from threading import Semaphore
@@ -148,7 +147,7 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
             status,
             service.store,
             service.settings,
-            service.statistics.started_s,
+            service.statistics.uptime_s,
             service.alarms.texts(),
             service.restorable_since_ms,
             service.runtime_config.effective_overrides(),
@@ -158,18 +157,18 @@ def _service_status_fields(service: Service, status: NodeStatus) -> dict[str, ob
 
 
 def unjoined_fields(
-    identity: Identity, waits_for: str, settings: Settings, started_s: float
+    identity: Identity, waits_for: str, settings: Settings, uptime_s: float
 ) -> dict[str, object]:
     """Return the STATUS and CLUSTER fields of a node that has not joined a cluster yet."""
     status = NodeStatus(identity, waits_for, is_witness=settings.witness)
-    return _status_fields(status, KeyValueStore(), settings, started_s) | {"members": []}
+    return _status_fields(status, KeyValueStore(), settings, uptime_s) | {"members": []}
 
 
 def _status_fields(
     status: NodeStatus,
     store: KeyValueStore,
     settings: Settings,
-    started_s: float,
+    uptime_s: float,
     alarms: Iterable[str] = (),
     restorable_since_ms: int | None = None,
     config_set: Mapping[str, str] | None = None,
@@ -227,7 +226,7 @@ def _status_fields(
         "restorable_since_ms": restorable_since_ms,
         "backup": None if backup is None else backup.status_fields(),
         "config_set": config_set or {},  # cluster-wide settings
-        "uptime_seconds": round(time.monotonic() - started_s, 1),
+        "uptime_seconds": round(uptime_s, 1),
         "version": PROGRAM.version,
     }
 

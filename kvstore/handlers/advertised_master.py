@@ -13,7 +13,6 @@ older version, the master is the leader.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
@@ -80,9 +79,9 @@ def advertised_status(service: Service) -> NodeStatus:
 def await_advertised_status(service: Service) -> NodeStatus:
     """Like ``advertised_status``, but wait up to CHANGE_S for a successor if the master has just died."""
     status = advertised_status(service)
-    until_s = time.monotonic() + CHANGE_S
+    until_s = service.clock.now_s() + CHANGE_S
     if status.leader is not None:
-        while not _has_live_master(service, status) and time.monotonic() < until_s:
+        while not _has_live_master(service, status) and service.clock.now_s() < until_s:
             time.sleep(0.01)
             status = advertised_status(service)
     return status
@@ -100,9 +99,8 @@ def _has_live_master(service: Service, status: NodeStatus) -> bool:
 class MasterAdvertiser:
     """Decides when the leader should advertise itself as master."""
 
-    def __init__(self, service: Service, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, service: Service) -> None:
         self._service = service
-        self._clock = clock
         # Since when the advertised master is unreachable.
         self._missing_since_s: float | None = None
 
@@ -129,7 +127,7 @@ class MasterAdvertiser:
         if advertised.link == "up":
             self._missing_since_s = None
             return False
-        now_s = self._clock()
+        now_s = self._service.clock.now_s()
         if self._missing_since_s is None:
             self._missing_since_s = now_s
         is_alive = self._service.node.peers.is_alive(advertised.member.member_id)

@@ -204,7 +204,7 @@ def _client_max_age_filter(text: bytes) -> Filter:
         raise BadRequestError("maxage is not an integer or out of range") from None
     if seconds <= 0:
         raise BadRequestError("maxage should be greater than 0")
-    return lambda client: time.monotonic() - client.began_s >= seconds
+    return lambda client: client.service.clock.now_s() - client.began_s >= seconds
 
 
 _FILTERS: Final[Mapping[bytes, Callable[[bytes], Filter]]] = {

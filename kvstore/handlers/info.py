@@ -180,7 +180,7 @@ def _master_link_fields(
 
 def _attached_replicas(service: Service) -> dict[str, object]:
     """Return the fields about this node's Redis replicas, as opposed to cluster members."""
-    replicas, now_s = service.redis_replicas, time.monotonic()
+    replicas, now_s = service.redis_replicas, service.clock.now_s()
     attached, stream = replicas.attached, replicas.stream
     kept_bytes = 0 if stream is None else stream.backlog_bytes
     fields: dict[str, object] = {
@@ -314,7 +314,7 @@ def info_text(service: Service, argv: Argv) -> Reply:
 
 
 def _server_section(service: Service) -> Section:
-    uptime_s = int(time.monotonic() - service.statistics.started_s)
+    uptime_s = int(service.statistics.uptime_s)
     return {
         "redis_version": REDIS_VERSION,
         "kvstore_version": PROGRAM.version,

@@ -161,9 +161,9 @@ def _stop_writes(client: Client, argv: Argv) -> Reply:
 
 def _await_pop_acks(service: Service) -> None:
     """Wait until no element can be requeued. Raises BusyError on timeout."""
-    until_s = time.monotonic() + POP_ACK_WAIT_S
+    until_s = service.clock.now_s() + POP_ACK_WAIT_S
     while service.store.deliveries:
-        if time.monotonic() > until_s:
+        if service.clock.now_s() > until_s:
             _end_write_pause(service)
             raise BusyError("a client has yet to read an element that it has taken; try again")
         time.sleep(0.005)

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import math
 import secrets
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Final, NamedTuple
@@ -118,7 +117,7 @@ def _describe_connection(service: Service, text: bytes) -> Reply:
         return []
     activity = found.activity
     pushed_s = activity.pushed_s
-    push_age_ms = -1 if pushed_s is None else math.ceil((time.monotonic() - pushed_s) * 1000)
+    push_age_ms = -1 if pushed_s is None else math.ceil((service.clock.now_s() - pushed_s) * 1000)
     # In this order, a reply that is produced meanwhile shows in one of the two.
     return [int(activity.is_executing()), activity.received_bytes, activity.sent_bytes, push_age_ms]
 

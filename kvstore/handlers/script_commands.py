@@ -45,7 +45,13 @@ def run_in_worker(
     who = client.socket.address, client.name
     writes = [(NO_ENVELOPE, argv) for argv in commands]
     request = ScriptRequest(
-        writes, client.user, client.protocol, {}, lambda *end: done.put(end), *who
+        writes,
+        client.user,
+        client.protocol,
+        {},
+        lambda *end: done.put(end),
+        *who,
+        began_s=client.service.clock.now_s(),
     )
     (submit or client.service.run_scripts)([request])
     outcome, last_index = done.get()

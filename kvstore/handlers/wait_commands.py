@@ -61,7 +61,7 @@ def _wait_for_counts(
         return count()
     # In Redis 0 means no timeout; here it means an hour. As in Redis, the wait ends when the client
     # disconnects, so that abandoned threads don't pile up.
-    deadline_s = time.monotonic() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
+    deadline_s = client.service.clock.now_s() + (timeout_ms / 1000 if timeout_ms else WAIT_S_MAX)
     client.unblocked_with, client.blocked_by = "", "WAIT"
     client.update_blocked_index()
     try:
@@ -71,7 +71,9 @@ def _wait_for_counts(
             if client.unblocked_with == "ERROR":
                 raise UnblockedError(UNBLOCKED)
             is_enough = all(got >= needed for got, needed in zip(counts, wanted, strict=True))
-            is_over = client.unblocked_with == "TIMEOUT" or time.monotonic() >= deadline_s
+            is_over = (
+                client.unblocked_with == "TIMEOUT" or client.service.clock.now_s() >= deadline_s
+            )
             if is_enough or is_over or client.socket.is_read_closed():
                 return counts
             time.sleep(pause_s)

@@ -16,7 +16,6 @@ import logging
 import re
 import shutil
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -76,7 +75,7 @@ class BackupCommand:
             return
         if backup is None or backup.name == self.last_copied():
             self._failure = ""  # another node has taken over
-        elif backup != self._failed or time.monotonic() >= self._retry_s:
+        elif backup != self._failed or self._service.clock.now_s() >= self._retry_s:
             self.in_use = backup
             try:
                 threading.Thread(
@@ -121,5 +120,5 @@ class BackupCommand:
 
     def _finish(self, backup: Path, failure: str) -> None:
         self._failure, self._failed = failure, backup if failure else None
-        self._retry_s = time.monotonic() + RETRY_S
+        self._retry_s = self._service.clock.now_s() + RETRY_S
         self.in_use = None

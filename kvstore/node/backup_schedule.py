@@ -94,7 +94,7 @@ class BackupSchedule:
     def _run(self) -> None:
         self.update_state()
         while not self._stopping.wait(POLL_INTERVAL_S):
-            if time.monotonic() - self._failed_s >= RETRY_S:
+            if self._service.clock.now_s() - self._failed_s >= RETRY_S:
                 self.back_up_if_due()
                 # If the backups can't be reached, ``back_up_if_due`` has reported it.
                 with suppress(OSError):
@@ -110,7 +110,7 @@ class BackupSchedule:
                 path = self.make_backup()
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
         except (OSError, StateDbError) as error:
-            self._failed_s = time.monotonic()
+            self._failed_s = self._service.clock.now_s()
             text = f"no backup could be made: {error}"
             self._service.alarms.set_alarm("backups", text, logging.ERROR)
         else:
@@ -121,7 +121,7 @@ class BackupSchedule:
         if not self._settings.backup_command:
             return
         # Its maker copies a new backup even after a failover: no other node may have the file.
-        is_maker = time.monotonic() - self._made_s < self._settings.backup_every_s
+        is_maker = self._service.clock.now_s() - self._made_s < self._settings.backup_every_s
         is_responsible = is_maker or is_backup_node(self._service.node.status())
         with suppress(OSError):  # the backup's age shows a folder that stays out of reach
             self._command.run_if_due(self._newest_backup() if is_responsible else None)
@@ -163,7 +163,7 @@ class BackupSchedule:
         """Whether the newest backup is old enough. Another node may have made it."""
         every_s, now_s = self._settings.backup_every_s, time.time()
         # The clock of a folder on another machine may be ahead, even by more than that.
-        if time.monotonic() - self._made_s < every_s:
+        if self._service.clock.now_s() - self._made_s < every_s:
             return False
         return all(abs(now_s - path.stat().st_mtime) >= every_s for path in self._list_backups())
 
@@ -205,7 +205,7 @@ class BackupSchedule:
         finally:
             reader.close()
             draft.unlink(missing_ok=True)
-        self._made_s = time.monotonic()
+        self._made_s = self._service.clock.now_s()
         others = sorted((each for each in self._list_backups() if each != path), key=_last_index)
         for old in others[: max(0, len(others) + 1 - self._settings.backup_keep)]:
             if old != self._command.in_use:  # which goes with the next backup

@@ -57,6 +57,7 @@ from raft.transport.admin_requests import LegacyPeerError, send_admin_request
 from raft.transport.frames import FrameError
 from raft.transport.peer_auth import PeerAuth, PeerAuthError
 from raft.transport.sockets import LISTEN_BACKLOG
+from raft.util.clock import Clock
 from raft.util.json_input import parse_json
 
 log = logging.getLogger(__name__)
@@ -239,12 +240,15 @@ def reason_not_to_bootstrap(
 class UnjoinedNodeListener:
     """Answers on the client port while the node belongs to no cluster."""
 
-    def __init__(self, me: Member, admin_client: AdminClient, settings: Settings) -> None:
+    def __init__(
+        self, me: Member, admin_client: AdminClient, settings: Settings, clock: Clock
+    ) -> None:
+        self._clock = clock
         self.me = me
         self.admin_client = admin_client
         self._address = (me.host, me.port)
         self.settings = settings
-        self._began_s = time.monotonic()
+        self._began_s = clock.now_s()
         self._closing = False
         self._thread: threading.Thread | None = None
         self.waits_for = "this node is looking for a cluster"
@@ -370,7 +374,7 @@ class UnjoinedNodeListener:
         if args in ([b"STATUS"], [b"CLUSTER"]):
             identity = Identity("", self.me.member_id, self.me.node_id)
             fields = admin_commands.unjoined_fields(
-                identity, self.waits_for, self.settings, self._began_s
+                identity, self.waits_for, self.settings, self._clock.now_s() - self._began_s
             )
             if protocol == "lines":
                 return encode_line(fields)

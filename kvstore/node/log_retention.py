@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import logging
 import shutil
-import time
 from collections.abc import Sequence
 from typing import Final
 
@@ -62,7 +61,7 @@ class LogRetention:
 
     def cron(self) -> None:
         """Periodically delete the oldest segments if space is low. Problems show in STATUS."""
-        now_s = time.monotonic()
+        now_s = self._service.clock.now_s()
         if now_s < self._next_s:
             return
         self._next_s = now_s + INTERVAL_S

@@ -14,11 +14,11 @@ import os
 import resource
 import sys
 import threading
-import time
 from pathlib import Path
 from typing import Final
 
 from kvstore import cgroups
+from raft.util.clock import REAL_CLOCK, Clock
 
 RESERVE_MAX: Final = 128
 RESERVE_SHARE: Final = 1 / 4  # of a small limit
@@ -34,8 +34,12 @@ class TaskLimit:
     """The task limits of this process: ``pids.max`` of its cgroups, and RLIMIT_NPROC."""
 
     def __init__(
-        self, membership: Path = cgroups.MEMBERSHIP, mount_point: Path = cgroups.MOUNT_POINT
+        self,
+        membership: Path = cgroups.MEMBERSHIP,
+        mount_point: Path = cgroups.MOUNT_POINT,
+        clock: Clock = REAL_CLOCK,
     ) -> None:
+        self._clock = clock
         self._membership, self._mount_point = membership, mount_point
         # Each limit, with the file that counts against it. None stands for this process's own threads.
         self._limits: list[tuple[int, Path | None]] = []
@@ -56,9 +60,9 @@ class TaskLimit:
         return True
 
     def _current_limits(self) -> list[tuple[int, Path | None]]:
-        if time.monotonic() >= self._read_s + REFRESH_S:
+        if self._clock.now_s() >= self._read_s + REFRESH_S:
             self._limits = self._read_limits()
-            self._read_s = time.monotonic()
+            self._read_s = self._clock.now_s()
         return self._limits
 
     def _read_limits(self) -> list[tuple[int, Path | None]]:

@@ -81,7 +81,7 @@ class HealthChecks:
         self._next_certificate_check_s = 0.0  # the next time (monotonic)
         # When this was last so (monotonic):
         self._asked_for_clusters_s = -OTHER_CLUSTERS_INTERVAL_S
-        self._heard_s = time.monotonic()  # the node was a member, and heard of a leader
+        self._heard_s = self._service.clock.now_s()  # the node was a member, and heard of a leader
         self._unremoved_s = self._heard_s  # no leader said that the node was removed
 
     def stop(self) -> None:
@@ -165,9 +165,9 @@ class HealthChecks:
 
     def _check_certificate(self) -> None:
         certificates = self._service.certificates
-        if certificates is None or time.monotonic() < self._next_certificate_check_s:
+        if certificates is None or self._service.clock.now_s() < self._next_certificate_check_s:
             return
-        self._next_certificate_check_s = time.monotonic() + CERTIFICATE_INTERVAL_S
+        self._next_certificate_check_s = self._service.clock.now_s() + CERTIFICATE_INTERVAL_S
         alarm = certificates.alarm(time.time())
         self._service.alarms.set_alarm("certificate", alarm, logging.ERROR)
 
@@ -185,7 +185,7 @@ class HealthChecks:
             # It was added, but has not heard from any member since. At first that is no cause for
             # alarm.
             alarm = self._report_address(here)
-            if not alarm and time.monotonic() - self._heard_s > FIRST_CONTACT_S:
+            if not alarm and self._service.clock.now_s() - self._heard_s > FIRST_CONTACT_S:
                 alarm = (
                     "it has joined the cluster, but has not received anything from the primary yet"
                 )
@@ -242,9 +242,9 @@ class HealthChecks:
 
     def _check_for_other_clusters(self) -> None:
         """Detect a second cluster that was bootstrapped by mistake: they must not both take writes."""
-        if time.monotonic() - self._asked_for_clusters_s < OTHER_CLUSTERS_INTERVAL_S:
+        if self._service.clock.now_s() - self._asked_for_clusters_s < OTHER_CLUSTERS_INTERVAL_S:
             return
-        self._asked_for_clusters_s = time.monotonic()
+        self._asked_for_clusters_s = self._service.clock.now_s()
         identity = self._node.identity
         members = {
             (member.host, member.port)
@@ -281,19 +281,22 @@ class HealthChecks:
         # A removed node that starts from a later state hears a leader now and then, but is no
         # member.
         if self._node.has_leader and me is not None:
-            self._heard_s = self._unremoved_s = time.monotonic()
+            self._heard_s = self._unremoved_s = self._service.clock.now_s()
         timeout_s = self._settings.election_timeout_max_s
-        silent_s = time.monotonic() - self._heard_s
+        silent_s = self._service.clock.now_s() - self._heard_s
         # An election may have to be repeated. Other requests wait for two of these times as well.
         is_cut_off = silent_s > 2 * timeout_s
         if silent_s > timeout_s:
             self._discover_moved_members()
             self._service.disconnect_waiting_clients(is_sure=is_cut_off)
         if not is_cut_off or not self._primary_reports_removal():
-            self._unremoved_s = time.monotonic()
+            self._unremoved_s = self._service.clock.now_s()
         # Wait for a while: the leader that says so may be about to lose the leadership, and with it
         # the entry that removes this node.
-        if self._node.driver.core.is_removed or time.monotonic() - self._unremoved_s > timeout_s:
+        if (
+            self._node.driver.core.is_removed
+            or self._service.clock.now_s() - self._unremoved_s > timeout_s
+        ):
             log.error(
                 "this node was removed from the cluster, so it stops. To let it join again, move its "
                 "data directory away first"

@@ -28,7 +28,6 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
@@ -246,7 +245,7 @@ class ScriptScheduler:
                     return self._merge_speculative_runs()
                 if self._reruns:
                     return self._reruns.popleft()
-                pause_s = self._slow_from_s - time.monotonic() if self._slow else None
+                pause_s = self._slow_from_s - self._node.clock.now_s() if self._slow else None
                 if pause_s is not None and pause_s <= 0:
                     return [self._slow.popleft()]
                 if self._queue:
@@ -287,7 +286,9 @@ class ScriptScheduler:
     def _rerun_batch(self, batch: ScriptBatch) -> None:
         """Requeue a batch after a conflict, with a longer gate timeout."""
         for request in batch.requests:
-            request.gate_timeout_s = max(GATE_TIMEOUT_S, 2 * (time.monotonic() - batch.began_s))
+            request.gate_timeout_s = max(
+                GATE_TIMEOUT_S, 2 * (self._node.clock.now_s() - batch.began_s)
+            )
         waiting = self._machine.store.forwarded_scripts
         # Deduplicate, and drop forwarded requests that an earlier primary has completed.
         due = {
@@ -329,7 +330,7 @@ class ScriptScheduler:
         except Exception as error:  # noqa: BLE001  # see rule 6
             _fail_requests(requests, error if isinstance(error, KVError) else internal_error(error))
             return
-        began_s = time.monotonic()
+        began_s = self._node.clock.now_s()
         self._was_preempted = False
         try:
             self.gate.close()
@@ -352,7 +353,7 @@ class ScriptScheduler:
             self._after_batch(batch)
         finally:
             if requests[0].is_slow:
-                self._slow_from_s = 2 * time.monotonic() - began_s
+                self._slow_from_s = 2 * self._node.clock.now_s() - began_s
             self.gate.open()
 
     def _execute_speculation(self, speculation: SpeculativeRun) -> None:
@@ -525,7 +526,10 @@ class ScriptScheduler:
         """Start a batch at the store's current revision. The caller holds the store lock."""
         store = self._machine.store
         batch = ScriptBatch(
-            requests, ReadVersion(store.revision, max(now_ms, store.last_stamp_ms)), term
+            requests,
+            ReadVersion(store.revision, max(now_ms, store.last_stamp_ms)),
+            term,
+            self._node.clock.now_s(),
         )
         return batch, *self._cache_sync.rows_to_send(declared_keys)
 
@@ -546,7 +550,7 @@ class ScriptScheduler:
             self._is_busy = True
             index, step = locate_step(batch.requests, worker.step)
             self._current_step = batch.requests[index].step_commands(step), script_s
-        if time.monotonic() - batch.began_s > max(
+        if self._node.clock.now_s() - batch.began_s > max(
             request.gate_timeout_s for request in batch.requests
         ):
             self.gate.open()
@@ -666,7 +670,7 @@ class ScriptScheduler:
         for argv in chain(*batch.messages):
             self._publish(argv)
         self._observer.record_calls(batch.calls)
-        now_s = time.monotonic()
+        now_s = self._node.clock.now_s()
         for number, request in enumerate(batch.requests):
             if not request.name:  # a forwarded request is recorded by its own node
                 if number in batch.calls.monitored:

@@ -7,7 +7,6 @@ decides when a batch runs, and commits its writes.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
@@ -43,10 +42,11 @@ class ScriptBatch:
         requests: Sequence[ScriptRequest],
         read_version: ReadVersion,
         term: int,
+        began_s: float,
     ) -> None:
         self.requests = requests
         self.remaining: Sequence[ScriptRequest] = ()  # requests that there was no time for
-        self.began_s = time.monotonic()
+        self.began_s = began_s
         self.read_version = read_version
         self.term = term  # the term when the scripts started
         self.settled = threading.Event()  # set when its entry is applied, or has failed

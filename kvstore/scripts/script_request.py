@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
 from typing import Final
@@ -54,6 +53,7 @@ class ScriptRequest:
         address: str,
         client_name: bytes,
         *,
+        began_s: float,
         steps: Sequence[int] = (),
         name: bytes = b"",
         wants_argv: bool = False,
@@ -81,7 +81,7 @@ class ScriptRequest:
         self.wants_argv = wants_argv
         self.touches = touches
         self.has_blocked_clients = has_blocked_clients
-        self.began_s = time.monotonic()
+        self.began_s = began_s
         self.gate_timeout_s = GATE_TIMEOUT_S
         self.is_slow = False  # it has exceeded SHORT_SCRIPT_S
 

@@ -20,7 +20,6 @@ they go to the primary.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
@@ -130,7 +129,7 @@ class SpeculativeRunner:
         names = self._scripts_called_by(request)
         if names is None:
             return False
-        now_s = time.monotonic()
+        now_s = self._node.clock.now_s()
         with self._lock:
             if self._is_starting or now_s < self._disabled_until_s:
                 return False
@@ -207,7 +206,7 @@ class SpeculativeRunner:
         with self._lock:
             self._is_ready, self._is_starting = batch is not None, False
             if speculation.has_failed:
-                self._disabled_until_s = time.monotonic() + FORWARD_DIRECTLY_S
+                self._disabled_until_s = self._node.clock.now_s() + FORWARD_DIRECTLY_S
         speculation.tries_count += 1
         if not requests:
             return
@@ -254,13 +253,13 @@ class SpeculativeRunner:
             with self._lock:
                 if len(self._forward_until_s) >= FORWARD_DIRECTLY_MAX:
                     self._forward_until_s.clear()
-                self._forward_until_s[names] = time.monotonic() + FORWARD_DIRECTLY_S
+                self._forward_until_s[names] = self._node.clock.now_s() + FORWARD_DIRECTLY_S
 
     def _send_replies(self, batch: ScriptBatch, last_index: int) -> None:
         batch.log_slow_steps(self._slow_log)
         self._observer.record_calls(batch.calls)
         self._observer.feed_monitors(chain.from_iterable(batch.calls.monitored.values()))
-        now_s = time.monotonic()
+        now_s = self._node.clock.now_s()
         for request, replies in zip(batch.requests, batch.replies, strict=True):
             self._observer.record_latency(
                 now_s - request.began_s, len(replies or ()), has_written=False

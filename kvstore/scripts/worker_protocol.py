@@ -52,16 +52,15 @@ the batch.
 
 from __future__ import annotations
 
-import math
 import socket
 import struct
-import time
 from collections.abc import Sequence
 from typing import Final
 
 from kvstore.protocol.replies import Argv
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from raft.transport.sockets import send_nonblocking
+from raft.util.clock import RealDeadline
 
 _LENGTH: Final = struct.Struct(">Q")
 _RECEIVE_BYTES: Final = 256 * 1024
@@ -106,7 +105,7 @@ class WorkerPipe:
         """Return the next message and its timestamp. Raises PipeError, or TimeoutError (resumable)."""
         received = self._received
         self._set_timeout(timeout_s)
-        until_s = math.inf if timeout_s is None else time.monotonic() + timeout_s
+        deadline = None if timeout_s is None else RealDeadline(timeout_s)
         while True:
             if len(received) >= _LENGTH.size:
                 (length,) = _LENGTH.unpack_from(received)
@@ -124,7 +123,7 @@ class WorkerPipe:
             if not data:
                 raise PipeError("the other side closed the connection")
             received += data
-            if time.monotonic() > until_s:  # the message is trickling in
+            if deadline and not deadline.left_s:  # the message is trickling in
                 raise TimeoutError
         message = bytes(memoryview(received)[_LENGTH.size : end])
         received.clear()

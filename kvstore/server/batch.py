@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import time
 from bisect import bisect_right
 from collections.abc import Sequence
 from functools import partial
@@ -141,7 +140,7 @@ class Batch:
         connection.items = items[end:]
         connection.transition("begin_batch")
         if request.kind == "wait":
-            Attempt([request], partial(_answer, time.monotonic())).start()
+            Attempt([request], partial(_answer, self._service.clock.now_s())).start()
         elif request.kind == "read":
             self._add_read(request)
         elif request.kind == "write":
@@ -190,7 +189,7 @@ class Batch:
             self._leader_changes = self._service.node.driver.leader_changes
             for ack_before_apply in [*self._writes]:
                 self._requeue_writes(self._writes.pop(ack_before_apply))
-        now_s = time.monotonic()
+        now_s = self._service.clock.now_s()
         for forward_to_leader in [*self._reads]:
             if now_s < self._reads_in_flight.get(forward_to_leader, -math.inf) + LATE_S:
                 continue
@@ -306,7 +305,7 @@ def _answer(began_s: float, requests: Sequence[Request], last_index: int) -> Non
     answered, done = [], []
     for request in requests:
         if request.failure is not None:
-            request.error = final_error(request, time.monotonic() - began_s)
+            request.error = final_error(request, service.clock.now_s() - began_s)
             if request.error is None:
                 _return_to_client_thread(request)
                 continue

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final
+
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -48,7 +49,7 @@ class ClientThread:
 class ClientThreadPool:
     """Hands out client threads, and keeps released ones briefly. Any thread."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._lock = threading.Lock()  # guards the next two
         self._idle: deque[tuple[float, ClientThread]] = deque()  # since when; the latest last
@@ -75,12 +76,12 @@ class ClientThreadPool:
             if self._is_closed:
                 released.stop()
             else:
-                self._idle.append((self._clock(), released))
+                self._idle.append((self._clock.now_s(), released))
 
     def cron(self) -> None:
         """Stop the threads that have been idle for IDLE_S_MAX. Called periodically."""
         with self._lock:
-            while self._idle and self._idle[0][0] + IDLE_S_MAX <= self._clock():
+            while self._idle and self._idle[0][0] + IDLE_S_MAX <= self._clock.now_s():
                 self._idle.popleft()[1].stop()
 
     def close(self) -> None:

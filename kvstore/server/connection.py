@@ -23,7 +23,6 @@ import logging
 import socket
 import struct
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -68,6 +67,7 @@ from kvstore.service.service import Service
 from kvstore.state.store import Result
 from raft.transport.sockets import SocketReader, configure_socket, send_nonblocking, shutdown_socket
 from raft.transport.tls import TlsSocket
+from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
 
@@ -413,7 +413,7 @@ class Connection:
             record_arrival(self.client, commands)
         else:
             # Part of a request counts as activity. First: see ``disconnect_if_stalled``.
-            self.client.last_request.at_s = time.monotonic()
+            self.client.last_request.at_s = self._service.clock.now_s()
             self._feed_parser(data)
             if self._may_await_rest and self._try_reserve(len(data)):
                 return True
@@ -494,7 +494,11 @@ class Connection:
     def _wake_thread(self) -> None:
         # Here, and not on the thread: an INFO that arrives later must find it.
         pending = self._service.runtime_config.pending_config_sets
-        config_set = PendingConfigSet(pending) if self._executes_config_set_next else None
+        config_set = (
+            PendingConfigSet(pending, self._service.clock)
+            if self._executes_config_set_next
+            else None
+        )
         self._thread.submit(partial(self._serve, config_set))
 
     @property
@@ -607,8 +611,8 @@ def lingering_close(sock: socket.socket) -> None:
         return  # the client has reset the connection: ENOTCONN, which is no ConnectionError
     _set_socket_timeout(sock, socket.SO_RCVTIMEO, 1)
     # A client that is still sending an oversized request reads the reply only afterwards.
-    until_s = time.monotonic() + LINGER_S
-    while time.monotonic() < until_s and sock.recv(RECEIVE_BYTES):
+    deadline = RealDeadline(LINGER_S)
+    while deadline.left_s and sock.recv(RECEIVE_BYTES):
         pass
 
 

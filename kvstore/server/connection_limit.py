@@ -24,6 +24,7 @@ from kvstore.service.client import Client
 from kvstore.settings.fd_limit import is_reserved_fd
 from raft.transport.sockets import LISTEN_BACKLOG, bind, shutdown_socket
 from raft.transport.tls import TlsSocket
+from raft.util.clock import Clock
 from raft.util.libc import IS_LINUX
 
 log = logging.getLogger(__name__)
@@ -89,13 +90,14 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
     request_queue_size = LISTEN_BACKLOG
     task_reserve_share = 1.0  # the share of the thread reserve that its connections leave free
 
-    def __init__(self, host: str, port: int) -> None:
+    def __init__(self, host: str, port: int, clock: Clock) -> None:
         """Bind the address. Raises AddressError."""
+        self.clock = clock
         bound = bind(host, port)
         super().__init__((host, port), socketserver.BaseRequestHandler, bind_and_activate=False)
         self.socket.close()  # socketserver's own socket is IPv4 only
         self.socket = bound
-        self._task_limit = TaskLimit()
+        self._task_limit = TaskLimit(clock=clock)
         self._warned_s = -math.inf  # when a lack of files or threads was last logged
         # Guards the following fields, and is notified when a slot is freed.
         self._slot_freed = threading.Condition()
@@ -136,8 +138,8 @@ class LimitedTCPServer(socketserver.ThreadingTCPServer):
 
     def _warn_throttled(self, text: str, *values: object) -> None:
         """Log a warning at most once per WARNING_INTERVAL_S."""
-        if time.monotonic() > self._warned_s + WARNING_INTERVAL_S:
-            self._warned_s = time.monotonic()
+        if self.clock.now_s() > self._warned_s + WARNING_INTERVAL_S:
+            self._warned_s = self.clock.now_s()
             log.warning(text, *values)
 
     def process_request(self, request: object, client_address: object) -> None:

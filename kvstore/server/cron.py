@@ -7,7 +7,6 @@ A task must not block. Tasks that use the disk are in ``kvstore/node/watchdog.py
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable, Iterable
 from typing import Final
 
@@ -72,7 +71,7 @@ class ServerCron:
         self._switch_notifier.cron()
 
     def _close_idle_clients(self) -> None:
-        limit_s, now_s = self._service.runtime_config.idle_s_max, time.monotonic()
+        limit_s, now_s = self._service.runtime_config.idle_s_max, self._service.clock.now_s()
         if now_s < self._idle_checked_s + IDLE_CHECK_INTERVAL_S:
             return
         self._idle_checked_s = now_s

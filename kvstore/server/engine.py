@@ -168,6 +168,7 @@ class Attempt:
             *(on_done, client.socket.address, client.name),
             steps=request.steps,
             touches=client.touches_keys,
+            began_s=client.service.clock.now_s(),
         )
 
     def _on_script_done(self, request: Request, outcome: Outcome, last_index: int) -> None:
@@ -197,7 +198,12 @@ class Attempt:
 
         callbacks = refusal, partial(track_reads, request), partial(self._run, self._on_unblocked)
         client.blocked = BlockedClient(
-            argv, request.database, *callbacks, client.cache, *request.tags
+            argv,
+            request.database,
+            *callbacks,
+            client.cache,
+            *request.tags,
+            began_s=client.service.clock.now_s(),
         )
         client.update_blocked_index()
         client.feed_monitors([argv])

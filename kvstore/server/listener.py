@@ -11,7 +11,6 @@ import logging
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -34,6 +33,7 @@ from kvstore.service.service import Service
 from raft.transport.sockets import describe_error
 from raft.transport.tls import HELLO_BYTE
 from raft.util.aliases import alias_members, old_keywords
+from raft.util.clock import REAL_CLOCK, Clock
 from raft.util.fatal import FatalErrorGuard
 
 log = logging.getLogger(__name__)
@@ -58,15 +58,15 @@ def _refuse_plaintext(sock: socket.socket, peer_port: int) -> None:
 class TCPServer(LimitedTCPServer):
     """Accepts clients, once ``serve`` is called."""
 
-    def __init__(self, host: str, port: int) -> None:
-        super().__init__(host, port)
+    def __init__(self, host: str, port: int, *, clock: Clock = REAL_CLOCK) -> None:
+        super().__init__(host, port, clock)
         # Set by ``serve``. ``service`` is needed as soon as the node runs: see ``close_clients``.
         self.service: Service
         self.reader: ClientReader
         self.cron: ServerCron
         self._unix_listener: UnixSocketListener | None = None
         self._acceptors: list[LoopAcceptor] = []  # for each of ``sockets``
-        self._client_threads = ClientThreadPool()
+        self._client_threads = ClientThreadPool(clock)
         self._connections: set[Connection] = set()
         self._is_shut = False  # set before ``close_clients`` iterates over the connections
         self._tls_warned_s = 0.0  # when a failed handshake was last logged
@@ -255,8 +255,8 @@ class TCPServer(LimitedTCPServer):
                 return request
             _refuse_plaintext(request, settings.advertise_peer_port)
         except OSError as error:
-            if encrypted and time.monotonic() - self._tls_warned_s > WARNING_INTERVAL_S:
-                self._tls_warned_s = time.monotonic()
+            if encrypted and self.clock.now_s() - self._tls_warned_s > WARNING_INTERVAL_S:
+                self._tls_warned_s = self.clock.now_s()
                 log.warning("no TLS with client=%s: %s", client, describe_error(error))
         return None
 

@@ -13,7 +13,6 @@ Everything here runs on the thread ``raft-loop``, and must not block.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -151,7 +150,7 @@ class ClientReader:
 
         Returns the seconds until the next deadline. See ``Proposer.try_catch_up``.
         """
-        now_s, waiting = time.monotonic(), self._waiting_logins
+        now_s, waiting = self._service.clock.now_s(), self._waiting_logins
         while waiting and (not waiting[0][1] or waiting[0][0] <= now_s):
             self._resume_logins(waiting.popleft()[1])
         if logins := self._new_logins:

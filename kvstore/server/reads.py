@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final
@@ -35,11 +34,11 @@ def execute_reads(
     ``barrier`` is the completed read barrier, or None for a stale read of the local state.
     """
     service = requests[0].client.service
-    machine = service.machine
+    machine, clock = service.machine, service.clock
     now_ms = (barrier and barrier.cluster_ms) or service.node.cluster_clock.now_ms()
     if requests[0].has_expired_key:
         now_ms = 0  # only keys that the log has expired count as gone, which is permanent
-    if not machine.lock.acquire(timeout=STORE_WAIT_S if is_on_loop else -1):
+    if not (machine.try_lock(STORE_WAIT_S) if is_on_loop else machine.lock.acquire()):
         return ReadAgainError("the store is busy")
     try:
         if barrier is not None and service.node.is_outdated(barrier):
@@ -48,13 +47,13 @@ def execute_reads(
         if acl_revision < machine.store.acl_revision or service.pause.pauses_all:
             return StaleAdmissionError()
         store, is_stale, slow_s = machine.store, barrier is None, machine.slow_log.slower_than_s
-        until_s = time.monotonic() + READS_S_MAX
+        until_s = clock.now_s() + READS_S_MAX
         remaining = (
             _read_fast_path_gets(store, requests, now_ms, until_s)
             if slow_s >= FAST_GET_S_MAX
             else requests
         )
-        now_s = time.monotonic()
+        now_s = clock.now_s()
         for request in remaining:
             results: list[Result] = []
             began_s, commands = now_s, request.read_commands()
@@ -77,7 +76,7 @@ def execute_reads(
                     return ReadAgainError("a key seems expired, which only the log can confirm")
             if results:
                 request.set_results(results)
-            now_s = time.monotonic()
+            now_s = clock.now_s()
             if now_s - began_s >= slow_s and len(commands) == 1:
                 shown = request.argvs if type(request) is Watch else commands
                 _log_if_slow(request, shown[0], now_s - began_s)
@@ -102,7 +101,7 @@ def _read_fast_path_gets(
             continue
         if gets and (request.database != gets[0].database or len(names) >= LOOKUP_KEYS_MAX):
             remaining += _bulk_lookup(store, gets, names, now_ms)
-            if time.monotonic() > until_s:
+            if request.client.service.clock.now_s() > until_s:
                 return remaining
             gets, names = [], []
         gets.append(request)
@@ -132,13 +131,14 @@ def _bulk_lookup(
 
 def _timed_commands(request: Request, commands: Iterable[Argv], until_s: float) -> Iterator[Argv]:
     """Yield a request's commands until ``until_s``, timing each for the slow log."""
-    now_s = time.monotonic()
+    clock = request.client.service.clock
+    now_s = clock.now_s()
     for argv in commands:
         began_s = now_s
         try:
             yield argv
         finally:  # also if a large reply makes this the last command
-            now_s = time.monotonic()
+            now_s = clock.now_s()
             _log_if_slow(request, argv, now_s - began_s)
         if now_s > until_s:
             return

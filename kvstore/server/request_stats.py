@@ -13,7 +13,6 @@ takes.
 from __future__ import annotations
 
 import re
-import time
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
@@ -41,7 +40,7 @@ def record_arrival(client: Client, requests: Sequence[ParsedRequest]) -> None:
         last.command = requests.name  # type: ignore[attr-defined]
     elif isinstance(item := requests[-1], list):
         last.command = registry.full_command_name(item)
-    last.at_s = time.monotonic()
+    last.at_s = client.service.clock.now_s()
     last.leader_changes = client.service.node.driver.leader_changes
 
 
@@ -73,7 +72,7 @@ def record_completion(
     if writes_count and not is_script:
         service.statistics.record_writes(writes_count, requests[0].argvs[0], began_s, last_index)
     if reads_count and not is_script:
-        service.statistics.reads.record(time.monotonic() - began_s, reads_count)
+        service.statistics.reads.record(service.clock.now_s() - began_s, reads_count)
     if last_index and service.machine.slow_log.unclaimed:
         whose = ((each.argvs, each.client.socket.address, each.client.name) for each in requests)
         service.machine.slow_log.attribute_to_clients(last_index, whose)

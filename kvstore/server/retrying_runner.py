@@ -84,7 +84,7 @@ class RequestRunner:
 
     def execute(self, request: Request) -> None:
         """Execute a request for the store, and set its results or its error."""
-        began_s = time.monotonic()
+        began_s = self._service.clock.now_s()
         if request.kind != "wait":
             track_reads(request)
         is_async = self._service.settings.replication == "async"
@@ -207,7 +207,7 @@ class RequestRunner:
         writes to the wrong database.
         """
         while True:
-            has_waited = (self._held_until_s or math.inf) < time.monotonic()
+            has_waited = (self._held_until_s or math.inf) < self._service.clock.now_s()
             if has_waited and needs_primary and not self._node.has_leader:
                 self._refusal = NoPrimaryError()  # the attempt itself might wait as long again
             if needs_primary and self._refusal is not None:
@@ -238,8 +238,8 @@ class RequestRunner:
         if self._node.stall_reason:
             return False  # other nodes serve
         if self._held_until_s is None:
-            self._held_until_s = time.monotonic() + PRIMARY_WAIT_S
-        left_s = self._held_until_s - time.monotonic()
+            self._held_until_s = self._service.clock.now_s() + PRIMARY_WAIT_S
+        left_s = self._held_until_s - self._service.clock.now_s()
         if left_s <= 0 or self._node.wait_for_leader(left_s) is None:
             return False
         time.sleep(min(0.01, left_s))

@@ -6,7 +6,6 @@ Cluster replies. So the leader sends them to it, repeatedly, because an app mess
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
@@ -70,8 +69,8 @@ class Routing:
         store = self._machine.store
         applied_index = store.applied_index  # first, so that the values are at least this recent
         texts = [store.system_value(name) or b"" for name in (ADVERTISED_MASTER, MIGRATION_KEY)]
-        if texts != self._last_sent or time.monotonic() > self._last_sent_s + REPEAT_S:
-            self._last_sent, self._last_sent_s = texts, time.monotonic()
+        if texts != self._last_sent or self._node.clock.now_s() > self._last_sent_s + REPEAT_S:
+            self._last_sent, self._last_sent_s = texts, self._node.clock.now_s()
             message = encode_payload(0, [ROUTING_MESSAGE, b"%d" % applied_index, *texts])
             self._node.peers.send(witness_id, message, level=WITNESS_LEVEL)
 

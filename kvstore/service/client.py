@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 import weakref
 from collections.abc import Callable, Iterable, Mapping
 from typing import cast
@@ -75,7 +74,7 @@ class Client:
         self.user: User | None = None
         # ``user`` is at least as new as this. Only ``refresh_user`` changes it.
         self.acl_revision = service.store.acl_revision
-        self.began_s = time.monotonic()
+        self.began_s = self.service.clock.now_s()
         # RESP or plain text; None before the first request.
         self.wire_protocol: ClientProtocol | None = None
         self.name = b""
@@ -260,7 +259,7 @@ class Client:
         """Queue a push message without blocking."""
         assert self.output_buffer is not None
         self.activity.sent_bytes += len(message)
-        self.activity.pushed_s = time.monotonic()
+        self.activity.pushed_s = self.service.clock.now_s()
         self.output_buffer.push(message)
 
     def record_write(self, index: int) -> None:
@@ -282,7 +281,7 @@ class Client:
 
     def finish_blocking(self) -> None:
         """Mark the blocking command as finished. Time spent blocked does not count as idle."""
-        self.blocked, self.last_request.at_s = None, time.monotonic()
+        self.blocked, self.last_request.at_s = None, self.service.clock.now_s()
         self.update_blocked_index()
 
     @property
@@ -303,7 +302,7 @@ class Client:
 
         ``request`` is its current command.
         """
-        now_s = time.monotonic()
+        now_s = self.service.clock.now_s()
         pubsub, queue, sock = self.service.feeds.pubsub, self.queue, self.socket
         flags = (
             "S" * (self.replication.replica is not None)

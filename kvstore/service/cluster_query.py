@@ -18,7 +18,6 @@ import itertools
 import logging
 import secrets
 import threading
-import time
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -31,6 +30,7 @@ from kvstore.state.entry_payload import decode_argvs, encode_argvs
 from kvstore.version import CLUSTER_QUERIES_LEVEL
 from raft.core.membership import MemberId
 from raft.node import RaftNode
+from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
 
@@ -208,18 +208,18 @@ class ClusterQueries(Generic[ContextT]):
     def _receive_answers(self, pending: _PendingQuery) -> Iterator[Sequence[bytes]]:
         """Yield the peers' answers as they arrive. ``pending.others`` is left with those that gave none."""
         assembler = {each: _ChunkAssembler() for each in pending.awaited}
-        until_s = time.monotonic() + pending.timeout_s
+        deadline = RealDeadline(pending.timeout_s)
         try:
             while pending.awaited - self._silent:
                 try:
-                    chunk = pending.chunks.get(timeout=max(0.0, until_s - time.monotonic()))
+                    chunk = pending.chunks.get(timeout=deadline.left_s)
                 except Empty:
                     late = pending.awaited - self._silent
                     names = ",".join(sorted(pending.others[each] for each in late))
                     log.warning("cluster query timed out nodes=%s", names)
                     self._silent |= late
                     break
-                until_s = time.monotonic() + TIMEOUT_S
+                deadline = RealDeadline(TIMEOUT_S)
                 text = assembler[chunk.sender].add(chunk)
                 if text is None:
                     continue
@@ -305,11 +305,11 @@ class ClusterQueries(Generic[ContextT]):
         keepalive = _Chunk(
             me, pending.number, pending.until_ms, _KEEPALIVE, _KEEPALIVE, b""
         ).encode(ANSWER_MESSAGE)
-        sent_s = time.monotonic()
+        sent_s = self._node.clock.now_s()
         for arg in args:
             yield arg
-            if time.monotonic() > sent_s + KEEPALIVE_INTERVAL_S:
-                sent_s = time.monotonic()
+            if self._node.clock.now_s() > sent_s + KEEPALIVE_INTERVAL_S:
+                sent_s = self._node.clock.now_s()
                 self._node.peers.send(pending.sender, keepalive, level=CLUSTER_QUERIES_LEVEL)
 
     # ---- Any thread ----

@@ -6,7 +6,6 @@ PUBLISH on one node reaches the subscribers on all nodes.
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -37,13 +36,12 @@ class Feeds(ApplyObserver):
         machine: StoreMachine,
         find: Callable[[int], RedirectTarget | None],
         recent_bytes_max: int,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """``find`` looks up a local client by id."""
         self._node = node
         self._machine = machine
         self.pubsub = PubSub(threading.Lock())
-        self._clock = clock
+        self._clock = node.clock
         self._deferred_count = 0  # of the messages since the last flush
         self._delay_s = 0.0  # how long the next message waits for others
         self._next_flush_s = 0.0  # the earliest time for a flush
@@ -91,7 +89,7 @@ class Feeds(ApplyObserver):
         """
         if not self._deferred_count:
             return None
-        began_s = self._clock()
+        began_s = self._clock.now_s()
         if self._delay_s:
             self._next_flush_s, self._delay_s = began_s + self._delay_s, 0.0
         if began_s < self._next_flush_s:
@@ -99,7 +97,7 @@ class Feeds(ApplyObserver):
         count, self._deferred_count = self._deferred_count, 0
         self._node.peers.flush()
         self.pubsub.flush()
-        now_s = self._clock()
+        now_s = self._clock.now_s()
         if count > 1 and now_s - began_s >= FLUSH_DELAY_S_MIN:
             self._delay_s = min(now_s - began_s, FLUSH_DELAY_S_MAX)
         calls, self._after_flush = self._after_flush, []

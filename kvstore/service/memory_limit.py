@@ -132,7 +132,7 @@ class MemoryLimit:
 
         With TTLs in use a few expired keys always exist, so their mere presence is not enough.
         """
-        if not self._machine.lock.acquire(timeout=EVICT_WAIT_S):
+        if not self._machine.try_lock(EVICT_WAIT_S):
             return True  # the next write checks again
         try:
             excess_bytes, now_ms = self.excess_bytes, self._node.cluster_clock.now_ms()
@@ -145,7 +145,7 @@ class MemoryLimit:
         if self._bytes_to_evict <= 0 or not self._node.is_leader:
             return writes
         added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
-        if not self._machine.lock.acquire(timeout=EVICT_WAIT_S):
+        if not self._machine.try_lock(EVICT_WAIT_S):
             return writes  # later writes will evict
         try:
             return [*writes, *self._choose_evictions(2 * added_bytes)]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -277,7 +276,8 @@ class Proposer:
         """Like ``catch_up``, but give up silently after CATCH_UP_TIMEOUT_S."""
         done = threading.Event()
         self.try_catch_up_later(done.set)
-        done.wait(CATCH_UP_TIMEOUT_S)
+        clock = self._node.clock
+        clock.wait_until(clock.now_s() + CATCH_UP_TIMEOUT_S, done.wait)
 
     def try_catch_up_later(self, on_done: Callable[[], None]) -> None:
         """Call ``on_done`` once this node has caught up or failed to. The caller keeps the time."""
@@ -299,12 +299,12 @@ class Proposer:
         while has_more:
             new_master = due_master()
             with self._machine.lock:
-                began_s = time.thread_time()
+                began_s = self._node.clock.thread_cpu_s()
                 payloads = due_payloads(
                     *(self._node, self._machine.store, self._memory.due_evictions(), new_master),
                     keys_max=keys_max,
                 )
-                took_s = time.thread_time() - began_s
+                took_s = self._node.clock.thread_cpu_s() - began_s
             if not payloads:
                 return
             yield payloads

@@ -68,7 +68,7 @@ class RdbSaver:
     def current_save_duration_s(self) -> int:
         """The duration of the running save, or -1 if there is none."""
         began_s = self._began_s
-        return -1 if began_s is None else int(time.monotonic() - began_s)
+        return -1 if began_s is None else int(self._machine.clock.now_s() - began_s)
 
     @property
     def unsaved_changes(self) -> int:
@@ -97,7 +97,7 @@ class RdbSaver:
         """Start a background save if a save point has been reached."""
         age_s, changes = time.time() - self.last_save_s, self.unsaved_changes
         is_due = any(age_s > seconds and changes >= count for seconds, count in self.points)
-        if is_due and time.monotonic() >= self._tried_s + RETRY_S:
+        if is_due and self._machine.clock.now_s() >= self._tried_s + RETRY_S:
             with suppress(BadRequestError):  # a save is running, or the next call retries
                 self.start_background_save()
 
@@ -105,7 +105,7 @@ class RdbSaver:
         with self._lock:
             if self._began_s is not None:
                 raise BadRequestError("Background save already in progress")
-            self._began_s = time.monotonic()
+            self._began_s = self._machine.clock.now_s()
 
     # ---- Thread dump-writer, or the client thread for SAVE ----
 
@@ -121,7 +121,7 @@ class RdbSaver:
             log.info("saved path=%s took=%d", self._directory / FILE_NAME, self.took_s)
         except (OSError, StateError, FullSyncError) as error:
             self.last_error = str(error)
-            self._tried_s = time.monotonic()
+            self._tried_s = self._machine.clock.now_s()
             log.warning("%s was not written: %s", FILE_NAME, error)
         finally:
             self._began_s = None

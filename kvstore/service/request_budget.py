@@ -20,12 +20,12 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from typing import Final
 
 from kvstore.protocol.replies import ChunkedBytes
+from raft.util.clock import Clock
 
 LEASE_S: Final = 1.0
 # A lease is extended by the time that it takes to receive and commit its bytes at this rate.
@@ -48,7 +48,7 @@ class _Reservation:
 class RequestBudget:
     """The bytes of requests in flight that all connections of a node share."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Clock) -> None:
         self.is_limited = False
         self._short, self._long, self.replies = Lane(clock), Lane(clock), Lane(clock)
         self._lanes = self._short, self._long, self.replies
@@ -97,7 +97,7 @@ class RequestBudget:
 class Lane:
     """Reservations that share one limit, and the connections that wait for it."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         # Guards the fields below. Held for memory work only.
         self._lock = threading.Lock()
@@ -130,7 +130,7 @@ class Lane:
             if held is None:
                 if self._newcomers or not self._fits_locked(None, size_bytes):
                     return False
-                held = self._holders[owner] = _Reservation(self._clock())
+                held = self._holders[owner] = _Reservation(self._clock.now_s())
             elif not self._fits_locked(held, size_bytes):
                 return False
             self._add_locked(held, size_bytes)
@@ -144,9 +144,9 @@ class Lane:
         with self._lock:
             held = self._holders.get(owner)
             if held is None:
-                held = self._newcomers[owner] = _Reservation(self._clock())
+                held = self._newcomers[owner] = _Reservation(self._clock.now_s())
             # ``_grant_locked`` adds its own time, which leaves the wait out.
-            held.began_s -= self._clock()
+            held.began_s -= self._clock.now_s()
             held.wanted_bytes, held.granted, held.expires_s = size_bytes, granted, math.inf
             self._grant_locked()
         granted.wait()
@@ -162,7 +162,7 @@ class Lane:
         """Let ``owner``'s lease expire within LEASE_S, however large, unless it reserves more."""
         with self._lock:
             if (held := self._holders.get(owner)) is not None:
-                held.expires_s = min(held.expires_s, self._clock() + LEASE_S)
+                held.expires_s = min(held.expires_s, self._clock.now_s() + LEASE_S)
 
     def release(self, owner: Hashable) -> None:
         """End ``owner``'s reservation, if it has one."""
@@ -174,7 +174,7 @@ class Lane:
     def expire_leases(self) -> None:
         """End the reservations whose lease has expired."""
         with self._lock:
-            now_s = self._clock()
+            now_s = self._clock.now_s()
             for owner in [each for each, held in self._holders.items() if held.expires_s <= now_s]:
                 self._reserved_bytes -= self._holders.pop(owner).size_bytes
             self._grant_locked()
@@ -207,7 +207,7 @@ class Lane:
 
     def _wake_locked(self, held: _Reservation) -> None:
         assert held.granted is not None
-        held.began_s += self._clock()
+        held.began_s += self._clock.now_s()
         self._add_locked(held, held.wanted_bytes)
         held.wanted_bytes = 0
         held.granted.set()

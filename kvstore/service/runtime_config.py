@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
@@ -11,6 +10,7 @@ from typing import Final
 from kvstore.protocol.arguments import printable
 from kvstore.service.buffer_limits import DEFAULT_LIMITS, BufferLimits
 from kvstore.service.noop_redis_settings import SETTABLE
+from raft.util.clock import Clock
 
 SILENCE_S_MAX: Final = 12 * 3600
 CONFIG_SET_WAIT_S_MAX: Final = 5.0  # in case the primary has just died
@@ -19,9 +19,10 @@ CONFIG_SET_WAIT_S_MAX: Final = 5.0  # in case the primary has just died
 class PendingConfigSet:
     """A CONFIG SET that other clients' INFO waits for, until its ``with`` block ends."""
 
-    def __init__(self, pending: set[PendingConfigSet]) -> None:
+    def __init__(self, pending: set[PendingConfigSet], clock: Clock) -> None:
+        self._clock = clock
         self._pending = pending
-        self._until_s = time.monotonic() + CONFIG_SET_WAIT_S_MAX
+        self._until_s = clock.now_s() + CONFIG_SET_WAIT_S_MAX
         self.answered = threading.Event()
         pending.add(self)
 
@@ -34,7 +35,7 @@ class PendingConfigSet:
 
     def wait(self) -> None:
         """Wait until it is answered, or is CONFIG_SET_WAIT_S_MAX old."""
-        self.answered.wait(max(0.0, self._until_s - time.monotonic()))
+        self._clock.wait_until(self._until_s, self.answered.wait)
 
 
 @dataclass

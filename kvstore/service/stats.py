@@ -11,7 +11,7 @@ import logging
 import math
 import time
 from collections import Counter, deque
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.commands.registry import unwrap_session
@@ -19,6 +19,7 @@ from kvstore.feeds.output_buffers import Traffic
 from kvstore.protocol.arguments import printable
 from kvstore.protocol.replies import Argv
 from raft.node import RaftNode
+from raft.util.clock import Clock
 from raft.util.histogram import LatencyHistogram
 
 INTERVAL_S: Final = 10.0
@@ -38,15 +39,16 @@ class Sample(NamedTuple):
 class SampleHistory:
     """Takes a sample every INTERVAL_S."""
 
-    def __init__(self, reads: LatencyHistogram, writes: LatencyHistogram) -> None:
+    def __init__(self, reads: LatencyHistogram, writes: LatencyHistogram, clock: Clock) -> None:
+        self._clock = clock
         self.samples: deque[Sample] = deque(maxlen=SAMPLES_MAX)  # the newest last
         self._timers = (reads, writes)
         self._before = tuple(list(timer.counts) for timer in self._timers)
-        self._due_s = time.monotonic() + INTERVAL_S
+        self._due_s = self._clock.now_s() + INTERVAL_S
 
     def cron(self) -> None:
         """Take a sample if one is due. Called periodically by one thread."""
-        late_s = time.monotonic() - self._due_s
+        late_s = self._clock.now_s() - self._due_s
         if late_s < 0:
             return
         self._due_s += INTERVAL_S + late_s
@@ -110,7 +112,8 @@ class LatencyTracker(LatencyHistogram):
 class RateMeter:
     """The recent per-second growth of a counter."""
 
-    def __init__(self) -> None:
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
         self._samples: deque[tuple[float, int]] = deque(maxlen=16)  # monotonic time, count
 
     def reset(self) -> None:
@@ -119,7 +122,7 @@ class RateMeter:
 
     def sample(self, count: int) -> None:
         """Record the counter's value, at most every 0.1 s."""
-        now_s = time.monotonic()
+        now_s = self._clock.now_s()
         if not self._samples or now_s > self._samples[-1][0] + 0.1:
             self._samples.append((now_s, count))
 
@@ -136,7 +139,7 @@ class RateMeter:
 class OverLimitTimer:
     """Measures the time spent over a limit."""
 
-    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         self._since_s: float | None = None  # None: not over the limit now
         self._earlier_s = 0.0
@@ -150,13 +153,13 @@ class OverLimitTimer:
             self._earlier_s += self.current_s
             self._since_s = None
         elif self._since_s is None:
-            self._since_s = self._clock()
+            self._since_s = self._clock.now_s()
 
     @property
     def current_s(self) -> float:
         """The duration of the current excess, or 0."""
         since_s = self._since_s  # another thread may reset it
-        return 0.0 if since_s is None else self._clock() - since_s
+        return 0.0 if since_s is None else self._clock.now_s() - since_s
 
     @property
     def total_s(self) -> float:
@@ -168,14 +171,15 @@ class Statistics:
     """A node's statistics for INFO, STATUS and /metrics."""
 
     def __init__(self, node: RaftNode) -> None:
+        self._clock = clock = node.clock
         self._node = node
-        self.started_s = time.monotonic()
+        self._started_s = self._clock.now_s()
         self.connections_count = 0
         self.refusals_count = 0  # connections refused for lack of a slot or thread
         self.commands_count = 0  # executed commands
-        self.commands_rate = RateMeter()
+        self.commands_rate = RateMeter(clock)
         self.traffic = Traffic()  # of clients
-        self.received_rate, self.sent_rate = RateMeter(), RateMeter()  # in bytes
+        self.received_rate, self.sent_rate = RateMeter(clock), RateMeter(clock)  # in bytes
         self.command_counts = Counter[str]()  # successful calls, by name
         self.error_counts = Counter[tuple[str, str]]()  # by (name, error code)
         self.rejected_counts = Counter[str]()  # the errors that were rejected before execution
@@ -185,9 +189,9 @@ class Statistics:
         self.reads = LatencyTracker()
         self.writes = LatencyTracker()
         self.scripts = LatencyHistogram()  # including all waiting
-        self.history = SampleHistory(self.reads, self.writes)
+        self.history = SampleHistory(self.reads, self.writes, clock)
         self.memory_peak_bytes = 0
-        self.memory_excess = OverLimitTimer()
+        self.memory_excess = OverLimitTimer(clock)
         self._slow_logged_s = 0.0  # when a slow write was last logged
 
     def reset(self) -> None:
@@ -244,9 +248,14 @@ class Statistics:
         """Add to the CPU time of a local command."""
         self.busy_s[name] = self.busy_s.get(name, 0.0) + duration_s
 
+    @property
+    def uptime_s(self) -> float:
+        """The time since the node started."""
+        return self._clock.now_s() - self._started_s
+
     def record_writes(self, count: int, first: Argv, began_s: float, last_index: int) -> None:
         """Record the latency of ``count`` writes. If they were slow, log where the time went."""
-        now_s = time.monotonic()
+        now_s = self._clock.now_s()
         self.writes.record(now_s - began_s, count)
         if now_s - began_s < SLOW_WRITE_S or now_s - self._slow_logged_s < SLOW_WRITE_S:
             return

@@ -45,6 +45,7 @@ from raft.core.entries import Entry, EntryKind
 from raft.core.errors import NewerProgramNeededError, StateError
 from raft.core.membership import Membership, Snapshot
 from raft.requests.pending import PendingRequest
+from raft.util.clock import REAL_CLOCK, Clock
 
 log = logging.getLogger(__name__)
 
@@ -77,11 +78,12 @@ class _EntryInProgress:
 
     def resume(self, until_s: float, slow_log: SlowLog) -> bool:
         """Execute at least one more command. False if ``until_s`` passed, and more may be left."""
-        now_s, slow_s = time.monotonic(), slow_log.slower_than_s
+        clock = slow_log.clock
+        now_s, slow_s = clock.now_s(), slow_log.slower_than_s
         next_check_s = min(until_s, now_s + slow_s)  # before that no command can have been slow
         for result in self._steps:
             self.results.append(result)
-            before_s, now_s = now_s, time.monotonic()
+            before_s, now_s = now_s, clock.now_s()
             if now_s >= next_check_s:
                 if now_s - before_s >= slow_s:
                     command = self._commands[len(self.results) - 1]
@@ -95,8 +97,9 @@ class _EntryInProgress:
 class StoreMachine(state_machine.StateMachine):
     """Raft's state machine for this node: the store, its lock and its state file."""
 
-    def __init__(self, file: StateDb) -> None:
+    def __init__(self, file: StateDb, clock: Clock = REAL_CLOCK) -> None:
         """Load the saved state. Raises StateDbError or OSError."""
+        self.clock = clock
         self._file = file
         # Guards ``store``: what it holds, and which one it is.
         self.lock = threading.Lock()
@@ -104,6 +107,7 @@ class StoreMachine(state_machine.StateMachine):
         self.position = snapshot_position(header)
         self.local = self.store.local  # outlives the store
         self.slow_log = self.local.slow_log
+        self.slow_log.clock = clock
         self._in_progress: _EntryInProgress | None = None
         self._unwatched: deque[WatchedKeys] = deque()  # until the lock is free
         self.save_bytes_max = sys.maxsize  # see ``memory_budget.save_bytes_max``
@@ -131,17 +135,17 @@ class StoreMachine(state_machine.StateMachine):
 
     def _apply_locked(self, entries: Sequence[Entry]) -> list[Sequence[Result]]:
         applied: list[Sequence[Result]] = []
-        until_s = time.monotonic() + state_machine.APPLY_S_MAX
+        until_s = self.clock.now_s() + state_machine.APPLY_S_MAX
         for index, _, kind, data in entries:
             if kind is not EntryKind.COMMAND:
                 self.store.skip(index)
                 applied.append(())
                 continue
             if self._in_progress is None:
-                began_s = time.monotonic()
+                began_s = self.clock.now_s()
                 if results := self.store.apply_fast_path_sets(index, data):
                     applied.append(results)
-                    busy_s = time.monotonic() - began_s
+                    busy_s = self.clock.now_s() - began_s
                     if busy_s >= self.slow_log.slower_than_s * len(results):
                         self.slow_log.record(busy_s, commands_in(data), index=index)
                     continue
@@ -257,7 +261,7 @@ class StoreMachine(state_machine.StateMachine):
     def is_busy(self, wait_s: float) -> bool:
         if self._is_save_behind:
             return True
-        is_free = self.lock.acquire(timeout=wait_s)
+        is_free = self.try_lock(wait_s)
         if is_free:
             self.lock.release()
         return not is_free
@@ -316,6 +320,12 @@ class StoreMachine(state_machine.StateMachine):
                 self.local.key_access = KeyAccessTracker(
                     is_lfu=is_lfu, revision_times=self.key_access.revision_times
                 )
+
+    def try_lock(self, timeout_s: float) -> bool:
+        """Acquire ``lock``. False if another thread holds it for longer than ``timeout_s``."""
+        return self.lock.acquire(False) or self.clock.wait_until(
+            self.clock.now_s() + timeout_s, lambda left_s: self.lock.acquire(timeout=left_s)
+        )
 
     def sort_keys(self, database: int) -> None:
         """Build the key order that a scan needs, without holding the lock for long."""

@@ -487,7 +487,7 @@ class KeyValueStore(ReleasedMembers):
                 return None
         replies: list[Reply] = []
         local = self.local
-        clock = local.slow_log.clock
+        clock = local.slow_log.clock.now_s
         times_s = [clock()]
         for envelope, command in transaction.commands:
             try:
@@ -665,13 +665,14 @@ class KeyValueStore(ReleasedMembers):
         slow_log = self.local.slow_log
 
         def timed() -> Reply:
-            began_s = slow_log.busy_clock()  # that others are served meanwhile does not count
+            # Processor time, as others are served meanwhile.
+            began_s = slow_log.clock.thread_cpu_s()
             try:
                 return make()
             except KVError as error:
                 return error
             finally:
-                busy_s = slow_log.busy_clock() - began_s
+                busy_s = slow_log.clock.thread_cpu_s() - began_s
                 if busy_s >= slow_log.slower_than_s:
                     slow_log.record(busy_s, [argv])
 

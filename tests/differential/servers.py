@@ -12,6 +12,7 @@ from typing import Final, Self
 from kvstore.manager.ports import find_free_ports
 from kvstore.protocol.resp import encode_request
 from kvstore.version import PROGRAM
+from raft.util.clock import REAL_CLOCK
 from tests.differential.histories import History, Request
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, serving
@@ -25,7 +26,7 @@ CLOSED: Final = b"(closed)"
 def our_server(directory: Path) -> Iterator[Address]:
     """This store, in this process."""
     node = PromptNode()
-    with serving(node, directory, "--data-dir", str(directory)) as server:
+    with serving(node, directory, "--data-dir", str(directory), clock=REAL_CLOCK) as server:
         agree_on(node.store, PROGRAM.level)
         host, port = server.socket.getsockname()
         yield host, port

@@ -11,7 +11,8 @@ import pytest
 from kvstore.client import KVStoreClient
 from kvstore.manager.ports import find_free_ports
 from kvstore.server.listener import TCPServer
-from raft.core import state_machine
+from raft.util.clock import REAL_CLOCK
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.fake_cluster import FakeCluster
 from tests.support.prompt_node import PromptNode, serving
@@ -24,15 +25,23 @@ def node() -> PromptNode:
 
 
 @pytest.fixture
-def server(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
-    with serving(node, tmp_path) as server:
-        yield server
+def clock() -> SteppedClock:
+    return SteppedClock()
 
 
 @pytest.fixture
-def whole_entries(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The store applies each entry in one go, however slow this machine is."""
-    monkeypatch.setattr(state_machine, "APPLY_S_MAX", 3600.0)
+def real_time() -> None:
+    """``server`` runs on the machine's clock: for tests of a client's timeouts, or a script worker's."""
+
+
+@pytest.fixture
+def server(
+    node: PromptNode, clock: SteppedClock, tmp_path: Path, request: pytest.FixtureRequest
+) -> Iterator[TCPServer]:
+    """An in-process server. Its time stands still until the test advances ``clock``."""
+    its_clock = REAL_CLOCK if "real_time" in request.fixturenames else clock
+    with serving(node, tmp_path, clock=its_clock) as server:
+        yield server
 
 
 @pytest.fixture

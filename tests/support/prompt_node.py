@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import select
 import socket
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +38,8 @@ from raft.requests.pending import PendingRequest
 from raft.status import NodeStatus
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
+from raft.util.clock import REAL_CLOCK, Clock
+from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.states import write
 
@@ -47,6 +51,7 @@ class PromptNode(RaftNode):
     it its parts.
     """
 
+    clock = REAL_CLOCK  # until it has its parts
     is_leader = has_leader = True
     has_caught_up = True
 
@@ -200,25 +205,35 @@ class PromptNode(RaftNode):
 
 
 @contextmanager
-def serving(node: PromptNode, directory: Path, *flags: str) -> Iterator[TCPServer]:
-    """A server on this node, started with ``flags``. In the end, none of its threads may have failed."""
+def serving(
+    node: PromptNode, directory: Path, *flags: str, clock: Clock | None = None
+) -> Iterator[TCPServer]:
+    """A server on this node, started with ``flags``. In the end, none of its threads may have failed.
+
+    The default ``clock`` is a ``SteppedClock`` of its own. With such a clock the periodic tasks run
+    only in its ``advance``, on the caller's thread, followed by an iteration of the event loop.
+    """
+    clock = clock or SteppedClock()
     failures: list[BaseException] = []
-    server = TCPServer("127.0.0.1", 0)
+    server = TCPServer("127.0.0.1", 0, clock=clock)
     settings = parse_settings(["--port", "1", *flags], {})
     listener = PeerListener(
-        "127.0.0.1", 0, boot_id="b", lease_reads=False, on_fatal=failures.append
+        "127.0.0.1", 0, boot_id="b", lease_reads=False, on_fatal=failures.append, clock=clock
     )
     with (
         closing(StateDb(directory)) as db,
         closing(ReplicationLog(directory, fsync=False)) as disk,
         closing(listener),
     ):
-        node.assemble(disk, StoreMachine(db), listener)
+        node.assemble(disk, StoreMachine(db, clock), listener)
         if settings.unix_socket is not None:
             server.open_unix_socket(settings.unix_socket)
         service = Service(settings, node, node.machine)
         replicated_config.start(service)
         server.serve(service, failures.append)
+        if isinstance(clock, SteppedClock):
+            server.cron.stop()
+            clock.on_advance += [server.cron.tick, partial(step_loop, node.loop)]
         yield server
         server.close_clients()
     server.shutdown()
@@ -271,6 +286,12 @@ class RawClient:
 
     def send_lines(self, *lines: str) -> None:
         self.sock.sendall(b"".join(encode_request(line.encode().split()) for line in lines))
+
+    def has_reply(self) -> bool:
+        """Whether bytes have arrived that ``file`` has yet to fetch."""
+        poll = select.poll()
+        poll.register(self.sock, select.POLLIN)
+        return bool(poll.poll(0))
 
     def expect(self, wanted: str) -> None:
         """The next bytes are these; a blank stands for CR LF."""

@@ -29,7 +29,6 @@ import heapq
 import itertools
 import math
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
@@ -98,6 +97,8 @@ class BlockedClient:
         on_done: Callable[[Result | None, int], None],
         cache: ClientCache | None,
         batch_tag: BatchTag | None = None,
+        *,
+        began_s: float,
     ) -> None:
         """``check`` returns an error if the client may no longer run the command.
 
@@ -114,7 +115,7 @@ class BlockedClient:
         # Set only for NOLOOP, when it must not get invalidations for its own writes.
         self.cache = cache if cache is not None and cache.mode.no_loop else None
         duration_ms = wait_ms(argv)
-        self.deadline_s = time.monotonic() + duration_ms / 1000 if duration_ms else None
+        self.deadline_s = began_s + duration_ms / 1000 if duration_ms else None
         self.is_reading = "read" in lookup(argv).flags
         self.is_caught_up = False  # the node has everything written before the command arrived
         self.wait_entries: WaitTargets = {}  # its entries in the wait queues
@@ -187,6 +188,7 @@ class BlockedClients(ApplyObserver):
         ``defer_if_closed`` is the ``WriteGate``'s. ``forward_to_leader`` reports whether this node
         serves clients as a secondary.
         """
+        self._clock = node.clock
         self._node = node
         self._machine = machine
         self._propose = propose
@@ -306,7 +308,7 @@ class BlockedClients(ApplyObserver):
             self._serve(found, {})
 
     def _process_clients(self) -> float | None:
-        now_s = time.monotonic()
+        now_s = self._clock.now_s()
         self._expire_timeouts(now_s)
         if self._confirm_at_s <= now_s:
             self._start_delayed_barrier(now_s)
@@ -334,7 +336,9 @@ class BlockedClients(ApplyObserver):
         queues = self._queues[keys.number].by_key.get(key, ())
         waits_ms = [ms for queue in queues if (ms := ms_until_claimable(keys, key, queue) or 0) > 0]
         if waits_ms:
-            due_s = self._claim_timers[keys.number, key] = time.monotonic() + min(waits_ms) / 1000
+            due_s = self._claim_timers[keys.number, key] = (
+                self._clock.now_s() + min(waits_ms) / 1000
+            )
             self._next_claim_s = min(self._next_claim_s, due_s)
         else:
             self._claim_timers.pop((keys.number, key), None)
@@ -390,7 +394,7 @@ class BlockedClients(ApplyObserver):
     def _check_ready_keys(self) -> bool:
         """Find and serve the clients that can proceed. Returns False if the store is busy."""
         machine = self._machine
-        if not machine.lock.acquire(timeout=STORE_WAIT_S):
+        if not machine.try_lock(STORE_WAIT_S):
             return False
         try:
             databases = machine.store.databases
@@ -496,7 +500,7 @@ class BlockedClients(ApplyObserver):
         ):
             return False
         self._unconfirmed[client] = None
-        self._confirm_at_s = min(self._confirm_at_s, time.monotonic() + CONFIRM_DELAY_S)
+        self._confirm_at_s = min(self._confirm_at_s, self._clock.now_s() + CONFIRM_DELAY_S)
         return True
 
     def _start_delayed_barrier(self, now_s: float) -> None:
@@ -563,7 +567,7 @@ class BlockedClients(ApplyObserver):
         on_acks: OnOutcome | None,
     ) -> None:
         """Propose the pops. Any thread, as the gate may defer this. Continues in ``_on_pops_done``."""
-        proposed_s = time.monotonic()
+        proposed_s = self._clock.now_s()
 
         def on_done(end: PendingRequest) -> None:
             if on_acks is not None:
@@ -627,7 +631,7 @@ class BlockedClients(ApplyObserver):
         """Retry or fail pops that failed or have an unknown outcome. Anything they took is requeued."""
         leads_elsewhere = isinstance(error, NotLeaderError) and not self._forward_to_leader()
         if not isinstance(error, AskAgainError):
-            self._retry_at_s = time.monotonic() + RETRY_S
+            self._retry_at_s = self._clock.now_s() + RETRY_S
         for client in clients:
             self._clear_in_flight(client)
             is_unknown = isinstance(error, OutcomeUnknownError) and client.delivery is None

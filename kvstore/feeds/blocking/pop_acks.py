@@ -42,6 +42,7 @@ from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_nam
 from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
+from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
 
@@ -86,6 +87,7 @@ class PopAcks:
 
         An unreachable node counts as dead after ``owner_timeout_s``.
         """
+        self._clock = node.clock
         self._node = node
         self._machine = machine
         self._propose = propose
@@ -126,7 +128,7 @@ class PopAcks:
 
         This node may have been partitioned meanwhile, so that the primary presumed it dead.
         """
-        return time.monotonic() - proposed_s > self._owner_timeout_s / 2
+        return self._clock.now_s() - proposed_s > self._owner_timeout_s / 2
 
     def catch_up(self, on_done: Callable[[], None]) -> None:
         """Call ``on_done`` once ``is_pending`` reflects all requeues so far, or that has failed."""
@@ -149,7 +151,7 @@ class PopAcks:
 
     def on_sent(self, delivery: Delivery, has_arrived: Callable[[], bool]) -> None:
         """Record that the reply was sent. ``has_arrived`` reports whether the client's host has it."""
-        delivery.sent_s = time.monotonic()
+        delivery.sent_s = self._clock.now_s()
         self._sent.append((delivery, has_arrived))
         self._node.loop.wake()  # on the loop, ``before_sleep`` follows the replies anyway
 
@@ -188,7 +190,7 @@ class PopAcks:
         """
         if not (self._acked or self._lost or self._sent):
             return None
-        now_s = time.monotonic()
+        now_s = self._clock.now_s()
         if self._sent and now_s >= self._next_poll_s:
             self._next_poll_s = now_s + POLL_S
             # A migration holds all writes until deliveries finish, so skip the grace period.
@@ -258,8 +260,8 @@ class PopAcks:
             return False
         runs = self._node.peers.is_process_running(*owner)
         if runs is None:
-            since_s = self._silent_since_s.setdefault(owner, time.monotonic())
-            return time.monotonic() - since_s > self._owner_timeout_s
+            since_s = self._silent_since_s.setdefault(owner, self._clock.now_s())
+            return self._clock.now_s() - since_s > self._owner_timeout_s
         self._silent_since_s.pop(owner, None)
         return not runs
 
@@ -267,8 +269,8 @@ class PopAcks:
 
     def drain(self) -> None:
         """After all connections have closed, wait until every delivery is acknowledged or requeued."""
-        until_s = time.monotonic() + DRAIN_S
-        while self._has_outstanding_deliveries and time.monotonic() < until_s:
+        deadline = RealDeadline(DRAIN_S)
+        while self._has_outstanding_deliveries and deadline.left_s:
             self.cron()
             time.sleep(POLL_S / 5)
 

@@ -14,7 +14,6 @@ import logging
 import os
 import shutil
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -30,6 +29,7 @@ from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from raft.core.errors import StateError
 from raft.storage.disk_health import DISK_RESERVE_BYTES
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -75,8 +75,9 @@ def rdb_without_keys(libraries: bytes | None) -> bytes:
 class RdbSnapshot:
     """One RDB file for full syncs, complete once ``done`` is set."""
 
-    def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect) -> None:
+    def __init__(self, number: int, stream: ReplicaStream, dialect: Dialect, clock: Clock) -> None:
         """``stream`` retains everything from its current offset until ``release``."""
+        self._clock = clock
         self.number = number  # snapshots are numbered in starting order
         self.dialect = dialect
         self._stream = stream
@@ -101,7 +102,7 @@ class RdbSnapshot:
             reader.close()
         self.stream_id, self.offset = stream.stream_id, stream.end.offset
         self.size_bytes = os.fstat(self._file.fileno()).st_size
-        self.made_s = time.monotonic()
+        self.made_s = self._clock.now_s()
 
     def release(self) -> None:
         """Stop retaining the stream, as no further replica will get this snapshot."""
@@ -117,7 +118,7 @@ class RdbSnapshot:
             return True
         if self.number < min_number or self.dialect is not dialect:
             return False
-        is_fresh = not self.error and time.monotonic() < self.made_s + FRESH_S
+        is_fresh = not self.error and self._clock.now_s() < self.made_s + FRESH_S
         return is_fresh and self.stream_id == stream.id and stream.can_resume_at(self.offset)
 
     def chunks(self) -> Iterator[bytes]:
@@ -132,8 +133,11 @@ class RdbSnapshot:
 class RdbSnapshots:
     """Creates RDB snapshots on demand, and caches the latest."""
 
-    def __init__(self, open_snapshot: Callable[[], SnapshotReader], directory: Path) -> None:
+    def __init__(
+        self, open_snapshot: Callable[[], SnapshotReader], directory: Path, clock: Clock
+    ) -> None:
         """``open_snapshot`` saves the state first. The files are in ``directory``, unlinked."""
+        self._clock = clock
         self._open_snapshot = open_snapshot
         self._directory = directory
         self._lock = threading.Lock()
@@ -155,7 +159,7 @@ class RdbSnapshots:
             if self._last is None or not self._last.is_usable(stream, min_number, dialect):
                 self._release()
                 self.count += 1
-                self._last = RdbSnapshot(self.count, stream, dialect)
+                self._last = RdbSnapshot(self.count, stream, dialect, self._clock)
                 thread = threading.Thread(
                     target=self._create_snapshot,
                     args=(self._last,),
@@ -173,7 +177,7 @@ class RdbSnapshots:
         """Release the cached snapshot once it is too old."""
         with self._lock:
             last = self._last
-            if last and last.done.is_set() and time.monotonic() > last.made_s + FRESH_S:
+            if last and last.done.is_set() and self._clock.now_s() > last.made_s + FRESH_S:
                 self._release()
 
     def _release(self) -> None:
@@ -184,10 +188,10 @@ class RdbSnapshots:
     # ---- Thread full-sync ----
 
     def _create_snapshot(self, snapshot: RdbSnapshot) -> None:
-        began_s = time.monotonic()
+        began_s = self._clock.now_s()
         try:
             snapshot.create(self._open_snapshot, self._directory)
-            took_s = time.monotonic() - began_s
+            took_s = self._clock.now_s() - began_s
             log.info("full sync snapshot written bytes=%d took=%.1f", snapshot.size_bytes, took_s)
         except (OSError, StateError, FullSyncError) as error:
             log.warning("full sync snapshot failed: %s", error)
@@ -199,14 +203,14 @@ class RdbSnapshots:
 class SyncBackoff:
     """Exponential backoff, by address, for replicas that request full syncs repeatedly."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Clock) -> None:
         self._clock = clock
         # Each replica's number of full syncs, and the time of its last.
         self._seen: dict[tuple[str, int], tuple[int, float]] = {}
 
     def delay_s(self, address: tuple[str, int]) -> float:
         """Count a full sync request, and return how long it must wait."""
-        now_s = self._clock()
+        now_s = self._clock.now_s()
         count, last_s = self._seen.pop(address, (0, now_s))
         if now_s > last_s + BACKOFF_RESET_S:
             count = 0

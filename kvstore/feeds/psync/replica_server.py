@@ -40,6 +40,7 @@ from kvstore.version import REPLICAS_LEVEL
 from raft.core.errors import RaftError
 from raft.node import RaftNode
 from raft.requests.pending import PendingRequest
+from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
 
@@ -74,12 +75,14 @@ class RedisReplica:
         host: str,
         port: int,
         reply_socket: DuplexSocket,
+        clock: Clock,
         *,
         rdb_only: bool = False,
         rdb_filter: RdbFilter | None = None,
         dialect: Dialect = Dialect.REDIS_7_0,
     ) -> None:
         """``port`` is the replica's REPLCONF listening-port."""
+        self._clock = clock
         self.host, self.port = host, port
         self.rdb_only = rdb_only  # it wants only the file, as a backup
         self.rdb_filter = rdb_filter
@@ -87,7 +90,7 @@ class RedisReplica:
         self.was_warned_of = False  # logged that it may lose hash field expiry
         self.state = "wait_bgsave"  # Redis' state name; later "send_bulk" and "online"
         self.offset = 0  # the last acknowledged offset
-        self.last_input_s = time.monotonic()
+        self.last_input_s = self._clock.now_s()
         self.has_new_data = threading.Event()
         self._socket = reply_socket
         self._rest = b""
@@ -99,7 +102,7 @@ class RedisReplica:
             data = self._socket.pop_received()
             if not data:
                 raise ConnectionError("the replica has closed the connection")
-            self.last_input_s = time.monotonic()
+            self.last_input_s = self._clock.now_s()
             self._rest += data
             if acks := _ACK.findall(self._rest):
                 self.offset = int(acks[-1])
@@ -119,19 +122,20 @@ class ReplicaServer:
         defer_if_closed: Callable[[Callable[[], None]], bool],
     ) -> None:
         """``defer_if_closed`` is the ``WriteGate``'s."""
+        self._clock = node.clock
         self._node = node
         self._machine = machine
         self._snapshots = snapshots
         self._propose = propose
         self._defer_if_closed = defer_if_closed
-        self._backoff = SyncBackoff(time.monotonic)
+        self._backoff = SyncBackoff(node.clock)
         self.attached: tuple[RedisReplica, ...] = ()  # replaced when it changes
         self._attached_lock = threading.Lock()
         # For INFO, counted without a lock: full syncs, and accepted and refused partial resyncs.
         self.full_count = self.partial_count = self.partial_error_count = 0
         self._writer = StreamWriter(machine, self._wake_replicas)
         # The last heartbeat and when it was seen, and the time of the last proposal.
-        self._beat: tuple[StreamOffsetChecksum | None, float] = None, time.monotonic()
+        self._beat: tuple[StreamOffsetChecksum | None, float] = None, self._clock.now_s()
         self._proposed_s = 0.0
         machine.add_observer(self._writer)
 
@@ -220,8 +224,8 @@ class ReplicaServer:
         self, replica: RedisReplica, *, with_id: bool
     ) -> Generator[bytes, None, tuple[bytes, int]]:
         """Send an RDB snapshot. Returns the stream id and offset that follow it."""
-        until_s = time.monotonic() + self._backoff.delay_s((replica.host, replica.port))
-        while (left_s := until_s - time.monotonic()) > 0:
+        until_s = self._clock.now_s() + self._backoff.delay_s((replica.host, replica.port))
+        while (left_s := until_s - self._clock.now_s()) > 0:
             time.sleep(min(left_s, KEEPALIVE_S))
             yield from _keepalive(replica)
         # Backup clients use SYNC, and older ones give no other sign.
@@ -275,7 +279,7 @@ class ReplicaServer:
         heard_s = 0.0
         while True:
             replica.has_new_data.clear()
-            now_s = time.monotonic()
+            now_s = self._clock.now_s()
             if now_s > heard_s + ACK_POLL_S:
                 replica.read_acks()
                 self._warn_of_field_expiry(replica)
@@ -301,7 +305,7 @@ class ReplicaServer:
     def cron(self) -> None:
         """Propose the stream's heartbeats, restart it after a fault, and end it when idle."""
         self._snapshots.cron()
-        stream, now_s = self.stream, time.monotonic()
+        stream, now_s = self.stream, self._clock.now_s()
         if stream is None:
             return
         if stream.mark_before_last_heartbeat is not self._beat[0]:

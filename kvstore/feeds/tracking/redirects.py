@@ -15,7 +15,6 @@ from __future__ import annotations
 import logging
 import secrets
 import threading
-import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -87,14 +86,13 @@ class Redirects:
         on_target_lost: Callable[[int], None],
         *,
         lock: threading.Lock,
-        clock: Callable[[], float] = time.monotonic,
     ) -> None:
         """``find`` looks up a local client. ``on_target_lost`` gets the id of a lost remote target."""
         self._node = node
         self._find_target = find
         self._on_target_lost = on_target_lost
-        self._clock = clock
-        self._last_cron_s = clock()
+        self._clock = node.clock
+        self._last_cron_s = node.clock.now_s()
         self._now_s = 0.0  # time that excludes suspensions of this node
         self._setup_lock = threading.Lock()  # held while the peers are queried
         self._pending_name = b""  # the redirection being set up
@@ -160,7 +158,7 @@ class Redirects:
 
     def cron(self) -> None:
         """Send heartbeats, and end the redirections whose peer has gone silent."""
-        passed_s = self._clock() - self._last_cron_s
+        passed_s = self._clock.now_s() - self._last_cron_s
         if passed_s < HEARTBEAT_S:
             return
         self._last_cron_s += passed_s

@@ -15,7 +15,6 @@ from __future__ import annotations
 import base64
 import logging
 import socket
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
@@ -34,6 +33,7 @@ from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
 from raft.transport.sockets import configure_socket
+from raft.util.clock import RealDeadline
 
 log = logging.getLogger(__name__)
 
@@ -234,9 +234,9 @@ class BaseHttpHandler(BaseHTTPRequestHandler):
 
     def wait_for_close(self, within_s: float) -> bool:
         """Return whether the client closes within ``within_s``. Raises ConnectionError on a reset."""
-        until_s = time.monotonic() + within_s
+        deadline = RealDeadline(within_s)
         with suppress(TimeoutError):
-            while (left_s := until_s - time.monotonic()) > 0:
+            while left_s := deadline.left_s:
                 self.connection.settimeout(left_s)
                 if not self.connection.recv(RECEIVE_BYTES):
                     return True

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import math
-import time
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
@@ -191,11 +190,7 @@ def _gauges(service: Service, status: NodeStatus) -> Iterator[tuple[str, str, fl
     yield "kv_log_bytes", "Size of the log on disk.", service.node.disk.size_bytes
     yield "kv_disk_free_bytes", "Free disk space for the log.", service.node.disk.bytes_free()
     yield "kv_connected_clients", "Open client connections.", len(service.clients)
-    yield (
-        "kv_uptime_seconds",
-        "Time since the node started.",
-        time.monotonic() - service.statistics.started_s,
-    )
+    yield ("kv_uptime_seconds", "Time since the node started.", service.statistics.uptime_s)
 
 
 def _backup_gauges(service: Service) -> Iterator[tuple[str, str, float]]:

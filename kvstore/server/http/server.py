@@ -41,6 +41,7 @@ from kvstore.service.client import Client
 from kvstore.service.service import Service
 from kvstore.settings.config import Settings
 from raft.transport.tls import HELLO_BYTE, Certificates
+from raft.util.clock import Clock
 
 IDLE_S: Final = 15.0
 PAGE: Final = Path(__file__).with_name("page.html")
@@ -51,9 +52,9 @@ class HttpServer(LimitedTCPServer):
 
     task_reserve_share = 0.5  # so health checks are answered when no thread is left for clients
 
-    def __init__(self, settings: Settings, certificates: Certificates | None) -> None:
+    def __init__(self, settings: Settings, certificates: Certificates | None, clock: Clock) -> None:
         assert settings.http_port is not None
-        super().__init__(settings.host, settings.http_port)
+        super().__init__(settings.host, settings.http_port, clock)
         self.settings = settings
         self.service: Service | None = None  # until the node belongs to a cluster
         self.startup_status: Callable[[], str] = lambda: "the node starts"

@@ -17,6 +17,7 @@ from typing import Final
 
 from kvstore.commands.registry import unwrap_session
 from kvstore.protocol.replies import Argv
+from raft.util.clock import REAL_CLOCK
 
 SLOW_ARGS_MAX: Final = 32  # of a command in the slow log; the last one then counts the rest
 SLOW_ARG_BYTES_MAX: Final = 128
@@ -67,10 +68,8 @@ class SlowLogEntry:
 class SlowLog:
     """The last commands that kept the store busy for long. Waiting for others does not count."""
 
-    clock = staticmethod(time.monotonic)
-    busy_clock = staticmethod(time.thread_time)  # does not advance while the thread waits
-
     def __init__(self) -> None:
+        self.clock = REAL_CLOCK  # in a node, ``StoreMachine`` sets its own
         self.entries: deque[SlowLogEntry] = deque(maxlen=128)  # the newest last
         self.slower_than_s = 0.01  # what takes at least this is logged; infinite: nothing
         # The last ones that came from the log of the cluster. Most clients are at other nodes.

@@ -30,6 +30,7 @@ from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from raft.requests.pending import PendingRequest
 from raft.transport.tls import Certificates
+from raft.util.clock import Clock
 from tests.raft.support.certificates import make_certificates
 from tests.support.cluster import LineConnection, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
@@ -738,7 +739,7 @@ def test_address_when_it_is_loopback_then_it_is_known(host: str, expected: bool)
 def test_password_guesses_when_repeated_then_are_rate_limited() -> None:
     """It does not matter over how many connections they come. Beyond a few none may wait."""
     now_s = 100.0
-    guesses, whose = AuthThrottle(lambda: now_s), ("10.0.0.1", "ann")
+    guesses, whose = AuthThrottle(Clock(lambda: now_s)), ("10.0.0.1", "ann")
     for number in range(AUTH_FAILURES_FREE):
         assert guesses.reserve_attempt(whose, f"wrong {number}") == 0
         guesses.record_failure(whose, f"wrong {number}")

@@ -129,7 +129,9 @@ def test_spop_after_a_script_that_met_an_expired_key_removes_what_it_returns(
 
     server.service.scripts.submit(
         [
-            ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")
+            ScriptRequest(
+                run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"", began_s=0.0
+            )
             for run in runs
         ]
     )

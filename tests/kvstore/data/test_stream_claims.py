@@ -17,6 +17,7 @@ from kvstore.protocol.replies import NULL_ARRAY
 from kvstore.server.listener import TCPServer
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import Cluster, eventually
 from tests.support.effects import RecordedEffects
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, blocked, client_of
@@ -156,7 +157,7 @@ def test_blocked_claim_knows_when_the_next_entry_is_idle_enough(store: KeyValueS
     ],
 )
 def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
-    server: TCPServer, node: PromptNode, idle_ms: int, cause: str
+    clock: SteppedClock, server: TCPServer, node: PromptNode, idle_ms: int, cause: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
     client, waiting = client_of(server), RawClient(server)
@@ -170,6 +171,7 @@ def test_blocked_claim_gets_an_entry_that_becomes_idle_enough(
         transaction.execute()
     client.execute_command(*cause.split())  # type: ignore[no-untyped-call]
 
+    clock.advance_until(waiting.has_reply, "the entry is idle enough")
     waiting.expect("*1 *2 $1 s *1 *4 $3 1-0 *2 $1 f $1 v")
     assert len(node.entries) < 15  # it did not poll
 

@@ -16,7 +16,6 @@ from kvstore.client.pool import NodeConnection
 from kvstore.client.watch import Changes
 from kvstore.commands.follow_messages import DELETED_TYPE
 from kvstore.errors import BadRequestError, ChangesGoneError
-from kvstore.feeds import change_feed
 from kvstore.feeds.recent_changes import RecentChanges
 from kvstore.protocol.replies import Reply
 from kvstore.server.listener import TCPServer
@@ -136,10 +135,9 @@ def test_watcher_when_it_comes_back_then_it_goes_on_where_it_was(
 
 
 def test_watcher_of_quiet_keys_when_its_node_stops_then_gets_the_current_revision(
-    server: TCPServer, writer: RespConnection, monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, writer: RespConnection
 ) -> None:
     """The others may have been restarted just before, and know nothing of what was earlier."""
-    monkeypatch.setattr(change_feed, "PROGRESS_INTERVAL_S", 3600.0)
     with WatcherConnection(server, "FOLLOW k") as follower:
         assert follower.began is not None
         writer.ask("SET", "other", "1")

@@ -23,6 +23,7 @@ from kvstore.feeds.output_buffers import (
 )
 from kvstore.protocol.replies import REPLIES_BYTES_MAX, ChunkedBytes, Encoded, Reply, join_encoded
 from kvstore.protocol.resp import encode_chunked, encode_reply
+from raft.util.clock import REAL_CLOCK, Clock
 from tests.support.cluster import SHORT_TIMERS, Cluster, eventually
 
 MIB = 1 << 20
@@ -108,7 +109,7 @@ def test_waiting_replies_beyond_the_bound_then_who_reads_nothing_is_cut_off(
     Each reply is another value, whole or chunked, which only the reply keeps in memory.
     """
     now = [0.0]
-    waiting = ReplySender(10 * MIB, lambda: now[0])
+    waiting = ReplySender(Clock(lambda: now[0]), 10 * MIB)
     size_bytes = 4 * MIB // pieces
     replies = [ChunkedBytes(bytes([i]) * size_bytes for _ in range(pieces)) for i in range(4)]
     readers = Readers(waiting, replies)
@@ -130,7 +131,7 @@ def test_push_that_comes_while_a_long_reply_is_sent_then_after_it() -> None:
     """A client would take it for a part of the value."""
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        buffer = OutputBuffer(ours, ReplySender())
+        buffer = OutputBuffer(ours, ReplySender(REAL_CLOCK))
         reply = ChunkedBytes([b"r" * CHUNK_BYTES] * 50)
         sender = threading.Thread(target=buffer.send, args=(reply,))
         sender.start()
@@ -150,7 +151,7 @@ def test_client_that_reads_no_push_is_cut_off_once(
     monkeypatch.setattr(output_buffers, "PUSHES_WAITING_BYTES_MAX", 1_000_000)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        buffer = OutputBuffer(ours, ReplySender())
+        buffer = OutputBuffer(ours, ReplySender(REAL_CLOCK))
         for _ in range(10):
             buffer.push(bytes(1_000_000))
         buffer.close()
@@ -176,7 +177,7 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
     now_s, message = 0, bytes(MIB)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        buffer = OutputBuffer(ours, ReplySender(), lambda: limit, lambda: now_s, "127.0.0.1:7")
+        buffer = OutputBuffer(ours, ReplySender(Clock(lambda: now_s)), lambda: limit, "127.0.0.1:7")
         for _ in range(40):
             buffer.push(message)
         now_s += later_s
@@ -189,7 +190,7 @@ def test_client_that_reads_no_push_is_cut_off_by_its_own_limit(
 
 def test_requests_of_a_client_that_never_reads_then_buffer_space_is_left_for_others() -> None:
     """Each client gets as much as it leaves free. Consumed or dropped requests free space again."""
-    waiting, kept = ReplySender(8 * MIB), []
+    waiting, kept = ReplySender(REAL_CLOCK, 8 * MIB), []
     for _ in range(3):
         ours, theirs = socket.socketpair()
         with ours, theirs:

@@ -24,6 +24,7 @@ from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member, MemberId
 from raft.core.ready import Role
 from raft.status import MemberStatus, NodeStatus
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import ENDLESS_TIMERS, Cluster, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, serving
 from tests.support.states import write
@@ -127,10 +128,10 @@ class LeadingNode(PromptNode):
 class Scene:
     """Node 1 leads and node 2 is advertised, as ``server`` sees it."""
 
-    def __init__(self, node: LeadingNode, server: TCPServer, times: list[float]) -> None:
+    def __init__(self, node: LeadingNode, server: TCPServer) -> None:
         self.node = node
         self.server = server
-        self.announcer = MasterAdvertiser(server.service, lambda: times[-1])
+        self.announcer = MasterAdvertiser(server.service)
 
     def advertise(self, name: MemberId) -> None:
         write(self.node.store, *advertise_master_request(self.node.store, name), stamp_ms=0)
@@ -138,17 +139,11 @@ class Scene:
 
 
 @pytest.fixture
-def times() -> list[float]:
-    """What the clock says: the last one."""
-    return [100.0]
-
-
-@pytest.fixture
-def scene(tmp_path: Path, times: list[float]) -> Iterator[Scene]:
+def scene(tmp_path: Path, clock: SteppedClock) -> Iterator[Scene]:
     node = LeadingNode()
-    with serving(node, tmp_path) as server:
+    with serving(node, tmp_path, clock=clock) as server:
         agree_on(node.store, PROGRAM.level)
-        scene = Scene(node, server, times)
+        scene = Scene(node, server)
         scene.advertise("m2")
         yield scene
 
@@ -199,11 +194,11 @@ def test_clients_when_secondaries_refuse_then_the_master_is_the_primary(tmp_path
 
 @pytest.mark.slow
 def test_subscribers_when_another_master_is_advertised_then_are_notified_with_its_replicas(
-    tmp_path: Path,
+    clock: SteppedClock, tmp_path: Path
 ) -> None:
     """node-redis heeds +slave alone."""
     node = LeadingNode()
-    with serving(node, tmp_path) as server:
+    with serving(node, tmp_path, clock=clock) as server:
         agree_on(node.store, PROGRAM.level)
         client = RawClient(server)
         client.send_lines("PSUBSCRIBE +s*")
@@ -215,6 +210,7 @@ def test_subscribers_when_another_master_is_advertised_then_are_notified_with_it
 
         for former, new, replicas in ((2, 2, (1, 3)), (2, 3, (1, 2))):
             write(node.store, *advertise_master_request(node.store, f"m{new}"), stamp_ms=0)
+            clock.advance(0)
             expect("+switch-master", f"mymaster 10.0.0.1 {former} 10.0.0.1 {new}")
             for port in replicas:
                 address = f"10.0.0.1:{port} 10.0.0.1 {port}"
@@ -273,19 +269,19 @@ def test_advertised_master_when_sick_then_is_replaced_by_a_healthy_leader(
 
 @pytest.mark.parametrize(("dead", "timeout_s"), [("m2", DEAD_S), ("", PARTITIONED_S)])
 def test_advertised_master_when_unreachable_then_is_replaced_soon(
-    scene: Scene, times: list[float], dead: str, timeout_s: float
+    scene: Scene, clock: SteppedClock, dead: str, timeout_s: float
 ) -> None:
     """Not at once: a connection may break, and be there again."""
     for _ in range(2):
         scene.node.seen, scene.node.dead = status_of(second=member(2, link="refused")), dead
         assert scene.announcer.due_master() is None
-        times.append(times[-1] + 0.9 * timeout_s)
+        clock.skip(0.9 * timeout_s)
         assert scene.announcer.due_master() is None
         scene.node.seen = status_of()
         assert scene.announcer.due_master() is None
     scene.node.seen = status_of(second=member(2, link="refused"))
     assert scene.announcer.due_master() is None
-    times.append(times[-1] + 1.1 * timeout_s)
+    clock.skip(1.1 * timeout_s)
     assert scene.announcer.due_master() == "m1"
 
 

@@ -11,6 +11,7 @@ import redis
 from kvstore.server.connection import STALL_S
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
 from tests.support.prompt_node import RawClient, agree_on, client_of, connect
 
 
@@ -183,16 +184,17 @@ def test_config_when_clients_are_often_asked_for_a_sign_of_life_then_they_may_re
 
 
 def test_config_when_a_timeout_is_set_then_idle_clients_end_and_listeners_stay(
-    server: TCPServer,
+    clock: SteppedClock, server: TCPServer
 ) -> None:
     idle, listener = RawClient(server), RawClient(server)
     listener.send_lines("SUBSCRIBE a")
     listener.expect("*3 $9 subscribe $1 a :1")
     with client_of(server) as client:
         assert client.config_set("timeout", 50)
-        for each in list(server.service.clients.values()):
-            if each.last_request.command != "CONFIG|SET":
-                each.last_request.at_s -= 100
+        clock.advance(49)
+        assert client.ping()
+        assert not idle.has_reply()
+        clock.advance(2)
 
         assert idle.sock.recv(1) == b""
         assert client.publish("a", "b") == 1

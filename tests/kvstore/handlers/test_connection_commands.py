@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from unittest.mock import ANY
 
 import pytest
 import redis
@@ -14,6 +13,7 @@ from kvstore.server.executor import answer_admin_request
 from kvstore.server.listener import TCPServer
 from kvstore.state.pause import Pause
 from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect
 
@@ -23,7 +23,7 @@ FIELDS = """id addr laddr fd name age idle flags db sub psub ssub multi qbuf qbu
 
 
 def test_list_when_asked_then_shows_what_each_client_does(
-    server: TCPServer, node: PromptNode
+    clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """In the fields that libraries read, and by kind or number."""
     agree_on(node.store, PROGRAM.level)
@@ -41,8 +41,9 @@ def test_list_when_asked_then_shows_what_each_client_does(
         assert (mine["cmd"], mine["qbuf"], mine["argv-mem"]) == ("client|list", "26", "10")
         assert mine["laddr"] == f"127.0.0.1:{server.socket.getsockname()[1]}"
         assert (other["cmd"], other["flags"], other["sub"]) == ("subscribe", "P", "1")
-        (subscriber,) = client.client_list(_type="pubsub")
-        assert subscriber == other | {"idle": ANY, "age": ANY}
+        assert client.client_list(_type="pubsub") == [other | {"idle": "0", "age": "0"}]
+        clock.advance(3)
+        assert client.client_list(_type="pubsub") == [other | {"idle": "3", "age": "3"}]
         assert [row["name"] for row in client.client_list(client_id=[mine["id"]])] == ["me"]
 
 

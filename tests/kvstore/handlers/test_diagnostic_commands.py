@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 
 import pytest
@@ -14,10 +15,13 @@ from kvstore.feeds import monitor
 from kvstore.protocol.parser import quoted
 from kvstore.protocol.replies import Argv
 from kvstore.server.listener import TCPServer
+from kvstore.service.stats import SLOW_WRITE_S
 from kvstore.state.entry_payload import NO_ENVELOPE
 from kvstore.state.local.slow_log import SlowLog
 from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
+from raft.core.entries import Entry
+from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
@@ -142,7 +146,7 @@ def test_monitor_when_an_argument_is_long_then_it_is_quoted_in_chunks(
 
 
 def test_slow_log_when_commands_touch_no_data_then_they_are_in_it_without_passwords(
-    server: TCPServer,
+    clock: SteppedClock, server: TCPServer
 ) -> None:
     """What counts is the work: a client that waits keeps nobody busy."""
     with client_of(server) as client:
@@ -152,12 +156,13 @@ def test_slow_log_when_commands_touch_no_data_then_they_are_in_it_without_passwo
             with suppress(redis.RedisError):
                 client.execute_command(*line.split())
         client.config_set("slowlog-log-slower-than", 10_000)
-        client.execute_command("WAIT 5 30")
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(client.execute_command, "WAIT 5 30")
+            clock.advance_until(waiting.done, "WAIT has timed out")
 
         commands = [entry["command"].decode() for entry in client.slowlog_get()]
     shown = ["ECHO a", f"{secret} (redacted)", "AUTH (redacted) (redacted)"]
-    oldest_first = commands[::-1]  # a slow machine logs the client's handshake too
-    assert oldest_first[oldest_first.index("ECHO a") :][:3] == shown
+    assert commands[::-1][1:4] == shown
     assert not any("WAIT" in each for each in commands)
 
 
@@ -313,10 +318,19 @@ def test_latency_has_the_spikes_once_they_are_recorded(server: TCPServer) -> Non
 
 
 def test_write_when_it_takes_long_then_the_log_says_so(
-    server: TCPServer, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    """A busy machine is enough for that, in the tests too."""
-    monkeypatch.setattr("kvstore.service.stats.SLOW_WRITE_S", 0.0)
+    apply = node.machine.apply
+
+    def apply_slowly(entries: Sequence[Entry]) -> object:
+        clock.skip(2 * SLOW_WRITE_S)
+        return apply(entries)
+
+    monkeypatch.setattr(node.machine, "apply", apply_slowly)
 
     with client_of(server) as client:
         client.set("k", "v")

@@ -11,6 +11,7 @@ import redis
 from raft.core.membership import Member
 from raft.core.ready import Role
 from raft.status import NodeStatus
+from tests.raft.support.clock import SteppedClock
 from tests.support.prompt_node import PromptNode, RawClient, client_of, serving
 
 
@@ -30,11 +31,11 @@ class FollowingNode(PromptNode):
 
 @pytest.mark.slow
 def test_subscribers_when_another_node_leads_then_are_notified_as_by_a_sentinel(
-    tmp_path: Path,
+    clock: SteppedClock, tmp_path: Path
 ) -> None:
     """Also those of a secondary, and those who know no channel by its name."""
     node = FollowingNode()
-    with serving(node, tmp_path, "--service-name=accounts") as server:
+    with serving(node, tmp_path, "--service-name=accounts", clock=clock) as server:
         by_name, by_pattern = RawClient(server), RawClient(server)
         by_name.send_lines("SUBSCRIBE +switch-master")
         by_name.expect("*3 $9 subscribe $14 +switch-master :1")
@@ -42,6 +43,7 @@ def test_subscribers_when_another_node_leads_then_are_notified_as_by_a_sentinel(
         by_pattern.expect("*3 $10 psubscribe $1 * :1")
 
         def expect(message: str) -> None:
+            clock.advance(0)
             by_name.expect(f"*3 $7 message $14 +switch-master ${len(message)}")
             by_pattern.expect(f"*4 $8 pmessage $1 * $14 +switch-master ${len(message)}")
             for client in (by_name, by_pattern):
@@ -50,9 +52,11 @@ def test_subscribers_when_another_node_leads_then_are_notified_as_by_a_sentinel(
         node.set_leader(1)
         expect("accounts 10.0.0.1 6379 10.0.0.1 6379")
         node.leader = None  # an election
+        clock.advance(0)
         node.set_leader(2)
         expect("accounts 10.0.0.1 6379 10.0.0.2 6379")
         node.set_leader(2)  # again, in another term: no news
+        clock.advance(0)
         node.set_leader(3)
         expect("accounts 10.0.0.2 6379 10.0.0.3 6379")
         node.driver.leader_changes += 1  # another one led for less than a polling interval

@@ -14,6 +14,7 @@ from kvstore.service.stats import OverLimitTimer
 from kvstore.state.function_libraries import Function, Library, encode_libraries
 from kvstore.state.store import LIBRARIES
 from kvstore.version import PROGRAM
+from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, in_thread
 from tests.support.prompt_node import PromptNode, agree_on, blocked, client_of, connect
 from tests.support.states import write
@@ -179,7 +180,7 @@ def test_avg_ttl_when_keys_expire_then_it_is_their_mean(client: redis.Redis) -> 
 
 def test_excess_when_it_comes_and_goes_then_all_times_are_added() -> None:
     times = iter((1.0, 3.0, 6.0, 6.5, 6.5))
-    excess = OverLimitTimer(lambda: next(times))
+    excess = OverLimitTimer(Clock(lambda: next(times)))
     for is_too_much in (False, True, True, False, True):
         excess.sample(is_over_limit=is_too_much)
     assert (excess.current_s, excess.total_s) == (0.5, 2.5)
@@ -197,7 +198,7 @@ def test_excess_when_it_is_reset_meanwhile_then_there_is_none() -> None:
         return 5.0
 
     has_begun = False
-    excess = OverLimitTimer(read_clock)
+    excess = OverLimitTimer(Clock(read_clock))
     excess.sample(is_over_limit=True)
     has_begun = True
 

@@ -135,7 +135,6 @@ def test_config_resetstat_resets_all_stats_that_redis_does(
 ) -> None:
     """Otherwise the time of each call would still be the mean since the start."""
     service = server.service
-    server.cron.stop()  # it would sample the rate again after the reset
     for timer in (service.statistics.reads, service.statistics.writes, service.statistics.scripts):
         timer.record(1.0, 100)
     service.redis_replicas.full_count = service.redis_replicas.partial_count = 7

@@ -25,6 +25,7 @@ from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity
 from tests.kvstore.node.test_backup_schedule import status
 from tests.kvstore.server.http.test_server import fetch, url
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.states import open_db
 
@@ -38,7 +39,7 @@ class Node:
     def __init__(self, folder: Path, command: str = f"{sys.executable} {{}} secret") -> None:
         flags = ["--backup-every=1h", "--backup-keep=1", f"--backup-to={folder}"]
         settings = parse_settings([*flags, f"--backup-command={command}"], {})
-        self.service = Mock(settings=settings, alarms=Alarms())
+        self.service = Mock(settings=settings, alarms=Alarms(), clock=SteppedClock())
         self.service.node.identity = Identity("c", "b", "b")
         self.set_primary("a")
         self.schedule = BackupSchedule(self.service)
@@ -99,7 +100,7 @@ def test_command_runs_once_for_the_newest_backup_even_across_a_restart(
 
 
 def test_command_when_it_fails_then_it_is_retried_and_the_backup_is_not_good_yet(
-    tmp_path: Path, run: Mock, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    tmp_path: Path, run: Mock, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / OLD).touch()
     node = Node(tmp_path)
@@ -112,10 +113,10 @@ def test_command_when_it_fails_then_it_is_retried_and_the_backup_is_not_good_yet
     assert node.service.backup_state == (3600, "b", None, True)
     assert node.poll() == alarm and run.call_count == 1
 
-    monkeypatch.setattr(backup_command, "RETRY_S", 0.0)
     (tmp_path / NEW).touch()  # which does not wait for the retry
     assert node.poll() == alarm and run.call_count == 2
     run.return_value = Outcome("")
+    node.service.clock.advance(backup_command.RETRY_S)
     assert node.poll() == ""
     assert node.service.backup_state == (3600, "b", NEW_UNIX_S, False)
 

@@ -18,6 +18,7 @@ from kvstore.version import PROGRAM
 from raft.core.membership import Identity, Member
 from raft.core.messages import FIRST_VERSION
 from raft.status import MemberStatus, NodeStatus
+from raft.util.clock import REAL_CLOCK
 from tests.support.cluster import SHORT_TIMERS, Cluster
 from tests.support.states import NOW, flush, open_db, snapshot, write, write_numbered
 
@@ -60,7 +61,7 @@ def test_node_when_it_is_the_first_secondary_there_then_it_makes_the_backup(
 def test_schedule_when_the_newest_backup_is_old_then_one_is_due(tmp_path: Path) -> None:
     settings = Mock(backup_every_s=3600.0, backup_to=tmp_path)
     node = Mock(identity=Identity("c", "a", "a"))
-    schedule = BackupSchedule(Mock(settings=settings, node=node))
+    schedule = BackupSchedule(Mock(clock=REAL_CLOCK, settings=settings, node=node))
     assert schedule.is_due()
     (tmp_path / "kv-1-c.backup").touch()
     assert not schedule.is_due()
@@ -87,7 +88,9 @@ def test_schedule_when_a_clock_was_a_year_ahead_then_backups_go_on_and_the_newes
         flush(store, db)
         node = Mock(identity=Identity("c", "a", "a"))
         machine = Mock(open_snapshot=db.open_snapshot)
-        schedule = BackupSchedule(Mock(settings=settings, node=node, machine=machine))
+        schedule = BackupSchedule(
+            Mock(clock=REAL_CLOCK, settings=settings, node=node, machine=machine)
+        )
         assert schedule.is_due()
 
         made = schedule.make_backup()
@@ -101,7 +104,7 @@ def test_schedule_when_a_clock_was_a_year_ahead_then_backups_go_on_and_the_newes
 def test_schedule_when_its_folder_fails_then_says_so_until_all_is_well(tmp_path: Path) -> None:
     """It is on another machine, which does not answer for a while."""
     folder = Mock(glob=Mock(side_effect=OSError("the host is down")))
-    service = Mock(settings=Mock(backup_every_s=3600.0, backup_to=folder))
+    service = Mock(clock=REAL_CLOCK, settings=Mock(backup_every_s=3600.0, backup_to=folder))
     service.node.identity = Identity("c", "a", "a")
     schedule = BackupSchedule(service)
     schedule.back_up_if_due()
@@ -117,7 +120,7 @@ def test_backup_when_the_node_dies_at_it_then_the_next_one_takes_the_place_of_th
 ) -> None:
     write_new = Mock(side_effect=OSError)
     monkeypatch.setattr(backup_schedule, "write_new_file", write_new)
-    service = Mock(settings=Mock(backup_to=tmp_path))
+    service = Mock(clock=REAL_CLOCK, settings=Mock(backup_to=tmp_path))
     service.node.identity = Identity("c", "a", "node1")
     with pytest.raises(OSError):
         BackupSchedule(service).make_backup()
@@ -144,7 +147,9 @@ def test_schedules_when_two_clusters_share_a_folder_then_each_counts_and_removes
         def schedule(cluster_id: str, member_id: str) -> BackupSchedule:
             node = Mock(identity=Identity(cluster_id, member_id, "node1"))
             node.status.return_value = status(member_id, {member_id: ""})
-            return BackupSchedule(Mock(settings=settings, node=node, machine=machine))
+            return BackupSchedule(
+                Mock(clock=REAL_CLOCK, settings=settings, node=node, machine=machine)
+            )
 
         ours, other = schedule("a" * 16, "node1"), schedule("b" * 16, "f" * 16)
 
@@ -170,7 +175,7 @@ def test_schedule_when_the_log_goes_back_to_a_backup_then_reports_the_earliest_r
     (tmp_path / "kv-2-c.backup").write_bytes(b"damaged")
     settings = Mock(data_dir=tmp_path, backup_to=tmp_path, backup_log_s=None)
     node = Mock(identity=Identity("c", "a", "a"), cluster_clock=Mock(is_synchronized=False))
-    service = Mock(settings=settings, node=node)
+    service = Mock(clock=REAL_CLOCK, settings=settings, node=node)
     schedule = BackupSchedule(service)
 
     (tmp_path / f"log-{7:08x}-{4:016x}-{9:016x}.kept").touch()

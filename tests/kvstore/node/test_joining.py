@@ -37,6 +37,7 @@ from raft.transport.admin_requests import HANDSHAKE_TIMEOUT_S
 from raft.transport.frames import Refused, encode_handshake
 from raft.transport.handshake import receive_handshake
 from raft.transport.peer_auth import PeerAuth
+from raft.util.clock import REAL_CLOCK
 
 HERE, THERE, ELSEWHERE = (Address(f"10.0.0.{number}", 6379) for number in (1, 2, 3))
 ME = UnjoinedNode("node1", "b1", may_found=True)
@@ -171,7 +172,7 @@ def test_waiting_when_others_refuse_the_certificate_then_status_says_so() -> Non
     settings = parse_settings(["--join", "127.0.0.1:1"], {})
     me = Member("m", "node1", "127.0.0.1", 6379, 1, voter=False)
     listener = UnjoinedNodeListener(
-        me, AdminClient(Identity("", "m", "node1"), "boot", trust), settings
+        me, AdminClient(Identity("", "m", "node1"), "boot", trust), settings, REAL_CLOCK
     )
 
     with pytest.raises(Killed):
@@ -197,7 +198,9 @@ def test_learner_when_there_is_no_cluster_then_only_primary_creates_one(
         ["--learner", flag, "--join=127.0.0.1:1", f"--data-dir={tmp_path}"], {}
     )
 
-    objection = UnjoinedNodeListener(me, caller, settings).bootstrap_blocker_from_peers({})
+    objection = UnjoinedNodeListener(me, caller, settings, REAL_CLOCK).bootstrap_blocker_from_peers(
+        {}
+    )
 
     assert waits_for in objection
     assert bool(objection) == bool(waits_for)
@@ -300,7 +303,7 @@ class Node:
         caller = AdminClient(
             Identity("", self.me.member_id, settings.node_id), self.boot_id, PeerAuth()
         )
-        self.listener = UnjoinedNodeListener(self.me, caller, settings)
+        self.listener = UnjoinedNodeListener(self.me, caller, settings, REAL_CLOCK)
         self.cluster_id: str | None = None
         self.is_killed = False
         self.has_turn = threading.Semaphore(0)

@@ -11,6 +11,7 @@ import pytest
 from kvstore.node.log_retention import FREE_BYTES_MIN, LogRetention, remove_expired_segments
 from kvstore.state.point_in_time import BaseBackup
 from raft.storage.log_archive import archived_ranges
+from tests.raft.support.clock import SteppedClock
 
 NOW_S = 1_700_000_000
 SIZE_BYTES = 1000
@@ -30,7 +31,9 @@ class RetainingNode:
             now_ms=lambda: NOW_S * 1000 - 500, agreed_offset_ms=500, is_synchronized=True
         )
         settings = Mock(data_dir=directory, backup_every_s=3600.0, backup_keep=8, backup_log_s=None)
-        self.service = Mock(settings=settings, node=Mock(cluster_clock=self.clock))
+        self.service = Mock(
+            clock=SteppedClock(), settings=settings, node=Mock(cluster_clock=self.clock)
+        )
         self.free_bytes = 10**12
         monkeypatch.setattr("shutil.disk_usage", lambda _: Mock(free=self.free_bytes))
 

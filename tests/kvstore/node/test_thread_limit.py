@@ -18,6 +18,8 @@ from kvstore.server.http.server import HttpServer
 from kvstore.server.listener import TCPServer
 from kvstore.server.unix_socket import listen_at
 from raft.transport.sockets import listen
+from raft.util.clock import REAL_CLOCK, Clock
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, connect, serving
 
@@ -33,11 +35,13 @@ def _no_limit_per_user(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-def limit_in(directory: Path, files: dict[str, object], membership: str = "0::/\n") -> TaskLimit:
+def limit_in(
+    directory: Path, files: dict[str, object], membership: str = "0::/\n", clock: Clock = REAL_CLOCK
+) -> TaskLimit:
     for name, content in {"membership": membership, **files}.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)
         (directory / name).write_text(str(content))
-    return TaskLimit(directory / "membership", directory)
+    return TaskLimit(directory / "membership", directory, clock)
 
 
 @pytest.mark.parametrize(
@@ -63,14 +67,12 @@ def test_thread_is_allowed_while_the_reserve_of_every_cgroup_is_free(
     assert limit_in(tmp_path, files, membership).allows_thread() == allows
 
 
-def test_limit_that_is_raised_later_applies(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(thread_limit, "REFRESH_S", 0)
-    limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 100})
+def test_limit_that_is_raised_later_applies(tmp_path: Path, clock: SteppedClock) -> None:
+    limit = limit_in(tmp_path, {"pids.max": 128, "pids.current": 100}, clock=clock)
     assert not limit.allows_thread()
 
     (tmp_path / "pids.max").write_text("1024")
+    clock.advance(thread_limit.REFRESH_S)
 
     assert limit.allows_thread()
     assert limit.lowest() == 1024

@@ -30,6 +30,7 @@ from kvstore.settings.parsing import parse_settings
 from raft.core.membership import Identity, Member, new_id
 from raft.storage.wal import ReplicationLog
 from raft.transport.peer_auth import PeerAuth
+from raft.util.clock import REAL_CLOCK
 from tests.support.cluster import SHORT_TIMERS, Process, ask, eventually
 from tests.support.program import ROOT
 
@@ -52,7 +53,10 @@ def listener_of(*flags: str) -> UnjoinedNodeListener:
     settings = parse_settings(flags, {})
     me = Member("m", settings.node_id, "127.0.0.1", 1, 1, voter=False)
     return UnjoinedNodeListener(
-        me, AdminClient(Identity("", "m", settings.node_id), "boot", PeerAuth()), settings
+        me,
+        AdminClient(Identity("", "m", settings.node_id), "boot", PeerAuth()),
+        settings,
+        REAL_CLOCK,
     )
 
 

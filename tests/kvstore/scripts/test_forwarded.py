@@ -27,6 +27,7 @@ from kvstore.state.transactions import encode_exec
 from kvstore.version import CALLS_LEVEL, PROGRAM
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import read_one, write
@@ -61,6 +62,7 @@ def test_request_when_the_last_primary_has_run_it_then_others_of_its_batch_see_n
                 b"",
             ),
             name=name,
+            began_s=0.0,
         )
 
     server.service.scripts.submit([job(b"done before"), job(b"")])
@@ -135,7 +137,9 @@ def at_a_primary(
         ),
     )
     return ScriptForwarder(
-        cast(Any, SimpleNamespace(is_leader=True, term=1, cluster_clock=clock)),
+        cast(
+            Any, SimpleNamespace(is_leader=True, term=1, clock=SteppedClock(), cluster_clock=clock)
+        ),
         machine,
         ScriptCache(machine),
         propose=propose,
@@ -245,7 +249,7 @@ def test_request_when_it_names_a_script_many_times_then_the_script_goes_with_it_
     sha = jobs._cache.add_local(b"return 1 -- " + b"x" * 1000)
     run = [(NO_ENVELOPE, [b"EVALSHA", sha, b"0"])] * 100
 
-    jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"")])
+    jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda *_: None, "", b"", began_s=0.0)])
 
     ((_, _, text),) = posted
     assert text.count(b"xxx" * 300) == 1
@@ -263,7 +267,18 @@ def test_request_when_somebody_monitors_its_node_then_the_primary_learns_that(le
         level=level,
         wants_argv=True,
     ).forward(
-        [ScriptRequest([(NO_ENVELOPE, INCREMENT)], default_user(), 2, {}, lambda *_: None, "", b"")]
+        [
+            ScriptRequest(
+                [(NO_ENVELOPE, INCREMENT)],
+                default_user(),
+                2,
+                {},
+                lambda *_: None,
+                "",
+                b"",
+                began_s=0.0,
+            )
+        ]
     )
     ((_, name, text),) = posted
 
@@ -283,7 +298,13 @@ def test_request_when_a_snapshot_hides_its_answer_then_its_client_is_notified_at
     monkeypatch.setattr(jobs, "_submit", lambda _: None)
     ends: SimpleQueue[Outcome] = SimpleQueue()
     run = [(NO_ENVELOPE, INCREMENT)]
-    jobs.forward([ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")])
+    jobs.forward(
+        [
+            ScriptRequest(
+                run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"", began_s=0.0
+            )
+        ]
+    )
     assert node.store.forwarded_scripts
     assert ends.empty()
 

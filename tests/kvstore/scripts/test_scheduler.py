@@ -35,6 +35,7 @@ from kvstore.service import stats as stats_module
 from kvstore.state.entry_payload import IN_DATABASE
 from kvstore.version import NEW_DUMPS_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.rdb_values import VALUES
@@ -267,7 +268,7 @@ def test_scripts_that_wait_share_an_entry(
 
 
 def test_script_that_never_ends_holds_up_no_plain_write(
-    connect: Connect, server: TCPServer
+    clock: SteppedClock, connect: Connect, server: TCPServer
 ) -> None:
     """SCRIPT KILL ends it, and nothing of it is done, not even what it wrote before."""
     client, looping = connect(), connect()
@@ -277,6 +278,7 @@ def test_script_that_never_ends_holds_up_no_plain_write(
     with ThreadPoolExecutor(1) as threads:
         endless = threads.submit(looping.eval, "redis.call('SET', 'a', 1) while true do end", 0)
         eventually(lambda: server.service.scripts._is_busy, "it takes long")
+        clock.advance(1)  # the write gate opens
         assert client.set("b", 2)
         assert client.script_kill()
         with pytest.raises(redis.ResponseError, match=r"killed by user .* Nothing of it was done"):
@@ -409,6 +411,7 @@ def test_script_that_asks_for_keys_without_end_is_killed_too(
             endless.result()
 
 
+@pytest.mark.usefixtures("real_time")
 def test_short_script_when_others_never_end_then_it_is_answered(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -432,6 +435,7 @@ def test_short_script_when_others_never_end_then_it_is_answered(
             each.result()
 
 
+@pytest.mark.usefixtures("real_time")
 def test_slow_script_when_others_wait_then_it_is_done_after_them(
     connect: Connect, server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -477,7 +481,9 @@ def test_scripts_that_do_much_together_then_run_in_several_batches(
 
     server.service.scripts.submit(
         [
-            ScriptRequest(run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"")
+            ScriptRequest(
+                run, default_user(), 2, {}, lambda end, _: ends.put(end), "", b"", began_s=0.0
+            )
             for _ in range(20)
         ]
     )
@@ -551,6 +557,7 @@ def test_session_beside_a_script_in_a_transaction_is_refused_alone(
     assert "beside a script" in str(refusal)
 
 
+@pytest.mark.usefixtures("real_time")
 def test_scripts_of_one_batch_when_they_ask_for_the_time_then_each_gets_its_own(
     connect: Connect,
 ) -> None:
@@ -692,7 +699,7 @@ def test_script_when_its_user_was_deleted_before_it_ran_then_it_may_do_nothing(
     ends: SimpleQueue[object] = SimpleQueue()
     run = [(IN_DATABASE[0], [b"EVAL", INCREMENT.encode(), b"1", b"n"])]
     user = replace(default_user(), name="deleted")
-    job = ScriptRequest(run, user, 2, {}, lambda end, _: ends.put(end), "a test", b"")
+    job = ScriptRequest(run, user, 2, {}, lambda end, _: ends.put(end), "a test", b"", began_s=0.0)
 
     server.service.scripts.submit([job])
 
@@ -713,7 +720,14 @@ def test_scripts_when_one_meets_a_mistake_of_the_server_then_the_others_are_done
     def job(key: bytes) -> ScriptRequest:
         run = [(IN_DATABASE[0], [b"EVAL", INCREMENT.encode(), b"1", key])]
         return ScriptRequest(
-            run, default_user(), 2, {}, lambda outcome, _: ends.put((key, outcome)), "a test", b""
+            run,
+            default_user(),
+            2,
+            {},
+            lambda outcome, _: ends.put((key, outcome)),
+            "a test",
+            b"",
+            began_s=0.0,
         )
 
     monkeypatch.setattr(registry, "keys_of", fail_at_b)
@@ -757,7 +771,7 @@ def test_script_when_it_swaps_databases_then_it_sees_the_keys_of_the_other(
 
 
 def test_expired_key_when_a_script_scans_then_it_is_deleted_permanently(
-    connect: Connect, node: PromptNode
+    clock: SteppedClock, connect: Connect, node: PromptNode
 ) -> None:
     """Another primary's clock may be behind. So the log has to say that the key has expired."""
     client = connect()
@@ -765,7 +779,9 @@ def test_expired_key_when_a_script_scans_then_it_is_deleted_permanently(
     deadline_ms = node.store.databases[0].expiry_ms(b"a")
     assert deadline_ms is not None
 
-    eventually(lambda: not client.eval("return redis.call('SCAN', 0)[2]", 0), "it has expired")
+    clock.skip(0.1)
+
+    assert not client.eval("return redis.call('SCAN', 0)[2]", 0)
 
     assert node.store.last_stamp_ms >= deadline_ms
 
@@ -827,7 +843,9 @@ def test_script_when_the_node_stops_then_may_be_sent_again(
             endless.result()
 
 
-def test_script_that_was_overtaken_runs_again(connect: Connect, server: TCPServer) -> None:
+def test_script_that_was_overtaken_runs_again(
+    clock: SteppedClock, connect: Connect, server: TCPServer
+) -> None:
     """The writes of others wait for a moment only. What it has read must still be true.
 
     Its calls count once.
@@ -839,6 +857,7 @@ def test_script_that_was_overtaken_runs_again(connect: Connect, server: TCPServe
     with ThreadPoolExecutor(1) as threads:
         slow = threads.submit(client.eval, code, 1, "n")
         eventually(lambda: server.service.scripts._is_busy, "it has read, and takes long")
+        clock.advance(1)  # the write gate opens
         assert other.incr("n") == 1
         assert slow.result() == 2
 
@@ -882,7 +901,15 @@ def test_script_of_another_node_when_it_was_done_before_then_others_see_it_done_
     def job(name: bytes) -> ScriptRequest:
         run = [(IN_DATABASE[0], [b"EVAL", READ_THEN_WRITE.encode(), b"1", b"n"])]
         return ScriptRequest(
-            run, default_user(), 2, {}, lambda end, _: ends.put(end), "a test", b"", name=name
+            run,
+            default_user(),
+            2,
+            {},
+            lambda end, _: ends.put(end),
+            "a test",
+            b"",
+            name=name,
+            began_s=0.0,
         )
 
     server.service.scripts.submit([job(b"done"), job(b"waits"), job(b"waits")])
@@ -925,7 +952,14 @@ def test_scripts_that_write_too_much_together_when_the_lead_is_lost_then_each_is
         code = b"return redis.call('APPEND', KEYS[1], string.rep('x', 4000))"
         run = [(IN_DATABASE[0], [b"EVAL", code, b"1", key])]
         return ScriptRequest(
-            run, default_user(), 2, {}, lambda outcome, _: ends.put((key, outcome)), "a test", b""
+            run,
+            default_user(),
+            2,
+            {},
+            lambda outcome, _: ends.put((key, outcome)),
+            "a test",
+            b"",
+            began_s=0.0,
         )
 
     node.refusals = 1

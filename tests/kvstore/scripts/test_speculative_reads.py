@@ -29,6 +29,7 @@ from kvstore.state.transactions import ReadVersion
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, Cluster, RespConnection, eventually
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import write
@@ -52,11 +53,8 @@ def call(code: bytes, name: bytes = b"EVALSHA") -> Argv:
 class SpeculativeRuns:
     """Speculative runs at a node that knows both scripts. Its worker returns ``results`` in order."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.now_s = 1000.0
-        monkeypatch.setattr(
-            speculative_reads, "time", SimpleNamespace(monotonic=lambda: self.now_s)
-        )
+    def __init__(self) -> None:
+        self.clock = SteppedClock()
         self.results: list[Result] = []
         self.runs_count = 0
         self.forwarded: list[ScriptRequest] = []
@@ -106,6 +104,7 @@ class SpeculativeRuns:
                     {(0, b"k"): 1} if watched else {},
                     lambda outcome, _: self.answered.append(outcome),
                     *("a test", b""),
+                    began_s=0.0,
                 )
                 for run in runs
             ]
@@ -115,7 +114,7 @@ class SpeculativeRuns:
 def batch_of(
     attempt: SpeculativeRun, writes: Sequence[Write] = (), messages: Sequence[Argv] = ()
 ) -> ScriptBatch:
-    turn = attempt.batch = ScriptBatch(attempt.requests, ReadVersion(1, 0), 1)
+    turn = attempt.batch = ScriptBatch(attempt.requests, ReadVersion(1, 0), 1, 0.0)
     for _ in attempt.requests:
         turn.steps_s.append([0.0])
         turn.replies.append(cast("Sequence[Reply]", DONE))
@@ -153,8 +152,8 @@ def takes_long(attempt: SpeculativeRun) -> None:
 
 
 @pytest.fixture
-def tried(monkeypatch: pytest.MonkeyPatch) -> SpeculativeRuns:
-    return SpeculativeRuns(monkeypatch)
+def tried() -> SpeculativeRuns:
+    return SpeculativeRuns()
 
 
 def test_script_that_reads_then_is_answered_here(tried: SpeculativeRuns) -> None:
@@ -175,7 +174,7 @@ def test_script_that_needs_the_primary_then_goes_there_at_once_for_a_while(
     tried.ask([call(READ)])
     assert (tried.runs_count, len(tried.forwarded)) == (1, 2)
 
-    tried.now_s += speculative_reads.FORWARD_DIRECTLY_S
+    tried.clock.advance(speculative_reads.FORWARD_DIRECTLY_S)
     if result is takes_long:
         tried.ask([call(READ)])  # its process was ended, and another one has to start
     tried.ask([call(READ)])
@@ -319,7 +318,14 @@ def forwarded(
 def script_request_of(server: TCPServer, code: bytes, ends: SimpleQueue[Outcome]) -> ScriptRequest:
     argv = [b"EVALSHA", server.service.scripts.cache.add_local(code), b"1", b"n"]
     return ScriptRequest(
-        [(IN_DATABASE[0], argv)], default_user(), 2, {}, lambda e, _: ends.put(e), "", b""
+        [(IN_DATABASE[0], argv)],
+        default_user(),
+        2,
+        {},
+        lambda e, _: ends.put(e),
+        "",
+        b"",
+        began_s=0.0,
     )
 
 

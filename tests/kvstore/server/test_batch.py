@@ -19,6 +19,7 @@ from kvstore.version import PROGRAM
 from raft.core.errors import AskAgainError, NotLeaderError
 from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import in_thread
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, connect
@@ -69,11 +70,8 @@ def node() -> HoldingNode:
 
 
 @pytest.fixture
-def clients(
-    server: TCPServer, node: HoldingNode, monkeypatch: pytest.MonkeyPatch
-) -> Iterator[list[socket.socket]]:
+def clients(server: TCPServer, node: HoldingNode) -> Iterator[list[socket.socket]]:
     """RESP clients whose requests are batched behind a write and a read that stay in flight."""
-    monkeypatch.setattr(batch, "LATE_S", 3600.0)
     agree_on(node.store, PROGRAM.level)
     with ExitStack() as stack:
         made = [stack.enter_context(connect(server)) for _ in range(20)]
@@ -128,14 +126,13 @@ def test_requests_of_many_clients_then_each_gets_its_own_replies(
 
 @pytest.mark.parametrize("line", [b"SET a 1\n", b"GET a\n"])
 def test_batch_in_flight_when_it_is_late_then_the_next_one_does_not_wait_for_it(
-    node: HoldingNode,
-    clients: Sequence[socket.socket],
-    monkeypatch: pytest.MonkeyPatch,
-    line: bytes,
+    node: HoldingNode, clients: Sequence[socket.socket], clock: SteppedClock, line: bytes
 ) -> None:
-    monkeypatch.setattr(batch, "LATE_S", 0.01)
-
     clients[0].sendall(encode_request(line.split()))
+    clock.advance(0.9 * batch.LATE_S)
+    assert len(node.held) == 2
+
+    clock.advance(0.2 * batch.LATE_S)
 
     eventually(lambda: len(node.held) == 3, "it is in flight too")
 

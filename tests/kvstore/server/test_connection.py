@@ -10,7 +10,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -22,6 +22,7 @@ from kvstore.commands import text_protocol as lines
 from kvstore.feeds.output_buffers import ReplySender, Sendable
 from kvstore.protocol.replies import (
     REPLIES_BYTES_MAX,
+    Argv,
     Encoded,
     Reply,
     join_encoded,
@@ -33,6 +34,7 @@ from kvstore.server.connection_limit import ACCEPT_PAUSE_S
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
+from kvstore.server.reads import READS_S_MAX
 from kvstore.server.request import Request
 from kvstore.service.client import Client
 from kvstore.state.entry_payload import encode_payload
@@ -46,6 +48,8 @@ from raft.requests.pending import PendingRequest
 from raft.requests.tracker import RequestTracker
 from raft.storage.wal import ReplicationLog
 from raft.transport.listener import PeerListener
+from raft.util.clock import REAL_CLOCK
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, serving
 
@@ -211,7 +215,7 @@ def ask(client: socket.socket, *requests: bytes) -> None:
 
 
 def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A thousand KEYS would hold the store for as long as a thousand times one."""
     barriers: list[int] = []
@@ -221,10 +225,20 @@ def test_pipeline_of_reads_when_it_takes_long_then_others_are_not_starved(
         barriers.append(1)
         read_later(on_done, **options)
 
+    def take_time(commands: Iterable[Argv]) -> Iterator[Argv]:
+        for argv in commands:
+            clock.skip(durations_s[-1])
+            yield argv
+
+    def read_slowly(commands: Iterable[Argv], *args: Any, **options: Any) -> None:
+        read(take_time(commands), *args, **options)
+
+    durations_s, read = list[float](), node.store.read_commands
+    monkeypatch.setattr(node.store, "read_commands", read_slowly)
     monkeypatch.setattr(node, "read_later", count)
     with connect(server) as client, client.makefile("rb") as replies:
-        for limit_s, expected in ((60, 1), (-1, 10)):
-            monkeypatch.setattr("kvstore.server.reads.READS_S_MAX", limit_s)
+        for each_s, expected in ((0, 1), (2 * READS_S_MAX, 10)):
+            durations_s.append(each_s)
             barriers.clear()
             client.sendall(b"*2\r\n$4\r\nKEYS\r\n$1\r\n*\r\n" * 10)
             assert [replies.readline() for _ in range(10)] == [b"*0\r\n"] * 10
@@ -301,7 +315,7 @@ class Recorder(ReplySender):
     """Sends nothing, and records the sizes of what it should send."""
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(REAL_CLOCK)
         self.sizes: list[int] = []
 
     def send(self, sock: Sendable, replies: Encoded, disconnect: Callable[[], None]) -> None:

@@ -85,6 +85,7 @@ def exchange(
 @pytest.mark.slow
 @pytest.mark.parametrize("in_session", [False, True], ids=["plain", "session"])
 @pytest.mark.parametrize("kind", REQUESTS)
+@pytest.mark.usefixtures("real_time")
 def test_connection_when_it_is_idle_then_keeps_nothing_of_its_requests(
     node: PromptNode, server: TCPServer, kind: str, in_session: bool
 ) -> None:
@@ -103,7 +104,7 @@ def test_connection_when_it_is_idle_then_keeps_nothing_of_its_requests(
             if in_session:
                 (batch,) = exchange(client, [[b"ONCE", b"HELLO"]])
                 header = [f"ONCE BATCH {session} {batch} {len(requests)}".encode().split()]
-            connection = max(server._connections.copy(), key=lambda each: each.client.began_s)
+            connection = max(server._connections.copy(), key=lambda each: each.client.id)
             bytes_max = kept_bytes(connection, shared) + KEPT_BYTES_MAX
 
             exchange(client, requests, header)

@@ -36,6 +36,7 @@ from kvstore.state.entry_payload import decode_payload
 from kvstore.version import PROGRAM, STEPS_LEVEL, USERS_LEVEL
 from raft.core.errors import NoLeaderError, OutcomeUnknownError, RaftError
 from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
 from tests.support.states import read_one, write
@@ -260,7 +261,7 @@ def test_requests_behind_one_that_was_refused_are_not_done_when_there_is_a_prima
 
 
 def test_read_of_what_has_expired_when_an_earlier_request_was_refused_then_has_its_own_answer(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """Such a read begins on the loop, and is left to a thread that may wait."""
     agree_on(node.store, PROGRAM.level)
@@ -271,7 +272,7 @@ def test_read_of_what_has_expired_when_an_earlier_request_was_refused_then_has_i
 
     client.send_lines("SET a 1 PX 1")
     client.expect("+OK")
-    time.sleep(0.01)
+    clock.skip(0.01)
     client.send_lines("GET a")
     client.expect("$-1")
 
@@ -337,14 +338,13 @@ def test_messages_between_writes_are_sent_after_these_and_hold_them_up_no_more_t
     before = len(node.entries)
     with connect(server) as client, client.makefile("rb") as replies:
         client.sendall(b"".join(requests("SET a 1", "PUBLISH changes a", "PING", "GET a") * 9))
-        client.sendall(requests("INCR a")[0])
 
         assert replies.read(9 * 23) == b"+OK\r\n:1\r\n+PONG\r\n$1\r\n1\r\n" * 9
+        client.sendall(requests("INCR a")[0])  # any sooner, it might share the entry of the SETs
         assert replies.readline() == b":2\r\n"
 
-    # The first push confirms the subscription. The INCR may share the entry of the SETs.
-    assert [value is not None for value in found] == [False] + [True] * 9
-    assert len(node.entries) - before <= 2
+    assert found == [None] + [b"1"] * 9  # the first push confirms the subscription
+    assert len(node.entries) - before == 2
 
 
 def test_reads_between_writes_when_the_outcome_is_unknown_then_no_write_is_proposed_again(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import socket
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from typing import Any
@@ -15,17 +14,20 @@ import pytest
 from kvstore.commands import registry
 from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.protocol.resp import ReplyParser, encode_request
-from kvstore.server import connection, reads
+from kvstore.server import connection
 from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
 from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.listener import TCPServer
 from kvstore.service.feeds import Feeds
+from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.state.store import READ_MAX
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError, NotLeaderError, RaftError
 from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
+from raft.util.clock import Clock
+from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, connect
 from tests.support.states import write
@@ -39,9 +41,6 @@ def _current_level(server: TCPServer, node: PromptNode) -> None:
 @pytest.fixture
 def wakeups(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the client threads that were woken, once for each time."""
-    # On a slow machine these limits would hand a read to its client thread.
-    monkeypatch.setattr(reads, "STORE_WAIT_S", WAIT_TIMEOUT_S)
-    monkeypatch.setattr(reads, "READS_S_MAX", WAIT_TIMEOUT_S)
     woken: list[str] = []
     submit = ClientThread.submit
 
@@ -176,12 +175,14 @@ def test_large_value_then_the_event_loop_reads_it_up_to_a_limit(
 
 
 def test_partial_request_when_the_client_stalls_then_it_is_disconnected(
-    server: TCPServer, sock: socket.socket, wakeups: list[str], monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, sock: socket.socket, wakeups: list[str], clock: SteppedClock
 ) -> None:
     with connect(server) as idle:
-        monkeypatch.setattr(connection, "STALL_S", 0)
-        monkeypatch.setattr("kvstore.server.cron.IDLE_CHECK_INTERVAL_S", 0)
         sock.sendall(encode_request([b"SET", b"k", bytes(1000)])[:500])
+        assert ask(idle, "PING") == ["PONG"]
+        step_loop(server.service.node.loop)  # it has read that part
+
+        clock.advance(connection.STALL_S + 1)
 
         assert sock.recv(1) == b""
         assert ask(idle, "EXISTS k") == [0]
@@ -189,7 +190,7 @@ def test_partial_request_when_the_client_stalls_then_it_is_disconnected(
 
 
 def test_store_lock_when_another_thread_holds_it_then_the_event_loop_goes_on(
-    server: TCPServer, sock: socket.socket
+    clock: SteppedClock, server: TCPServer, sock: socket.socket
 ) -> None:
     """Connecting, logging in and unwatching all need something of the store."""
     ask(sock, "WATCH k")
@@ -197,17 +198,27 @@ def test_store_lock_when_another_thread_holds_it_then_the_event_loop_goes_on(
         assert ask(other, "AUTH default any", "SELECT 1") == ["OK", "OK"]
         assert ask(sock, "UNWATCH", "PING") == ["OK", "PONG"]
 
-    eventually(lambda: not server.service.store.databases[0].watches, "the key is unwatched")
+    clock.advance(0)
+    assert not server.service.store.databases[0].watches
 
 
 def test_login_when_the_primary_does_not_answer_then_it_goes_on_without_it(
-    sock: socket.socket, node: PromptNode, wakeups: list[str], monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock,
+    sock: socket.socket,
+    node: PromptNode,
+    wakeups: list[str],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The late answer must not resume the connection a second time."""
     barriers: list[Callable[[PendingRequest], None]] = []
     monkeypatch.setattr(node, "read_later", lambda on_done, **_: barriers.append(on_done))
 
-    assert ask(sock, "AUTH default any", "PING") == ["OK", "PONG"]
+    sock.sendall(encode_request([b"AUTH", b"default", b"any"]))
+    eventually(lambda: barriers, "the login waits")
+
+    clock.advance(CATCH_UP_TIMEOUT_S)
+
+    assert sock.recv(100) == b"+OK\r\n"
     barriers.pop()(Mock())
     assert ask(sock, "PING") == ["PONG"]
     assert not wakeups
@@ -370,9 +381,9 @@ def test_flush_when_it_took_long_then_the_next_one_waits_unless_it_had_one_messa
 ) -> None:
     """A lone publisher waits for each reply, so no second message would join its next one."""
     now_s = [0.0]
-    node = Mock()
+    node = Mock(clock=Clock(lambda: now_s[0]))
     node.peers.flush.side_effect = lambda: now_s.append(now_s.pop() + 0.002)
-    feeds = Feeds(node, server.service.machine, Mock(), 0, lambda: now_s[0])
+    feeds = Feeds(node, server.service.machine, Mock(), 0)
 
     delays = []
     for count in (1, 2, 1):
@@ -425,7 +436,7 @@ def test_short_connections_then_they_share_a_thread(server: TCPServer) -> None:
 
 def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_the_end() -> None:
     now_s = [0.0]
-    pool = ClientThreadPool(lambda: now_s[0])
+    pool = ClientThreadPool(Clock(lambda: now_s[0]))
     old, recent, busy = (pool.acquire(f"client-{number}") for number in range(3))
     pool.release(old)
     now_s[0] = IDLE_S_MAX
@@ -453,23 +464,25 @@ def test_client_thread_when_a_task_fails_then_it_runs_the_next_one() -> None:
     assert has_run.wait(WAIT_TIMEOUT_S)
 
 
-def _connection_after_a_long_silence(server: TCPServer, sock: socket.socket) -> Connection:
+def _connection_after_a_long_silence(
+    clock: SteppedClock, server: TCPServer, sock: socket.socket
+) -> Connection:
     ask(sock, "PING")
     (found,) = server._connections
     eventually(lambda: found.state is ConnectionState.IDLE, "the reply is finished")
-    found.client.last_request.at_s -= 2 * connection.STALL_S
+    clock.skip(2 * connection.STALL_S)
     return found
 
 
 def test_request_after_a_long_silence_when_cron_runs_during_its_parsing_then_it_is_answered(
-    server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock, server: TCPServer, sock: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """For that moment, the parser has a partial request."""
-    found = _connection_after_a_long_silence(server, sock)
+    found = _connection_after_a_long_silence(clock, server, sock)
     parse = found._parse
 
     def parse_after_cron() -> None:
-        found.disconnect_if_stalled(time.monotonic())
+        found.disconnect_if_stalled(clock.now_s())
         parse()
 
     monkeypatch.setattr(found, "_parse", parse_after_cron)
@@ -478,9 +491,9 @@ def test_request_after_a_long_silence_when_cron_runs_during_its_parsing_then_it_
 
 
 def test_idle_timeout_when_a_request_is_arriving_then_the_client_is_not_idle(
-    server: TCPServer, sock: socket.socket
+    clock: SteppedClock, server: TCPServer, sock: socket.socket
 ) -> None:
-    found = _connection_after_a_long_silence(server, sock)
+    found = _connection_after_a_long_silence(clock, server, sock)
     request = encode_request([b"SET", b"k", bytes(1000)])
     sock.sendall(request[:500])
     eventually(lambda: found.has_partial_request, "the request has begun")

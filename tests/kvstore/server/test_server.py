@@ -27,6 +27,8 @@ from kvstore.manager.ports import find_free_ports
 from kvstore.node.watchdog import FIRST_CONTACT_S, HealthChecks
 from kvstore.server.connection import lingering_close
 from raft.core.membership import Identity, Member, Membership
+from raft.util.clock import REAL_CLOCK
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import (
     SHORT_TIMERS,
     WAIT_TIMEOUT_S,
@@ -556,7 +558,7 @@ def test_removed_node_when_the_primary_joined_after_it_left_then_a_secondary_nam
     caller = Mock(request=lambda address, line: nodes.get(address[1]))
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, identity=Identity("x", "00000000000000aa", "a"))
-    watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
+    watch = HealthChecks(Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock())
 
     assert watch._primary_reports_removal()
     members.append({"member_id": "00000000000000aa"})
@@ -578,7 +580,7 @@ def test_moved_node_says_why_its_address_is_not_known_yet(
     known = Membership((Member("00000000000000bb", "b", "127.0.0.1", 2, 12, voter=True),))
     node = Mock(membership=known, is_leader=False, identity=Identity("x", "aa", "a"))
     caller = Mock(request=lambda *_: {"cluster_id": "x"}, request_join=lambda *_: answer)
-    watch = HealthChecks(Mock(node=node), Mock(), caller, Mock(), Mock(), Mock())
+    watch = HealthChecks(Mock(node=node, clock=REAL_CLOCK), Mock(), caller, Mock(), Mock(), Mock())
     watch._settings = Mock(join=())
 
     assert watch._report_address(Mock()).endswith(message)
@@ -589,13 +591,13 @@ def test_new_node_when_it_has_not_heard_from_the_primary_then_complains_only_aft
 ) -> None:
     """Every node is briefly in this state. A newly bootstrapped cluster is not degraded."""
     node = Mock(membership=Membership(), has_leader=False, identity=Identity("x", "aa", "a"))
-    service = Mock(node=node)
+    service = Mock(node=node, clock=SteppedClock())
     watch = HealthChecks(service, Mock(), Mock(), Mock(), Mock(), Mock())
     monkeypatch.setattr(watch, "_report_address", lambda _: "")  # the others know it
 
     watch._check_address(None)
     service.alarms.set_alarm.assert_called_with("address", "")
 
-    watch._heard_s -= FIRST_CONTACT_S
+    service.clock.advance(FIRST_CONTACT_S + 1)
     watch._check_address(None)
     assert "has not received anything" in service.alarms.set_alarm.call_args.args[1]

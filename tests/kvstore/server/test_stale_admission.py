@@ -69,9 +69,8 @@ def pause(node, *, only_writes=True):
 
 
 @pytest.fixture
-def ann(server, node, whole_entries):
+def ann(server, node):
     """A client whose user may do everything."""
-    server.cron.stop()  # so that only the client proposes
     agree_on(node.store, PROGRAM.level)
     write(node.store, b"RPUSH", b"q", b"v", stamp_ms=0)
     write(node.store, b"SESSION", b"OPEN", b"7", stamp_ms=node.stamp_ms())
@@ -209,9 +208,8 @@ READS = ["GET k", "STRLEN k", "KEYS *", "MULTI|GET k|EXEC", "WATCH k", "XREAD BL
 @pytest.mark.parametrize("level", [ACL_REVISION_LEVEL - 1, ACL_REVISION_LEVEL])
 @pytest.mark.parametrize("lines", READS)
 def test_read_when_its_permission_was_revoked_then_it_is_refused(
-    server, node, before, whole_entries, lines, level, how
+    server, node, before, lines, level, how
 ):
-    server.cron.stop()
     agree_on(node.store, level)
     write(node.store, b"XADD", b"x", b"1-1", b"f", b"v", stamp_ms=0)
     set_user(node, "ann", "~* +@all")
@@ -270,7 +268,6 @@ def test_old_level_when_an_entry_of_users_is_applied_in_steps_then_earlier_write
     server, node, monkeypatch
 ):
     """The users change while ``applied_index`` is still that of the entry before."""
-    server.cron.stop()
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
     admitted_at = node.store.applied_index
     monkeypatch.setattr("raft.core.state_machine.APPLY_S_MAX", -1.0)
@@ -281,10 +278,7 @@ def test_old_level_when_an_entry_of_users_is_applied_in_steps_then_earlier_write
     assert node.driver.tracker.min_admitted_index == admitted_at + 1
 
 
-def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(
-    server, node, monkeypatch, whole_entries
-):
-    server.cron.stop()
+def test_old_level_then_a_write_carries_an_index_and_no_acl_revision(server, node, monkeypatch):
     agree_on(node.store, ACL_REVISION_LEVEL - 1)
     proposed, stale = [], node.store.acl_revision
     set_user(node, "ann", "+get")

@@ -18,7 +18,6 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from kvstore.client_sockets import half_close_and_detect_unread
-from kvstore.feeds.blocking import pop_acks
 from kvstore.manager.local_node_registry import LocalNodes
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
@@ -29,6 +28,7 @@ from kvstore.settings.validation import SOCKET_PATH_BYTES_MAX
 from kvstore.version import PROGRAM
 from raft.transport.sockets import AddressError, is_closed_by_peer
 from raft.util.libc import IS_LINUX
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.single_node import SingleNode
@@ -40,8 +40,10 @@ def path(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def server(node: PromptNode, tmp_path: Path, path: Path) -> Iterator[TCPServer]:
-    with serving(node, tmp_path, f"--unix-socket={path}") as server:
+def server(
+    clock: SteppedClock, node: PromptNode, tmp_path: Path, path: Path
+) -> Iterator[TCPServer]:
+    with serving(node, tmp_path, f"--unix-socket={path}", clock=clock) as server:
         agree_on(node.store, PROGRAM.level)
         yield server
 
@@ -210,11 +212,10 @@ def test_element_then_it_is_requeued_if_the_client_leaves_without_having_read_it
     server: TCPServer,
     node: PromptNode,
     path: Path,
-    monkeypatch: pytest.MonkeyPatch,
+    clock: SteppedClock,
     *,
     reads: bool,
 ) -> None:
-    monkeypatch.setattr(pop_acks, "ASSUME_READ_S", 0.0)
     with connect(path) as sock:
         sock.sendall(encode_request([b"BLPOP", b"q", b"0"]))
         eventually(lambda: server.service.blocked_clients._queues[0].by_key, "it waits")
@@ -223,7 +224,7 @@ def test_element_then_it_is_requeued_if_the_client_leaves_without_having_read_it
         if reads:
             assert sock.recv(100).endswith(b"element\r\n")
 
-    eventually(lambda: not node.store.deliveries, "it is known what became of it")
+    clock.advance_until(lambda: not node.store.deliveries, "it is known what became of it")
     assert client_of(server).lrange("q", 0, -1) == ([] if reads else ["element"])
 
 

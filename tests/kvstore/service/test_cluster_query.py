@@ -15,6 +15,7 @@ from kvstore.server.listener import TCPServer
 from kvstore.service import cluster_query
 from kvstore.service.cluster_query import CHUNK_BYTES, QUERY_MESSAGE, ClusterQueries, ClusterQuery
 from kvstore.state.entry_payload import decode_argvs, encode_payload
+from raft.util.clock import REAL_CLOCK
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 NAMES = "node1", "node2", "node3"
@@ -39,6 +40,7 @@ class Wire:
     def _make(self, name: str) -> ClusterQueries[Any]:
         node: Any = SimpleNamespace(
             identity=SimpleNamespace(member_id=name),
+            clock=REAL_CLOCK,
             cluster_clock=SimpleNamespace(now_ms=lambda: self.now_ms),
             peers=SimpleNamespace(
                 other_nodes=lambda: {

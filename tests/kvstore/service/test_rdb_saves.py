@@ -19,14 +19,15 @@ from kvstore.state import rdb_writer
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of, serving
 from tests.support.states import write
 
 
 @pytest.fixture
-def server(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
-    with serving(node, tmp_path, "--data-dir", str(tmp_path)) as server:
+def server(clock: SteppedClock, node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
+    with serving(node, tmp_path, "--data-dir", str(tmp_path), clock=clock) as server:
         agree_on(node.store, PROGRAM.level)
         yield server
 

@@ -19,6 +19,7 @@ from kvstore.service.request_budget import (
 )
 from kvstore.state.store import READ_MAX
 from kvstore.version import PROGRAM
+from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 
@@ -28,7 +29,7 @@ class Limited:
 
     def __init__(self) -> None:
         self.now_s = 0.0
-        self.budget = RequestBudget(lambda: self.now_s)
+        self.budget = RequestBudget(Clock(lambda: self.now_s))
         self.budget.set_limit(100)
         self.lane = self.budget.lane("", 0)
 

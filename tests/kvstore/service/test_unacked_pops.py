@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.server.listener import TCPServer
 from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 
@@ -15,14 +16,14 @@ ELEMENT_BYTES = 200_000
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["ping", "close"])
 def test_popped_element_counts_until_its_client_goes_on(
-    node: PromptNode, server: TCPServer, ending: str
+    clock: SteppedClock, node: PromptNode, server: TCPServer, ending: str
 ) -> None:
     agree_on(node.store, PROGRAM.level)
     memory = server.service.memory
     with client_of(server) as client:
         client.rpush("tasks", "x" * ELEMENT_BYTES)
         client.blpop(["tasks"])
-        eventually(lambda: not node.store.deliveries, "the element has left the state")
+        clock.advance_until(lambda: not node.store.deliveries, "the element has left the state")
         eventually(lambda: ELEMENT_BYTES < memory.used_bytes < 2 * ELEMENT_BYTES, "it counts")
 
         getattr(client, ending)()

@@ -25,9 +25,8 @@ from kvstore.state.transactions import encode_exec
 from kvstore.state.unacked_pops import DeliveryOwner, delivery_name
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
+from tests.raft.support.clock import SteppedClock
 from tests.support.states import write
-
-pytestmark = pytest.mark.usefixtures("whole_entries")
 
 
 class RecordingObserver(ApplyObserver):
@@ -63,7 +62,7 @@ class ObservedStore:
     """A store with one apply observer."""
 
     def __init__(self, directory: Path) -> None:
-        self.machine = StoreMachine(StateDb(directory))
+        self.machine = StoreMachine(StateDb(directory), SteppedClock())
         self.listener = RecordingObserver()
         self.apply(b"LEVEL", b"%d" % PROGRAM.level, b"x")
         self.machine.add_observer(self.listener)

@@ -24,7 +24,7 @@ from kvstore.state.store import LIBRARIES, KeyValueStore
 from kvstore.state.transactions import ReadVersion, encode_exec
 from kvstore.version import MIGRATION_LEVEL, PROGRAM
 from raft.core.errors import NoLeaderError
-from tests.support.cluster import eventually
+from tests.raft.support.clock import SteppedClock
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 
 SHARDS = [
@@ -276,11 +276,11 @@ def test_migration_ends_in_the_stop_of_another_one_then_it_is_refused(client: An
 
 
 def test_stop_has_ended_and_nobody_has_written_then_the_next_one_begins(
-    node: PromptNode, client: Any
+    clock: SteppedClock, client: Any
 ) -> None:
     """As after a command that was killed."""
     first = client.execute_command("HANDOVER", "STOP", 1)
-    eventually(lambda: node.cluster_clock.now_ms() > int(first), "the stop has ended")
+    clock.skip(0.01)
 
     assert client.execute_command("HANDOVER", "STOP", 10_000) > first
 

@@ -11,7 +11,6 @@ from raft.util.clock import Clock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 START_S = 100_000.0  # not 0, which stands for "long ago" in many fields
-STEP_S = 0.1
 POLL_S = 0.002  # in real time: how soon a waiting thread sees a step
 
 
@@ -39,9 +38,11 @@ class SteppedClock(Clock):
         for run in self.on_advance:
             run()
 
-    def advance_until(self, condition: Callable[[], object], what: str) -> None:
-        """``eventually``, with a step of STEP_S after each check. For a result that takes several timers."""
-        eventually(lambda: condition() or self.advance(STEP_S), what)
+    def advance_until(
+        self, condition: Callable[[], object], what: str, step_s: float = 0.1
+    ) -> None:
+        """``eventually``, with a step after each check: for timers that other threads set meanwhile."""
+        eventually(lambda: condition() or self.advance(step_s), what)
 
     def wait_until(self, deadline_s: float, wait: Callable[[float], bool]) -> bool:
         return super().wait_until(deadline_s, lambda timeout_s: wait(min(timeout_s, POLL_S)))

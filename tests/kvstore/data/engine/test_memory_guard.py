@@ -26,7 +26,6 @@ from kvstore.state.entry_payload import (
 from kvstore.state.store import KeyValueStore
 from kvstore.state.transactions import encode_exec
 from kvstore.version import MEMORY_GUARD_LEVEL, PROGRAM
-from tests.raft.support.waits import eventually
 from tests.support.prompt_node import PromptNode, agree_on, client_of
 from tests.support.states import NOW, apply_one, flush, load, open_db, read_made, write, write_lines
 
@@ -323,14 +322,14 @@ def test_script_counts_what_it_has_made_and_deleted(node: PromptNode, server: TC
 
 
 @pytest.mark.slow
-def test_script_command_that_gets_oom_is_not_committed_even_if_its_key_had_expired(server, node):
-    server.cron.stop()  # or it would purge the key
+def test_script_command_that_gets_oom_is_not_committed_even_if_its_key_had_expired(
+    clock, server, node
+):
     agree_on(node.store, PROGRAM.level)
     with client_of(server) as client:
         client.config_set("maxmemory", MIB)
         client.set("k", "v", px=1)
-        expires_ms = node.cluster_clock.now_ms() + 1
-        eventually(lambda: node.cluster_clock.now_ms() > expires_ms, "the key has expired")
+        clock.skip(1)  # without the periodic tasks, which would purge the key
 
         with pytest.raises(redis.exceptions.OutOfMemoryError, match="it needs about"):
             client.eval("redis.call('SETRANGE', KEYS[1], 2e7, 'x')", 1, "k")

@@ -14,8 +14,7 @@ import pytest
 
 from kvstore.client import KVStoreClient
 from kvstore.data.engine.dirty_rows import DirtyTracker, Table
-from kvstore.feeds.blocking import blocked_clients
-from kvstore.feeds.blocking.blocked_clients import BlockedClient
+from kvstore.feeds.blocking.blocked_clients import CONFIRM_DELAY_S, BlockedClient
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.server.listener import TCPServer
 from kvstore.state.entry_payload import encode_payload
@@ -24,6 +23,7 @@ from kvstore.state.store import Result
 from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError
 from raft.requests.pending import PendingRequest
+from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import (
     PromptNode,
@@ -31,7 +31,6 @@ from tests.support.prompt_node import (
     agree_on,
     blocked,
     client_of,
-    queued_clients,
 )
 from tests.support.states import write
 
@@ -167,11 +166,12 @@ def test_requests_behind_one_that_waits_then_they_are_answered_after_it(
 @pytest.mark.parametrize(
     "line", ["BLPOP q 0.01", "BLMOVE q r LEFT LEFT 0.01", "XREAD BLOCK 1 STREAMS s $"]
 )
-def test_time_that_is_over_then_null(server: TCPServer, node: PromptNode, line: str) -> None:
-    agree_on(node.store, PROGRAM.level)
-    client = RawClient(server)
+def test_time_that_is_over_then_null(
+    clock: SteppedClock, server: TCPServer, wait: Wait, line: str
+) -> None:
+    client = wait(line)
 
-    client.send_lines(line)
+    clock.advance(0.01)
 
     client.expect("*-1")
     assert blocked(server) == 0
@@ -187,7 +187,7 @@ def test_time_without_end_then_the_node_goes_on(server: TCPServer, wait: Wait) -
 
 
 def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
-    server: TCPServer, node: PromptNode, wait: Wait
+    clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """No request comes to this node that would notice the end of the pause."""
     client = wait("BLPOP q 0")
@@ -195,6 +195,7 @@ def test_pause_that_is_over_then_the_client_gets_what_other_nodes_bring(
 
     come_from_elsewhere(node, "RPUSH q 1")
 
+    clock.advance(0.03)
     client.expect("*2 $1 q $1 1")
 
 
@@ -232,19 +233,20 @@ def test_pause_of_writes_then_a_reader_that_comes_gets_what_is_there(
 
 
 def test_time_that_is_over_while_writes_are_paused_then_null(
-    server: TCPServer, node: PromptNode, wait: Wait
+    clock: SteppedClock, server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
     """Though there is an element: as in Redis, the time of those who wait goes on."""
     client = wait("BLPOP q 2")
     server.service.pause_clients(60_000, only_writes=True)
 
     come_from_elsewhere(node, "RPUSH q 1")
+    clock.advance(2)
 
     client.expect("*-1")
 
 
 def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
-    server: TCPServer, node: PromptNode
+    clock: SteppedClock, server: TCPServer, node: PromptNode
 ) -> None:
     """It has not waited for an element, so its time does not count."""
     agree_on(node.store, PROGRAM.level)
@@ -256,8 +258,13 @@ def test_pause_that_begins_just_after_a_request_then_it_gets_what_was_there(
         BlockedClient(
             *([b"BLPOP", b"q", b"0.01"], 0, lambda: None, lambda: None),
             *(lambda result, _: ends.put(result), None),
+            began_s=clock.now_s(),
         )
     )
+
+    clock.advance(0.05)
+    assert ends.empty()
+    clock.advance(0.1)
 
     result = ends.get(timeout=WAIT_TIMEOUT_S)
     assert result is not None
@@ -333,12 +340,12 @@ def test_time_that_was_not_needed_then_nothing_is_kept_until_it_is_over(
 
 @pytest.mark.parametrize("line", ["BLPOP q 0", "XREAD BLOCK 0 STREAMS s $"])
 def test_wait_that_was_long_then_its_client_does_not_count_as_idle(
-    server: TCPServer, wait: Wait, line: str
+    clock: SteppedClock, server: TCPServer, wait: Wait, line: str
 ) -> None:
     """CONFIG SET timeout would end the connection while it works on what it got."""
     raw = wait(line)
     (client,) = (each for each in server.service.clients.values() if each.blocked)
-    client.last_request.at_s -= 3600
+    clock.skip(3600)
 
     client_of(server).rpush("q", 1)
     client_of(server).xadd("s", {"f": "v"})
@@ -471,17 +478,20 @@ def test_many_who_wait_and_one_element_then_one_request_is_in_the_log(
     assert commands.count(b"DELIVER") == 1
 
 
-def test_no_primary_for_a_moment_then_nobody_notices(node: PromptNode, wait: Wait) -> None:
+def test_no_primary_for_a_moment_then_nobody_notices(
+    clock: SteppedClock, node: PromptNode, wait: Wait
+) -> None:
     client = wait("BLPOP q 0")
     node.refusals = 3
 
     node.propose([encode_payload(node.stamp_ms(), [b"RPUSH", b"q", b"1"])])  # of another node
 
+    clock.advance_until(client.has_reply, "the pop is tried again")
     client.expect("*2 $1 q $1 1")
 
 
 def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The element existed before the client came, but this node has not applied it yet."""
     agree_on(node.store, PROGRAM.level)
@@ -496,6 +506,7 @@ def test_node_that_lags_behind_then_a_client_waits_only_for_what_is_new(
 
     client.send_lines("BLPOP q 0.05")  # otherwise a failure would take until the timeout
 
+    clock.advance_until(client.has_reply, "it has caught up")
     assert client.file.readline() == b"*2\r\n"
 
 
@@ -530,6 +541,7 @@ def test_stream_that_is_named_twice_then_each_id_counts(
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("real_time")
 def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> None:
     """For longer than it waits for other answers."""
     agree_on(node.store, PROGRAM.level)
@@ -544,28 +556,15 @@ def test_own_client_then_it_waits_too(server: TCPServer, node: PromptNode) -> No
         assert waiting.result() == [b"q", b"1"]
 
 
-def in_next_iteration(server: TCPServer, call: Callable[[], object] = bool) -> object:
-    """Return the result of ``call``, which the event loop runs before it starts the next batch."""
-    result: SimpleQueue[object] = SimpleQueue()
-    server.reader._defer(lambda: result.put(call()))
-    return result.get(timeout=WAIT_TIMEOUT_S)
-
-
-def may_pop_early(server: TCPServer) -> bool:
-    """Whether all blocked clients are past their read barrier and the check that follows it."""
-    clients = server.service.blocked_clients
-    is_checking = clients._inbox or clients._unchecked or clients._ready_keys
-    return not is_checking and all(each.is_caught_up for each in queued_clients(server))
-
-
 def hold_write(server: TCPServer, line: str) -> RawClient:
     """Send a write, and keep it in flight until the write gate opens."""
-    eventually(lambda: in_next_iteration(server, partial(may_pop_early, server)), "all is checked")
+    loop = server.service.node.loop
+    step_loop(loop)  # the blocked clients have been checked
     gate, client = server.service.scripts.gate, RawClient(server)
     gate.close()
     client.send_lines(line)
     eventually(lambda: gate._deferred, "the write is in flight")
-    in_next_iteration(server)
+    step_loop(loop)
     return client
 
 
@@ -615,8 +614,7 @@ def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_t
     client = wait("BLPOP q 0")
     hold_write(server, "SET other 1")
     server.service.pop_acks.ack(Delivery(b"m b 1", 0, []))
-    for _ in range(2):  # the second comes after a whole iteration
-        in_next_iteration(server)
+    step_loop(node.loop)
 
     come_from_elsewhere(node, "RPUSH q 1")
     eventually(lambda: len(server.service.scripts.gate._deferred) == 2, "the pop is proposed")
@@ -628,9 +626,8 @@ def test_acknowledgment_while_writes_are_in_flight_then_it_shares_the_entry_of_t
 
 
 def test_element_that_comes_soon_then_the_primary_needs_no_read_barrier(
-    server: TCPServer, node: PromptNode, wait: Wait, monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, node: PromptNode, wait: Wait
 ) -> None:
-    monkeypatch.setattr(blocked_clients, "CONFIRM_DELAY_S", 3600.0)
     node.read_errors.append(NoLeaderError())
     client = wait("BLPOP q 0")
 
@@ -640,20 +637,16 @@ def test_element_that_comes_soon_then_the_primary_needs_no_read_barrier(
     assert node.read_errors
 
 
-@pytest.mark.parametrize(("wait_s", "delay_s"), [("0.05", 3600.0), ("0", 0.001)])
+@pytest.mark.parametrize("wait_s", [CONFIRM_DELAY_S / 2, 0])
 def test_primary_that_was_deposed_then_its_client_gets_an_error_and_no_null(
-    server: TCPServer,
-    node: PromptNode,
-    monkeypatch: pytest.MonkeyPatch,
-    wait_s: str,
-    delay_s: float,
+    server: TCPServer, node: PromptNode, clock: SteppedClock, wait: Wait, wait_s: float
 ) -> None:
     """The new primary may have an element. The barrier comes at the timeout or after the delay."""
-    agree_on(node.store, PROGRAM.level)
-    monkeypatch.setattr(blocked_clients, "CONFIRM_DELAY_S", delay_s)
     node.read_errors.append(NoLeaderError())
-    client = RawClient(server)
+    client = wait(f"BLPOP q {wait_s}")
+    step_loop(node.loop)
+    assert node.read_errors
 
-    client.send_lines(f"BLPOP q {wait_s}")
+    clock.advance(wait_s or CONFIRM_DELAY_S)
 
     assert client.file.readline().startswith(b"-LOADING")

@@ -10,9 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore import client_sockets
-from kvstore.feeds.blocking import blocked_clients
-from kvstore.feeds.blocking import pop_acks as feeds_deliveries
-from kvstore.feeds.blocking.pop_acks import Delivery
+from kvstore.feeds.blocking.pop_acks import ASSUME_READ_S, Delivery
 from kvstore.protocol.resp import encode_request
 from kvstore.server.listener import TCPServer
 from kvstore.service.client import Client
@@ -21,15 +19,10 @@ from kvstore.version import PROGRAM
 from raft.core.errors import OutcomeUnknownError
 from raft.requests.pending import PendingRequest
 from raft.transport.sockets import SocketReader
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of
 from tests.support.states import write
-
-
-@pytest.fixture(autouse=True)
-def unread_s(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients have no time to read: what has arrived counts as read at once, until it is known better."""
-    monkeypatch.setattr(feeds_deliveries, "ASSUME_READ_S", 0.0)
 
 
 @pytest.fixture
@@ -66,15 +59,19 @@ def close(client: RawClient) -> None:
 
 
 def test_reply_that_is_not_read_then_the_element_is_requeued(
-    server: TCPServer, node: PromptNode, waiter: RawClient, push: Callable[[], None]
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    waiter: RawClient,
+    push: Callable[[], None],
 ) -> None:
     push()
-    eventually(lambda: has_settled(node), "the client's host has the reply")
+    clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
 
     close(waiter)
     eventually(lambda: len(server.service.clients) == 0, "the connection has ended")
 
-    eventually(lambda: client_of(server).exists("q"), "the element is back")
+    clock.advance_until(lambda: client_of(server).exists("q"), "the element is back")
     assert client_of(server).lrange("q", 0, -1) == ["element"]
 
 
@@ -105,15 +102,14 @@ def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_show
     node: PromptNode,
     waiter: RawClient,
     push: Callable[[], None],
-    monkeypatch: pytest.MonkeyPatch,
+    clock: SteppedClock,
     *,
     is_read: bool,
 ) -> None:
     """So if its node is killed just then, the others know of it."""
-    monkeypatch.setattr(feeds_deliveries, "ASSUME_READ_S", 3600.0)
     push()
     waiter.sock.recv(1, socket.MSG_PEEK)
-    server.service.pop_acks.before_sleep()
+    clock.advance(0.9 * ASSUME_READ_S)
     assert not has_settled(node)
 
     if is_read:
@@ -122,14 +118,18 @@ def test_reply_that_has_just_arrived_then_the_state_has_it_until_its_client_show
     else:
         close(waiter)
 
-    eventually(lambda: has_settled(node), "it is known")
+    clock.advance_until(lambda: has_settled(node), "it is known", step_s=0)
     assert client_of(server).exists("q") == (not is_read)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size_bytes", [1, 20_000_000])
 def test_client_that_leaves_while_its_reply_is_in_flight_then_the_element_is_requeued(
-    server: TCPServer, waiter: RawClient, monkeypatch: pytest.MonkeyPatch, size_bytes: int
+    clock: SteppedClock,
+    server: TCPServer,
+    waiter: RawClient,
+    monkeypatch: pytest.MonkeyPatch,
+    size_bytes: int,
 ) -> None:
     """The connection closes after the last check, and before the reply."""
 
@@ -141,16 +141,20 @@ def test_client_that_leaves_while_its_reply_is_in_flight_then_the_element_is_req
 
     client_of(server).rpush("q", b"x" * size_bytes)
 
-    eventually(lambda: client_of(server).exists("q"), "the element is back")
+    clock.advance_until(lambda: client_of(server).exists("q"), "the element is back")
 
 
 def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
-    server: TCPServer, node: PromptNode, waiter: RawClient, push: Callable[[], None]
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    waiter: RawClient,
+    push: Callable[[], None],
 ) -> None:
     """A worker may need an hour for a task, and lose its network meanwhile."""
     push()
     waiter.expect("*2 $1 q $7 element")
-    eventually(lambda: has_settled(node), "the client's host has the reply")
+    clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(SocketReader, "receive", Mock(side_effect=TimeoutError))
@@ -164,6 +168,7 @@ def test_silent_host_then_the_element_that_it_has_stays_with_its_client(
 @pytest.mark.slow
 @pytest.mark.parametrize("dies_first", [True, False])
 def test_node_that_stops_then_the_log_has_its_unacknowledged_pops(
+    clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
     waiter: RawClient,
@@ -174,8 +179,7 @@ def test_node_that_stops_then_the_log_has_its_unacknowledged_pops(
 ) -> None:
     """Even if the client dies just after being disconnected. Nobody else checks any more."""
     push()
-    eventually(lambda: has_settled(node), "the client's host has the reply")
-    monkeypatch.setattr(server.cron, "tick", lambda: None)
+    clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
 
     if dies_first:
         close(waiter)
@@ -210,7 +214,6 @@ def test_delivery_that_this_node_does_not_know_then_the_element_is_requeued(
     server: TCPServer, node: PromptNode, push: Callable[[], None]
 ) -> None:
     """The outcome of its request was unknown, or it is from before a restart."""
-    server.cron.stop()  # it would requeue while the test writes to the store
     write(node.store, b"RPUSH", b"q", b"a", b"b")
     own = f"m {node.boot_id} 77".encode()
     for name in (own, b"m former 1"):
@@ -242,13 +245,10 @@ def test_script_that_runs_then_the_end_of_a_delivery_comes_after_it(
 
 
 def test_node_that_is_silent_again_then_it_has_as_much_time_as_the_first_time(
-    server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock, server: TCPServer, node: PromptNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """There may have been no delivery in between to show that the node was back."""
     agree_on(node.store, PROGRAM.level)
-    server.cron.stop()
-    clock_s = 0.0
-    monkeypatch.setattr(feeds_deliveries, "time", Mock(monotonic=lambda: clock_s))
     monkeypatch.setattr(node.peers, "is_process_running", lambda *_: None)
     deliveries = server.service.pop_acks
 
@@ -259,25 +259,26 @@ def test_node_that_is_silent_again_then_it_has_as_much_time_as_the_first_time(
         assert len(node.store.deliveries) == 1
         write(node.store, b"DELIVERED", b"other boot " + number)
         deliveries.cron()
-        clock_s += 3600
+        clock.skip(3600)
 
 
 def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
-    server: TCPServer, node: PromptNode, waiter: RawClient, monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    waiter: RawClient,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The primary took this node for gone, and so a client of another one has the element by now."""
-    clock_s = 0.0
-    for module in (feeds_deliveries, blocked_clients):
-        monkeypatch.setattr(module, "time", Mock(monotonic=lambda: clock_s))
+    began_s = clock.now_s()
     propose_later = node.propose_later
 
     def hear_late(
         commands: Sequence[bytes], on_done: Callable[[PendingRequest], None], **options: Any
     ) -> None:
         def end(pending: PendingRequest) -> None:
-            nonlocal clock_s
-            if not clock_s and (names := [*node.store.deliveries]):
-                clock_s = 3600.0
+            if clock.now_s() == began_s and (names := [*node.store.deliveries]):
+                clock.skip(3600)
                 write(node.store, b"REQUEUE", *names)
                 write(node.store, b"LPOP", b"q")
                 write(node.store, b"RPUSH", b"q", b"next")
@@ -293,6 +294,7 @@ def test_node_that_was_cut_off_meanwhile_then_only_one_client_gets_the_element(
 
 
 def test_unknown_outcome_of_a_requeue_then_the_element_is_there_once(
+    clock: SteppedClock,
     server: TCPServer,
     node: PromptNode,
     waiter: RawClient,
@@ -301,13 +303,15 @@ def test_unknown_outcome_of_a_requeue_then_the_element_is_there_once(
 ) -> None:
     unsure = lose_outcome(node, b"LPUSH", monkeypatch)
     push()
-    eventually(lambda: has_settled(node), "the client's host has the reply")
+    clock.advance_until(lambda: has_settled(node), "the client's host has the reply")
 
     close(waiter)
 
     eventually(lambda: not unsure, "it was tried")
     eventually(lambda: server.service.pop_acks.before_sleep() is None, "all is in the log")
-    eventually(lambda: client_of(server).exists("q") and has_settled(node), "the element is back")
+    clock.advance_until(
+        lambda: client_of(server).exists("q") and has_settled(node), "the element is back"
+    )
     assert client_of(server).lrange("q", 0, -1) == ["element"]
 
 
@@ -332,11 +336,16 @@ def lose_outcome(
 
 
 def test_unknown_outcome_then_the_client_waits_on_and_gets_the_element(
-    server: TCPServer, node: PromptNode, waiter: RawClient, monkeypatch: pytest.MonkeyPatch
+    clock: SteppedClock,
+    server: TCPServer,
+    node: PromptNode,
+    waiter: RawClient,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     unsure = lose_outcome(node, b"DELIVER", monkeypatch)
 
     client_of(server).rpush("q", "element")
 
+    clock.advance_until(lambda: not server.service.blocked, "it is tried again")
     waiter.expect("*2 $1 q $7 element")
     assert not unsure

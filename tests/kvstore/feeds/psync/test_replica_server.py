@@ -25,6 +25,8 @@ from kvstore.state import rdb_writer, replica_stream
 from kvstore.state.replica_stream import PING, REPLICA_STREAM, ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.version import PROGRAM
+from raft.util.clock import Clock
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import PromptNode, RawClient, agree_on, client_of, connect, serving
 from tests.support.states import write
@@ -33,8 +35,8 @@ Start = Callable[[SnapshotReader, Path], subprocess.Popen[bytes]]
 
 
 @pytest.fixture
-def server(node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
-    with serving(node, tmp_path, "--data-dir", str(tmp_path)) as server:
+def server(clock: SteppedClock, node: PromptNode, tmp_path: Path) -> Iterator[TCPServer]:
+    with serving(node, tmp_path, "--data-dir", str(tmp_path), clock=clock) as server:
         agree_on(node.store, PROGRAM.level)
         yield server
 
@@ -282,12 +284,13 @@ def test_replica_can_not_ask_within_a_transaction(server: TCPServer) -> None:
 
 @pytest.mark.slow
 def test_info_and_client_list_show_replicas(
-    server: TCPServer, client: redis.Redis, files: list[Path]
+    clock: SteppedClock, server: TCPServer, client: redis.Redis, files: list[Path]
 ) -> None:
     with closing(FakeReplica(server)) as copy:
         client.set("a", 1)
         copy.expect(b"SET", b"a", b"1")
         copy.sock.sendall(b"\n" + encode_request([b"REPLCONF", b"ACK", b"%d" % copy.offset]))
+        clock.advance(2 * replica_server.ACK_POLL_S)
         wanted = {"ip": "127.0.0.1", "port": 0, "state": "online", "offset": copy.offset, "lag": 0}
 
         eventually(
@@ -321,27 +324,28 @@ def test_replica_is_cut_off_when_its_user_may_no_longer_read_all(
 
 @pytest.mark.slow
 def test_heartbeat_comes_when_there_was_none_for_long(
-    server: TCPServer, files: list[Path], monkeypatch: pytest.MonkeyPatch
+    server: TCPServer, files: list[Path], clock: SteppedClock
 ) -> None:
-    monkeypatch.setattr(replica_server, "HEARTBEAT_S", 0.0)
-    monkeypatch.setattr(replica_server, "PROPOSE_PAUSE_S", 0.0)
-
     with closing(FakeReplica(server)) as copy:
-        copy.expect(b"PING")
-        copy.expect(b"PING")
+        for _ in range(2):
+            clock.advance(0)  # the periodic task sees the last heartbeat
+            clock.advance(replica_server.HEARTBEAT_S + 1)
+            copy.expect(b"PING")
 
 
 @pytest.mark.slow
 def test_stream_ends_when_no_replica_has_come_for_long(
-    node: PromptNode, server: TCPServer, files: list[Path], monkeypatch: pytest.MonkeyPatch
+    node: PromptNode, server: TCPServer, files: list[Path], clock: SteppedClock
 ) -> None:
     with closing(FakeReplica(server)):
         pass
     assert node.machine.local.write_observers
 
-    monkeypatch.setattr(replica_server, "IDLE_S_MAX", 0.0)
+    def has_ended() -> bool:
+        clock.advance(replica_server.IDLE_S_MAX + 1)
+        return node.store.stream is None
 
-    eventually(lambda: node.store.stream is None, "the stream has ended")
+    eventually(has_ended, "the stream has ended")
     assert not node.machine.local.write_observers
 
 
@@ -367,7 +371,7 @@ def test_replicas_get_another_full_sync_when_the_streams_of_two_nodes_differ(
 
 def test_replica_waits_longer_for_each_consecutive_full_sync() -> None:
     now_s = 0.0
-    pace = SyncBackoff(lambda: now_s)
+    pace = SyncBackoff(Clock(lambda: now_s))
     delays = []
     for _ in range(9):
         delays.append(pace.delay_s(("a", 1)))
@@ -382,7 +386,7 @@ def test_replica_waits_longer_for_each_consecutive_full_sync() -> None:
 def test_replica_waits_a_minute_at_most_when_it_comes_a_hundred_times_a_second() -> None:
     """It may be a tool that does not read the answer."""
     now_s = 0.0
-    pace = SyncBackoff(lambda: now_s)
+    pace = SyncBackoff(Clock(lambda: now_s))
     for _ in range(2000):
         assert pace.delay_s(("a", 0)) <= 60
         now_s += 0.01

@@ -29,9 +29,8 @@ from kvstore.state.transactions import encode_exec
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Membership, Snapshot
+from tests.raft.support.clock import SteppedClock
 from tests.support.states import copy_directory
-
-pytestmark = pytest.mark.usefixtures("whole_entries")
 
 LEVEL = [b"LEVEL", b"%d" % PROGRAM.level, b"x"]
 BEGIN = [b"SYSTEM", REPLICA_STREAM, b"0", b"id"]
@@ -43,7 +42,7 @@ class Written:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.db = StateDb(directory, fsync=False)
-        self.machine = StoreMachine(self.db)
+        self.machine = StoreMachine(self.db, SteppedClock())
         self.machine.add_observer(StreamWriter(self.machine, lambda: None))
 
     def apply(self, *writes: Write) -> None:

@@ -12,6 +12,7 @@ from kvstore.feeds.tracking.invalidation_messages import CHANNEL
 from kvstore.feeds.tracking.redirects import MESSAGE_BYTES_MAX, Redirects
 from kvstore.protocol.resp import encode_push
 from kvstore.state.entry_payload import decode_argvs
+from raft.util.clock import Clock
 
 TIMEOUT_S = 10.0  # two election timeouts
 TARGET = 7
@@ -53,9 +54,10 @@ class Wire:
             identity=SimpleNamespace(member_id=name),
             config=SimpleNamespace(election_timeout_max_s=TIMEOUT_S / 2),
             peers=SimpleNamespace(send=self._send),
+            clock=Clock(lambda: self.now_s),
         )
         lock = threading.Lock()
-        return Redirects(node, clients.get, self.lost.append, lock=lock, clock=lambda: self.now_s)
+        return Redirects(node, clients.get, self.lost.append, lock=lock)
 
     def _send(self, to: str, notice: bytes, *, level: int) -> bool:
         if self.is_up:

@@ -42,7 +42,7 @@ def http_port(directory: Path, *flags: str) -> Iterator[HttpServer]:
     settings = parse_settings(["--port", "1", *given], {})
     certificates = None if settings.tls is None else Certificates(settings.tls)
     with serving(PromptNode(), directory, *given) as server:
-        port = HttpServer(settings, certificates)
+        port = HttpServer(settings, certificates, server.clock)
         port.service = server.service
         port.start()
         yield port

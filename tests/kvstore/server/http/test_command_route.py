@@ -13,13 +13,13 @@ import pytest
 
 from kvstore.access.users import new_user, with_rules
 from kvstore.client_sockets import sleep_unless_disconnected
-from kvstore.feeds.blocking import pop_acks
 from kvstore.server.connection_limit import SLOTS_MAX
 from kvstore.server.http.server import HttpServer
 from kvstore.service.service import Service
 from kvstore.state.store import USER
 from kvstore.version import PROGRAM
 from tests.kvstore.server.http.test_access import answer, ask, http_port, login
+from tests.raft.support.clock import SteppedClock
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
 from tests.support.prompt_node import agree_on
 from tests.support.states import write
@@ -35,6 +35,11 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[HttpServer]:
 def service_of(port: HttpServer) -> Service:
     assert port.service is not None
     return port.service
+
+
+def clock_of(port: HttpServer) -> SteppedClock:
+    assert isinstance(port.clock, SteppedClock)
+    return port.clock
 
 
 def begin(port: HttpServer, *args: str, head: str = "") -> socket.socket:
@@ -100,10 +105,11 @@ def test_element_when_its_client_ends_before_it_has_read_it_then_the_next_one_ge
     assert do(port, "RPUSH", "jobs1", "1") == 1
     sock.recv(1, socket.MSG_PEEK)
     store = service_of(port).store
-    eventually(lambda: not store.deliveries, "the client's host has the answer")
+    clock_of(port).advance_until(lambda: not store.deliveries, "the client's host has the answer")
 
     sock.close()
 
+    clock_of(port).advance_until(lambda: do(port, "EXISTS", "jobs1"), "the element is back")
     assert do(port, "BLPOP", "jobs1", "20") == ["jobs1", "1"]
 
 
@@ -118,7 +124,6 @@ def test_element_when_it_was_read_then_it_does_not_come_back(
     port: HttpServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Not even over a slow link, where the client closes before this side's close is confirmed."""
-    monkeypatch.setattr(pop_acks, "ASSUME_READ_S", 3600.0)
 
     def has_arrived(sock: socket.socket) -> bool:
         return sock.fileno() >= 0 and sleep_unless_disconnected(sock, 0.0)
