@@ -19,6 +19,7 @@ from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThread
 from kvstore.server.connection import LOOP_REQUEST_BYTES_MAX, Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.listener import TCPServer
+from kvstore.server.reads import STORE_WAIT_S
 from kvstore.service.feeds import Feeds
 from kvstore.service.proposals import CATCH_UP_TIMEOUT_S
 from kvstore.state.store import READ_MAX
@@ -200,6 +201,18 @@ def test_store_lock_when_another_thread_holds_it_then_the_event_loop_goes_on(
 
     clock.advance(0)
     assert not server.service.store.databases[0].watches
+
+
+def test_read_when_the_store_stays_locked_then_its_thread_takes_over(
+    clock: SteppedClock, server: TCPServer, sock: socket.socket, wakeups: list[str]
+) -> None:
+    with server.service.machine.lock:
+        sock.sendall(encode_request([b"GET", b"k"]))
+        # Not ``advance``, which would wait for the event loop.
+        eventually(lambda: wakeups or clock.skip(STORE_WAIT_S), "the event loop gives up")
+
+    assert sock.recv(100) == b"$-1\r\n"
+    assert len(wakeups) == 1
 
 
 def test_login_when_the_primary_does_not_answer_then_it_goes_on_without_it(

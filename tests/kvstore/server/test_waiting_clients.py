@@ -44,6 +44,8 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
         patch.setattr(request_budget, "LEASE_S_MAX", math.inf)
         patch.setattr(request_budget, "SLOW_BYTES_PER_S", 1e-9)
         (node,) = cluster.nodes
+        # Until it has noticed that, a new password for ``default`` disconnects its clients.
+        eventually(lambda: service_of(node).has_caught_up, "it has caught up")
         node.call("ACL", "SETUSER", "worker", "on", ">password", "~jobs", "+blpop", "+multi")
         node.call("RPUSH", "list", *["x"] * LIST_LENGTH)
         service_of(node).request_budget.set_limit(2)  # one reservation fills a lane
