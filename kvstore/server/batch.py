@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from kvstore.commands.dispatch import simple_request_kind
 from kvstore.commands.registry import SPECS_BY_NAME
-from kvstore.errors import KVError
+from kvstore.errors import KVError, NoPrimaryError
 from kvstore.protocol.fast_path import FAST_PATH_TYPES, FastPathSets
 from kvstore.protocol.parser import ParsedRequest
 from kvstore.protocol.replies import Argv
@@ -237,13 +237,16 @@ class Batch:
             _answer(began_s, writes, last_index)
 
     def _requeue_writes(self, writes: list[Request]) -> None:
-        """Queue writes for a new primary. Threads redirect or refuse those that must not go there."""
+        """Queue writes for a new primary, and fail those whose clients have given up."""
         for request in writes:
-            client, request.failure, request.was_proposed = request.client, None, False
-            if client.is_served_by_any_node and not client.disconnected_while_waiting:
-                self._writes.setdefault(request.ack_before_apply, []).append(request)
-            else:
+            client, request.failure = request.client, None
+            if not client.is_served_by_any_node:  # it must be redirected, not forwarded
                 _return_to_client_thread(request)
+            elif client.disconnected_while_waiting:
+                request.error = NoPrimaryError()
+                _answer(0.0, [request], 0)
+            else:
+                self._writes.setdefault(request.ack_before_apply, []).append(request)
 
 
 def _end_flight(in_flight: dict[bool, float], key: bool, began_s: float) -> None:

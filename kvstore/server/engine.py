@@ -29,7 +29,7 @@ from kvstore.state.entry_payload import Write
 from kvstore.state.internal_entries import due_clock_entry
 from kvstore.state.state_machine import needs_new_admission, write_results
 from kvstore.state.store import Result
-from raft.core.errors import RaftError
+from raft.core.errors import AskAgainError, OutdatedError, RaftError
 from raft.requests.pending import PendingRequest
 
 _size_of: Final = operator.attrgetter("size")
@@ -70,7 +70,7 @@ class Attempt:
 
     def _fail(self, error: RaftError | KVError) -> None:
         for request in self._requests:
-            request.failure = error
+            request.failure = error.with_traceback(None)  # which refers to the requests
         self._on_done(self._requests, 0)
 
     # ---- Writes ----
@@ -111,10 +111,9 @@ class Attempt:
             node.loop.wake()  # more writes may be queued, and this may be the gate's thread
 
     def _on_applied(self, pending: PendingRequest) -> None:
-        for request in self._requests:
-            request.was_proposed = True
-            request.client.record_proposal(pending)
-        if pending.error is not None:
+        # Raft has done a batch's waiting, so other errors are its results. A thread may retry them.
+        is_refused = isinstance(pending.error, (AskAgainError, OutdatedError))
+        if pending.error is not None and (is_refused or not self._is_batched):
             self._fail(pending.error)
             return
         results = write_results(pending, sum(map(_size_of, self._requests)))
@@ -127,8 +126,10 @@ class Attempt:
                 request.results, request.is_fast_path = found, True
             elif needs_new_admission(found):
                 request.failure = StaleAdmissionError()
+                continue
             else:
                 request.set_results(found)
+            request.client.record_proposal(pending)
         if not self._is_batched and (cache := self._requests[0].client.cache) is not None:
             own = range(pending.last_index - len(pending.commands) + 1, pending.last_index + 1)
             self._service.feeds.tracking.skip_own_writes(cache, own)
@@ -139,7 +140,7 @@ class Attempt:
     def _request_barrier(self) -> None:
         first, node = self._requests[0], self._service.node
         client = first.client
-        if not self._is_batched and client.allows_stale_reads and not node.is_leader:
+        if first.is_local:
             self._read(None)
             return
         try:
@@ -216,7 +217,7 @@ class Attempt:
         assert blocked is not None
         client.finish_blocking()
         if result is None or client.unacked_pops.requeue_if_disconnected(blocked.delivery):
-            client.close_after_reply = True  # it has left
+            client.close_after_reply = True  # it has left, so nothing more is executed
         else:
             if not blocked.wait_entries:  # it never blocked, so it is timed like any other command
                 request.kind = "read" if blocked.is_reading else "write"
@@ -236,7 +237,7 @@ def finish(client: Client, *, is_idle: bool = True) -> None:
     if client.delivery is not None:
         client.unacked_pops.on_sent(client.delivery)
         client.delivery = None
-    if is_idle and (budget := client.service.request_budget).is_limited:
+    if is_idle and (budget := client.service.request_budget).was_limited:
         budget.on_idle(client, keeps=client.queue is not None)
 
 

@@ -60,7 +60,7 @@ class Request:
     __slots__ = (
         *("client", "database", "failure", "error", "results", "argvs", "size", "reply_target"),
         *("is_fast_path", "strings", "was_monitored", "kind", "size_bytes", "tags", "acl_revision"),
-        *("ack_before_apply", "has_expired_key", "was_proposed"),
+        *("ack_before_apply", "has_expired_key", "is_local"),
     )
     watched: Watched = MappingProxyType({})  # WATCHed keys and their expected versions
     reads_count = calls_count = 0  # reads and local commands between the writes
@@ -95,7 +95,7 @@ class Request:
         self.was_monitored = False  # already sent to MONITOR clients
         self.failure: RaftError | KVError | None = None  # why the last attempt gave no results
         self.ack_before_apply = False  # see ``can_ack_before_apply``
-        self.was_proposed = False  # Raft has accepted it, whatever came of it
+        self.is_local = False  # this node answers it even without a primary
         self.has_expired_key = False  # the last attempt at a read found one
 
     def _find_tags(self) -> Sequence[BatchTag | None]:

@@ -50,9 +50,7 @@ def final_error(request: Request, waited_s: float) -> KVError | None:
         return None
     if request.kind == "read":
         return None if waited_s < PRIMARY_WAIT_S else error
-    if request.kind == "script":
-        return None if error.definite else error
-    return error if request.was_proposed else None  # Raft has done the waiting
+    return error if request.kind == "script" and not error.definite else None
 
 
 class RequestRunner:
@@ -89,13 +87,12 @@ class RequestRunner:
             track_reads(request)
         is_async = self._service.settings.replication == "async"
         request.ack_before_apply = is_async and request.can_ack_before_apply()
-        error = self._prepare(request)
+        error, attempt = self._prepare(request), partial(self._attempt, request)
         while error is None:
-            # A node without a primary can still answer from its own state, or wait for an element.
-            is_local = request.kind in ("read", "wait") and self._reads_locally(request)
-            error = self.run_with_retry(partial(self._attempt, request), needs_primary=not is_local)
+            error = self.run_with_retry(attempt, needs_primary=not request.is_local)
             if isinstance(error, StaleAdmissionError):
-                error = self._admit_again(request)
+                request.has_expired_key = False
+                error = self._admit_again(request) or self._prepare(request)
             elif isinstance(error, ReadAgainError):
                 error = None
             else:
@@ -109,23 +106,22 @@ class RequestRunner:
             request_stats.record_completion(self._service, [request], began_s, last_index)
 
     def _prepare(self, request: Request) -> KVError | None:
-        """Do the slow work that precedes the first attempt. Returns the error, if any."""
+        """Do the slow work that follows admission. Returns the error, if any."""
         if request.kind == "write" and isinstance(request, Transaction):
             return self.cluster_level_error(USERS_LEVEL)
-        if request.kind == "wait" and len(request.argvs[0]) > BLOCKING_ARGS_MAX:
-            text = f"a blocking command can have {BLOCKING_ARGS_MAX} arguments at most"
-            return TooLargeError(text)
+        if request.kind == "wait":
+            (argv,) = request.argvs
+            request.is_local = self._client.is_readonly and "read" in registry.lookup(argv).flags
+            if len(argv) > BLOCKING_ARGS_MAX:
+                text = f"a blocking command can have {BLOCKING_ARGS_MAX} arguments at most"
+                return TooLargeError(text)
         if request.kind == "read":
             if any("sorted" in spec.flags for spec, _ in islice(request.commands_with_specs(), 1)):
                 self._machine.sort_keys(request.database)
-            if self._reads_locally(request) and (reason := self._node.halt_reason):
+            request.is_local = self._client.allows_stale_reads and not self._node.is_leader
+            if request.is_local and (reason := self._node.halt_reason):
                 return NoPrimaryError(reason)
         return None
-
-    def _reads_locally(self, request: Request) -> bool:
-        if request.kind == "wait":
-            return self._client.is_readonly and "read" in registry.lookup(request.argvs[0]).flags
-        return self._client.allows_stale_reads and not self._node.is_leader
 
     def _attempt(self, request: Request) -> None:
         """Make one attempt, with all its steps on this thread. Raises its failure."""
@@ -136,11 +132,11 @@ class RequestRunner:
         def run(step: Callable[..., None], *args: object) -> None:
             steps.put(partial(step, *args))
 
-        request.failure, kind = None, request.kind
+        kind = request.kind
         attempt = Attempt([request], lambda *outcome: done.append(outcome), run)
-        if kind == "wait" and not (client.is_served_by_any_node or self._reads_locally(request)):
+        if kind == "wait" and not (client.is_served_by_any_node or request.is_local):
             self._node.check_leading()
-        if kind == "read" and not self._reads_locally(request):
+        if kind == "read" and not request.is_local:
             start = partial(run, attempt.start)
             blocked_clients.call_after_pops(request.commands_with_databases(), start)
         else:
@@ -153,7 +149,10 @@ class RequestRunner:
                 client.socket.unwatch_disconnect()
             step()
         if request.failure is not None:
-            raise request.failure
+            try:
+                raise request.failure
+            finally:
+                request.failure = None  # its traceback refers to the request
 
     # ---- Pauses, and permissions that change while a request is in flight ----
 

@@ -50,6 +50,7 @@ class RequestBudget:
 
     def __init__(self, clock: Clock) -> None:
         self.is_limited = False
+        self.was_limited = False  # ever, so that somebody may hold a reservation
         self._short, self._long, self.replies = Lane(clock), Lane(clock), Lane(clock)
         self._lanes = self._short, self._long, self.replies
         self._unbuilt_reply_bytes = 0  # reserved for a reply whose size is not known yet
@@ -57,6 +58,7 @@ class RequestBudget:
     def set_limit(self, bytes_max: int) -> None:
         """Set the limit of each lane; 0: no limit."""
         self.is_limited = bytes_max > 0
+        self.was_limited |= self.is_limited
         self._unbuilt_reply_bytes = bytes_max // 2
         for lane in self._lanes:
             lane.set_limit(bytes_max)

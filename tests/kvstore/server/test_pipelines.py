@@ -5,6 +5,7 @@ The node is a stand-in that applies each entry at once.
 
 from __future__ import annotations
 
+import gc
 import itertools
 import math
 import socket
@@ -29,6 +30,7 @@ from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.server.executor import Executor
 from kvstore.server.listener import TCPServer
+from kvstore.server.request import Request
 from kvstore.server.retrying_runner import PRIMARY_WAIT_S
 from kvstore.service.client import Client
 from kvstore.service.service import Service
@@ -610,3 +612,25 @@ def test_request_on_the_fast_path_has_nothing_left_to_check(
     if way := dispatch.simple_request_kind([argv]):
         assert way in dispatch.validate(argv).flags
         assert not registry.has_absolute_expiry(argv)
+
+
+@pytest.mark.parametrize("size_bytes", [10, 2_000_000], ids=["on the loop", "on its thread"])
+def test_refused_write_is_freed_without_the_garbage_collector(
+    server: TCPServer, node: PromptNode, size_bytes: int
+) -> None:
+    """It would stay in memory beyond ``--max-memory``, just when the node is overloaded."""
+    agree_on(node.store, PROGRAM.level)
+    node.refusals = 2
+    gc.collect()
+    gc.disable()
+    try:
+        client = RawClient(server)
+        client.send_lines("SET refused " + "v" * size_bytes)
+        assert client.file.readline().startswith(b"-LOADING")
+        client.send_lines("PING")
+        client.expect("+PONG")
+
+        requests_left = [each for each in gc.get_objects() if type(each) is Request]
+        assert not [each for each in requests_left if each.client.service is server.service]
+    finally:
+        gc.enable()
