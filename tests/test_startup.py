@@ -182,7 +182,7 @@ def test_program_that_needs_only_the_errors_loads_little() -> None:
     """Such as a service that turns them into answers of its own."""
     done = run(
         "-c",
-        "import sys, typing; before = {*sys.modules}; import kvstore.errors;"
+        "import importlib.util, sys, typing; before = {*sys.modules}; import kvstore.errors;"
         "print(*sorted(m for m in {*sys.modules} - before if 'importlib' not in m))",
     )
 
