@@ -76,3 +76,9 @@ def on_page(version: str, page: str) -> list[Example]:
 def matches(pattern: str, example: Example) -> bool:
     """Whether the pattern is found in ``PAGE LANGUAGE``, a newline, and the example's text."""
     return bool(re.search(pattern, f"{example.page} {example.language}\n{example.text}", re.DOTALL))
+
+
+def released_recipes(version: str) -> dict[str, str]:
+    """The recipes of that release, by the file name in their first line."""
+    recipes = (e for e in all_examples() if e.version == version and matches(RECIPES, e))
+    return {each.text.split()[1]: each.text for each in recipes}

@@ -26,6 +26,7 @@ from tests.offered.examples import (
     all_examples,
     matches,
     on_page,
+    released_recipes,
     todays_examples,
 )
 from tests.offered.terminal import HOSTS, SECRETS, Terminal
@@ -100,11 +101,11 @@ def test_every_example_is_run_or_has_a_reason_why_not() -> None:
 
 
 def test_recipes_of_a_release_are_among_those_that_run_today() -> None:
-    """``tests/libraries/recipes`` runs today's. One that changes needs a test of its old form."""
-    recipes = [each for each in all_examples() if matches(RECIPES, each)]
+    """``tests/libraries/recipes`` runs today's and those of 0.7.0. Add a release when one changes."""
+    recipes = {each.text for each in all_examples() if matches(RECIPES, each)}
 
     assert recipes
-    assert {each.text for each in recipes} <= {each.text for each in todays_examples()}
+    assert recipes - {*released_recipes("0.7.0").values()} <= {e.text for e in todays_examples()}
 
 
 def start_machines(terminal: Terminal, command: str = "") -> None:

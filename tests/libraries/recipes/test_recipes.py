@@ -26,28 +26,13 @@ from kvstore.redis import Redis
 from kvstore.testing import Cluster, Node
 from tests.libraries.queues.projects import Process
 from tests.libraries.recipes.servers import secure_server
+from tests.offered.examples import released_recipes
 from tests.support.program import run_program
 
 ROOT = Path(__file__).parents[3]
 PROGRAMS = Path(__file__).with_name("programs")
 PAGE = (ROOT / "docs" / "REDIS_PY.md").read_text(encoding="utf-8").partition("\n## Recipes\n")[2]
 FILES = {name: code for code, name in re.findall(r"```python\n(# (\S+)\n.*?)```", PAGE, re.DOTALL)}
-# The Celery recipe of 0.7.0, which must keep working.
-FILES_OF_0_7 = {
-    "celery_app.py": """# $ celery --app celery_app worker
-import mail
-from celery import Celery
-
-app = Celery("celery_app")
-app.conf.update(
-    broker_url="redis://a:6379/0",
-    broker_transport="kvstore.redis.celery:Transport",
-    broker_transport_options={"nodes": "b:6379,c:6379"},
-    result_backend="kvstore.redis.celery:Backend+redis://a:6379/0?nodes=b:6379,c:6379",
-)
-send = app.task(mail.send)
-"""
-}
 STEPS = 3  # of each recipe, before and after each fault
 GIVE_UP_S = 120.0
 PASSWORD = "p@ss,w;rd/"
@@ -111,7 +96,7 @@ RUNS = {
     "secured": (_SECURED, True),
     "rest-as-written": (_SECURED - {"secure"}, False),
     "rest-secured": (RECIPES.keys() - _SECURED, True),
-    "of-0.7": ({"celery-5.4", "celery-5.7"}, False),
+    "of-0.7": (RECIPES.keys() - {"secure", "django-sessions", "tools-of-celery"}, False),
 }
 CASES = [
     pytest.param(run, name, marks=[pytest.mark.exhaustive] if index > 1 else [])
@@ -209,7 +194,7 @@ def outcomes(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Mappin
 def run_recipes(tmp_path_factory: pytest.TempPathFactory, run: str) -> Mapping[str, Outcome]:
     names, is_secured = RUNS[run]
     recipes = {name: recipe for name, recipe in RECIPES.items() if name in names}
-    files, args = FILES_OF_0_7 if run == "of-0.7" else FILES, []
+    files, args = released_recipes("0.7.0") if run == "of-0.7" else FILES, []
     if is_secured:
         authority, args = secure_server(tmp_path_factory.mktemp("tls"))
         files = {name: secured(code, authority) for name, code in FILES.items()}
