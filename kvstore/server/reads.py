@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -49,7 +49,7 @@ def execute_reads(
         store, is_stale, slow_s = machine.store, barrier is None, machine.slow_log.slower_than_s
         until_s = clock.now_s() + READS_S_MAX
         remaining = (
-            _read_fast_path_gets(store, requests, now_ms, until_s)
+            _read_fast_path_gets(store, requests, now_ms, lambda: clock.now_s() > until_s)
             if slow_s >= FAST_GET_S_MAX
             else requests
         )
@@ -88,9 +88,9 @@ def execute_reads(
 
 
 def _read_fast_path_gets(
-    store: KeyValueStore, requests: Sequence[Request], now_ms: int, until_s: float
+    store: KeyValueStore, requests: Sequence[Request], now_ms: int, is_late: Callable[[], bool]
 ) -> list[Request]:
-    """Look up all fast-path GETs in bulk until ``until_s``. Returns the requests to read one by one."""
+    """Look up all fast-path GETs in bulk, until ``is_late``. Returns the requests to read one by one."""
     remaining: list[Request] = []
     gets: list[Request] = []
     names: list[bytes] = []
@@ -101,7 +101,7 @@ def _read_fast_path_gets(
             continue
         if gets and (request.database != gets[0].database or len(names) >= LOOKUP_KEYS_MAX):
             remaining += _bulk_lookup(store, gets, names, now_ms)
-            if request.client.service.clock.now_s() > until_s:
+            if is_late():
                 return remaining
             gets, names = [], []
         gets.append(request)

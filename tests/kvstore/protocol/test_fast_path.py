@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -202,7 +201,7 @@ def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: 
             requests = [gets_of(rng.choices(KEYS, k=n), rng.randrange(2)) for n in sizes]
 
             before = counts(store)
-            left = reads._read_fast_path_gets(store, requests, now_ms + 2, math.inf)
+            left = reads._read_fast_path_gets(store, requests, now_ms + 2, lambda: False)
             together, alone = counts(store) - before, Counter[str]()
 
             assert left == [request for request in requests if not request.is_fast_path]
@@ -229,7 +228,7 @@ def test_gets_when_done_together_then_the_replies_are_those_of_one_by_one(seed: 
 def test_gets_when_the_time_is_over_then_the_store_is_let_go_after_one_look_up() -> None:
     requests = [gets_of([b"k"] * 1000) for _ in range(9)]
 
-    reads._read_fast_path_gets(new_store(), requests, NOW, until_s=0.0)
+    reads._read_fast_path_gets(new_store(), requests, NOW, is_late=lambda: True)
 
     assert [request.is_fast_path for request in requests] == [True] * 5 + [False] * 4
 
