@@ -47,6 +47,7 @@ LIBRARIES: Final = ("ioredis", "node-redis")
 ANSWER_S: Final = 30.0
 # With short timers, a node looks for a majority for so long: two election timeouts.
 MAJORITY_S: Final = 3.2
+REPLACED: Final = "UNKNOWN a snapshot replaced the log"
 AFTER_ERROR_S: Final = 0.1
 PAUSE_S: Final = 0.02
 KEYS_AT_ONCE: Final = 1000
@@ -233,6 +234,9 @@ class PlainClients(Workload):
         if STALLED in call.error and (
             waited_s >= STALLED_S or self._cluster.had_bad_disk(port, call.ended_s)
         ):
+            return True
+        # A snapshot does not say whether it has the writes that this node had forwarded.
+        if REPLACED in call.error and self._cluster.fell_behind(port, call.began_s, call.ended_s):
             return True
         return waited_s >= MAJORITY_S or not self._cluster.was_reachable(
             port, since_s, call.ended_s
