@@ -33,7 +33,7 @@ def fall_behind(stage: Stage, follower: str, log_of: str = "PRIMARY") -> None:
             s["role"] == log_of and s["first_index"] > seen["last_index"] + 1 for s in others
         )
 
-    with cluster.client() as client, cluster.recording_fall_behind(follower):
+    with cluster.client() as client:
         for key in FILLERS:
             if cut_behind():
                 # Entries that wait in the link would otherwise let it catch up without a snapshot.

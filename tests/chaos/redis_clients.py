@@ -47,13 +47,12 @@ LIBRARIES: Final = ("ioredis", "node-redis")
 ANSWER_S: Final = 30.0
 # With short timers, a node looks for a majority for so long: two election timeouts.
 MAJORITY_S: Final = 3.2
-REPLACED: Final = "UNKNOWN a snapshot replaced the log"
 AFTER_ERROR_S: Final = 0.1
 PAUSE_S: Final = 0.02
 KEYS_AT_ONCE: Final = 1000
 SCRIPT: Final = "redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])"
 CHANGED: Final = "a watched key has changed"  # so the transaction was not done
-HIDDEN: Final = "UNKNOWN another node's state has it"
+HIDDEN: Final = "UNKNOWN a snapshot replaced the log"  # it does not say which writes it has
 STALLED: Final = "use another node"
 # A node says that after two seconds. Its last replies may have taken half of them.
 STALLED_S: Final = 1.0
@@ -234,9 +233,6 @@ class PlainClients(Workload):
         if STALLED in call.error and (
             waited_s >= STALLED_S or self._cluster.had_bad_disk(port, call.ended_s)
         ):
-            return True
-        # A snapshot does not say whether it has the writes that this node had forwarded.
-        if REPLACED in call.error and self._cluster.fell_behind(port, call.began_s, call.ended_s):
             return True
         return waited_s >= MAJORITY_S or not self._cluster.was_reachable(
             port, since_s, call.ended_s

@@ -103,7 +103,6 @@ class ChaosCluster(Cluster):
         self._first_server_script = first_server_script
         self._bad_disks: list[Interval] = []
         self._sicknesses: list[Interval] = []
-        self._falls_behind: list[Interval] = []
         super().__init__(nodes=nodes)
         self.manager = ClusterManager(
             nodes,
@@ -174,14 +173,6 @@ class ChaosCluster(Cluster):
     def was_sick(self, port: int, since_s: float, until_s: float) -> bool:
         """Whether the node with this port was in such a context during the interval."""
         return any(each.overlaps(port, since_s, until_s) for each in self._sicknesses)
-
-    def recording_fall_behind(self, node_id: str) -> contextlib.AbstractContextManager[None]:
-        """A context in which this node is cut off until it needs a snapshot."""
-        return self._recording(self._falls_behind, node_id)
-
-    def fell_behind(self, port: int, since_s: float, until_s: float) -> bool:
-        """Whether the node with this port was in such a context during the interval."""
-        return any(each.overlaps(port, since_s, until_s) for each in self._falls_behind)
 
     # ---- Disks ----
 

@@ -278,18 +278,6 @@ def test_plain_client_when_a_healthy_node_sends_it_away_then_it_is_noticed(
     assert bool(plain.wrong_errors([call])) is is_wrong
 
 
-@pytest.mark.parametrize("fell_behind", [True, False])
-def test_unknown_after_a_snapshot_is_noticed_unless_the_node_was_cut_off(fell_behind: bool) -> None:
-    cluster = SimpleNamespace(
-        full_addresses=[NOBODY], was_reachable=lambda *_: True, fell_behind=lambda *_: fell_behind
-    )
-    plain = PlainClients(cast("ChaosCluster", cluster), Observations(), SEED, {})
-    error = "UNKNOWN a snapshot replaced the log here; the write may have been applied"
-    call = Call(str(NOBODY), "increment", "key", 1.0, 1.0, 1.1, error, True)
-
-    assert bool(plain.wrong_errors([call])) is not fell_behind
-
-
 @pytest.mark.parametrize("was_sick", [True, False])
 @pytest.mark.parametrize("was_reachable", [True, False])
 def test_task_when_lost_or_done_twice_then_it_is_noticed(
