@@ -326,4 +326,5 @@ if __name__ == "__main__":
             closing(Proxy(node_port)) as own_proxy,
             closing(Sweep(node_port, own_proxy, name, is_asyncio=False)) as sweep,
         ):
-            assert sweep.at_switches() > 0, name
+            while not sweep.at_switches():  # the reply can arrive before the greenlet waits
+                pass
