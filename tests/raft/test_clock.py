@@ -12,7 +12,7 @@ from raft.core.errors import OutcomeUnknownError
 from raft.transport.event_loop import BLOCKED_S_MAX, EventLoop
 from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
 from tests.raft.support.clock import SteppedClock
-from tests.raft.support.trio import ENDLESS, Trio
+from tests.raft.support.trio import ENDLESS, Server, Trio
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually, in_thread
 
 
@@ -62,10 +62,15 @@ def test_cluster_on_a_stepped_clock_elects_and_times_out_as_it_is_stepped(tmp_pa
     trio, clock = Trio(tmp_path, ENDLESS), SteppedClock()
     trio.clock = clock
 
+    def followed_by_all() -> list[Server]:
+        leaders = [server.node.status().leader for server in trio.servers]
+        is_agreed = leaders.count(leaders[0]) == len(leaders)
+        return [server for server in trio.servers if is_agreed and server.node.is_leader]
+
     try:
         trio.start()
-        leader = trio.servers[0]
-        clock.advance_until(lambda: leader.node.is_leader, "the first one leads")
+        clock.advance_until(followed_by_all, "one of them leads")
+        (leader,) = followed_by_all()
         leader.set("k", "1")
         began_ms = leader.node.stamp_ms()
         leader.set("k", "2")
