@@ -1730,7 +1730,7 @@ MUTANTS: Final = (
         "tests/simulation/request_tracker.py",
         "        self.boot = cluster.rng.getrandbits(64)\n",
         "        self.boot = sum(server.name.encode())\n",
-        seed=16,
+        seed=73,
     ),
     Mutant(
         "half-done-again",
