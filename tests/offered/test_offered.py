@@ -36,6 +36,7 @@ from kvstore.settings.address import Address
 from kvstore.settings.config import ConfigError
 from kvstore.settings.parsing import parse_settings
 from tests.offered.make_data import BACKUP, BATCH_SESSION, PORT, SCRIPT
+from tests.raft.support.released import extract
 from tests.support.clocked_server import CLOCKED_SERVER, clock_file
 from tests.support.cluster import SHORT_TIMERS, Cluster, LineConnection, RespConnection, ask
 from tests.support.program import ROOT
@@ -167,7 +168,7 @@ def test_files_that_others_may_name_are_there() -> None:
 def unpack(commit: str, directory: Path) -> float:
     """Restore the data directory of a cluster; returns the time when it was killed."""
     with tarfile.open(HERE / f"{commit}.tar.xz") as packed:
-        packed.extractall(directory, filter="data")
+        extract(packed, directory)
         return max(member.mtime for member in packed)
 
 

@@ -54,5 +54,11 @@ def older_tree(directory: Path, version: str) -> Path:
     if packed.returncode != 0:
         pytest.skip(f"not a full clone: version {version} is not here")
     with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
-        files.extractall(directory, filter="data")
+        extract(files, directory)
     return directory
+
+
+def extract(archive: tarfile.TarFile, directory: Path) -> None:
+    """Extract one of the project's own archives. Debian 12's Python, 3.11.2, has no filters."""
+    archive.extraction_filter = getattr(tarfile, "data_filter", None)
+    archive.extractall(directory)
