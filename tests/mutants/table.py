@@ -408,7 +408,7 @@ MUTANTS: Final = (
         "        if not self.membership.has_quorum(self.leadership.active_members):\n",
         "        if not self.membership:\n",
         "tests/raft/core/test_thesis_rules.py::test_leader_that_no_majority_answers_steps_down_within_the_minimum_timeout",
-        seed=5,
+        seed=20,
     ),
     # ---- Replication ----
     Mutant(
@@ -1675,7 +1675,7 @@ MUTANTS: Final = (
         "        return self._number + 1\n",
         "        return self._number + (self._request is None)\n",
         "tests/raft/requests/test_follower_reads.py::test_request_is_for_all_reads_that_came_before_it_and_no_later_one",
-        seed=41,
+        seed=33,
     ),
     # ---- Writes through any node ----
     Mutant(
