@@ -95,9 +95,10 @@ class ClusterClock:
         ``agreed_offset_ms``.
         """
         if not self.is_synchronized:
-            steady = self._steady()
+            # In this order: a stall between the two must not put cluster time ahead for good.
+            wall, steady = self._wall(), self._steady()
             walls_ms = [self._peer_clocks[v].wall_ms for v in voters if v in self._peer_clocks]
-            guess_ms = median_low([self._wall() - steady, *walls_ms]) - self.agreed_offset_ms
+            guess_ms = median_low([wall - steady, *walls_ms]) - self.agreed_offset_ms
             self._ahead_ms = max(self._last_stamp_ms - steady, guess_ms)
             self.is_synchronized = True
 

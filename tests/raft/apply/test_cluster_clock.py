@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import count
+
 import time
 
 import pytest
@@ -219,3 +221,15 @@ def test_time_when_messages_take_no_time_then_is_not_driven_ahead(
             to.advance_to(report.cluster_ms)
 
     assert one.now_ms() - begun_ms == passed_ns // 1_000_000
+
+
+def test_time_when_the_leader_stalls_between_its_clocks_then_is_not_ahead() -> None:
+    """Otherwise a restore to the present moment lacks a write that was answered before it."""
+    readings_ms = count(step=10)  # each reading of a clock takes that long
+    clock = ClusterClock(
+        *("a", 0, 0), steady=lambda: next(readings_ms), wall=lambda: UNIX_MS + next(readings_ms)
+    )
+
+    clock.become_authoritative(["a"])
+
+    assert clock.now_ms() <= UNIX_MS + next(readings_ms) - 10
