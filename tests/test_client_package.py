@@ -22,6 +22,8 @@ pytestmark = [pytest.mark.cluster, pytest.mark.proof]
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
 ENVIRON = {"PIP_NO_INDEX": "1", "PIP_NO_CACHE_DIR": "1"}
 IMPORT = "import kvstore.redis.asyncio as module; print(module.__file__)"
+# redis-py, with what it needs itself.
+REDIS_PY = ["redis", *["async-timeout"] * (sys.version_info < (3, 11, 3))]
 
 
 @pytest.fixture(scope="module")
@@ -43,13 +45,15 @@ def build(kind: str, project: Path, into: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def wheel(source: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The client's wheel. Beside it is the only other one on offer: that of the installed redis-py."""
+    """The client's wheel. Beside it are the only others on offer: those of the installed redis-py."""
     directory = tmp_path_factory.mktemp("wheels")
-    redis = distribution("redis")
-    with zipfile.ZipFile(directory / f"redis-{redis.version}-py3-none-any.whl", "w") as archive:
-        for file in redis.files or ():
-            if file.suffix != ".pyc":
-                archive.write(file.locate(), file)
+    for name in REDIS_PY:
+        installed = distribution(name)
+        path = directory / f"{name.replace('-', '_')}-{installed.version}-py3-none-any.whl"
+        with zipfile.ZipFile(path, "w") as archive:
+            for file in installed.files or ():
+                if file.suffix != ".pyc":
+                    archive.write(file.locate(), file)
     return build("wheel", source / "packaging/client", directory)
 
 
@@ -84,7 +88,7 @@ print(*sorted(each.name for each in distributions()), version("kv-store-redis"))
 print(kvstore.redis.from_url({cluster.url!r}, discover=True).incr("n"))
 """)
 
-    assert output.split() == ["kv-store-redis", "redis", VERSION, "1"]
+    assert output.split() == [*sorted(["kv-store-redis", *REDIS_PY]), VERSION, "1"]
 
 
 def test_every_module_works_without_the_rest_of_the_project(environment: Environment) -> None:
