@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from itertools import count
-
 import time
+from itertools import count
 
 import pytest
 
