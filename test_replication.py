@@ -528,7 +528,8 @@ class Candidate:
 
         def reply() -> VoteReply | None:
             link.post(VoteRequest(me, self._voter_id, term, last_index, last_term, pre_vote=False))
-            return next((r for r in self._replies if r.term >= term or not r.granted), None)
+            # A reply of an earlier term answers a repetition of the request before.
+            return next((r for r in self._replies if r.term >= term), None)
 
         return eventually(reply, f"{self.member.node_id} has an answer for term {term}")
 

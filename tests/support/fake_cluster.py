@@ -163,8 +163,11 @@ class FakeCluster:
         self.received: Counter[str] = Counter()  # data requests by node id
         self.password = ""  # that connections need from now on
         self.forged_hash: dict[str, str] = {}  # by node id: what STATUS says instead
-        self.nodes = [FakeNode(self, f"node{number}") for number in range(1, count + 1)]
-        self.primary: FakeNode | None = self.nodes[0]
+        # First: a node answers at once, and an earlier test's client may know its port.
+        self.nodes: list[FakeNode] = []
+        self.primary: FakeNode | None = None
+        self.nodes += [FakeNode(self, f"node{number}") for number in range(1, count + 1)]
+        self.primary = self.nodes[0]
 
     def __enter__(self) -> Self:
         return self
