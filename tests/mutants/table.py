@@ -1936,8 +1936,8 @@ MUTANTS: Final = (
         "clock-believes-itself",
         "after all nodes were down, time goes on by the new primary's wall clock alone",
         "raft/apply/cluster_clock.py",
-        "median_low([self._wall() - steady, *walls_ms])",
-        "(self._wall() - steady)",
+        "median_low([wall - steady, *walls_ms])",
+        "(wall - steady)",
         "tests/raft/apply/test_cluster_clock.py::test_time_after_all_were_down_is_the_median_of_what_the_wall_clocks_say",
     ),
     # ---- Programs of different versions ----
