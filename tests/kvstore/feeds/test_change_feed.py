@@ -25,6 +25,7 @@ from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import CHANGES_KEPT
 from kvstore.version import PROGRAM
+from tests.raft.support.waits import eventually
 from tests.support.cluster import WAIT_TIMEOUT_S, LineConnection, RespConnection
 from tests.support.prompt_node import PromptNode, agree_on
 from tests.support.states import write
@@ -140,8 +141,10 @@ def test_watcher_of_quiet_keys_when_its_node_stops_then_gets_the_current_revisio
     """The others may have been restarted just before, and know nothing of what was earlier."""
     with WatcherConnection(server, "FOLLOW k") as follower:
         assert follower.began is not None
+        feed = server.service.feeds.changes
+        eventually(lambda: feed._watchers, "the watcher is added, after its first message")
         writer.ask("SET", "other", "1")
-        server.service.feeds.changes.send_final_progress()
+        feed.send_final_progress()
         assert follower.answer() == {"revision": follower.began["revision"] + 1}
 
 
