@@ -21,16 +21,18 @@ def old(nodes: Nodes) -> str:
 def test_idle_time_of_a_key_is_reported_on_this_path(
     nodes: Nodes, request_path: BasicPath, old: str
 ) -> None:
-    """Asking for the idle time is no access to the key."""
+    """Asking for the idle time is no access to the key.
 
-    def idle_s(*, alone: bool = False) -> int:
-        args = "OBJECT", "IDLETIME", old
-        found = nodes.ask(*args, at=request_path.node_id) if alone else request_path.execute(*args)
-        assert isinstance(found, int), found
-        return found
+    A secondary forwards some paths to the primary, and each of the two has sampled the time of the
+    write for itself.
+    """
+    args = "OBJECT", "IDLETIME", old
 
-    soon(lambda: idle_s() > 0, "time goes by")
-    assert idle_s(alone=True) <= idle_s() <= idle_s(alone=True)
+    def idle_s_alone() -> list[int]:
+        return [nodes.ask(*args, at=each) for each in {request_path.node_id, nodes.primary}]
+
+    soon(lambda: min(idle_s_alone()) > 0, "time goes by")
+    assert 0 < min(idle_s_alone()) <= request_path.execute(*args) <= max(idle_s_alone())
 
 
 def test_key_that_is_read_on_this_path_is_in_use_at_each_node(
