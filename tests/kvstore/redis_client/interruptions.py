@@ -207,7 +207,13 @@ class Sweep:
 
     def _outcome(self, scope):
         if self._loop:
-            return self._wait(self._call_async(scope))
+            task = self._loop.create_task(self._call_async(scope))
+            try:
+                return self._wait(task)
+            except KeyboardInterrupt as error:  # in a callback of the loop, such as ``feed_data``
+                task.cancel()  # as ``asyncio.run`` does
+                self._wait(task)
+                return error
         try:
             with scope:
                 return self._call()
