@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 def programs(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """A directory with the programs, and the libraries that are installed for them alone."""
     directory = shutil.copytree(PROGRAMS, tmp_path_factory.mktemp("queues"), dirs_exist_ok=True)
-    pip = (sys.executable, "-m", "pip", "install", "--quiet", "--target=older")
+    pip = (sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target=older")
     run_program((*pip, "--requirement=requirements.txt"), directory, os.environ)
     if shutil.which("npm"):
         (directory / "node_modules").symlink_to(request.getfixturevalue("node_modules"))

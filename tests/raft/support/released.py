@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import compileall
 import io
 import shutil
 import subprocess
 import tarfile
+import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -31,6 +33,8 @@ RELEASED: Final = {
 }
 # CI has no time for every release. This one is closest to its successor.
 _EXHAUSTIVE: Final = ("0.6.0",)
+# Compiling a release takes five times as long as starting its server.
+_CACHE: Final = ROOT / ".pytest_cache" / "releases"
 
 
 def sampled(versions: Iterable[str]) -> list[object]:
@@ -42,7 +46,15 @@ def sampled(versions: Iterable[str]) -> list[object]:
 
 
 def older_tree(directory: Path, version: str) -> Path:
-    """The files of an older version, unpacked there. Skips the test without the git history."""
+    """A copy of an older version's files in ``directory``. Skips the test without the git history."""
+    cached = _CACHE / RELEASED[version].commit
+    if not cached.exists():
+        _unpack(version, cached)
+    return shutil.copytree(cached, directory, dirs_exist_ok=True)
+
+
+def _unpack(version: str, to: Path) -> None:
+    """Unpack and compile a version. Other processes see ``to`` whole, or not at all."""
     if shutil.which("git") is None:
         pytest.skip("git is not installed")
     packed = subprocess.run(
@@ -53,9 +65,18 @@ def older_tree(directory: Path, version: str) -> Path:
     )
     if packed.returncode != 0:
         pytest.skip(f"not a full clone: version {version} is not here")
-    with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
-        extract(files, directory)
-    return directory
+    to.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=to.parent) as scratch:
+        tree = Path(scratch, "tree")
+        with tarfile.open(fileobj=io.BytesIO(packed.stdout)) as files:
+            extract(files, tree)
+        for package in ("kvstore", "raft"):
+            compileall.compile_dir(tree / package, quiet=2)
+        try:
+            tree.rename(to)
+        except OSError:
+            if not to.exists():  # otherwise another process was faster
+                raise
 
 
 def extract(archive: tarfile.TarFile, directory: Path) -> None:
