@@ -23,8 +23,8 @@ from raft.driver.leader_eligibility import LeaderEligibility
 
 log = logging.getLogger(__name__)
 
-# When idle, the core is ticked this many times per heartbeat interval.
-IDLE_TICKS_PER_HEARTBEAT: Final = 20
+# When idle, the core is ticked at least this many times per heartbeat interval.
+IDLE_TICKS_PER_HEARTBEAT: Final = 5
 
 
 class Ticker:
