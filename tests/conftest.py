@@ -24,7 +24,7 @@ from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
 from tests.support.node_forks import fork_server_pids
 from tests.support.sampling import SAMPLE_VARIABLE, sample_seed
-from tests.support.scheduling import Scheduler, rank
+from tests.support.scheduling import Scheduler, claim_fair_share, rank
 from tests.support.times import TimeRecorder
 
 # Nodes that compile their source at each start would take twice as long.
@@ -96,6 +96,8 @@ def has_no_login() -> Iterator[None]:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Record times if ``KV_TEST_TIMES`` names a file. A pytest that a test starts counts for that test."""
+    if hasattr(config, "workerinput"):
+        claim_fair_share()
     if (times := os.environ.get("KV_TEST_TIMES")) and "PYTEST_CURRENT_TEST" not in os.environ:
         config.pluginmanager.register(TimeRecorder(Path(times).absolute()))
 

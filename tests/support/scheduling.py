@@ -7,6 +7,7 @@ worker runs them in turn, while the other workers wait for nodes.
 
 from __future__ import annotations
 
+import os
 from typing import Final
 
 from xdist.scheduler import LoadScopeScheduling
@@ -47,3 +48,14 @@ class Scheduler(LoadScopeScheduling):
 
     def _split_scope(self, nodeid: str) -> str:
         return "computing" if _module(nodeid) in COMPUTING else super()._split_scope(nodeid)
+
+
+def claim_fair_share() -> None:
+    """Give this worker a session of its own, if there are more workers than cores.
+
+    Linux divides the processors among sessions (autogroup, see sched(7)), and each node has its own.
+    All workers together would get as much as one node, too little for the clients and proxies in them.
+    The cost: Ctrl-C reaches a worker only through pytest, some seconds later.
+    """
+    if int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 0)) > (os.cpu_count() or 1):
+        os.setsid()
