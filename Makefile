@@ -24,9 +24,9 @@ test:  ## the fast tests, without server processes
 	$(PYTHON) -m pytest -m "not (slow or proof or cluster)"
 
 # Most proofs wait for server processes, so two modules at a time would leave a core idle. The order of the
-# modules is that of tests/support/scheduling.py.
+# modules is that of tests/conftest.py.
 proofs:  ## the long tests that CI runs after the README's command: seeds, mutants, crashes, power loss, fuzzing, operations
-	$(PYTHON) -m pytest -v -n 5 --no-loadscope-reorder -m "(slow or proof or cluster) and not acceptance and not exhaustive"
+	$(PYTHON) -m pytest -v -n 4 --no-loadscope-reorder -m "(slow or proof or cluster) and not acceptance and not exhaustive"
 
 exhaustive:  ## the rest of the sweeps that `make proofs` samples: mutants, seeds, damaged bytes
 	$(PYTHON) -m pytest -v -m "(slow or proof or cluster) and not acceptance and exhaustive"

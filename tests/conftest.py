@@ -14,7 +14,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from xdist.remote import Producer
 
 from kvstore.client import client
 from kvstore.client import pool as client_nodes
@@ -24,7 +23,6 @@ from tests.raft.support.fixtures import restless_threads as restless_threads
 from tests.support.fake_cluster import Pauses
 from tests.support.node_forks import fork_server_pids
 from tests.support.sampling import SAMPLE_VARIABLE, sample_seed
-from tests.support.scheduling import Scheduler, claim_fair_share, rank
 from tests.support.times import TimeRecorder
 
 # Nodes that compile their source at each start would take twice as long.
@@ -38,6 +36,24 @@ if find_spec("django") is None:
 # The time for processes to end after a signal. Only a module that leaves one running waits this
 # long.
 GRACE_S = 60.0
+
+# These modules take minutes, so they begin first: at the end, one would leave a core idle. Those that
+# mostly wait alternate with those that compute.
+LONGEST = (
+    "tests/offered/test_examples.py",
+    "tests/test_on_a_mac.py",
+    "tests/chaos/test_chaos.py",
+    "tests/mutants/test_mutants.py",
+    "tests/chaos/test_early_failover.py",
+    "tests/simulation/test_simulation.py",
+    "tests/libraries/queues/test_queues.py",
+    "tests/disturbances/test_matrix.py",
+    "tests/offered/test_todays_examples.py",
+    "tests/differential/test_differential.py",
+    "tests/request_paths/test_limits.py",
+    "tests/test_readme.py",
+    "tests/test_packaging.py",
+)
 
 
 def _processes(marker: str) -> set[psutil.Process]:
@@ -96,8 +112,6 @@ def has_no_login() -> Iterator[None]:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Record times if ``KV_TEST_TIMES`` names a file. A pytest that a test starts counts for that test."""
-    if hasattr(config, "workerinput"):
-        claim_fair_share()
     if (times := os.environ.get("KV_TEST_TIMES")) and "PYTEST_CURRENT_TEST" not in os.environ:
         config.pluginmanager.register(TimeRecorder(Path(times).absolute()))
 
@@ -107,11 +121,8 @@ def pytest_report_header() -> str:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    items.sort(key=lambda item: rank(item.nodeid))
-
-
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Scheduler | None:
-    return Scheduler(config, log) if config.getvalue("dist") == "loadscope" else None
+    ranks = {file: rank for rank, file in enumerate(LONGEST)}
+    items.sort(key=lambda item: ranks.get(item.nodeid.partition("::")[0], len(ranks)))
 
 
 def pytest_collection_finish() -> None:
