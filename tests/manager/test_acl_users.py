@@ -102,6 +102,7 @@ def test_file_seeds_a_new_cluster_and_never_overwrites_later_changes(
 
         for node_id in ("node1", "node2"):
             assert ask_as(cluster, node_id, "admin hunter2", "ACL USERS") == [b"admin", b"default"]
+        cluster.kill(*cluster.node_ids)  # a running node renames and deletes files
         files = [file for file in cluster.directory.rglob("*") if file.is_file()]
         assert [file for file in files if b"hunter" in file.read_bytes()] == []
 
