@@ -7,6 +7,8 @@ Python 3.8.
 
 from __future__ import annotations
 
+import atexit
+import gc
 import os
 import sys
 from types import TracebackType
@@ -31,6 +33,7 @@ def check_python() -> None:
     """Raises ImportError if this Python is too old, or lacks ``raft``. Lets programs explain such errors."""
     if os.path.basename(sys.argv[0]) in PROGRAMS:
         install_startup_excepthook()
+        atexit.register(gc.freeze)  # collecting garbage at the exit takes a fifth of a short run
     if sys.version_info < (3, 11):  # noqa: UP036
         version = ".".join(map(str, sys.version_info[:3]))
         raise ImportError(f"Python 3.11 or newer is needed, and {sys.executable} is {version}")
