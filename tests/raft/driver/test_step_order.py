@@ -125,8 +125,12 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
 # ---- The driver: no wake-up is lost --------------------------------------------------------------
 
 
-def test_callback_when_it_runs_after_the_hook_then_the_loop_does_not_sleep(trio: Trio) -> None:
+def test_callback_when_it_runs_after_the_hook_then_the_loop_does_not_sleep(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It may leave work for the hook: a message to flush, or writes that waited for its batch."""
+    # A slow iteration would be left to a new thread.
+    monkeypatch.setattr("raft.transport.event_loop.BLOCKED_S_MAX", math.inf)
     node = trio.servers[0].start()
     timeouts_s: SimpleQueue[float | None] = SimpleQueue()
 

@@ -212,7 +212,8 @@ def test_noloop_when_another_node_takes_the_element_then_the_client_still_gets_i
         propose(*request, **options)
 
     monkeypatch.setattr(node, "propose_later", take_first)
-    write(node.store, b"RPUSH", b"a", b"x")
+    with node.machine.lock:  # the loop may be checking the key
+        write(node.store, b"RPUSH", b"a", b"x")
     node.machine.apply([])  # notifies the observers
     eventually(lambda: taken == [b"x"], "another node was faster")
 
