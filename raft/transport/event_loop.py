@@ -143,6 +143,7 @@ class EventLoop:
             ):
                 return
             thread = threading.Thread(target=self._run, name="raft-loop", daemon=True)
+            self._is_due = True  # the blocked thread leaves the rest of its iteration undone
             with suppress(RuntimeError):  # no thread is left
                 thread.start()
                 self._thread, self._blocking_since_s = thread, None

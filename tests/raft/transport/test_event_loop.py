@@ -158,7 +158,6 @@ def test_iteration_when_it_is_held_up_then_another_thread_takes_over(loop: Event
     loop.on_iteration = on_iteration
     loop.start()
     assert held.wait(WAIT_TIMEOUT_S)
-    loop.wake()
 
     def relieved() -> bool:
         loop.replace_thread_if_blocked()
