@@ -70,6 +70,12 @@ READS: dict[str, Call] = {
 }
 
 
+@pytest.fixture
+def stopped_cluster_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The fake cluster's clock stands still, so that TTLs are exact."""
+    monkeypatch.setattr("tests.support.fake_cluster._now_ms", lambda: 1_800_000_000_000)
+
+
 def params(calls: dict[str, Call]) -> pytest.MarkDecorator:
     return pytest.mark.parametrize(("command", "call"), calls.items(), ids=list(calls))
 
@@ -107,12 +113,13 @@ def test_changes_when_made_then_the_result_is_returned(client: KVStoreClient) ->
     assert client.append("s", "ü") == 4
 
 
+@pytest.mark.usefixtures("stopped_cluster_time")
 def test_ttl_when_there_is_none_then_differs_from_no_key(client: KVStoreClient) -> None:
     """ttl returns the seconds left, inf for a key that never expires, None for no key."""
     client.set("k", 1, ttl_s=math.inf)
     assert client.ttl("k") == math.inf
     assert client.expire("k", 100)
-    assert 99 < cast(float, client.ttl("k")) <= 100
+    assert client.ttl("k") == 100
     assert client.persist("k")
     assert not client.persist("k")
     assert client.ttl("nothing") is None
@@ -124,6 +131,7 @@ def test_ttl_when_there_is_none_then_differs_from_no_key(client: KVStoreClient) 
         client.expire("k", math.inf)
 
 
+@pytest.mark.usefixtures("stopped_cluster_time")
 def test_ttl_when_a_value_is_replaced_then_stays_if_that_was_asked_for(
     client: KVStoreClient,
 ) -> None:
@@ -135,10 +143,11 @@ def test_ttl_when_a_value_is_replaced_then_stays_if_that_was_asked_for(
     for options, left_s in ((keep, 100), ({"ttl_s": 50}, 50), ({}, math.inf), (keep, math.inf)):
         version = client.cas("session", 3, version, **options)
         assert client.gets("session") == Versioned(3, version)
-        assert left_s - 1 <= cast(float, client.ttl("session")) <= left_s
+        assert client.ttl("session") == left_s
 
 
 @pytest.mark.parametrize("options", [{}, {"ttl_s": 5}, {"keep_ttl": True}, {"ttl_s": math.inf}])
+@pytest.mark.usefixtures("stopped_cluster_time")
 def test_cas_when_the_version_is_old_then_returns_the_current_one_and_changes_nothing(
     client: KVStoreClient, options: dict[str, Any]
 ) -> None:
@@ -152,9 +161,10 @@ def test_cas_when_the_version_is_old_then_returns_the_current_one_and_changes_no
 
     assert raised.value.version == present.version
     assert client.gets("k") == present
-    assert cast(float, client.ttl("k")) > 99
+    assert client.ttl("k") == 100
 
 
+@pytest.mark.usefixtures("stopped_cluster_time")
 def test_ttl_when_a_counter_is_created_then_begins_at_once(client: KVStoreClient) -> None:
     """A rate limiter that dies between incr and expire would lock a user out for ever."""
     assert client.incr("logins", ttl_s=100) == 1
@@ -162,7 +172,7 @@ def test_ttl_when_a_counter_is_created_then_begins_at_once(client: KVStoreClient
     assert client.decr("left", ttl_s=100) == -1
     assert client.append("log", "ab", ttl_s=100) == 2
     for key in ("logins", "left", "log"):
-        assert 99 < cast(float, client.ttl(key)) <= 100
+        assert client.ttl(key) == 100
 
     client.set("visits", 5)
     assert client.incr("visits", ttl_s=100) == 6
@@ -430,6 +440,7 @@ def test_read_of_a_pipeline_when_it_is_sent_again_then_it_sees_no_later_write(
     assert not isinstance(written, KVError)
 
 
+@pytest.mark.usefixtures("stopped_cluster_time")
 def test_answer_when_it_was_lost_then_is_that_of_the_first_time(
     cluster: FakeCluster, client: KVStoreClient
 ) -> None:
@@ -448,7 +459,7 @@ def test_answer_when_it_was_lost_then_is_that_of_the_first_time(
     assert client.gets("k") == Versioned("a", version)
     assert client.gets("with expiry") == Versioned("a", lasting)
     assert client.get("n") == 1
-    assert 99 < cast(float, client.ttl("with expiry")) <= 100
+    assert client.ttl("with expiry") == 100
 
 
 def test_counter_when_it_is_deleted_before_its_answer_comes_then_stays_deleted(
