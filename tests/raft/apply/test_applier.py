@@ -6,6 +6,7 @@ import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
+from types import SimpleNamespace
 from typing import cast
 
 import pytest
@@ -75,9 +76,11 @@ class ApplierHarness:
         self.pending = PendingRequest(core.term, 1e9, lambda _: self.ended.set(), commands)
         writes.record_appended(self.pending, self.first, core.term)
         self.clock = SteppedClock()
-        no_disk = cast(ReplicationLog, None)
+        # The thread raft-applier reads from the disk if it finds the state machine just released.
+        disk = SimpleNamespace(read=lambda first, _, size: core.entries_to_apply(first, size))
         self.applier = Applier(
-            *(self.lock, core, no_disk, self.machine, ClusterClock("a", 0, 0), self.clock),
+            *(self.lock, core, cast(ReplicationLog, disk), self.machine),
+            *(ClusterClock("a", 0, 0), self.clock),
             on_applied=lambda entries, results: finish_all(
                 writes.on_applied(entries, results, b"mark")
             ),
