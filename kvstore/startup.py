@@ -7,8 +7,6 @@ Python 3.8.
 
 from __future__ import annotations
 
-import atexit
-import gc
 import os
 import sys
 from types import TracebackType
@@ -32,6 +30,9 @@ _ROOT = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 def check_python() -> None:
     """Raises ImportError if this Python is too old, or lacks ``raft``. Lets programs explain such errors."""
     if os.path.basename(sys.argv[0]) in PROGRAMS:
+        import atexit
+        import gc
+
         install_startup_excepthook()
         atexit.register(gc.freeze)  # collecting garbage at the exit takes a fifth of a short run
     if sys.version_info < (3, 11):  # noqa: UP036
