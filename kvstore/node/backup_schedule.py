@@ -20,18 +20,20 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
+from kvstore.node.backup_check import verify_in_child
 from kvstore.node.backup_command import BackupCommand
 from kvstore.node.log_retention import remove_expired_segments
 from kvstore.service.backup_state import BackupState
 from kvstore.service.service import Service
 from kvstore.state.point_in_time import BaseBackup
-from kvstore.state.snapshots import read_header, verify_backup
+from kvstore.state.snapshots import read_header
 from kvstore.state.state_schema import StateDbError
+from raft.core.errors import StateError
 from raft.core.membership import Member
 from raft.status import NodeStatus
 from raft.storage.disk import sync_directory, write_new_file
@@ -109,7 +111,7 @@ class BackupSchedule:
             if self.is_due() and is_backup_node(self._service.node.status()):
                 path = self.make_backup()
                 log.info("backup path=%s bytes=%d", path, path.stat().st_size)
-        except (OSError, StateDbError) as error:
+        except (OSError, StateError) as error:
             self._failed_s = self._service.clock.now_s()
             text = f"no backup could be made: {error}"
             self._service.alarms.set_alarm("backups", text, logging.ERROR)
@@ -188,7 +190,7 @@ class BackupSchedule:
         return any(each.member.member_id.encode() in membership for each in members)
 
     def make_backup(self) -> Path:
-        """Write a backup now, and remove those that are too many. Raises OSError or StateDbError."""
+        """Write a backup now, and remove those that are too many. Raises OSError or StateError."""
         directory = self._settings.backup_to
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         owner, member_id, _ = self._service.node.identity
@@ -196,14 +198,13 @@ class BackupSchedule:
         # The same for each attempt: a node that dies at it again and again would fill the disk.
         draft = directory / f"kv-{member_id}.partial"
         self._service.node.save_state()
-        reader = self._service.machine.open_snapshot()
         try:
-            write_new_file(draft, reader.chunks())
-            verify_backup(draft)
+            with closing(self._service.machine.open_snapshot()) as reader:
+                write_new_file(draft, reader.chunks())
+            verify_in_child(draft)
             draft.replace(path)
             sync_directory(directory)
         finally:
-            reader.close()
             draft.unlink(missing_ok=True)
         self._made_s = self._service.clock.now_s()
         others = sorted((each for each in self._list_backups() if each != path), key=_last_index)

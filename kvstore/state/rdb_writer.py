@@ -14,7 +14,6 @@ reads (``kvstore/data/rdb/file_format.py``).
 from __future__ import annotations
 
 import os
-import signal
 import sqlite3
 import subprocess
 import sys
@@ -43,15 +42,13 @@ from kvstore.data.rdb.serialization import (
 )
 from kvstore.data.rdb_value_conversion import export_value
 from kvstore.state import state_schema
+from kvstore.state.background_process import in_background, start_module
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.store import LIBRARIES
 
 _NO_CHECKSUM: Final = bytes(8)
-_NICENESS: Final = 10
-_PARENT_CHECK_S: Final = 1.0  # how often the process checks whether its node still runs
 _BUFFER_BYTES: Final = 1 << 20
-_ROOT: Final = Path(__file__).resolve().parents[2]
 
 
 class Dialect(StrEnum):
@@ -77,13 +74,7 @@ def start_rdb_writer(
     at once. Raises OSError.
     """
     about = str(path.absolute()), str(os.getpid()), dialect
-    return subprocess.Popen(
-        [sys.executable, "-m", "kvstore.state.rdb_writer", *about],
-        cwd=_ROOT,
-        env={**os.environ, "PYTHONSAFEPATH": ""},  # else it would not look there
-        stdin=snapshot.fileno(),
-        stdout=subprocess.DEVNULL,
-    )
+    return start_module("kvstore.state.rdb_writer", about, stdin=snapshot.fileno())
 
 
 def write_rdb(state: Path, file: BinaryIO, dialect: Dialect = Dialect.REDIS_7_0) -> None:
@@ -172,35 +163,21 @@ def _copy(source: int, path: Path) -> None:
             at += file.write(data)
 
 
-def _exit_with_parent(parent: int) -> None:
-    """Exit soon after the node that started this process, which may be killed."""
-
-    def check_parent(*_: object) -> None:
-        if os.getppid() != parent:
-            sys.exit("the node has exited")
-
-    signal.signal(signal.SIGALRM, check_parent)
-    signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_S, _PARENT_CHECK_S)
-
-
 def main() -> None:
     """Write the state that is open as stdin to the file that the first argument names."""
-    _exit_with_parent(int(sys.argv[2]))
-    os.nice(_NICENESS)
     path = Path(sys.argv[1])
     # An upgrade replaces this file under a running node, and before 0.7.0 nodes named no dialect.
     dialect = Dialect(sys.argv[3]) if len(sys.argv) > 3 else Dialect.REDIS_7_0
     state, partial = (path.with_name(f"{path.name}.{part}") for part in ("state", "partial"))
     try:
-        _copy(sys.stdin.fileno(), state)
-        with partial.open("wb", _BUFFER_BYTES) as file:
-            write_rdb(state, file, dialect)
+        with in_background(int(sys.argv[2])):
+            _copy(sys.stdin.fileno(), state)
+            with partial.open("wb", _BUFFER_BYTES) as file:
+                write_rdb(state, file, dialect)
         partial.replace(path)
     except (OSError, state_schema.StateDbError) as error:
         sys.exit(f"the state was not written for replicas: {error}")
     finally:
-        # During interpreter shutdown, the signal would kill it.
-        signal.setitimer(signal.ITIMER_REAL, 0)
         state.unlink(missing_ok=True)
         partial.unlink(missing_ok=True)
 

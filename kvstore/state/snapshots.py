@@ -9,10 +9,11 @@ from __future__ import annotations
 
 import errno
 import os
+import sqlite3
 import struct
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -61,21 +62,24 @@ def _check_trailer(fd: int, path: Path) -> int:
     return size_bytes
 
 
-def load_state_from_db_file(path: Path) -> tuple[StateHeader, KeyValueStore]:
-    """Load the state from a database that no node uses. The file is not changed."""
+@contextmanager
+def _open_read_only(path: Path) -> Iterator[sqlite3.Connection]:
     with (
         state_schema.translate_sqlite_errors(path, state_schema.DAMAGED_COPY_ADVICE),
         closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
     ):
+        yield connection
+
+
+def load_state_from_db_file(path: Path) -> tuple[StateHeader, KeyValueStore]:
+    """Load the state from a database that no node uses. The file is not changed."""
+    with _open_read_only(path) as connection:
         return state_schema.load(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
 def read_header(path: Path) -> StateHeader:
     """Read only the header of a database that no node uses."""
-    with (
-        state_schema.translate_sqlite_errors(path, state_schema.DAMAGED_COPY_ADVICE),
-        closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
-    ):
+    with _open_read_only(path) as connection:
         state_schema.check_format(connection, path, state_schema.DAMAGED_COPY_ADVICE)
         return state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
@@ -99,11 +103,12 @@ def read_backup_header(path: Path) -> StateHeader | None:
 def verify_backup(path: Path) -> StateHeader:
     """Check a backup to its last byte, and return its header.
 
-    Raises StateDbError or OSError. Takes seconds, and as much memory as the state.
+    Raises StateDbError or OSError. Takes seconds, but little memory.
     """
     with path.open("rb") as file:
         _check_trailer(file.fileno(), path)
-    return load_state_from_db_file(path)[0]
+    with _open_read_only(path) as connection:
+        return state_schema.verify(connection, path, state_schema.DAMAGED_COPY_ADVICE)
 
 
 class SnapshotReader:

@@ -25,9 +25,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore import manual_links
+from kvstore.data.engine.databases import SYSTEM_TABLE
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
 from kvstore.state.replica_stream import SavedStream, StreamOffsetChecksum
-from kvstore.state.store import LEVEL_1, ClusterLevel, Flush, KeyValueStore
+from kvstore.state.store import DATABASE_COUNT, LEVEL_1, ClusterLevel, Flush, KeyValueStore
 from kvstore.version import BATCH_SESSIONS_LEVEL, BLOCKS_LEVEL, CHUNKS_LEVEL, PROGRAM
 from raft.core.chunks import CHUNK_KEY_BYTES
 from raft.core.errors import StateError
@@ -55,6 +56,10 @@ _SMALL_ROW_COST_BYTES: Final = 1000
 _SEARCH_COST_BYTES: Final = 16
 # A cached statement keeps a copy of its last values, so the default of 128 could take 128 MiB.
 _CACHED_STATEMENTS: Final = 4
+# ``verify`` holds this much at a time.
+_VERIFY_ROWS_MAX: Final = 2000
+_VERIFY_BYTES_MAX: Final = 1 << 20
+_VERIFY_CACHE_SIZE: Final = -2048  # as sqlite's PRAGMA takes it: negative means KiB
 
 DAMAGED_STATE_ADVICE: Final = (
     "This node does not start with a damaged state. While the other nodes are a majority, "
@@ -459,9 +464,8 @@ VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
 def _load_rows(
     connection: sqlite3.Connection, header: StateHeader, path: Path, advice: str
 ) -> KeyValueStore:
-    connection.text_factory = VALUES_AS_TEXT
-    sessions = connection.execute("SELECT id, data FROM session")
-    try:
+    with _reading_rows(connection, path, advice):
+        sessions = connection.execute("SELECT id, data FROM session")
         store = KeyValueStore.load(
             *(header.applied_index, header.last_stamp_ms, key_rows(connection), sessions),
             cluster_level=header.cluster_level,
@@ -469,17 +473,31 @@ def _load_rows(
             stream=header.stream,
             parts=_read_chunks(connection),
         )
+    _check_totals(header, len(store), store.state_hash, path, advice)
+    return store
+
+
+@contextmanager
+def _reading_rows(connection: sqlite3.Connection, path: Path, advice: str) -> Iterator[None]:
+    """Read values with their types in the block, and turn a bad row's error into StateDbError."""
+    connection.text_factory = VALUES_AS_TEXT
+    try:
+        yield
     except (TypeError, ValueError, struct.error) as error:
         raise StateDbError(path, f"a row is damaged ({error})", advice) from error
     finally:
         connection.text_factory = bytes
-    if (store.state_hash, len(store)) != (header.state_hash, header.keys):
+
+
+def _check_totals(
+    header: StateHeader, key_count: int, state_hash: int, path: Path, advice: str
+) -> None:
+    if (state_hash, key_count) != (header.state_hash, header.keys):
         reason = (
-            f"{len(store)} keys with the hash {store.state_hash:016x} were found, "
+            f"{key_count} keys with the hash {state_hash:016x} were found, "
             f"where {header.keys} with {header.state_hash:016x} were saved"
         )
         raise StateDbError(path, reason, advice)
-    return store
 
 
 def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
@@ -518,6 +536,52 @@ def rows_between(
         "WHERE database = ? AND key >= ? AND key < ?",
         (database, first, end),
     )
+
+
+# ---- Verifying a database without loading it -----------------------------------------------------
+
+
+def verify(connection: sqlite3.Connection, path: Path, advice: str) -> StateHeader:
+    """Raise StateDbError if ``load`` would, but hold only one batch of keys at a time.
+
+    Each batch is loaded into a store of its own. The state's hash is a sum over its rows, so the
+    batches' shares add up to it.
+    """
+    check_format(connection, path, advice)
+    header = read_header(connection, path, advice)
+    if (problem := _integrity_check(path, _VERIFY_CACHE_SIZE)) != b"ok":
+        raise StateDbError(path, f"sqlite finds {problem!r}", advice)
+    load_store = partial(KeyValueStore.load, 0, 0, cluster_level=header.cluster_level)
+    with _reading_rows(connection, path, advice):
+        tables = key_rows(connection)
+        system = [*tables.pop(SYSTEM_TABLE, ())]
+        sessions = connection.execute("SELECT id, data FROM session")
+        state_hash = load_store(
+            {SYSTEM_TABLE: system}, sessions, stream=header.stream, parts=_read_chunks(connection)
+        ).state_hash
+        # A store refuses the keys of a database that it does not have.
+        base = {SYSTEM_TABLE: [row for row in system if row[0] == DATABASE_COUNT]}
+        base_hash, key_count = load_store(base).state_hash, 0
+        for number, rows in tables.items():
+            for batch in _verify_batches(rows):
+                store = load_store({**base, number: batch})
+                state_hash += store.state_hash - base_hash
+                key_count += len(store)
+                store.databases.clear()  # frees the keys now, not at the next garbage collection
+    _check_totals(header, key_count, state_hash % 2**64, path, advice)
+    return header
+
+
+def _verify_batches(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
+    batch: list[KeyRow] = []
+    size_bytes = 0
+    for row in rows:
+        batch.append(row)
+        size_bytes += len(row[0]) + len(row[-1])
+        if len(batch) >= _VERIFY_ROWS_MAX or size_bytes >= _VERIFY_BYTES_MAX:
+            yield batch
+            batch, size_bytes = [], 0
+    yield batch
 
 
 # ---- Rows into the database --------------------------------------------------------------------

@@ -1,0 +1,52 @@
+"""Low-priority child processes for long work on a saved state.
+
+Such work would compete with clients for the interpreter lock, and the memory that it frees would
+stay with the node. A child runs a module of this package, and exits soon after its node.
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+_NICENESS: Final = 10
+_PARENT_CHECK_S: Final = 1.0  # how often a child checks whether its node still runs
+_ROOT: Final = Path(__file__).resolve().parents[2]
+
+
+def start_module(
+    module: str, args: Sequence[str], *, stdin: int = subprocess.DEVNULL, stderr: int | None = None
+) -> subprocess.Popen[bytes]:
+    """Start ``python -m module args``. Paths in ``args`` must be absolute. Raises OSError."""
+    return subprocess.Popen(
+        [sys.executable, "-m", module, *args],
+        cwd=_ROOT,
+        env={**os.environ, "PYTHONSAFEPATH": ""},  # else it would not look there
+        stdin=stdin,
+        stdout=subprocess.DEVNULL,
+        stderr=stderr,
+    )
+
+
+@contextmanager
+def in_background(node_pid: int) -> Iterator[None]:
+    """In the child: lower its priority, and raise SystemExit in the block if the node is gone."""
+
+    def check_parent(*_: object) -> None:
+        if os.getppid() != node_pid:
+            sys.exit("the node has exited")
+
+    os.nice(_NICENESS)
+    signal.signal(signal.SIGALRM, check_parent)
+    signal.setitimer(signal.ITIMER_REAL, _PARENT_CHECK_S, _PARENT_CHECK_S)
+    try:
+        yield
+    finally:
+        # During interpreter shutdown, the signal would kill the process.
+        signal.setitimer(signal.ITIMER_REAL, 0)

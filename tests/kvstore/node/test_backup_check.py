@@ -1,0 +1,94 @@
+"""A backup is verified in batches of keys, and a node leaves that to a child process."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable, Mapping
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvstore.data.engine.dirty_rows import KeyRow
+from kvstore.node.backup_check import verify_in_child
+from kvstore.state import state_schema
+from kvstore.state.snapshots import verify_backup
+from kvstore.state.state_schema import StateDbError
+from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
+from raft.core.errors import StateError
+from tests.support.prompt_node import agree_on
+from tests.support.states import flush, header_of, open_db, small_blocks, snapshot, write_lines
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> KeyValueStore:
+    """A store with blocks, expiries and two databases, saved and backed up in ``tmp_path``."""
+    store = KeyValueStore()
+    with small_blocks(), open_db(tmp_path) as db:
+        agree_on(store, PROGRAM.level)
+        write_lines(store, "SET moved 1", "MOVE moved 3")
+        for n in range(30):
+            write_lines(store, f"SET k{n} v EX 100", f"RPUSH list {n}", f"ZADD set {n} m{n}")
+        flush(store, db)
+        (tmp_path / "backup").write_bytes(snapshot(db))
+    assert len(store.databases[3]) == 1
+    return store
+
+
+def test_verify_loads_one_batch_of_rows_at_a_time(
+    store: KeyValueStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    counts, load = [], KeyValueStore.load
+
+    def count_rows(
+        index: int, stamp_ms: int, keys: Mapping[int, Iterable[KeyRow]], *args: Any, **named: Any
+    ) -> KeyValueStore:
+        tables = {number: [*rows] for number, rows in keys.items()}
+        counts.append(sum(map(len, tables.values())))
+        return load(index, stamp_ms, tables, *args, **named)
+
+    monkeypatch.setattr(KeyValueStore, "load", count_rows)
+    monkeypatch.setattr(state_schema, "_VERIFY_ROWS_MAX", 4)
+
+    assert verify_backup(tmp_path / "backup") == header_of(store)
+    assert max(counts) == 4 and sum(counts) > len(store)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        "UPDATE key SET version = version + 1 WHERE key = CAST('k29' AS BLOB)",
+        "UPDATE key SET database = 4 WHERE database = 3",
+        "UPDATE key SET database = 99 WHERE database = 3",
+        "UPDATE key SET value = 7 WHERE database = 3",
+        "DELETE FROM key WHERE rowid = (SELECT max(rowid) FROM key WHERE database = 17)",
+    ],
+)
+def test_verify_when_a_row_is_wrong_then_refuses_as_a_restore_does(
+    store: KeyValueStore, tmp_path: Path, change: str
+) -> None:
+    path = tmp_path / "state.db"
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        assert connection.execute(change).rowcount == 1
+
+    for check in (state_schema.load, state_schema.verify):
+        with (
+            closing(state_schema.connect(path, "mode=ro&immutable=1")) as connection,
+            pytest.raises(StateDbError),
+        ):
+            check(connection, path, "")
+
+
+@pytest.mark.slow
+def test_child_when_the_backup_is_damaged_or_unreadable_then_the_node_gets_the_reason(
+    store: KeyValueStore, tmp_path: Path
+) -> None:
+    path = tmp_path / "backup"
+    verify_in_child(path)
+    path.write_bytes(b"x" + path.read_bytes()[1:])
+    with pytest.raises(StateError, match="its checksum is wrong"):
+        verify_in_child(path)
+    with pytest.raises(StateError, match="No such file or directory"):
+        verify_in_child(tmp_path / "missing")
