@@ -12,20 +12,21 @@ lock, and under load it takes milliseconds to get that back.
 from __future__ import annotations
 
 import errno
+import itertools
 import sqlite3
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import cache, partial
 from hashlib import blake2b
-from itertools import chain
+from itertools import chain, compress, islice
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore import manual_links
-from kvstore.data.engine.databases import SYSTEM_TABLE
+from kvstore.data.engine.databases import SYSTEM_TABLE, database_of
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, Table
 from kvstore.state.replica_stream import SavedStream, StreamOffsetChecksum
 from kvstore.state.store import DATABASE_COUNT, LEVEL_1, ClusterLevel, Flush, KeyValueStore
@@ -60,6 +61,11 @@ _CACHED_STATEMENTS: Final = 4
 _VERIFY_ROWS_MAX: Final = 2000
 _VERIFY_BYTES_MAX: Final = 1 << 20
 _VERIFY_CACHE_SIZE: Final = -2048  # as sqlite's PRAGMA takes it: negative means KiB
+# Progress is reported after so many keys.
+_PROGRESS_ROWS: Final = 10_000
+
+# Gets the number of keys that are loaded, and the number of all keys.
+LoadProgress = Callable[[int, int], None]
 
 DAMAGED_STATE_ADVICE: Final = (
     "This node does not start with a damaged state. While the other nodes are a majority, "
@@ -427,7 +433,10 @@ def initialise(connection: sqlite3.Connection) -> None:
 
 
 def load(
-    connection: sqlite3.Connection, path: Path, advice: str = DAMAGED_STATE_ADVICE
+    connection: sqlite3.Connection,
+    path: Path,
+    advice: str = DAMAGED_STATE_ADVICE,
+    progress: LoadProgress | None = None,
 ) -> tuple[StateHeader, KeyValueStore]:
     """Load the state from a database. Raises StateDbError if it is not exactly what was saved.
 
@@ -438,7 +447,7 @@ def load(
     with ThreadPoolExecutor(1) as checker:
         (cache_size,) = connection.execute("PRAGMA cache_size").fetchone()
         problem = checker.submit(_integrity_check, path, cache_size)
-        store = _load_rows(connection, header, path, advice)
+        store = _load_rows(connection, header, path, advice, progress)
     if problem.result() != b"ok":
         raise StateDbError(path, f"sqlite finds {problem.result()!r}", advice)
     return header, store
@@ -462,12 +471,19 @@ VALUES_AS_TEXT: Final = partial(str, encoding="utf-8")
 
 
 def _load_rows(
-    connection: sqlite3.Connection, header: StateHeader, path: Path, advice: str
+    connection: sqlite3.Connection,
+    header: StateHeader,
+    path: Path,
+    advice: str,
+    progress: LoadProgress | None,
 ) -> KeyValueStore:
     with _reading_rows(connection, path, advice):
         sessions = connection.execute("SELECT id, data FROM session")
+        tables = key_rows(connection)
+        if progress is not None:
+            tables = _with_progress(tables, header.keys, progress)
         store = KeyValueStore.load(
-            *(header.applied_index, header.last_stamp_ms, key_rows(connection), sessions),
+            *(header.applied_index, header.last_stamp_ms, tables, sessions),
             cluster_level=header.cluster_level,
             revision=header.revision,
             stream=header.stream,
@@ -498,6 +514,27 @@ def _check_totals(
             f"where {header.keys} with {header.state_hash:016x} were saved"
         )
         raise StateDbError(path, reason, advice)
+
+
+def _with_progress(
+    tables: dict[int, Iterable[KeyRow]], total: int, progress: LoadProgress
+) -> dict[int, Iterable[KeyRow]]:
+    """Wrap the rows of each database, so that reading them calls ``progress``."""
+    loaded = 0
+
+    def batches(rows: Iterator[KeyRow]) -> Iterator[Iterable[KeyRow]]:
+        nonlocal loaded
+        # No list of rows: their values may be long. ``compress`` counts them without Python code.
+        for first in rows:
+            counter = itertools.count(1)
+            yield compress(chain((first,), islice(rows, _PROGRESS_ROWS - 1)), counter)
+            loaded += next(counter) - 1
+            progress(loaded, total)
+
+    return {
+        number: rows if database_of(number) is None else chain.from_iterable(batches(iter(rows)))
+        for number, rows in tables.items()
+    }
 
 
 def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:

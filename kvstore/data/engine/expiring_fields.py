@@ -207,7 +207,9 @@ class ExpiringFields:
         if old == new:
             return
         self._next_part = None
-        if old is not None:
+        if old is None:
+            self._context.local.new_expiries_count += 1
+        else:
             self._order.remove(old + name)
         if new is None:
             self._expiries.remove(name)

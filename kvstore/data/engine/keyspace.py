@@ -32,15 +32,11 @@ from __future__ import annotations
 
 import heapq
 import itertools
-import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
-from hashlib import blake2b
-from operator import add, and_
 from types import NoneType
 from typing import Any, Final, TypeVar
-from zlib import crc32
 
 from kvstore.data.engine.block_constants import STRING_BYTES_MAX
 from kvstore.data.engine.blocks import ELEMENT_MARK, Blocks, is_collection_pointer
@@ -68,6 +64,12 @@ from kvstore.data.engine.value_types import (
     pack,
     type_of,
     unpack,
+)
+from kvstore.data.table.record_hashes import (
+    legacy_record_hash,
+    record_hash,
+    sum_string_record_hashes,
+    version_hash_multiplier,
 )
 from kvstore.protocol.arguments import Expiry
 from kvstore.protocol.would_block import WouldBlockError
@@ -108,7 +110,7 @@ class Keyspace:
         self.blocks = blocks
         self.hash = 0  # the sum of all records' hashes: it does not depend on their order
         self.memory_bytes = 0  # an estimate
-        self._record_hash: Callable[[bytes, Value, int, int], int] = _legacy_record_hash
+        self._record_hash: Callable[[bytes, Value, int, int], int] = legacy_record_hash
         self.dirty: DirtyTracker[bytes] = DirtyTracker(Table.KEY, number)
         self.dirty.table_number = table_number(number)
         # Rows with a later version are in ``dirty``.
@@ -488,8 +490,8 @@ class Keyspace:
             known = [name for name, value in zip(new, old, strict=True) if value is not None]
             old, old_versions = [v for v in old if v is not None], [v for v in old_versions if v]
         self.memory_bytes += sum(map(len, new.values())) - sum(map(len, old))
-        self.hash += _sum_string_record_hashes(new, new.values(), versions.values())
-        self.hash -= _sum_string_record_hashes(known, old, old_versions)
+        self.hash += sum_string_record_hashes(new, new.values(), versions.values())
+        self.hash -= sum_string_record_hashes(known, old, old_versions)
         for name in self._expiries.keys() & new.keys():
             self.hash -= self._expiries[name]
             self._clear_expiry(name)
@@ -542,7 +544,7 @@ class Keyspace:
         self.dirty.touch(key)
         context, old_version = self.context, self._versions[key]
         version = self._versions[key] = context.revision = context.next_revision
-        self.hash += (version - old_version) * _version_hash_multiplier(key)
+        self.hash += (version - old_version) * version_hash_multiplier(key)
         if context.events is not None:
             self.notify(event, key)
 
@@ -639,6 +641,7 @@ class Keyspace:
     def _set_expiry(self, key: bytes, expires_at: ExpiryTime) -> None:
         if key not in self._expiries:
             self.memory_bytes += EXPIRY_OVERHEAD_BYTES
+            self.context.local.new_expiries_count += 1
             if self._expiring_sampler is not None:
                 self._expiring_sampler.add(key)
         self._expiries[key] = expires_at
@@ -824,8 +827,8 @@ class Keyspace:
             if any(expiries):
                 pairs = zip(names, expiries, strict=True)
                 self._expiries.update((name, ExpiryTime(ms)) for name, ms in pairs if ms)
-            if self._record_hash is _record_hash and {*map(type, values)} == {bytes}:
-                self.hash += _sum_string_record_hashes(names, values, versions) + sum(expiries)
+            if self._record_hash is record_hash and {*map(type, values)} == {bytes}:
+                self.hash += sum_string_record_hashes(names, values, versions) + sum(expiries)
                 size_bytes += sum(map(len, values))
             else:
                 self.hash += sum(map(self._record_hash, names, values, versions, expiries))
@@ -843,14 +846,14 @@ class Keyspace:
 
     def enable_crc_hash(self) -> None:
         """Switch to the CRC record hash, at cluster level 4. Takes a second per million keys."""
-        self._record_hash = _record_hash
+        self._record_hash = record_hash
         self.hash = self.recompute_hash()
 
     def recompute_hash(self) -> int:
         """Compute ``hash`` from scratch, for hash checks; takes about a second per million keys."""
-        versions, expiries, record_hash = self._versions, self._expiries, self._record_hash
+        versions, expiries, hash_of = self._versions, self._expiries, self._record_hash
         return sum(
-            record_hash(key, value, versions[key], expiries.get(key, _NO_EXPIRY))
+            hash_of(key, value, versions[key], expiries.get(key, _NO_EXPIRY))
             for key, value in self._values.items()
         )
 
@@ -896,46 +899,3 @@ def _fit_into_one_log_entry(
             break
         taken.append(pair)
     return taken
-
-
-# ---- The hash of one record --------------------------------------------------------------------
-
-
-def _record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
-    """The record hash from level 4 on. It detects bugs and bad memory, not attacks.
-
-    The length of the key is in it: without it, ``ab`` + ``c`` and ``a`` + ``bc`` would look the
-    same.
-    """
-    if type(value) is str:  # the version enters linearly, so that it is cheap to update
-        weight = _version_hash_multiplier(key)
-        return crc32(value.encode("latin-1"), weight) + version * weight + expires_at
-    return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + expires_at
-
-
-def _sum_string_record_hashes(
-    names: Collection[bytes], values: Iterable[Any], versions: Collection[int]
-) -> int:
-    """The sum of ``_record_hash`` of strings that never expire."""
-    starts = map(and_, map(add, versions, map(len, names)), itertools.repeat(0xFFFFFFFF))
-    hashes = map(crc32, names, starts)
-    return sum(map(crc32, values, hashes)) + sum(versions)
-
-
-def _version_hash_multiplier(key: bytes) -> int:
-    """An odd number for each key, so that two versions that were mixed up show."""
-    return crc32(key, len(key)) | 1
-
-
-_pack_hash_header = struct.Struct(">IQQ").pack
-_unpack_hash = struct.Struct(">Q").unpack
-
-
-def _legacy_record_hash(key: bytes, value: Value, version: int, expires_at: int) -> int:
-    """The hash before level 3, which takes five times as long."""
-    hashed = blake2b(_pack_hash_header(len(key), version, expires_at) + key, digest_size=8)
-    if isinstance(value, str):
-        raise TypeError("there are no blocks before level 6")
-    hashed.update(value)
-    number: int = _unpack_hash(hashed.digest())[0]
-    return number

@@ -30,6 +30,8 @@ class LocalKeyState:
 
     def __init__(self) -> None:
         self.removed_counts = {"expired": 0, "evicted": 0}  # keys that no client has deleted
+        # The keys and hash fields that got an expiry and had none: the purge has to keep up with it.
+        self.new_expiries_count = 0
         self.hits = 0  # keyspace_hits
         self.misses = 0
         self.key_access = KeyAccessTracker()

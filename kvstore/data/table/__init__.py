@@ -1,0 +1,1 @@
+"""How the keys of one database are held in memory."""
