@@ -169,10 +169,13 @@ class Driver:
         """Run one event loop iteration. Returns the seconds until more is due; None if idle."""
         if self.tracker.has_commit_waiters:
             self._send_commit_to_waiting_followers()
-        lent_s = self.loop.enter_blocking()
+        end_step = self.loop.end_step
+        began_s = lent_s = self.loop.enter_blocking()
         if self._may_write_log_inline:
             self.writer.write_inline_if_fast()
+            began_s = end_step("write-log", began_s)
         self.applier.apply_committed()
+        end_step("apply", began_s)
         if not self.loop.exit_blocking(lent_s):
             return None
         if self._run_callbacks():  # which answer clients
@@ -180,11 +183,13 @@ class Driver:
             self.loop.poll_now()
         # What follows serves every ``wake`` so far, or returns 0 for it.
         self.loop.cancel_scheduled_iteration()
+        began_s = self.clock.now_s()
         # Continues in the callback that the application gave to ``RaftNode.call_each_iteration``.
         application_s = self.on_propose()
+        began_s = end_step("start-requests", began_s)
         if self._run_callbacks():
             # They may have left work for ``on_propose``, and ``wake`` does nothing on this thread.
-            application_s = 0
+            application_s, began_s = 0, self.clock.now_s()
         with self.lock:
             self.tracker.flush_writes()
             next_s = self._replicate_locked()
@@ -195,6 +200,7 @@ class Driver:
         # The writer comes last, because it competes for the interpreter lock.
         if ready is not None:
             self.writer.submit(ready)
+        end_step("replicate", began_s)
         # Polling the sockets may have advanced the commit index.
         if self.applier.has_work:
             return 0
@@ -228,9 +234,12 @@ class Driver:
         """Run the queued callbacks. False if there were none."""
         if not self.callbacks:
             return False
+        began_s = self.clock.now_s()
         while self.callbacks:
+            callback = self.callbacks.popleft()
             # Continues in ``PendingRequest.finish``, or in what ``call_soon`` has queued.
-            self.callbacks.popleft()()
+            callback()
+            began_s = self.loop.end_step(callback, began_s)
         return True
 
     # ---- Caller holds the lock -----------------------------------------------------------------

@@ -13,17 +13,19 @@ its lock, and call ``wake``.
 Rule: nothing here blocks on a disk, a peer or a client. Slow work gets another thread. Sometimes
 that can't be known in advance: a short log entry may take seconds to apply. So the thread marks
 such sections (``enter_blocking``). If one lasts, ``replace_thread_if_blocked`` starts another thread,
-which takes over the loop.
+which takes over the loop. A step that holds the loop for SLOW_STEP_S is logged (``end_step``).
 """
 
 from __future__ import annotations
 
+import logging
 import os
 import select
 import sys
 import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from raft.transport.poll import READABLE, Poll, open_wakeup_fds
@@ -31,8 +33,11 @@ from raft.util.clock import Clock
 from raft.util.fatal import FatalErrorGuard
 from raft.util.libc import IS_LINUX
 
+log = logging.getLogger(__name__)
+
 EVENTS_MAX: Final = 256  # handled in one iteration
 BLOCKED_S_MAX: Final = 0.05
+SLOW_STEP_S: Final = 0.1  # etcd logs an apply that takes as long
 _WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
 
 
@@ -204,6 +209,14 @@ class EventLoop:
             self._blocking_since_s = None
             return True
 
+    def end_step(self, step: str | Callable[[], object], began_s: float) -> float:
+        """Log a step, given by name or as its callback, if it was slow. Returns the time now."""
+        now_s = self.clock.now_s()
+        if now_s - began_s > SLOW_STEP_S:
+            # No warning: a busy machine makes any step slow, and so do an application's long commands.
+            log.info("slow step=%s took=%.3f", _step_name(step), now_s - began_s)
+        return now_s
+
     def poll_now(self) -> None:
         """Within an iteration: handle the sockets that have become ready, without blocking."""
         if not self._is_closed:
@@ -211,11 +224,22 @@ class EventLoop:
 
     def _dispatch(self, events: Sequence[tuple[int, int]]) -> None:
         with self._dispatch_lock:
+            began_s = self.clock.now_s()
             for fd, _ in events:
                 if fd == self._wakeup_read_fd:
                     os.read(fd, len(_WAKEUP_BYTES))
                 elif (callback := self._callbacks.get(fd)) is not None:
                     callback()
+                    began_s = self.end_step(callback, began_s)
+
+
+def _step_name(step: str | Callable[[], object]) -> str:
+    """A step's name for the log. A callback's arguments stay out: they may be users' data."""
+    while isinstance(step, partial):
+        step = step.func
+    if isinstance(step, str):
+        return step
+    return getattr(step, "__qualname__", type(step).__qualname__)
 
 
 def _nothing_due() -> None:

@@ -193,6 +193,23 @@ def test_leader_when_one_command_takes_longer_than_an_election_timeout_then_it_g
     assert leader.get("slow") == b"1"
 
 
+def test_steps_when_they_hold_the_loop_then_each_is_logged_by_its_name(
+    shared_trio: Trio, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raft.transport.event_loop")
+    monkeypatch.setattr("raft.transport.event_loop.SLOW_STEP_S", -1)
+    wanted = {"write-log", "apply", "start-requests", "replicate", "PendingRequest.finish"}
+
+    def logged() -> set[str]:
+        return {
+            each.split()[1].removeprefix("step=") for each in caplog.messages if " took=" in each
+        }
+
+    shared_trio.leader().set("a", "1")
+
+    eventually(lambda: wanted <= logged(), "all steps are named")
+
+
 # ---- A leader that is cut off ------------------------------------------------------------------
 
 

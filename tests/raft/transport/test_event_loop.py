@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import logging
 import socket
 import threading
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
@@ -13,6 +15,7 @@ from raft.transport.event_loop import EventLoop
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import listen
 from raft.util.clock import REAL_CLOCK
+from tests.raft.support.clock import SteppedClock
 from tests.raft.support.waits import WAIT_TIMEOUT_S, eventually
 
 
@@ -197,3 +200,22 @@ def test_cancel_scheduled_iteration_then_only_later_requests_count(loop: EventLo
     assert not loop._is_due
     loop.wake()
     assert loop._is_due
+
+
+def test_callback_when_it_holds_the_loop_then_is_logged_by_name_without_its_arguments(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO, "raft.transport.event_loop")
+    clock = SteppedClock()
+    loop = EventLoop(print, clock)
+    with ExitStack() as stack:
+        stack.callback(loop.close)
+        for duration_s in (0.09, 0.25, 0.09):
+            ours, theirs = map(stack.enter_context, socket.socketpair())
+            loop.register(ours.fileno(), partial(clock.skip, duration_s))
+            stack.callback(loop.unregister, ours.fileno())
+            theirs.send(b"x")
+
+        loop.poll_now()
+
+    assert caplog.messages == ["slow step=SteppedClock.skip took=0.250"]
