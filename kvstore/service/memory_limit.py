@@ -1,6 +1,8 @@
 """``--max-memory``: memory accounting and eviction.
 
-Only the primary evicts, through log entries (``kvstore/state/eviction.py``).
+Only the primary evicts, through log entries (``kvstore/state/eviction.py``). What writes have added
+beyond the limit is evicted at their pace. Any other excess, as after the limit was lowered, is a
+*backlog*: the cron evicts it in short batches, and no write waits for it.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ from kvstore.state.state_machine import StoreMachine
 from kvstore.version import MEMORY_GUARD_LEVEL
 from raft.node import RaftNode
 
-EVICTED_BYTES_MIN: Final = 1024 * 1024  # takes about 10 ms if the values are small
+EVICTED_BYTES_MIN: Final = 1024 * 1024  # a small key takes many times the bytes of its command
 EVICT_WAIT_S: Final = 0.05  # for the store lock: all clients may be waiting meanwhile
 RETRY_WAIT_MS: Final = 10_000  # so long eviction makes and keeps room for a refused command
 
@@ -74,13 +76,24 @@ class MemoryLimit:
 
     def command_bytes_max(self, level: int) -> int:
         """The limit that this node's entries carry: see ``kvstore/data/engine/memory_guard.py``. 0: none."""
-        limit, store = self._bytes_max, self._machine.store
+        limit = self._bytes_max
         if not limit or level < MEMORY_GUARD_LEVEL or not self._has_caught_up():
             return 0
-        data_bytes = data_bytes_max(limit)
+        return self._ceiling_bytes() + memory_budget.command_margin_bytes(limit)
+
+    def _ceiling_bytes(self) -> int:
+        """What the data may take: its share, or the least that it has taken since the limit fell."""
+        data_bytes = data_bytes_max(self._bytes_max)
         if self._left_bytes > data_bytes:
-            self._left_bytes = min(self._left_bytes, store.memory_bytes)
-        return max(data_bytes, self._left_bytes) + memory_budget.command_margin_bytes(limit)
+            self._left_bytes = min(self._left_bytes, self._counted_bytes)
+        return max(data_bytes, self._left_bytes)
+
+    @property
+    def overflow_bytes(self) -> int:
+        """The part of the excess that writes have added."""
+        if self.excess_bytes <= 0:
+            return 0
+        return max(0, self._counted_bytes - self._ceiling_bytes())
 
     def headroom_bytes(self) -> int | None:
         """How much more scripts may create now; None without a limit."""
@@ -142,7 +155,7 @@ class MemoryLimit:
 
     def with_evictions(self, writes: Sequence[Write], others_bytes: int = 0) -> Sequence[Write]:
         """Return ``writes`` plus the evictions that they and ``others_bytes`` need, if over the limit."""
-        if self._bytes_to_evict <= 0 or not self._node.is_leader:
+        if not (self.overflow_bytes and self._node.is_leader):
             return writes
         added_bytes = others_bytes + sum(len(arg) for _, argv in writes for arg in argv)
         if not self._machine.try_lock(EVICT_WAIT_S):
@@ -153,28 +166,29 @@ class MemoryLimit:
             self._machine.lock.release()
 
     def due_evictions(self) -> list[Write]:
-        """Return the evictions for writes forwarded since the last call, as secondaries don't evict.
+        """Return a batch of the backlog, and the evictions for writes forwarded since the last call.
 
-        The caller holds the store lock.
+        Secondaries don't evict. The caller holds the store lock.
         """
         before, self._forwarded_bytes = (
             self._forwarded_bytes,
             self._node.driver.tracker.forwarded_bytes,
         )
-        return self._choose_evictions(2 * (self._forwarded_bytes - before))
+        return self._choose_evictions(2 * (self._forwarded_bytes - before), with_backlog=True)
 
-    def _choose_evictions(self, bytes_max: int) -> list[Write]:
+    def _choose_evictions(self, bytes_max: int, *, with_backlog: bool = False) -> list[Write]:
         """Return commands that bring the data toward the limit, if the policy allows any.
 
-        They free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers ask for twice
-        what they add, so none can outrun eviction and none waits long. What commands such as COPY
-        have created since the last call counts likewise. Nothing is evicted during a migration. The
-        caller holds the store lock.
+        Of the overflow they free up to ``bytes_max``, or EVICTED_BYTES_MIN if that is more. Writers
+        ask for twice what they add, so none can outrun eviction and none waits long. What commands
+        such as COPY have created since the last call counts likewise. Nothing is evicted during a
+        migration. The caller holds the store lock.
         """
         store = self._machine.store
         guard = store.keys.blocks.memory_guard
         bytes_max, guard.granted_bytes = bytes_max + 2 * guard.granted_bytes, 0
-        wanted_bytes = min(self._bytes_to_evict, max(bytes_max, EVICTED_BYTES_MIN))
+        wanted_bytes = min(self.overflow_bytes, max(bytes_max, EVICTED_BYTES_MIN))
         if store.migration is not None or not self.may_evict:
             return []
-        return list(self.evictor.choose(store.databases, wanted_bytes))
+        backlog_bytes = self._bytes_to_evict - wanted_bytes if with_backlog else 0
+        return list(self.evictor.choose(store.databases, wanted_bytes, backlog_bytes))

@@ -17,6 +17,7 @@ from kvstore.protocol.fast_path import FastPathSets
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.service.client_pause import ClientPause
 from kvstore.service.memory_limit import MemoryLimit
+from kvstore.service.stats import Statistics
 from kvstore.state.entry_payload import (
     IN_DATABASE,
     NO_ENVELOPE,
@@ -41,7 +42,10 @@ SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold
 # Client libraries send AUTH and CONFIG GET on every connect, which must not wait for a dead
 # primary.
 CATCH_UP_TIMEOUT_S: Final = 0.1
-CRON_LOCK_S_MAX: Final = 0.01  # CPU time under the store lock to collect one batch of cron work
+# A batch of cron work is committed like a client's write. If it takes longer than this, so do they.
+CRON_LATENCY_S_MAX: Final = 0.025
+# Enough to keep up with the fastest writers, in one batch for each run of the cron.
+PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
 # Set while a client's thread runs a handler. It raises KVError if the command would no longer be
 # admitted: a node that lags may have admitted it under old permissions.
 RECHECK_ADMISSION: Final = ContextVar[Callable[[], None] | None]("recheck", default=None)
@@ -96,6 +100,7 @@ class Proposer:
         machine: StoreMachine,
         memory: MemoryLimit,
         pause: ClientPause,
+        statistics: Statistics,
         forward_to_leader: Callable[[], bool],
     ) -> None:
         """``forward_to_leader`` reports whether clients may write through a secondary."""
@@ -103,6 +108,9 @@ class Proposer:
         self._machine = machine
         self._memory = memory
         self._pause = pause
+        self._statistics = statistics
+        # The term and the store's count of TTLs, when the last batch of cron work was built.
+        self._ttls_seen = (-1, 0)
         self._forward_to_leader = forward_to_leader
 
     @staticmethod
@@ -290,31 +298,44 @@ class Proposer:
     def cron_payloads(self, due_master: Callable[[], MemberId | None]) -> Iterator[Sequence[bytes]]:
         """Yield the due cron entries in batches. Take the next batch once the previous one is applied.
 
-        Work that becomes due meanwhile waits for the next call, which keeps entries few.
-        ``due_master`` returns the master to advertise.
+        Work that becomes due meanwhile waits for the next call, which keeps entries few. So does
+        the rest of a backlog if clients are kept waiting. ``due_master`` returns the master to
+        advertise.
         """
-        began_ms = self._node.cluster_clock.now_ms()
-        # As in Redis, nothing expires while CLIENT PAUSE holds writes.
-        has_more, keys_max = True, 0 if self._pause.pauses_writes else PURGE_KEYS_MAX
+        began_ms, clock = self._node.cluster_clock.now_ms(), self._node.clock
+        has_more = True
         while has_more:
-            new_master = due_master()
+            new_master, began_s, activity = due_master(), clock.now_s(), self._client_activity
             with self._machine.lock:
-                began_s = self._node.clock.thread_cpu_s()
                 payloads = due_payloads(
                     *(self._node, self._machine.store, self._memory.due_evictions(), new_master),
-                    keys_max=keys_max,
+                    keys_max=self._take_purge_allowance(),
                 )
-                took_s = self._node.clock.thread_cpu_s() - began_s
             if not payloads:
                 return
             yield payloads
-            # Busy clients raise the commit latency, so larger batches are needed to keep up.
-            if took_s < CRON_LOCK_S_MAX / 2:
-                keys_max *= 2
-            elif took_s > CRON_LOCK_S_MAX:
-                keys_max = max(keys_max // 2, PURGE_KEYS_MAX)
+            is_slow = clock.now_s() - began_s > CRON_LATENCY_S_MAX
+            if is_slow and activity != self._client_activity and not self._memory.overflow_bytes:
+                return
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
+
+    @property
+    def _client_activity(self) -> tuple[int, int]:
+        """Changes with each command at this node, and with each write at another."""
+        return self._statistics.commands_count, self._node.driver.tracker.forwarded_bytes
+
+    def _take_purge_allowance(self) -> int:
+        """How many expired keys the next batch may delete. The caller holds the store lock.
+
+        Each TTL that was set since the last batch adds two, so that writers can't outrun expiry.
+        """
+        term, count = self._node.driver.core.term, self._machine.local.new_expiries_count
+        (last_term, last_count), self._ttls_seen = self._ttls_seen, (term, count)
+        if self._pause.pauses_writes:
+            return 0  # as in Redis, nothing expires while CLIENT PAUSE holds writes
+        new_count = count - last_count if term == last_term else 0
+        return min(PURGE_KEYS_MAX + 2 * new_count, PURGE_BATCH_KEYS_MAX)
 
 
 def with_session_id(argv: Argv) -> Argv:

@@ -28,6 +28,7 @@ from kvstore.state.entry_payload import IN_DATABASE, Write
 # These numbers give its hit rates: see ``benchmarks/eviction.py``.
 SAMPLES: Final = {"lru": 4, "lfu": 6, "ttl": 5, "random": 1}
 POOL_SIZE: Final = 16  # as in Redis
+BACKLOG_KEYS_MAX: Final = 200  # in one batch: choosing them takes about 15 ms
 
 _Candidate = tuple[int, int, bytes]  # rank, database and key
 _RANK: Final = itemgetter(0)
@@ -54,8 +55,13 @@ class Evictor:
         self._kind = policy.partition("-")[2]
         self._pool: list[_Candidate] = []  # sorted, by the ranks that they had when they joined
 
-    def choose(self, databases: Iterable[Keyspace], wanted_bytes: int) -> Iterator[Write]:
-        """EVICT commands that free about this much, or as much as there is."""
+    def choose(
+        self, databases: Iterable[Keyspace], wanted_bytes: int, backlog_bytes: int = 0
+    ) -> Iterator[Write]:
+        """EVICT commands that free about ``wanted_bytes``, or as much as there is.
+
+        If that takes fewer than BACKLOG_KEYS_MAX keys, the rest free up to ``backlog_bytes`` more.
+        """
         populated = {keys.number: keys for keys in databases if len(keys)}
         samplers = {
             number: keys.sampler(only_expiring=self._is_volatile)
@@ -63,7 +69,9 @@ class Evictor:
         }
         chosen: dict[tuple[int, bytes], int] = {}  # their versions
         try:
-            while wanted_bytes > 0 and any(sampler.count for sampler in samplers.values()):
+            while any(sampler.count for sampler in samplers.values()):
+                if wanted_bytes <= (-backlog_bytes if len(chosen) < BACKLOG_KEYS_MAX else 0):
+                    break
                 for number, sampler in samplers.items():
                     self._fill_pool(populated[number], sampler)
                 if (best := self._pop_best(populated, chosen)) is not None:

@@ -3,7 +3,7 @@
 Ten times a second the primary checks for expired keys, data beyond --max-memory, stepped clocks, a
 level that all members have reached, members without a node number, and a new master to advertise to
 Redis' clients. If there is more to delete than one batch allows, it checks again as soon as that is
-applied. The log of a new cluster begins with such entries too.
+applied, unless clients are kept waiting. The log of a new cluster begins with such entries too.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ def due_payloads(
 ) -> Sequence[bytes]:
     """The entries that are due now. The caller holds the store lock.
 
-    ``new_master`` is to be advertised. At most ``keys_max`` keys of each database are deleted.
+    ``new_master`` is to be advertised. The databases share ``keys_max`` expired keys evenly.
     """
     if not node.cluster_clock.is_synchronized:
         return ()  # the clock is synchronized as soon as this node has applied its log
@@ -76,10 +76,12 @@ def due_payloads(
     ]
     if new_master is not None:
         payloads.append(encode_payload(now_ms, advertise_master_request(store, new_master)))
+    expiring = [keys for keys in store.databases if store.expired_keys(now_ms, 1, keys.number)]
+    share = -(-keys_max // max(1, len(expiring)))
     payloads += (
         encode_payload(now_ms, inline_envelope((IN_DATABASE[keys.number], purge_request(some))))
-        for keys in store.databases
-        for some in _purge_batches(store.expired_keys(now_ms, keys_max, keys.number))
+        for keys in expiring
+        for some in _purge_batches(store.expired_keys(now_ms, share, keys.number))
     )
     if evictions:
         batches = encode_batches(now_ms, evictions, store.cluster_level.level)

@@ -212,15 +212,15 @@ def test_cache_when_other_nodes_forward_much_then_the_primary_evicts_as_much(
 ) -> None:
     """They evict nothing by themselves, and must not fill its memory."""
     agree_on(node.store, PROGRAM.level)
-    for number in range(100):
-        write(node.store, b"SET", b"%d" % number, b"v" * 100_000)
     with client_of(server) as client:
         client.config_set("maxmemory", 1_000_000, "maxmemory-policy", "allkeys-lru")
+    for number in range(2000):
+        write(node.store, b"SET", b"%d" % number, b"v" * 3800)
 
     node.driver.tracker.forwarded_bytes = 2_000_000
 
-    assert 39 <= len(server.service.memory.due_evictions()) <= 41
-    assert 10 <= len(server.service.memory.due_evictions()) <= 12, "what is done without them"
+    assert 950 <= len(server.service.memory.due_evictions()) <= 1050
+    assert 250 <= len(server.service.memory.due_evictions()) <= 275, "what is done without them"
 
 
 def test_cache_when_nothing_may_go_then_writes_are_refused(

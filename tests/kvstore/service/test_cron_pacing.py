@@ -1,0 +1,143 @@
+"""A backlog of expired or evicted keys is deleted in short batches, which yield to clients."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+import pytest
+import redis
+
+from kvstore.server.listener import TCPServer
+from kvstore.service.proposals import CRON_LATENCY_S_MAX
+from kvstore.state.eviction import BACKLOG_KEYS_MAX
+from kvstore.state.internal_entries import PURGE_KEYS_MAX
+from kvstore.state.state_machine import commands_in
+from kvstore.version import PROGRAM
+from tests.raft.support.clock import SteppedClock, step_loop
+from tests.support.prompt_node import PromptNode, agree_on, client_of
+from tests.support.states import write
+
+KEYS = 2000
+SLOW_S = 2 * CRON_LATENCY_S_MAX
+
+
+@pytest.fixture
+def client(node: PromptNode, server: TCPServer) -> Iterator[redis.Redis]:
+    agree_on(node.store, PROGRAM.level)
+    with client_of(server) as connected:
+        yield connected
+
+
+def make_backlog(kind: str, client: redis.Redis, clock: SteppedClock) -> int:
+    """Make KEYS keys due for deletion. Returns how many of them one batch may take."""
+    client.mset(dict.fromkeys(map(str, range(KEYS)), "v"))
+    if kind == "eviction":
+        client.config_set("maxmemory", 1, "maxmemory-policy", "allkeys-lru")
+        return BACKLOG_KEYS_MAX
+    with client.pipeline(transaction=False) as pipeline:
+        for number in range(KEYS):
+            pipeline.pexpire(str(number), 1)
+        pipeline.execute()
+    clock.skip(1)
+    return PURGE_KEYS_MAX
+
+
+def run_cron(
+    node: PromptNode, server: TCPServer, meanwhile: Callable[[], object] = lambda: None
+) -> list[int]:
+    """Run the cron once. Returns the number of keys that each batch has deleted."""
+    counts = []
+    for payloads in server.service.proposer.cron_payloads(lambda: None):
+        before = sum(map(len, node.store.databases))
+        node.propose(payloads)
+        counts.append(before - sum(map(len, node.store.databases)))
+        meanwhile()
+    return counts
+
+
+@pytest.mark.parametrize("kind", ["expiry", "eviction"])
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("clients", ["none", "here", "elsewhere"])
+def test_backlog_waits_for_the_next_run_only_if_clients_are_kept_waiting(
+    node: PromptNode,
+    server: TCPServer,
+    client: redis.Redis,
+    clock: SteppedClock,
+    *,
+    kind: str,
+    is_slow: bool,
+    clients: str,
+) -> None:
+    batch_keys = make_backlog(kind, client, clock)
+    step_loop(server.service.node.loop)  # requests are counted after their replies
+
+    def meanwhile() -> None:
+        clock.skip(SLOW_S * is_slow)
+        if clients == "here":
+            server.service.statistics.record_success("GET")
+        node.driver.tracker.forwarded_bytes += clients == "elsewhere"
+
+    counts = run_cron(node, server, meanwhile)
+
+    yields = is_slow and clients != "none"
+    assert counts == [batch_keys] * (1 if yields else KEYS // batch_keys)
+
+
+def test_write_when_the_limit_was_lowered_then_evicts_only_for_what_writes_have_added(
+    node: PromptNode, client: redis.Redis, clock: SteppedClock
+) -> None:
+    make_backlog("eviction", client, clock)
+
+    for number in range(20):
+        client.set(f"n{number:03}", "v")
+
+    evictions = [argv for data in node.entries for argv in commands_in(data) if argv[0] == b"EVICT"]
+    assert 15 <= len(evictions) <= 40
+    assert KEYS - 20 <= len(node.store) <= KEYS + 2
+
+
+def test_overflow_of_forwarded_writes_is_evicted_although_clients_wait(
+    node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
+) -> None:
+    """Otherwise they would outrun eviction, and a cache would refuse writes."""
+    client.config_set("maxmemory", 100_000, "maxmemory-policy", "allkeys-lru")
+    for number in range(800):
+        write(node.store, b"SET", b"%d" % number, b"v" * 4000)
+
+    def meanwhile() -> None:
+        clock.skip(SLOW_S)
+        node.driver.tracker.forwarded_bytes += 1
+
+    assert len(run_cron(node, server, meanwhile)) > 1
+    assert node.store.memory_bytes <= 100_000
+
+
+def test_databases_share_one_batch_of_expired_keys(
+    node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
+) -> None:
+    with client.pipeline(transaction=False) as pipeline:
+        for database in range(4):
+            pipeline.execute_command("SELECT", database)
+            for number in range(PURGE_KEYS_MAX // 2):
+                pipeline.set(str(number), "v", px=1)
+        pipeline.execute()
+    clock.skip(1)
+
+    assert run_cron(node, server) == [PURGE_KEYS_MAX] * 2
+
+
+@pytest.mark.parametrize("is_new_primary", [False, True])
+def test_batch_of_expired_keys_grows_with_the_ttls_that_were_set_since_the_last_one(
+    node: PromptNode,
+    server: TCPServer,
+    client: redis.Redis,
+    clock: SteppedClock,
+    *,
+    is_new_primary: bool,
+) -> None:
+    """So writers can't outrun expiry. What an earlier primary has seen does not count."""
+    run_cron(node, server)
+    make_backlog("expiry", client, clock)
+    node.driver.core.term += is_new_primary
+
+    assert run_cron(node, server)[0] == (PURGE_KEYS_MAX if is_new_primary else KEYS)
