@@ -112,6 +112,7 @@ from raft.transport.peer_auth import PeerAuth
 from raft.transport.sockets import AddressError, AddressNotAvailableError, PortTakenError
 from raft.transport.tls import CertificateError, Certificates
 from raft.util.clock import REAL_CLOCK, Clock, RealDeadline
+from raft.util.libc import enlarge_futex_hash
 
 __all__ = ["KeyValueStore", "NodeInfo", "NodeRole", "ReplicationLog", "TCPServer", "main"]
 
@@ -151,6 +152,7 @@ def main(argv: Sequence[str] | None = None, environ: Mapping[str, str] | None = 
     os.umask(0o077)  # only this user may read the data
     threading.stack_size(1024 * 1024)
     use_one_malloc_arena()
+    enlarge_futex_hash()
     sys.setswitchinterval(GIL_SWITCH_INTERVAL_S)
     # Blocked in every thread, so that ``main`` can wait for them. A handler would run only when
     # main wakes, and a signal that the kernel gives to another thread does not wake it.

@@ -1,7 +1,8 @@
 """The client threads: one for each connection, reused when the connection ends.
 
 Starting a thread costs more than serving a short connection. Most connections never wake theirs,
-because the event loop answers them (``kvstore/server/reader.py``).
+because the event loop answers them (``kvstore/server/reader.py``). Threads are woken, and stopped, through
+a ``Pacer``.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final
 
+from raft.transport.pacer import Pacer
 from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
@@ -78,11 +80,11 @@ class ClientThreadPool:
             else:
                 self._idle.append((self._clock.now_s(), released))
 
-    def cron(self) -> None:
+    def cron(self, pacer: Pacer) -> None:
         """Stop the threads that have been idle for IDLE_S_MAX. Called periodically."""
         with self._lock:
             while self._idle and self._idle[0][0] + IDLE_S_MAX <= self._clock.now_s():
-                self._idle.popleft()[1].stop()
+                pacer.call(self._idle.popleft()[1].stop)
 
     def close(self) -> None:
         """Stop the idle threads now, and the others when they are released."""

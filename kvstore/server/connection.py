@@ -33,6 +33,7 @@ from kvstore.commands import registry
 from kvstore.commands.request_parser import RequestParser
 from kvstore.errors import KVError, NoPrimaryError, NotPrimaryError
 from kvstore.feeds.output_buffers import DuplexSocket, coalesce_replies
+from kvstore.node.client_pacers import ClientPacers
 from kvstore.protocol import resp
 from kvstore.protocol.fast_path import FAST_PATH_TYPES
 from kvstore.protocol.parser import ParsedRequest
@@ -94,6 +95,8 @@ TEXT_REPLY_BYTES_MAX: Final = 64 * 1024
 
 class Reader(Protocol):
     """The event loop's side of a connection: see ``ClientReader``."""
+
+    pacers: ClientPacers
 
     def register(self, connection: Connection) -> None: ...
     def resume(self, connection: Connection) -> None: ...
@@ -471,7 +474,7 @@ class Connection:
         """Stop reading on the event loop. Close the connection, or wake its thread after any batch."""
         self._loop.unregister(self.fd)
         if self.state is IDLE and failure is None and self._can_close_on_loop:
-            self._close()
+            self._reader.pacers.closes.call(self._close)
             return
         self._failure = failure
         previous = self.transition("leave_loop")
@@ -484,12 +487,16 @@ class Connection:
             self.client.socket.watch_disconnect(unblock)
 
     @property
+    def _has_ended(self) -> bool:
+        """Whether the connection has ended, with nothing to answer."""
+        return self.client.close_after_reply or (self._at_eof and not self.items)
+
+    @property
     def _can_close_on_loop(self) -> bool:
-        """Whether the connection has ended, with nothing to answer and nothing to wait for."""
+        """Whether the connection has ended, with nothing to wait for."""
         client = self.client
-        has_ended = client.close_after_reply or (self._at_eof and not self.items)
         must_linger = self._parser.broken or (self._reading_stopped and client.unacked_pops)
-        return has_ended and not must_linger and client.output_buffer is None
+        return self._has_ended and not must_linger and client.output_buffer is None
 
     def _wake_thread(self) -> None:
         # Here, and not on the thread: an INFO that arrives later must find it.
@@ -499,7 +506,9 @@ class Connection:
             if self._executes_config_set_next
             else None
         )
-        self._thread.submit(partial(self._serve, config_set))
+        pacers, task = self._reader.pacers, partial(self._serve, config_set)
+        pacer = pacers.exits if self._has_ended else pacers.requests
+        pacer.call(partial(self._thread.submit, task))
 
     @property
     def _executes_config_set_next(self) -> bool:
@@ -532,7 +541,7 @@ class Connection:
 
     def _return_to_thread(self) -> None:
         self.transition("return")
-        self._thread.submit(self._serve)
+        self._reader.pacers.requests.call(partial(self._thread.submit, self._serve))
 
     def send_results(self, request: Request) -> None:
         """Send a batched request's replies. Commands without a result have yet to run.

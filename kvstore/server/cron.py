@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore.handlers.discovery_commands import SwitchMasterNotifier
-from kvstore.server.client_threads import ClientThreadPool
 from kvstore.server.connection import Connection
 from kvstore.server.connection_states import ConnectionState
 from kvstore.service.service import Service
@@ -29,12 +28,12 @@ class ServerCron:
         service: Service,
         connections: Callable[[], Iterable[Connection]],
         close_clients: Callable[[], None],
-        client_threads: ClientThreadPool,
+        stop_idle_threads: Callable[[], None],
     ) -> None:
         self._service = service
         self._connections = connections
         self._close_clients = close_clients
-        self._client_threads = client_threads
+        self._stop_idle_threads = stop_idle_threads
         self._switch_notifier = SwitchMasterNotifier(service)
         self._was_halted = False  # at the last tick
         self._idle_checked_s = 0.0  # when idle clients were last checked
@@ -66,7 +65,7 @@ class ServerCron:
             self._close_clients()  # another node can answer them
         self._was_halted = is_halted
         self._close_idle_clients()
-        self._client_threads.cron()
+        self._stop_idle_threads()
         service.cron()
         self._switch_notifier.cron()
 

@@ -92,10 +92,9 @@ class TCPServer(LimitedTCPServer):
     def serve(self, service: Service, on_fatal: Callable[[BaseException], None]) -> None:
         """Listen and accept. ``on_fatal`` is called if a thread that all clients need has died."""
         self.service = service
-        self.cron = ServerCron(
-            service, self._connections.copy, self.close_clients, self._client_threads
-        )
         self.reader = ClientReader(service)
+        stop_idle = partial(self._client_threads.cron, self.reader.pacers.exits)
+        self.cron = ServerCron(service, self._connections.copy, self.close_clients, stop_idle)
         service.scripts.start(on_fatal, ScriptCaller(service).call)
         service.cluster_queries.start()
         self.cron.start(on_fatal)
@@ -135,6 +134,7 @@ class TCPServer(LimitedTCPServer):
         if self._unix_listener is not None:
             self._unix_listener.server_close()
         super().server_close()
+        self.reader.pacers.close()
         self._client_threads.close()
         self.service.cluster_queries.stop()
         self.service.scripts.stop()
@@ -200,7 +200,8 @@ class TCPServer(LimitedTCPServer):
         if self.service.certificates is None or request.family == socket.AF_UNIX:
             self._open(request, request, address, thread)
         else:
-            thread.submit(partial(self._open_after_handshake, request, address, thread))
+            handshake = partial(self._open_after_handshake, request, address, thread)
+            self.reader.pacers.requests.call(partial(thread.submit, handshake))
 
     # ---- Any thread ----
 

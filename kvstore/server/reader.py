@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from kvstore.node.client_pacers import ClientPacers
 from kvstore.protocol.would_block import CatchUpNeededError
 from kvstore.server.batch import Batch
 from kvstore.server.connection import RECEIVE_BYTES, Connection
@@ -34,6 +35,7 @@ class ClientReader:
     def __init__(self, service: Service) -> None:
         self._service = service
         self._loop = service.node.loop
+        self.pacers = ClientPacers(self._loop)
         self._feeds = service.feeds
         self._receiver = SocketReader(RECEIVE_BYTES)
         self._batch = Batch(service)
@@ -74,7 +76,7 @@ class ClientReader:
         is_busy = self._batch.has_writes_in_flight
         batch_s = self._batch.start()
         acks_s = self._pop_acks.before_sleep(has_writes_in_flight=is_busy)
-        return earliest_timeout(next_s, flush_s, batch_s, acks_s)
+        return earliest_timeout(next_s, flush_s, batch_s, acks_s, self.pacers.before_sleep())
 
     def _on_readable(self, connection: Connection) -> None:
         try:

@@ -35,7 +35,7 @@ from raft.util.libc import IS_LINUX
 
 log = logging.getLogger(__name__)
 
-EVENTS_MAX: Final = 256  # handled in one iteration
+EVENTS_MAX: Final = 256  # handled in one iteration, besides the peers' sockets
 BLOCKED_S_MAX: Final = 0.05
 SLOW_STEP_S: Final = 0.1  # etcd logs an apply that takes as long
 _WAKEUP_BYTES: Final = (1).to_bytes(8, sys.byteorder)  # what an eventfd takes
@@ -58,7 +58,7 @@ class EventLoop:
         # reads that socket here.
         self._dispatch_lock = threading.RLock()
         self._callbacks: dict[int, Callable[[], None]] = {}
-        self._clients: set[int] = set()
+        self._peers: set[int] = set()
         # ``wake`` writes _is_due, then reads _is_sleeping; the loop writes _is_sleeping, then reads
         # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
@@ -108,7 +108,8 @@ class EventLoop:
     ) -> None:
         """Call ``callback`` whenever this socket has something to read, until ``unregister``.
 
-        With HANGUP for ``events``, only when the other side stops sending.
+        With HANGUP for ``events``, only when the other side stops sending. With ``is_peer``, it may
+        also be called when there is nothing to read.
         """
         with self._dispatch_lock:
             if self._is_closed:
@@ -116,8 +117,8 @@ class EventLoop:
                 self.on_iteration()
                 return
             self._callbacks[fd] = callback
-            if not is_peer:
-                self._clients.add(fd)
+            if is_peer:
+                self._peers.add(fd)
             self._epoll.register(fd, events)
 
     def unregister(self, fd: int) -> bool:
@@ -125,7 +126,7 @@ class EventLoop:
         with self._dispatch_lock:
             if self._callbacks.pop(fd, None) is None:
                 return False
-            self._clients.discard(fd)
+            self._peers.discard(fd)
             self._epoll.unregister(fd)
             return True
 
@@ -137,7 +138,7 @@ class EventLoop:
     @property
     def has_clients(self) -> bool:
         """Whether any other sockets are registered than those of peers."""
-        return bool(self._clients)
+        return len(self._callbacks) > len(self._peers)
 
     def replace_thread_if_blocked(self) -> None:
         """Start a new loop thread if the current one has been blocked too long. Called periodically."""
@@ -225,6 +226,9 @@ class EventLoop:
     def _dispatch(self, events: Sequence[tuple[int, int]]) -> None:
         with self._dispatch_lock:
             began_s = self.clock.now_s()
+            if len(events) >= EVENTS_MAX:
+                # A peer may be behind thousands of clients, and one that seems silent is presumed dead.
+                events = [*(dict.fromkeys(self._peers, READABLE) | dict(events)).items()]
             for fd, _ in events:
                 if fd == self._wakeup_read_fd:
                     os.read(fd, len(_WAKEUP_BYTES))

@@ -20,7 +20,7 @@ from raft.util.libc import DONT_WAIT, IS_LINUX, ReceiveBuffer, send_without_bloc
 ACCEPT_TIMEOUT_S = 0.5
 # Connections that wait to be accepted. Python's default of 128 refuses a burst, such as the workers of
 # a reloaded web server. The kernel lowers it to net.core.somaxconn.
-LISTEN_BACKLOG = 1024
+LISTEN_BACKLOG = 4096
 # One non-blocking send encrypts about this much at most: half a millisecond of the event loop.
 TLS_SEND_BYTES_MAX: Final = 512 * 1024
 # What the kernel tells of a connection: tcp_info in tcp(7), tcp_connection_info in netinet/tcp.h of

@@ -14,6 +14,7 @@ import select
 import socket
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, cast
 
 DONT_WAIT: Final = int(socket.MSG_DONTWAIT)  # an int, because every use of an IntFlag is slow
@@ -87,6 +88,23 @@ def file_system_type(path: str) -> int:
     except (OSError, AttributeError):
         return 0
     return int.from_bytes(status.raw[:4], sys.byteorder)  # the rest of a longer field is zero
+
+
+_PR_FUTEX_HASH: Final = 78
+_PR_FUTEX_HASH_SET_SLOTS: Final = 1
+_FUTEX_SLOTS: Final = 4096  # of 64 bytes each
+
+
+def enlarge_futex_hash() -> None:
+    """Keep locks fast while thousands of threads sleep. Call it before any thread starts.
+
+    Since Linux 6.17 each process has its own hash table of sleeping threads, with as few as 16
+    slots, and every wake-up searches one slot's list. Older kernels refuse the call.
+    """
+    if IS_LINUX:
+        args = map(ctypes.c_ulong, (_PR_FUTEX_HASH_SET_SLOTS, _FUTEX_SLOTS, 0, 0))
+        with suppress(OSError, AttributeError):
+            ctypes.CDLL(None).prctl(_PR_FUTEX_HASH, *args)
 
 
 _SYNC_FILE_RANGE_WRITE_AND_WAIT: Final = 7

@@ -27,6 +27,7 @@ from kvstore.version import PROGRAM
 from raft.core.errors import NoLeaderError, NotLeaderError, RaftError
 from raft.core.membership import Member
 from raft.requests.pending import PendingRequest
+from raft.transport.pacer import Pacer
 from raft.util.clock import Clock
 from tests.raft.support.clock import SteppedClock, step_loop
 from tests.support.cluster import WAIT_TIMEOUT_S, eventually
@@ -455,7 +456,7 @@ def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_th
     now_s[0] = IDLE_S_MAX
     pool.release(recent)
 
-    pool.cron()
+    pool.cron(Pacer(Mock()))
     old.thread.join(WAIT_TIMEOUT_S)
     assert [each.thread.is_alive() for each in (old, recent, busy)] == [False, True, True]
 

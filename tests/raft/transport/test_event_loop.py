@@ -11,7 +11,7 @@ from functools import partial
 
 import pytest
 
-from raft.transport.event_loop import EventLoop
+from raft.transport.event_loop import EVENTS_MAX, EventLoop
 from raft.transport.poll import HANGUP
 from raft.transport.sockets import listen
 from raft.util.clock import REAL_CLOCK
@@ -112,6 +112,23 @@ def test_socket_when_watched_for_its_end_then_what_it_brings_before_is_no_end(
         assert ended.wait(WAIT_TIMEOUT_S)
         loop.unregister(ours.fileno())
         assert ours.recv(1) == b"x"
+
+
+def test_peer_when_more_clients_are_ready_than_an_iteration_takes_then_it_is_read_in_the_first(
+    loop: EventLoop,
+) -> None:
+    with ExitStack() as stack:
+        ours, theirs = map(stack.enter_context, socket.socketpair())
+        theirs.sendall(b"x")
+        calls: list[str] = []
+        for name in ["client"] * (EVENTS_MAX + 1) + ["peer"]:
+            fd = stack.enter_context(ours.dup()).fileno()
+            loop.register(fd, partial(calls.append, name), is_peer=name == "peer")
+        loop.on_iteration = partial(calls.append, "iteration")
+        loop.start()
+        loop.close()
+
+    assert calls[: calls.index("iteration")].count("peer") == 1
 
 
 def test_close_when_a_socket_has_brought_something_then_it_is_taken_in_before(

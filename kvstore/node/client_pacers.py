@@ -1,0 +1,31 @@
+"""``ClientPacers``: the queues that keep a burst of clients from stalling the event loop.
+
+Each kind of work has its own ``Pacer``. So a request does not wait behind thousands of disconnects,
+and steady requests do not keep closed connections open.
+"""
+
+from __future__ import annotations
+
+from raft.transport.event_loop import EventLoop, earliest_timeout
+from raft.transport.pacer import TOKENS_MAX, Pacer
+
+
+class ClientPacers:
+    """The pacers for a node's client connections."""
+
+    def __init__(self, loop: EventLoop) -> None:
+        self.requests = Pacer(loop)  # wakes threads that have a request to answer
+        self.exits = Pacer(loop)  # wakes threads that only close their connection, or exit
+        # Closes connections on the loop itself, which wakes no thread. It must keep up with accepts.
+        self.closes = Pacer(loop, iteration_tokens_min=TOKENS_MAX)
+
+    def before_sleep(self) -> float | None:
+        """Run the calls that are due, and return the seconds until more are. Thread ``raft-loop``."""
+        return earliest_timeout(
+            self.closes.before_sleep(), self.requests.before_sleep(), self.exits.before_sleep()
+        )
+
+    def close(self) -> None:
+        """Stop pacing, because the node stops. Any thread."""
+        for pacer in (self.requests, self.exits, self.closes):
+            pacer.close()

@@ -1,0 +1,79 @@
+"""``Pacer``: a token bucket that spreads a burst of calls over iterations of the event loop.
+
+Thousands of threads that wake at once all queue for the GIL, and the event loop waits behind them
+each time that it makes a system call. So threads are woken through a pacer. Other work that comes
+once for each client, such as closing its socket, is paced for the same reason: requests get in between.
+
+Rule 1: a call runs at once while there are tokens. Otherwise it runs on the loop, in order.
+Rule 2: no call is dropped. ``close`` runs the queued ones.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raft.transport.event_loop import EventLoop
+
+TOKENS_MAX: Final = 64
+# Each iteration adds tokens for the time that has passed, so that long iterations do not lower the
+# rate. A woken thread that has little to do needs the GIL for about half a token's time.
+TOKENS_PER_S: Final = 4000
+ITERATION_TOKENS_MIN: Final = 4
+PAUSE_S: Final = 0.001  # the loop leaves the GIL to the woken threads, unless a socket is ready
+
+
+class Pacer:
+    """Limits how many calls run in one iteration. The loop must call ``before_sleep``."""
+
+    def __init__(self, loop: EventLoop, iteration_tokens_min: int = ITERATION_TOKENS_MIN) -> None:
+        self._loop = loop
+        self._iteration_tokens_min = iteration_tokens_min
+        self._refilled_s = loop.clock.now_s()  # owner: raft-loop
+        self._lock = threading.Lock()  # guards the fields below
+        self._tokens = TOKENS_MAX  # 0 while a call is queued
+        self._queued: deque[Callable[[], None]] = deque()
+        self._is_closed = False
+
+    # ---- Any thread ----
+
+    def call(self, call: Callable[[], None]) -> None:
+        """Run ``call`` now, or in a later iteration. It must not block."""
+        with self._lock:
+            is_queued = not (self._tokens or self._is_closed)
+            is_first = not self._queued
+            if is_queued:
+                self._queued.append(call)
+            elif self._tokens:
+                self._tokens -= 1
+        if not is_queued:
+            call()
+        elif is_first:
+            self._loop.schedule_iteration()
+
+    def close(self) -> None:
+        """Run the queued calls, and all later ones at once: the loop may not iterate again."""
+        with self._lock:
+            self._is_closed = True
+            due, self._queued = self._queued, deque()
+        for call in due:
+            call()
+
+    # ---- Thread raft-loop ----
+
+    def before_sleep(self) -> float | None:
+        """Add tokens, and spend them on queued calls. Returns the seconds until more calls are due."""
+        if self._tokens == TOKENS_MAX:
+            return None
+        now_s = self._loop.clock.now_s()
+        added = max(self._iteration_tokens_min, int((now_s - self._refilled_s) * TOKENS_PER_S))
+        self._refilled_s = now_s
+        with self._lock:
+            tokens = min(self._tokens + added, TOKENS_MAX)
+            due = [self._queued.popleft() for _ in range(min(tokens, len(self._queued)))]
+            self._tokens = tokens - len(due)
+        for call in due:
+            call()
+        return PAUSE_S if self._queued else None

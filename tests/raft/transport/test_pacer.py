@@ -1,0 +1,59 @@
+"""The pacer: an iteration runs a bounded number of calls, in order, and none is lost."""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest.mock import Mock
+
+import pytest
+
+from raft.transport.pacer import ITERATION_TOKENS_MIN, PAUSE_S, TOKENS_MAX, TOKENS_PER_S, Pacer
+from tests.raft.support.clock import SteppedClock
+
+CALLS = 1000
+
+
+def _after_burst() -> tuple[Mock, Pacer, list[int]]:
+    loop, called = Mock(clock=SteppedClock()), list[int]()
+    pacer = Pacer(loop)
+    for number in range(CALLS):
+        pacer.call(partial(called.append, number))
+    return loop, pacer, called
+
+
+def test_burst_then_the_first_calls_run_at_once_and_the_loop_runs_the_rest_in_order() -> None:
+    loop, pacer, called = _after_burst()
+    assert len(called) == TOKENS_MAX
+    loop.schedule_iteration.assert_called_once()
+
+    assert pacer.before_sleep() == PAUSE_S
+    pacer.call(partial(called.append, CALLS))
+    while pacer.before_sleep() is not None:
+        pass
+
+    assert called == [*range(CALLS + 1)]
+
+
+@pytest.mark.parametrize(
+    ("passed_s", "count"),
+    [(0, ITERATION_TOKENS_MIN), (20.5 / TOKENS_PER_S, 20), (60, TOKENS_MAX)],
+)
+def test_iteration_then_its_calls_grow_with_the_time_passed_up_to_a_limit(
+    passed_s: float, count: int
+) -> None:
+    loop, pacer, called = _after_burst()
+    called.clear()
+    loop.clock.skip(passed_s)
+
+    pacer.before_sleep()
+
+    assert len(called) == count
+
+
+def test_close_then_queued_and_later_calls_run_without_the_loop() -> None:
+    _, pacer, called = _after_burst()
+
+    pacer.close()
+    pacer.call(partial(called.append, CALLS))
+
+    assert called == [*range(CALLS + 1)]
