@@ -68,6 +68,7 @@ from kvstore.node.joining import (
     load_or_create_identity,
     wrong_role_error,
 )
+from kvstore.node.load_progress import report_load_progress
 from kvstore.node.watchdog import HealthChecks
 from kvstore.server.executor import answer_admin_request
 from kvstore.server.http.server import HttpServer
@@ -266,7 +267,8 @@ class Server:
         if not identity.cluster_id:
             identity = self._enter_cluster(identity)
             self._reopen_log()
-        machine = StoreMachine(self._state, clock)  # that of a witness stays empty
+        with report_load_progress(settings.data_dir, clock) as progress:
+            machine = StoreMachine(self._state, clock, progress)  # that of a witness stays empty
         self._had_saved_users = bool(machine.store.system_value(PEER_AUTH_REQUIRED))
         replicated = WitnessMachine(settings.data_dir) if settings.witness else machine
         if reconcile_log(self._disk, replicated.position):

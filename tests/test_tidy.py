@@ -58,6 +58,7 @@ SHARED: Final = (
         "kvstore.startup",
         "kvstore.version",
         "kvstore.node.host_checks",
+        "kvstore.node.load_progress",
         "kvstore.node.unused_data_dirs",
     ),
     *(

@@ -40,6 +40,7 @@ from kvstore.manager.remote_cluster import (
     POLL_S,
     START_TIMEOUT_S,
     ClusterOperator,
+    Deadline,
     quorum_risk,
 )
 from kvstore.manager.status import ClusterStatus, MemberReport, collect_status
@@ -195,7 +196,7 @@ class ClusterManager(ClusterOperator):
     def _start_locked(
         self, report: Report, progress: Report, restore_from: Path | None = None
     ) -> None:
-        deadline = self._clock() + self._timeout_s
+        deadline = self._deadline()
         some_run = any(self._processes.find(node) for node in self.nodes)
         self._local.check_flags(may_change=not some_run)
         self._local.add_missing_nodes()
@@ -267,11 +268,12 @@ class ClusterManager(ClusterOperator):
         self._local.record_flags()
         return self._processes.start(node, [self._python, str(self.server_script), *arguments])
 
-    def _await_primary_if_quorum(self, deadline: float, progress: Report) -> bool:
+    def _await_primary_if_quorum(self, deadline: Deadline, progress: Report) -> bool:
         """Whether the nodes that run elect a primary, if there are enough of them."""
-        while not self._status_locked().healthy:
+        while not (status := self._status_locked()).healthy:
+            deadline.extend_on_progress(status)
             running = sum(bool(self._processes.find(node)) for node in self.nodes)
-            if 2 * running <= len(self.nodes) or self._clock() > deadline:
+            if 2 * running <= len(self.nodes) or deadline.has_passed:
                 return False
             progress("the others elect a primary")
             time.sleep(POLL_S)
@@ -351,7 +353,7 @@ class ClusterManager(ClusterOperator):
 
     # ---- Waiting for nodes ----
 
-    def _await_bootstrap(self, node: LocalNode, deadline: float, progress: Report) -> None:
+    def _await_bootstrap(self, node: LocalNode, deadline: Deadline, progress: Report) -> None:
         """Wait until the first node has bootstrapped the cluster, and record the cluster."""
         while not (cluster_id := self._processes.inspect(node).cluster_id):
             self._check_alive((node,))
@@ -359,7 +361,7 @@ class ClusterManager(ClusterOperator):
             self._sleep_or_time_out(deadline, f"{node.node_id} has not created the cluster")
         self._local.record_cluster(cluster_id)
 
-    def _await_all(self, report: Report, deadline: float, progress: Report) -> None:
+    def _await_all(self, report: Report, deadline: Deadline, progress: Report) -> None:
         """Wait until all nodes are ready. Forget those that turn out to have been removed."""
         while True:
             try:
@@ -372,17 +374,17 @@ class ClusterManager(ClusterOperator):
                 return
 
     def _await_ready(
-        self, nodes: Sequence[LocalNode], deadline: float, progress: Report
+        self, nodes: Sequence[LocalNode], deadline: Deadline, progress: Report
     ) -> ClusterStatus:
-        """``await_ready`` for these nodes, which also fails when one of them exits."""
+        """``await_ready`` for these nodes, which fails when one exits, and waits while one loads."""
 
         def check(status: ClusterStatus) -> None:
             self._check_alive(nodes)
             self._check_membership(nodes, status)
+            deadline.extend_on_progress(status)
 
         names = [node.node_id for node in nodes]
-        within_s = deadline - self._clock()
-        return self.await_ready(names, progress, within_s=within_s, check=check)
+        return self._await_ready_until(deadline, names, progress, check)
 
     def _check_alive(self, nodes: Iterable[LocalNode]) -> None:
         for node in nodes:
@@ -501,7 +503,7 @@ class ClusterManager(ClusterOperator):
             self._processes.terminate([node], silent)
         finally:
             self._spawn(node)  # also after a Ctrl-C: nobody asked for the node to stay down
-        self._await_ready([node], self._clock() + self._timeout_s, progress)
+        self._await_ready([node], self._deadline(), progress)
 
     # ---- Members ----
 
@@ -593,7 +595,7 @@ class ClusterManager(ClusterOperator):
         self._local.record_node(node)  # first: an unrecorded process would be forgotten
         report(f"Starting {node.node_id} on port {node.port} ({node.role})...")
         self._spawn(node)
-        status = self._await_ready([node], self._clock() + self._timeout_s, progress)
+        status = self._await_ready([node], self._deadline(), progress)
         what = "has caught up, and stays a learner" if node.learner else "is a voter"
         what = "is the witness" if node.witness else what
         report(f"{node.node_id} {what}; {status.tolerance_text}.")

@@ -26,6 +26,7 @@ from kvstore.manager.node_client import LoginError, OverloadedError, query_node,
 from kvstore.manager.ports import is_port_free
 from kvstore.manager.status import NodeReport
 from kvstore.node.host_checks import describe_process
+from kvstore.node.load_progress import read_load_progress
 from kvstore.progress_reports import ManagerError, Report
 from kvstore.settings.config import ConfigError, Settings
 from kvstore.settings.parsing import parse_settings
@@ -194,16 +195,14 @@ class NodeProcesses:
                 )
                 # As its own flags say: the cluster may be about to get others.
                 use_login(login_for(_settings_of(*process.cmdline()[2:])), node.local_address)
+            # Its port is open already, but a query would only time out.
+            if (loading := read_load_progress(node.directory, process.pid)) is not None:
+                problem = f"is loading its data: {loading:.0%}"
+                return replace(_with_identity(seen, node), loading=loading, problem=problem)
         try:
             return seen.with_status_reply(query_node(node.local_address, "CLUSTER"))
         except (OSError, LoginError) as error:
-            with suppress(OSError, ValueError, KeyError, TypeError):
-                identity = node.identity()
-                seen = replace(
-                    seen,
-                    member_id=identity.get("member_id"),
-                    cluster_id=identity.get("cluster_id") or None,
-                )
+            seen = _with_identity(seen, node)
             if isinstance(error, LoginError):
                 problem = f"refuses access: {error}"
                 return replace(seen, alive=True, locked=True, problem=problem)
@@ -212,6 +211,15 @@ class NodeProcesses:
             return replace(seen, problem=f"{seen.problem}{why}", overloaded=overloaded)
         except ValueError as error:
             return replace(seen, problem=f"does not report its status on port {node.port}: {error}")
+
+
+def _with_identity(seen: NodeReport, node: LocalNode) -> NodeReport:
+    """The row of a node that does not answer, with the ids that its directory has."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        identity = node.identity()
+        cluster_id = identity.get("cluster_id") or None
+        return replace(seen, member_id=identity.get("member_id"), cluster_id=cluster_id)
+    return seen
 
 
 @lru_cache

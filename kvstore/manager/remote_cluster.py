@@ -64,6 +64,29 @@ def _check_witness_keeps_two_nodes(node_id: str, status: ClusterStatus) -> None:
         )
 
 
+class Deadline:
+    """The end of a wait for nodes."""
+
+    def __init__(self, clock: Callable[[], float], timeout_s: float) -> None:
+        self._clock = clock
+        self._timeout_s = timeout_s
+        self._at_s = clock() + timeout_s
+        # The highest share so far, by node and phase: a node that starts over makes no progress.
+        self._shares: dict[tuple[str, str], float] = {}
+
+    @property
+    def has_passed(self) -> bool:
+        return self._clock() > self._at_s
+
+    def extend_on_progress(self, status: ClusterStatus) -> None:
+        """Restart the timeout if a node has loaded more of its state, or received more of one."""
+        for node in status.nodes:
+            for phase, share in (("loading", node.loading), ("installing", node.installing)):
+                if share is not None and share > self._shares.get((node.node_id, phase), 0.0):
+                    self._shares[node.node_id, phase] = share
+                    self._at_s = self._clock() + self._timeout_s
+
+
 class ClusterOperator:
     """Operates a cluster from any machine that reaches its client ports."""
 
@@ -134,7 +157,19 @@ class ClusterOperator:
         ``check`` sees each status, and may raise an error to end the wait. Raises ManagerError when
         the time is over.
         """
-        deadline = self._clock() + (self._timeout_s if within_s is None else within_s)
+        deadline = self._deadline(within_s)
+        return self._await_ready_until(deadline, node_ids, progress, check)
+
+    def _deadline(self, within_s: float | None = None) -> Deadline:
+        return Deadline(self._clock, self._timeout_s if within_s is None else within_s)
+
+    def _await_ready_until(
+        self,
+        deadline: Deadline,
+        node_ids: Sequence[str] | None,
+        progress: Report,
+        check: Callable[[ClusterStatus], object],
+    ) -> ClusterStatus:
         committed = 0
         while True:
             status = self.status()
@@ -149,8 +184,8 @@ class ClusterOperator:
             progress(missing[0])
             self._sleep_or_time_out(deadline, status.stranded_reason or missing[0])
 
-    def _sleep_or_time_out(self, deadline: float, waiting: str) -> None:
-        if self._clock() > deadline:
+    def _sleep_or_time_out(self, deadline: Deadline, waiting: str) -> None:
+        if deadline.has_passed:
             raise ManagerError(
                 f"the cluster was not ready in time: {waiting}. {self._timeout_hint(waiting)}"
             )
@@ -301,7 +336,7 @@ class ClusterOperator:
         within_s: float | None = None,
     ) -> ClusterStatus:
         """Send the primary a command, again while it is busy, and wait until ``done``."""
-        deadline = self._clock() + (within_s or self._timeout_s)
+        deadline = self._deadline(within_s)
         accepted = False
         while not done(status := self.status()):
             waiting = f"{command} is not done yet"

@@ -70,6 +70,7 @@ class NodeReport:
     unreachable: Mapping[str, str] = field(default_factory=dict)  # why it can't reach these members
     backup_every_seconds: int | None = None  # None: it makes no scheduled backups
     backup_age_seconds: int | None = None  # of the last good backup that it knows of
+    loading: float | None = None  # the share of its saved keys that a starting node has loaded
 
     @property
     def address(self) -> Address:
@@ -214,7 +215,7 @@ class ClusterStatus:
         present = sum(
             bool(node.cluster_id and node.role != "LEARNER")
             if node.role
-            else (node.overloaded or node.locked) and not node.learner
+            else (node.overloaded or node.locked or node.loading is not None) and not node.learner
             for node in self.nodes
         )
         return 2 * present <= (voters or len(self.nodes))

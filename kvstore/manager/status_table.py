@@ -83,7 +83,7 @@ def _advice(status: ClusterStatus) -> list[str]:
     if status.degraded:
         if any(manual_links.SPLIT_BRAIN_SECTION in problem for problem in status.flaws):
             return [f"What to do: {manual_links.SPLIT_BRAIN}"]
-        is_down = any(node.problem and not node.overloaded for node in status.nodes)
+        is_down = any(n.problem and not n.overloaded and n.loading is None for n in status.nodes)
         return [f"What to do: {manual_links.DEAD_NODE if is_down else manual_links.MESSAGES}"]
     return []
 
@@ -172,6 +172,8 @@ def _role_cell(node: NodeReport) -> str:
     """The node's role, or what is wrong with it, in a word or two."""
     if node.removed:
         return "removed"
+    if node.loading is not None:
+        return f"loading {node.loading:.0%}"
     if node.installing is not None:
         return f"loads {node.installing:.0%}"
     if node.overloaded:

@@ -37,7 +37,7 @@ from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.state import snapshots, state_schema
 from kvstore.state.memory_budget import CACHE_BYTES_MAX, release_freed_memory_to_os
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
-from kvstore.state.state_schema import StateDbError, StateHeader
+from kvstore.state.state_schema import LoadProgress, StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.storage.disk import DirectorySyncHandle, file_size_rlimit, is_gone, sync
 from raft.util.libc import write_back
@@ -87,7 +87,7 @@ class StateDb:
 
     # ---- Any thread; one works, the others wait ----
 
-    def load(self) -> tuple[StateHeader, KeyValueStore]:
+    def load(self, progress: LoadProgress | None = None) -> tuple[StateHeader, KeyValueStore]:
         """The state as it was last saved; in a new directory, the state before the first entry.
 
         Raises StateDbError if it is damaged, or OSError.
@@ -95,7 +95,7 @@ class StateDb:
         with self._locked() as connection:
             # A process that was killed after a commit has left it in the -wal, perhaps not synced.
             self._checkpoint()
-            return state_schema.load(connection, self._path)
+            return state_schema.load(connection, self._path, progress=progress)
 
     def bytes_free(self) -> int:
         """How much the state's file may still grow by the system's limit (``ulimit -f``)."""

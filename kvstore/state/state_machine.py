@@ -35,7 +35,7 @@ from kvstore.state.migration import MIGRATION_KEY
 from kvstore.state.pause import PAUSE_KEY
 from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_db import StateDb
-from kvstore.state.state_schema import StateHeader
+from kvstore.state.state_schema import LoadProgress, StateHeader
 from kvstore.state.store import SETTINGS, USER, Flush, KeyValueStore, Result
 from kvstore.state.transactions import watched_key_size_bound
 from kvstore.version import CHUNKS_LEVEL
@@ -97,13 +97,15 @@ class _EntryInProgress:
 class StoreMachine(state_machine.StateMachine):
     """Raft's state machine for this node: the store, its lock and its state file."""
 
-    def __init__(self, file: StateDb, clock: Clock = REAL_CLOCK) -> None:
+    def __init__(
+        self, file: StateDb, clock: Clock = REAL_CLOCK, progress: LoadProgress | None = None
+    ) -> None:
         """Load the saved state. Raises StateDbError or OSError."""
         self.clock = clock
         self._file = file
         # Guards ``store``: what it holds, and which one it is.
         self.lock = threading.Lock()
-        header, self.store = file.load()  # replaced when the state of another node is installed
+        header, self.store = file.load(progress)  # replaced when a snapshot is installed
         self.position = snapshot_position(header)
         self.local = self.store.local  # outlives the store
         self.slow_log = self.local.slow_log

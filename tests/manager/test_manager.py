@@ -277,6 +277,24 @@ def test_start_when_a_node_is_not_ready_in_time_then_leaves_no_half_of_a_cluster
 
 
 @pytest.mark.cluster
+def test_start_when_a_node_is_loading_then_waits_as_long_as_it_makes_progress(make, monkeypatch):
+    monkeypatch.setenv("FAKE_BEHIND", "node2")
+    shown: list[str] = []
+    cluster = make(nodes=2, clock=lambda: 0.6 * WAIT_TIMEOUT_S * len(shown))
+    node = cluster.node("node2")
+
+    def load_more(waiting: str) -> None:
+        if "is loading" in waiting:
+            shown.append(waiting)
+        if "node2" in waiting and node.directory.exists() and len(shown) < 3:
+            pid = json.loads(node.pid_file.read_text())["pid"]
+            (node.directory / "load-progress").write_text(f"{pid} {len(shown) + 1} 4")
+
+    with pytest.raises(ManagerError, match="in time: node2 is loading its data: 75%"):
+        cluster.start(print, load_more)
+
+
+@pytest.mark.cluster
 def test_start_when_more_nodes_are_asked_for_then_the_new_ones_join(make):
     """A higher --nodes makes the cluster larger. A lower one never makes it smaller."""
     two = make(nodes=2)

@@ -359,6 +359,13 @@ def test_table_when_a_node_receives_a_snapshot_then_shows_its_progress():
     assert "loads 42%" in "".join(shown(replace(status, nodes=(*status.nodes[:2], loading))))
 
 
+def test_table_when_a_node_loads_its_state_then_shows_its_progress():
+    status = partly_healthy(3, 3)
+    loading = replace(status.nodes[2], loading=0.43)
+
+    assert "loading 43%" in "".join(shown(replace(status, nodes=(*status.nodes[:2], loading))))
+
+
 def test_lags_when_a_node_is_behind_the_clusters_index_then_it_is_reported():
     """Later entries do not count: under load no secondary is ever fully caught up."""
     status = status_of(healthy("node1", "PRIMARY"), healthy("node2", applied_index=9), voters=2)
