@@ -459,7 +459,9 @@ class RaftNode:
             others = set(self._core.membership.full.voters) - {self.identity.member_id}
             if others <= driver.links.dead:
                 raise BusyError("no other voter lives")
-            self._core.transfer_leadership_to(target, unfit=driver.unfit_voters_locked())
+            self._core.transfer_leadership_to(
+                target, unfit=driver.unfit_voters_locked(), lagging=driver.lagging_voters_locked()
+            )
         deadline_s = self.clock.now_s() + self.config.election_timeout_max_s
         with self._lock:
             while self.clock.now_s() < deadline_s:

@@ -62,6 +62,9 @@ BASE_PORT_DEFAULT: Final = 6379
 SERVER_SCRIPT: Final = Path(__file__).resolve().parents[2] / "kv_store_server.py"
 STOP_TIMEOUT_S: Final = 10.0  # as long as Docker waits before it kills
 ROLLBACK_TIMEOUT_S: Final = 10.0
+# A restarted node has caught up when it applies all that is committed within this time.
+CATCH_UP_ROUND_S: Final = 0.5
+CATCH_UP_ROUNDS_MAX: Final = 10  # as in the Raft thesis, 4.2.1
 RESTORED_NAME: Final = "restored.backup"  # of a point-in-time restore, until its cluster exists
 NOT_RUNNING: Final = "The cluster is not running."
 OUTGOING_PORTS_FROM: Final = 32768  # the default on Linux
@@ -503,7 +506,15 @@ class ClusterManager(ClusterOperator):
             self._processes.terminate([node], silent)
         finally:
             self._spawn(node)  # also after a Ctrl-C: nobody asked for the node to stay down
-        self._await_ready([node], self._deadline(), progress)
+        self._await_caught_up(node, progress)
+
+    def _await_caught_up(self, node: LocalNode, progress: Report) -> None:
+        """Wait until the node is ready, and has also applied what was committed meanwhile."""
+        for _ in range(CATCH_UP_ROUNDS_MAX):
+            began_s = self._clock()
+            self._await_ready([node], self._deadline(), progress)
+            if self._clock() - began_s <= CATCH_UP_ROUND_S:
+                return
 
     # ---- Members ----
 

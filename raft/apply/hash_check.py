@@ -9,6 +9,8 @@ leader stops serving. A witness has no state and does not count.
 A halt outlasts a restart (``raft/apply/halt_file.py``). But a restart rebuilds the state from the
 disk, which may never have had the fault. So that halt ends once the state equals a leader's.
 
+The replies also tell the leader which nodes keep up with applying, and so can take over at once.
+
 No I/O, no clock. ``raft/driver/cron.py`` starts each check, and the caller holds the node's lock.
 """
 
@@ -33,6 +35,7 @@ class HashCheck:
         self._own = (0, 0)  # (index, hash) of this node's last request or reply
         # On the leader: hashes received for its last request.
         self._answers: dict[MemberId, int] = {}
+        self.prompt_members: set[MemberId] = set()  # on the leader: see ``record_prompt_members``
 
     def resume_halt(self, reason: str) -> None:
         """Halt at the start, because an earlier process had halted."""
@@ -46,6 +49,14 @@ class HashCheck:
         self._own = (index, state_hash)
         self._answers = {self._me: state_hash}
         return [HashReport(self._me, peer, term, index, state_hash, False) for peer in peers]
+
+    def record_prompt_members(self) -> None:
+        """On the leader, shortly after ``start_check``: record who has applied its index by now."""
+        self.prompt_members = set(self._answers)
+
+    def on_disconnected(self, member_id: MemberId) -> None:
+        """Stop counting a peer as prompt: it may restart, and then has much to apply."""
+        self.prompt_members.discard(member_id)
 
     def answer(self, applied_index: int, hash_there: int | None) -> list[HashReport]:
         """On a follower: return the reply, once the requested index is applied.

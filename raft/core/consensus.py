@@ -730,19 +730,24 @@ class RaftCore:
     # ---- Leadership transfer (thesis 3.10) -----------------------------------------------------
 
     def transfer_leadership_to(
-        self, target: MemberId | None, *, unfit: Container[MemberId] = frozenset()
+        self,
+        target: MemberId | None,
+        *,
+        unfit: Container[MemberId] = frozenset(),
+        lagging: Container[MemberId] = frozenset(),
     ) -> None:
         """Hand the leadership to a voter, or (None) to the one whose log is furthest.
 
         Until that is over, new proposals are refused, so that everything can be committed first.
-        The driver knows which servers are ``unfit``: they would not stand. Raises NotLeaderError,
-        NoLeaderError or BusyError.
+        The driver knows which servers are ``unfit``: they would not stand. It also knows which are
+        ``lagging`` in applying: they are the last choice. Raises NotLeaderError, NoLeaderError or
+        BusyError.
         """
         if not self.is_serving_leader:
             raise self.not_leader_error()
         if not self.committed_in_own_term or self.leadership.transferee is not None:
             raise BusyError("a leadership transfer is in progress; try again")
-        transferee = self.leadership.pick_transferee(target, unfit)
+        transferee = self.leadership.pick_transferee(target, unfit, lagging)
         if transferee is None:
             raise BusyError("no other voter can take over now, or not the one that is named")
         self._start_transfer(transferee, self.config.election_ticks_min)

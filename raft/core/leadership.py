@@ -607,15 +607,17 @@ class Leadership:
         return chosen
 
     def pick_transferee(
-        self, target: MemberId | None, unfit: Container[MemberId]
+        self, target: MemberId | None, unfit: Container[MemberId], lagging: Container[MemberId] = ()
     ) -> MemberId | None:
         """The voter to take over the leadership: ``target``, or (None) the most up-to-date one.
 
-        None if it can't take over. Servers that are ``unfit`` would not stand for election.
+        None if it can't take over. Servers that are ``unfit`` would not stand for election. One that
+        is ``lagging`` may have the whole log, but would serve only after it has applied it.
         """
         able = [member_id for member_id in self.full_voters if member_id not in unfit]
         if target is not None:
             return target if target in able else None
+        able = [member_id for member_id in able if member_id not in lagging] or able
         return max(able, key=lambda member_id: self.progress[member_id].match_index, default=None)
 
     def effective_disk_space(self, own: DiskSpace) -> DiskSpace:

@@ -13,6 +13,7 @@ the state hash at one index. A node whose state differs from the majority's stop
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Final
@@ -26,6 +27,8 @@ log = logging.getLogger(__name__)
 
 INTERVAL_S: Final = 0.1
 BATCH_POLL_INTERVAL_S: Final = 0.005  # between checks whether a batch has been applied
+# A follower lags if its reply to a hash check takes longer. It needs up to INTERVAL_S when idle.
+PROMPT_REPLY_S: Final = 0.4
 
 
 class Cron:
@@ -39,6 +42,7 @@ class Cron:
         self._core = driver.core
         self._due_commands = due_commands
         self._next_hash_check_s = 0.0
+        self._replies_due_s = math.inf  # to the last hash check
         self._batches: Iterator[Sequence[bytes]] | None = None  # remaining; None: fetch new ones
         # The term and index of the last entry of the batch proposed last.
         self._proposed = (0, 0)
@@ -84,11 +88,16 @@ class Cron:
         hash_here = driver.machine.hash_at(applied_index)
         with driver.lock:
             reports: list[HashReport] = []
+            now_s = driver.clock.now_s()
+            if now_s >= self._replies_due_s:
+                self._replies_due_s = math.inf
+                hash_check.record_prompt_members()
             if self._core.role is not Role.LEADER:
                 if request is hash_check.request:
                     reports = hash_check.answer(applied_index, hash_there)
-            elif hash_here is not None and driver.clock.now_s() >= self._next_hash_check_s:
-                self._next_hash_check_s = driver.clock.now_s() + driver.config.heartbeat_interval_s
+            elif hash_here is not None and now_s >= self._next_hash_check_s:
+                self._next_hash_check_s = now_s + driver.config.heartbeat_interval_s
+                self._replies_due_s = min(now_s + PROMPT_REPLY_S, self._next_hash_check_s)
                 reports = hash_check.start_check(
                     self._core.term, driver.links, applied_index, hash_here
                 )

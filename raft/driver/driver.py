@@ -345,6 +345,13 @@ class Driver:
         outdated = {voter for voter in voters if self.links.version_of(voter).level < level}
         return outdated | self.hash_check.differing
 
+    def lagging_voters_locked(self) -> set[MemberId]:
+        """On the leader: the voters that are not known to keep up with applying."""
+        prompt, is_silent = self.hash_check.prompt_members, self.core.detector.is_silent
+        return {
+            each for each in self.core.membership.voters if each not in prompt or is_silent(each)
+        }
+
     @property
     def has_caught_up(self) -> bool:
         """Whether this node has heard of a leader, and applied all that it had committed by then."""

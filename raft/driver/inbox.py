@@ -84,6 +84,7 @@ class Inbox:
         """Handle the loss of a peer's inbound connection."""
         with self._driver.core_lock:
             self._links.connected.pop(member_id, None)
+            self._driver.hash_check.on_disconnected(member_id)
             self._check_peer_death_locked(member_id)
 
     def on_link_up(self, member_id: MemberId) -> None:

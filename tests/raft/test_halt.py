@@ -146,3 +146,22 @@ def test_leadership_is_not_offered_to_a_node_that_has_halted(
     with pytest.raises(BusyError):
         leader.node.transfer_leadership(wrong.member.member_id)
     assert leader.node.transfer_leadership().member_id == right.member.member_id
+
+
+@pytest.mark.parametrize("index", [0, 1])
+def test_leadership_goes_to_the_node_that_answers_hash_checks(
+    make_trio: Callable[..., Trio], index: int
+) -> None:
+    """The other has the same log, but has not applied it as far as the leader knows."""
+    trio = make_trio(ENDLESS)
+    leader = trio.leader()
+    lagging, prompt = trio.others(leader)[index], trio.others(leader)[1 - index]
+
+    def lagging_voters() -> set[str]:
+        with leader.driver.lock:
+            return leader.driver.lagging_voters_locked()
+
+    with patch.object(lagging.driver.hash_check, "answer", return_value=[]):
+        eventually(lambda: lagging_voters() == {lagging.member.member_id}, "the leader knows it")
+
+        assert leader.node.transfer_leadership().member_id == prompt.member.member_id

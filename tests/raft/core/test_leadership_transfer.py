@@ -53,6 +53,15 @@ def test_target_when_one_voter_would_not_stand_is_the_other() -> None:
             lead().transfer_leadership_to(unfit, unfit={unfit})
 
 
+def test_target_when_one_voter_lags_in_applying_is_the_other_unless_there_is_no_choice() -> None:
+    for lagging, other in ("b", "c"), ("c", "b"):
+        pick = lead().leadership.pick_transferee
+
+        assert pick(None, (), {lagging}) == other
+        assert pick(None, {other}, {lagging}) == lagging
+        assert pick(lagging, (), {lagging}) == lagging
+
+
 def test_target_is_notified_only_when_it_has_everything_and_all_is_committed() -> None:
     """Otherwise the outcome of a write in flight would be unknown."""
     core = lead()
