@@ -59,6 +59,7 @@ STREAM_CLAIMS_LEVEL: Final = 8  # XNACK, XDELEX, XACKDEL and their options
 FIELD_EXPIRY_LEVEL: Final = 8  # expiries of hash fields are sent to Redis replicas
 MEMORY_GUARD_LEVEL: Final = 9  # entries carry the memory limit for what their commands create
 BATCH_SESSIONS_LEVEL: Final = 8  # ONCE, and the tags of its commands in the log
+COMPACT_KEYS_LEVEL: Final = 9  # keys count with the memory that one record takes
 ACL_REVISION_LEVEL: Final = 9  # the ACL revision is saved, and entries of client writes carry it
 PAUSE_LEVEL: Final = 9  # CLIENT PAUSE is replicated
 NACK_LEVEL: Final = 9  # ONCE NACK with its undo records; ACL rules for the new subcommands

@@ -10,9 +10,9 @@ from kvstore.data.engine.expire_options import ExpireOptions
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.rng import DeterministicRng
 from kvstore.data.engine.scan_options import parse_cursor, parse_scan_options
-from kvstore.data.engine.scan_order import POSITIONS
 from kvstore.data.engine.value_types import Value, type_of
 from kvstore.data.object_encoding import encoding_of
+from kvstore.data.table.scan_order import POSITIONS
 from kvstore.errors import BadRequestError
 from kvstore.protocol.arguments import (
     parse_database,
@@ -92,30 +92,32 @@ def scan(keys: Keyspace, argv: Argv) -> Reply:
     matches = compile_glob(options.pattern)
     page, position = keys.scan_order().page(position, options.count_min)
     if keys.blocks.exceeds_read_budget(len(page)):
-        values, gone = keys.stored_values(page), _expired_matches(keys, matches)
-
-        def select() -> Reply:
-            selected = {
-                key: None
-                for key, value in zip(page, values, strict=True)
-                if value is not None and key not in gone and matches(key)
-                if options.type in (None, _type_name(value))
-            }
-            return [b"%d" % position, [*selected]]
-
-        return LazyReply(select)
-    found = [key for key in dict.fromkeys(page) if matches(key)]
+        gone = _expired_matches(keys, matches)
+        page = _of_type(keys, page, options.type)
+        return LazyReply(
+            lambda: [b"%d" % position, [key for key in page if key not in gone and matches(key)]]
+        )
+    found = [key for key in page if matches(key)]
     keys.report_expired(found)
     found = [key for key in found if keys.is_alive(key)]
-    if options.type is not None:
-        found = [key for key in found if _type_name(keys.peek(key)) == options.type]
-    return [b"%d" % position, found]
+    return [b"%d" % position, _of_type(keys, found, options.type)]
+
+
+def _of_type(keys: Keyspace, names: list[bytes], type_name: str | None) -> list[bytes]:
+    """The stored keys that have this type; all of them for None."""
+    if type_name is None:
+        return names
+    return [key for key in names if _type_name(keys.peek(key)) == type_name]
 
 
 @commands.read("RANDOMKEY", "1.0.0 sorted")
 def randomkey(keys: Keyspace) -> Reply:
     """Returns a random key, or null."""
     order, rng = keys.scan_order(), DeterministicRng.for_read(keys.context)
+    if (key := keys.random_key(rng.below)) is not None:
+        keys.report_expired((key,))
+        if keys.is_alive(key):
+            return key
     for position in (rng.below(POSITIONS), 0):
         while True:
             page, position = order.page(position, 1)

@@ -19,6 +19,8 @@ from kvstore.state.state_machine import StoreMachine
 
 IDLE_TIMEOUT_S: Final = 60.0  # without a poll, until tracking stops
 NAMES_MAX: Final = 1_000_000  # some 200 MB
+# To list more keys of a flush or swap would stall the node, so the tool compares all keys again.
+EMPTIED_NAMES_MAX: Final = 50_000
 
 
 class KeyChanges(NamedTuple):
@@ -85,7 +87,11 @@ class ChangedKeys(ApplyObserver):
     ) -> None:
         revision = self._machine.store.revision
         self._record((key for number, key in touched.keys if number == 0), revision)
-        if 0 in touched.emptied:  # it may now have another database's keys
+        if 0 not in touched.emptied:
+            return
+        if sum(map(len, touched.emptied.values())) > EMPTIED_NAMES_MAX:
+            self._reset()
+        else:  # it may now have another database's keys
             self._record(chain.from_iterable(touched.emptied.values()), revision)
 
     def on_state_replaced(self) -> None:

@@ -111,7 +111,6 @@ def _scan(client: Client, argv: Argv) -> Reply:
     """Return the next cursor, and the next keys as in READ. Works after the migration too."""
     service = client.service
     service.proposer.catch_up()
-    service.machine.sort_keys(0)
     with service.machine.lock, service.store.viewed_at(service.node.cluster_clock.now_ms()):
         keys = service.store.databases[0]
         args = [b"SCAN", argv[2], b"COUNT", b"%d" % SCANNED_KEYS]

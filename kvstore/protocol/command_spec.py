@@ -67,7 +67,7 @@ class CommandSpec:
     ``simple``    passes ``check`` with the minimum of arguments, so that is skipped
     ``numbers``   is simple too, but ``check`` runs. Neither may block or have absolute expiries
     ``allow_oom`` is allowed while memory or disk is short: it deletes, or opens a session
-    ``sorted``    needs the scan order of the keys, which is slow to build
+    ``sorted``    reads keys in scan order, so which keys it meets differs between nodes
     ``blocking``  can block: it has ``wait_ms``
     ``noscript``  is not allowed in scripts
     ``primary``   publishes: it is answered by the primary alone, though not from the store

@@ -25,16 +25,15 @@ from kvstore.data.engine.blocks import (
 )
 from kvstore.data.engine.databases import BLOCK_TABLE, Databases
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
-from kvstore.data.engine.expiring_fields import next_field_expiries
 from kvstore.data.engine.keyspace import Keyspace
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
 from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
-from kvstore.data.engine.scan_order import ScanOrder
 from kvstore.data.engine.value_types import Value, WrongTypeError
+from kvstore.data.table.scan_order import ScanOrder
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv, Reply
 from kvstore.scripts.prefetch import AccessPattern, Prefetcher
-from kvstore.version import BLOCKS_LEVEL
+from kvstore.version import BLOCKS_LEVEL, COMPACT_KEYS_LEVEL
 
 # Sends a query to the server and returns the answer.
 QueryServer = Callable[[Sequence[Argv]], Sequence[Argv]]
@@ -74,6 +73,8 @@ class WorkerState:
         )
         if self._level >= BLOCKS_LEVEL:
             keys.enable_string_blocks()
+        if self._level >= COMPACT_KEYS_LEVEL:
+            keys.enable_compact_overheads()
         return keys
 
     def limit_growth(self, headroom_bytes: int | None) -> None:
@@ -382,28 +383,20 @@ class WorkerKeyspace(Keyspace):
             version, expiry, value, *is_text = row
             held = value.decode("latin-1") if is_text else value
             self._store_row(key, int(version), int(expiry), held)
-        elif key in self._values:
-            for each in (self._values, self._versions, self._expiries, self._expiring_hashes):
-                each.pop(key, None)
+        elif key in self._table:
+            self._index_value(key, self._table.pop(key)[3], None)
 
     def _store_row(self, key: bytes, version: int, expiry: int, value: Value) -> None:
-        """Like ``load``, but skips what no command sees: the state hash and the expiry order."""
-        self._values[key], self._versions[key] = value, version
-        if expiry:
-            self._expiries[key] = ExpiryTime(expiry)
-        else:
-            self._expiries.pop(key, None)
-        if next_field_expiries(value):
-            self._expiring_hashes[key] = None
-        else:
-            self._expiring_hashes.pop(key, None)
+        """Like ``put``, but it is no change: the key is not dirty, and no memory is counted."""
+        old = self._table.put(key, version, expiry, value)
+        self._index_value(key, None if old is None else old[3], value)
 
     # ---- Fetching ----
 
     def _ensure_cached(self, keys: Iterable[bytes]) -> None:
         missing, known, ahead = [], self._known, self._prefetched
         for key in keys:
-            if key in known or (self._has_names and key not in self._values):
+            if key in known or (self._has_names and key not in self._table):
                 continue
             if key not in ahead:
                 missing.append(key)
@@ -420,7 +413,7 @@ class WorkerKeyspace(Keyspace):
     def _fetch(self, missing: Sequence[bytes]) -> None:
         """Fetch the rows of these keys, and prefetch those that scripts will probably need next."""
         known, prefetched = self._known, self._prefetched
-        names = self._values if self._has_names else None
+        names = self._table if self._has_names else None
         ahead: dict[bytes, AccessPattern] = {}
 
         def is_new(key: bytes) -> bool:
@@ -504,7 +497,7 @@ class WorkerKeyspace(Keyspace):
         """
         keys = list(keys)
         self._ensure_cached(keys)
-        if self._expiries or self._expiring_hashes:
+        if self.expiring_count or self.expiring_hashes_count:
             for key in keys:
                 super().get(key)
 

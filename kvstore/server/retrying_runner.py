@@ -12,7 +12,6 @@ import math
 import time
 from collections.abc import Callable
 from functools import partial
-from itertools import islice
 from queue import SimpleQueue
 from typing import Final
 
@@ -116,8 +115,6 @@ class RequestRunner:
                 text = f"a blocking command can have {BLOCKING_ARGS_MAX} arguments at most"
                 return TooLargeError(text)
         if request.kind == "read":
-            if any("sorted" in spec.flags for spec, _ in islice(request.commands_with_specs(), 1)):
-                self._machine.sort_keys(request.database)
             request.is_local = self._client.allows_stale_reads and not self._node.is_leader
             if request.is_local and (reason := self._node.halt_reason):
                 return NoPrimaryError(reason)

@@ -12,7 +12,6 @@ import logging
 import re
 import sys
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
@@ -24,7 +23,6 @@ from weakref import finalize
 from kvstore.data.engine.dirty_rows import RowBatch
 from kvstore.data.engine.local_key_state import WatchedKeys
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
-from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.errors import StaleAdmissionError, from_raft
 from kvstore.protocol.replies import OK, Argv
 from kvstore.state.entry_payload import decode_payload, encode_payload, with_timestamp
@@ -215,6 +213,8 @@ class StoreMachine(state_machine.StateMachine):
         # frozen at startup. So break the cycle when the last reader releases their store.
         finalize(self.store, self.store.databases.clear)
         with self.lock:
+            for keys in self.store.databases:
+                keys.free_lazily()
             store.attach(self.local)
             self.store = store
             self.local.touch_all_watches()
@@ -328,15 +328,6 @@ class StoreMachine(state_machine.StateMachine):
         return self.lock.acquire(False) or self.clock.wait_until(
             self.clock.now_s() + timeout_s, lambda left_s: self.lock.acquire(timeout=left_s)
         )
-
-    def sort_keys(self, database: int) -> None:
-        """Build the key order that a scan needs, without holding the lock for long."""
-        while True:
-            with self.lock:
-                if self.store.databases[database].scan_order().sort_pending(SORTED_KEYS_MAX):
-                    return
-            # Retaking the lock at once would starve other threads.
-            time.sleep(0.001)
 
     def require_program(self) -> None:
         self.store.check_version_supported()

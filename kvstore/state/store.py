@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from itertools import zip_longest
 from operator import methodcaller
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
@@ -42,7 +43,6 @@ from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, 
 from kvstore.data.engine.dirty_rows import KeyRow, RowBatch, SessionRow, TableFlush
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace, SystemKeyspace
-from kvstore.data.engine.memory_constants import RECORD_OVERHEAD_BYTES
 from kvstore.errors import BadRequestError, BusyError, KVError, NoSessionError, StaleAdmissionError
 from kvstore.protocol.arguments import DATABASES, parse_int
 from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
@@ -57,7 +57,6 @@ from kvstore.protocol.replies import (
     reply_size_bytes,
 )
 from kvstore.protocol.resp import OK_LINE
-from kvstore.protocol.would_block import WouldBlockError
 from kvstore.slot_map import Shard
 from kvstore.state.batch_sessions import KeptReply, encode_kept
 from kvstore.state.entry_payload import (
@@ -96,6 +95,7 @@ from kvstore.state.unacked_pops import (
 from kvstore.version import (
     ACL_REVISION_LEVEL,
     BLOCKS_LEVEL,
+    COMPACT_KEYS_LEVEL,
     DRAWS_LEVEL,
     NACK_LEVEL,
     PROGRAM,
@@ -251,7 +251,6 @@ class KeyValueStore(ReleasedMembers):
         self._history = [0] * HISTORY_ENTRIES
         self._history_first = 0  # the first index whose hash is known
         self._flush: Flush | None = None
-        self._flushed: Sequence[Keyspace | Blocks] = ()  # those that it saves
         self.stream: ReplicaStream | None = None  # for Redis replicas
 
     def _new_database(self, number: int) -> Keyspace:
@@ -260,6 +259,8 @@ class KeyValueStore(ReleasedMembers):
             keys.enable_crc_hash()
         if self.cluster_level.level >= BLOCKS_LEVEL:
             keys.enable_string_blocks()
+        if self.cluster_level.level >= COMPACT_KEYS_LEVEL:
+            keys.enable_compact_overheads()
         keys.attach_local_state(self.local.modified_keys)
         self._tables = (*self._tables, _with_hash_weight(keys))
         return keys
@@ -602,7 +603,7 @@ class KeyValueStore(ReleasedMembers):
         instead: a secondary can't purge them, and its reader accepts even a key that reappears.
 
         With ``is_on_loop`` it stops before a long read that can't be done lazily: a large
-        transaction, or a scan that has to sort many keys.
+        transaction.
         """
         keys, context = self.databases[database], self.context
         if error := self.migrated_error:
@@ -611,7 +612,6 @@ class KeyValueStore(ReleasedMembers):
         context.log_timestamp_ms = self.last_stamp_ms
         context.now_ms = max(context.log_timestamp_ms, now_ms)
         context.if_expired = "hide" if stale else "report"
-        context.is_on_loop = is_on_loop
         size_bytes = 0
         try:
             for argv in commands:
@@ -627,8 +627,6 @@ class KeyValueStore(ReleasedMembers):
                         reply = read(keys, argv)
                         if type(reply) is LazyReply:
                             reply = self._timed_lazy_reply(argv, reply.make)
-                except WouldBlockError:
-                    return
                 except LongReadError:
                     if read is None:
                         return
@@ -640,7 +638,7 @@ class KeyValueStore(ReleasedMembers):
                 if size_bytes > REPLIES_BYTES_MAX:
                     return
         finally:
-            context.if_expired, context.is_on_loop = "delete", False
+            context.if_expired = "delete"
             self._blocks.read_budget = NO_LIMIT
 
     @contextmanager
@@ -693,7 +691,7 @@ class KeyValueStore(ReleasedMembers):
 
         Otherwise at least as much, unless it takes very many keys.
         """
-        limit = min(wanted_bytes // RECORD_OVERHEAD_BYTES + 1, EXPIRED_KEYS_COUNTED)
+        limit = min(wanted_bytes // self.keys.overheads.key_bytes + 1, EXPIRED_KEYS_COUNTED)
         return sum(
             keys.memory_usage(key)
             for keys in self.databases
@@ -734,15 +732,15 @@ class KeyValueStore(ReleasedMembers):
         ``end_flush``.
         """
         assert self._flush is None, "a flush is in progress"
-        self._flushed = [keys for _, keys in self._tables]  # there may soon be more
-        keys = [each.begin_flush() for each in self._flushed]
+        keys = [each.begin_flush() for _, each in self._tables]
         self._flush = Flush(self, keys, self.sessions.begin_flush())
         return self._flush
 
     def end_flush(self, *, saved: bool) -> None:
         """End the flush. If it was not saved, the next one includes its changes."""
         assert self._flush is not None
-        for each, flush in zip(self._flushed, self._flush.keys, strict=True):
+        # Databases that were created meanwhile come last.
+        for (_, each), flush in zip_longest(self._tables, self._flush.keys):
             each.dirty.end_flush(flush, saved=saved)
         self.sessions.dirty.end_flush(self._flush.sessions, saved=saved)
         self._flush = None
@@ -1046,6 +1044,9 @@ class KeyValueStore(ReleasedMembers):
         if cluster_level.level >= BLOCKS_LEVEL > before.level:
             for keys in self.databases:
                 keys.enable_string_blocks()
+        if cluster_level.level >= COMPACT_KEYS_LEVEL > before.level:
+            for keys in (*self.databases, self._system):
+                keys.enable_compact_overheads()
 
     def _apply_clock(self, keys: Keyspace, argv: Argv) -> Reply:
         offset_ms = int(argv[1])

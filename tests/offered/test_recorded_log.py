@@ -63,9 +63,8 @@ def test_recorded_log_shows_any_change_of_the_layout(
 def test_constants_that_decide_whether_a_command_gets_oom_are_those_of_level_9():
     """No recorded log has a memory limit yet, so none would show a change."""
     assert {name: value for name, value in vars(memory_constants).items() if name.isupper()} == {
-        "RECORD_OVERHEAD_BYTES": 240,
-        "TEXT_OVERHEAD_BYTES": 40,
-        "EXPIRY_OVERHEAD_BYTES": 165,
+        "KEY_OVERHEADS": (140, 0, 30),
+        "LEGACY_KEY_OVERHEADS": (240, 40, 165),
         "BLOCK_OVERHEAD_BYTES": 220,
         "READ_ELEMENT_BYTES": 150,
         "BUILD_ELEMENT_BYTES": 180,

@@ -69,11 +69,12 @@ def mget(keys: Keyspace, names: Argv) -> Reply:
     """Returns the values of several keys."""
     keys.report_expired(names)
     # In a logged transaction a look-up deletes an expired key, so every version must make all of them.
-    found: list[Reply] = [*map(keys.get, names)]
+    # Once for each key, as it copies the value.
+    found = {name: keys.get(name) for name in dict.fromkeys(names)}
     values: list[Reply] = []
     size_bytes = 0  # the reply has a copy for each time that a key is named
-    for value in found:
-        reply = value
+    for value in map(found.__getitem__, names):
+        reply: Reply = value
         if type(value) is bytes:
             size_bytes += len(value)
         elif isinstance(value, str):  # one key of another type fails no MGET

@@ -13,13 +13,16 @@ The caller holds the store lock for all of this.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from enum import StrEnum
 from itertools import chain, islice
-from typing import Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar, cast
+from zlib import crc32
 
 from kvstore.data.engine.value_types import Value
+from kvstore.data.table.key_table import SHARD_SHIFT, KeyTable
 
 KeyRow = tuple[bytes, int, int, Value]  # key, version, expiry (0: none), value
 SessionRow = tuple[int, bytes]  # session id, everything else about the session
@@ -67,7 +70,7 @@ class ScriptWorkerRowTracker:
             self.mark_changed(key)
 
     def touch_all(self, keys: Sequence[bytes]) -> None:
-        """``touch`` the blocks of one value."""
+        """``touch`` these keys, or the blocks of one value."""
         for key in keys:
             self.touch(key)
             if self.is_invalidated:
@@ -121,6 +124,8 @@ class DirtyTracker(Generic[_K]):
         # The values belong to ``TableFlush``.
         self._keys: dict[_K, object] = {}
         self._cleared = False  # all rows were deleted; ``_keys`` has what changed after that
+        # A large table that has replaced all rows. All its keys are dirty, without being listed.
+        self._replacement: KeyTable | None = None
         # Keys of rows that were deleted together, and never come back.
         self._dropped: list[Sequence[_K]] = []
         self._flush: TableFlush[_K] | None = None
@@ -134,7 +139,7 @@ class DirtyTracker(Generic[_K]):
     @property
     def count(self) -> int:
         """The number of dirty rows, where a dropped value counts as one."""
-        return len(self._keys) + len(self._dropped)
+        return len(self._keys) + len(self._dropped) + len(self._replacement or ())
 
     def touch(self, key: _K) -> None:
         """The row of ``key`` is about to change."""
@@ -180,11 +185,13 @@ class DirtyTracker(Generic[_K]):
             self.woken[self.database, key] = None
 
     def touch_all(self, keys: Collection[_K]) -> None:
-        if self._flush is not None or self.cached_rows is not None:
+        """``touch`` keys that get a string on the fast path, which tells the observers itself."""
+        if self._flush is not None:
             for key in keys:
-                self.touch(key)
-        else:
-            self._keys.update(dict.fromkeys(keys))
+                self._flush.preserve(key)
+        if self.cached_rows is not None:
+            self.cached_rows.touch_all(keys)  # type: ignore[arg-type]  # as in ``touch``
+        self._keys.update(dict.fromkeys(keys))
 
     def mark_new_rows_dirty(self, keys: Iterable[_K]) -> None:
         """Mark the rows of a new value as dirty. No row had their id before."""
@@ -205,18 +212,26 @@ class DirtyTracker(Generic[_K]):
 
     def clear(self, old: Collection[_K]) -> None:
         """Record that all rows, with the keys ``old``, were deleted. A running flush still has them."""
-        self.replace(old, ())
-
-    def replace(self, old: Collection[_K], keys: Iterable[_K]) -> None:
-        """Record that all rows were replaced by rows with ``keys``."""
         if self.modified is not None:
             self.modified.emptied[self.database] = old  # type: ignore[assignment]  # as in ``touch``
-        self._keys, self._dropped = dict.fromkeys(keys), []
+        self._keys, self._dropped, self._replacement = {}, [], None
         self._cleared = True
         # Iterate over a copy: another thread may unblock clients meanwhile.
         self.woken.update(((self.database, key), None) for key in [*self.awaited])
         if self.cached_rows is not None:
             self.cached_rows.invalidate_all()
+
+    def replace(self: DirtyTracker[bytes], old: KeyTable, new: KeyTable) -> None:
+        """Record that the rows of ``new`` have replaced all rows."""
+        self.clear(old)
+        if new.is_sharded:
+            self._replacement = new
+        else:
+            self.mark_new_rows_dirty(new)
+
+    def swap_flushes(self, other: DirtyTracker[_K]) -> None:
+        """Let running flushes follow their rows, which two tables have exchanged."""
+        self._flush, other._flush = other._flush, self._flush
 
     def begin_flush(
         self,
@@ -227,19 +242,30 @@ class DirtyTracker(Generic[_K]):
 
         It finds in ``lost``, by their number, the rows that are dropped while the flush runs.
         """
-        self._flush = flush = TableFlush(
-            self._table, self.table_number, self._keys, self._dropped, self._cleared, row, lost
-        )
-        self._keys, self._dropped = {}, []
+        if self._replacement is None:
+            flush = TableFlush(
+                self._table, self.table_number, self._keys, self._dropped, self._cleared, row, lost
+            )
+        else:
+            flush = cast("TableFlush[_K]", _WholeTableFlush(self.table_number, self._replacement))
+        self._flush = flush
+        self._keys, self._dropped, self._replacement = {}, [], None
         self._cleared = False
         return flush
 
-    def end_flush(self, flush: TableFlush[_K], *, saved: bool) -> None:
-        """``flush`` is over. If it was not saved, the next one includes its changes."""
+    def end_flush(self, flush: TableFlush[_K] | None, *, saved: bool) -> None:
+        """``flush`` is over; None if it began before this table was there.
+
+        If it was not saved, the next one includes its changes.
+        """
         self._flush = None
-        if saved or self._cleared:  # after a clear, what changed before it no longer matters
+        # After a clear, what changed before it no longer matters.
+        if flush is None or saved or self._cleared:
             return
         self._cleared = flush.clear
+        if isinstance(flush, _WholeTableFlush):
+            self._replacement = flush.source
+            return
         # Add the smaller set to the larger one: a million keys would hold the lock for a while.
         small, large = sorted((self._keys, flush.keys), key=len)
         large.update(small)
@@ -269,7 +295,7 @@ class TableFlush(Generic[_K]):
         self._table_number = database
         self._row = row
         also_gone = (key for group in dropped for key in group if key not in keys)
-        self._left = chain(keys, also_gone)
+        self._left: Iterator[_K] = chain(keys, also_gone)
         # Rows of ``keys`` that changed since the flush began, as they were before.
         self._preserved: dict[_K, KeyRow | SessionRow | None] = {}
         self._lost = {} if lost is None else lost
@@ -282,8 +308,11 @@ class TableFlush(Generic[_K]):
     def preserve(self, key: _K) -> None:
         """Copy the row of ``key``, which is about to change, if the flush still needs it."""
         if not self._is_taken and self._needs(key) and key not in self._preserved:
-            row = self._preserved[key] = self._row(key)
-            self.copied_bytes += _copy_bytes(row)
+            self._copy_row(key)
+
+    def _copy_row(self, key: _K) -> None:
+        row = self._preserved[key] = self._row(key)
+        self.copied_bytes += _copy_bytes(row)
 
     def preserve_dropped(self, number: int, rows: Mapping[_K, bytes], size_bytes: int) -> None:
         """Keep the rows of a dropped value for the flush: see ``DirtyTracker.drop``."""
@@ -327,6 +356,33 @@ class TableFlush(Generic[_K]):
             self._is_taken = True
             return None
         return RowBatch(self._table, rows, gone, database=self._table_number)
+
+
+class _WholeTableFlush(TableFlush[bytes]):
+    """A flush of all rows of a sharded table, as after SWAPDB. ``keys`` has one shard at a time."""
+
+    def __init__(self, table_number: int, source: KeyTable) -> None:
+        super().__init__(Table.KEY, table_number, {}, [], True, source.row, None)
+        self.source = source
+        self._listed_count = 0  # of shards
+        # The preserved keys of the other shards, by number. Some are no longer in their shard.
+        self._unlisted: defaultdict[int, list[bytes]] = defaultdict(list)
+
+    def preserve(self, key: bytes) -> None:
+        number = crc32(key) >> SHARD_SHIFT
+        if number < self._listed_count:
+            super().preserve(key)
+        elif key not in self._preserved:
+            self._copy_row(key)
+            self._unlisted[number].append(key)
+
+    def _next_batch(self, count: int) -> RowBatch | None:
+        shards = self.source.shards
+        while (batch := super()._next_batch(count)) is None and self._listed_count < len(shards):
+            number = self._listed_count
+            self.keys = dict.fromkeys(chain(shards[number], self._unlisted.pop(number, ())))
+            self._left, self._listed_count, self._is_taken = iter(self.keys), number + 1, False
+        return batch
 
 
 def _copy_bytes(row: KeyRow | SessionRow | None) -> int:

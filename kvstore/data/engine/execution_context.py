@@ -38,7 +38,6 @@ class ExecutionContext:
         # read reports it with ExpiredKeysError unless the log says so too, and a stale read hides
         # it.
         self.if_expired: Literal["delete", "report", "hide"] = "delete"
-        self.is_on_loop = False  # the event loop runs this read, which therefore must be quick
         self.clock_offset_ms = 0  # how far Unix time is ahead of cluster time
         self.level = 1  # the cluster level
         self.supports_unix_expiry = False  # whether all members can keep expiries in Unix time

@@ -11,6 +11,7 @@ from itertools import chain
 from typing import Any
 
 from kvstore.data.engine.lru_lfu_tracking import KeyAccessTracker
+from kvstore.data.table.lazy_free import LazyFree
 
 
 class WatchedKeys:
@@ -35,6 +36,7 @@ class LocalKeyState:
         self.hits = 0  # keyspace_hits
         self.misses = 0
         self.key_access = KeyAccessTracker()
+        self.lazy_free = LazyFree()
         # By database and key: the WATCHes, and the queues of blocked clients.
         self.watches: defaultdict[int, dict[bytes, set[WatchedKeys]]] = defaultdict(dict)
         self.awaited: defaultdict[int, dict[bytes, Any]] = defaultdict(dict)

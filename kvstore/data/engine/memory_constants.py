@@ -7,13 +7,21 @@ different ones would diverge.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Final, NamedTuple
 
-# What a key takes beside the bytes of key and value: two bytes objects, an int, and its share of two
-# dicts, which are between half and three quarters full.
-RECORD_OVERHEAD_BYTES: Final = 240
-TEXT_OVERHEAD_BYTES: Final = 40  # of a str over bytes of the same length
-EXPIRY_OVERHEAD_BYTES: Final = 165  # an int, its share of a third dict, and a tuple in the heap
+
+class KeyOverheads(NamedTuple):
+    """What a key takes beside the bytes of its name and value."""
+
+    key_bytes: int
+    text_bytes: int  # more for a value that is a ``str``
+    expiry_bytes: int  # more for an expiry, and again for a hash with field expiries
+
+
+# Two bytes objects, the record's header, and its share of a dict: see ``kvstore/data/table/``.
+KEY_OVERHEADS: Final = KeyOverheads(key_bytes=140, text_bytes=0, expiry_bytes=30)
+# Below COMPACT_KEYS_LEVEL a member may have three dicts and a heap, and the data must fit there too.
+LEGACY_KEY_OVERHEADS: Final = KeyOverheads(key_bytes=240, text_bytes=40, expiry_bytes=165)
 BLOCK_OVERHEAD_BYTES: Final = 220  # beside its bytes
 
 # While a command works on elements, each is an object in lists and dicts, and while it builds a

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import itertools
 import struct
-from collections.abc import Collection, Iterable
+from collections.abc import Callable
 from hashlib import blake2b
-from operator import add, and_
 from typing import Any
 from zlib import crc32
+
+RecordHash = Callable[[bytes, bytes | str, int, int], int]  # of key, value, version and expiry
 
 
 def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
@@ -21,15 +21,6 @@ def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
         weight = version_hash_multiplier(key)
         return crc32(value.encode("latin-1"), weight) + version * weight + expires_at
     return crc32(value, crc32(key, version + len(key) & 0xFFFFFFFF)) + version + expires_at
-
-
-def sum_string_record_hashes(
-    names: Collection[bytes], values: Iterable[Any], versions: Collection[int]
-) -> int:
-    """The sum of ``record_hash`` of strings that never expire."""
-    starts = map(and_, map(add, versions, map(len, names)), itertools.repeat(0xFFFFFFFF))
-    hashes = map(crc32, names, starts)
-    return sum(map(crc32, values, hashes)) + sum(versions)
 
 
 def version_hash_multiplier(key: bytes) -> int:

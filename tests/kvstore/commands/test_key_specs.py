@@ -20,7 +20,7 @@ from benchmarks.blocks import new_store
 from kvstore.access.users import User, default_user
 from kvstore.commands import registry
 from kvstore.commands.dispatch import validate
-from kvstore.data.engine.value_types import Value
+from kvstore.data.table.key_table import SHARDS
 from kvstore.errors import KVError
 from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
@@ -47,7 +47,7 @@ _ABOUT_ALL: Final = {"KEYS", "SCAN", "RANDOMKEY", "DBSIZE", "FLUSHALL", "FLUSHDB
 _KEEPS_NOTES: Final = {"XREADGROUP", "PFCOUNT", "PFDEBUG"}
 
 
-class RecordingDict(dict[bytes, Value]):
+class RecordingDict(dict[bytes, bytes]):
     """The keys of a database, recording which are read and which are changed."""
 
     def __init__(self) -> None:
@@ -58,11 +58,11 @@ class RecordingDict(dict[bytes, Value]):
         self.seen.add(key)
         return super().get(key, default)
 
-    def __getitem__(self, key: bytes) -> Value:
+    def __getitem__(self, key: bytes) -> bytes:
         self.seen.add(key)
         return super().__getitem__(key)
 
-    def __setitem__(self, key: bytes, value: Value) -> None:
+    def __setitem__(self, key: bytes, value: bytes) -> None:
         self.changed.add(key)
         super().__setitem__(key, value)
 
@@ -70,16 +70,13 @@ class RecordingDict(dict[bytes, Value]):
         self.changed.add(key)
         return super().pop(key, *default)
 
-    def update(self, new: Any) -> None:
-        self.changed |= {*new}
-        super().update(new)
-
 
 def _recording_store() -> tuple[KeyValueStore, list[RecordingDict]]:
     store, notes = new_store(), []
     for keys in store.databases:
-        keys._values = RecordingDict()
-        notes.append(keys._values)
+        notes.append(RecordingDict())
+        keys._table.shards = [notes[-1]]
+        keys._table.shard_at = [notes[-1]] * SHARDS
     return store, notes
 
 

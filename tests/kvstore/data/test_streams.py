@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import re
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -105,9 +106,11 @@ def test_new_entry_leaves_the_row_of_its_stream_alone() -> None:
     store = new_store()
     write(store, b"XADD", b"a", b"*", b"field", b"x" * 5000)
     value = store.keys.peek(b"a")
-    write(store, b"XADD", b"a", b"*", b"field", b"y")
+    with patch.object(store.keys, "put") as put:
+        write(store, b"XADD", b"a", b"*", b"field", b"y")
 
-    assert store.keys.peek(b"a") is value
+    assert store.keys.peek(b"a") == value
+    put.assert_not_called()
 
 
 def test_count_of_all_entries_goes_on_beyond_the_highest_that_a_client_sets() -> None:

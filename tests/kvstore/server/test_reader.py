@@ -12,7 +12,6 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.commands import registry
-from kvstore.data.engine.scan_order import SORTED_KEYS_MAX
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.server import connection
 from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
@@ -346,7 +345,7 @@ LARGE_READS = {
     "SRANDMEMBER": ("SADD k", 1, f"SRANDMEMBER k {LARGE}"),
     "ZSCAN": ("ZADD k", 2, f"ZSCAN k 0 COUNT {LARGE}"),
     "ZRANDMEMBER": ("ZADD k", 2, f"ZRANDMEMBER k {LARGE}"),
-    "SCAN": ("MSET", 2, "SCAN 0"),
+    "SCAN": ("MSET", 2, f"SCAN 0 COUNT {LARGE}"),
     "XRANGE": ("XADD", 0, "XRANGE k - +"),
     "XREAD": ("XADD", 0, "XREAD STREAMS k 0"),
     "XPENDING": ("XADD", 0, f"XPENDING k g - + {LARGE}"),
@@ -359,7 +358,6 @@ def test_brief_read_when_it_is_large_then_its_thread_does_the_work(
     sock: socket.socket, node: PromptNode, wakeups: list[str], name: str, in_transaction: bool
 ) -> None:
     fill, repeats, read = LARGE_READS[name]
-    assert LARGE > SORTED_KEYS_MAX
     if repeats:
         numbers = [b"%d" % number for number in range(LARGE) for _ in range(repeats)]
         write(node.store, *fill.encode().split(), *numbers)

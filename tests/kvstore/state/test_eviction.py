@@ -198,7 +198,7 @@ def test_cache_when_clients_write_on_then_the_data_stays_at_its_limit(
         for number in range(50):
             with client.pipeline(transaction=number % 2 == 0) as pipeline:
                 for key in range(100):
-                    pipeline.set(f"{number}:{key}", "v" * 300)
+                    pipeline.set(f"{number}:{key}", "v" * 400)
                 assert pipeline.execute() == [True] * 100
             assert client.get("hot") == "1"
             assert node.store.memory_bytes < 1_000_000 + 100 * 600

@@ -27,8 +27,7 @@ NOT_SAVED = {
     "set anew for each command": """
         ExecutionContext.now_ms ExecutionContext.next_revision ExecutionContext.log_timestamp_ms
         ExecutionContext.draws KeyValueStore._log_position KeyValueStore._script_calls""",
-    "what the next save must write": """
-        KeyValueStore._flush KeyValueStore._flushed Keyspace._flushed_revision""",
+    "what the next save must write": "KeyValueStore._flush",
     "the limit of one entry, and hints for eviction": "Blocks.memory_guard",
     "the hashes of earlier entries": "KeyValueStore._history KeyValueStore._history_first",
 }

@@ -726,22 +726,21 @@ def test_due_when_asked_names_the_earliest_until_they_are_purged(node: Node) -> 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["SET a 1 EX 9", "PERSIST a", "SET a 1", "DEL a", "FLUSHALL"])
 def test_expiries_when_replaced_for_ever_do_not_pile_up(node: Node, line: str) -> None:
-    """The heap behind ``due`` is bounded by the current expiries, not by past ones."""
+    """The index behind ``due`` has the current expiries, and no past ones."""
     for number in range(3000):
         node.write(b"SET", b"a", b"1", b"EX", b"%d" % (number + 1))
         node.do(line)
 
-    assert sum(map(len, node.store.keys._heaps)) <= 1003
+    assert [*node.store.keys._table.expiries] == ([b"a"] if "EX" in line else [])
 
 
 @pytest.mark.slow
 def test_due_when_expiries_were_tidied_up_still_names_the_rest(node: Node) -> None:
-    """The heap is rebuilt now and then: what is in it must be purged all the same (G5)."""
+    """The index joins its chunks as they empty: what is in them must be purged all the same (G5)."""
     for number in range(3000):
         node.write(b"SET", b"k%d" % number, b"1", b"PX", b"%d" % (number + 1))
     for number in range(2999):
         node.do(f"PERSIST k{number}")
-    assert sum(map(len, node.store.keys._heaps)) < 2000, "it was rebuilt"
 
     assert [key for key, _ in node.store.expired_keys(NOW + 10_000, 10)] == [b"k2999"]
 

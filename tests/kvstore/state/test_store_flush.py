@@ -184,7 +184,7 @@ def test_store_and_flush_hold_nothing_that_the_garbage_collector_tracks(
     loaded = KeyValueStore.load(4, NOW, {0: [(b"a", 1, 0, b"1"), (b"b", 2, NOW + 5000, b"2")]})
 
     for each in (store, loaded):
-        for table in (each.keys._values, each.keys._versions, each.keys._expiries):
+        for table in each.keys._table.shards:
             assert table
             assert not any(map(gc.is_tracked, gc.get_referents(table)))
     assert not any(map(gc.is_tracked, gc.get_referents(flush.keys[1].keys)))

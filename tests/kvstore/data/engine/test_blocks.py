@@ -316,7 +316,7 @@ def test_collections_are_not_tracked_by_the_garbage_collector() -> None:
     for number in range(100):
         write(store, b"HSET", b"%d" % number, b"field", b"value")
 
-    assert not any(map(gc.is_tracked, gc.get_referents(store.keys._values)))
+    assert not any(map(gc.is_tracked, gc.get_referents(*store.keys._table.shards)))
     assert len(store._blocks._rows) == 1, "the one that counts ids"
 
 

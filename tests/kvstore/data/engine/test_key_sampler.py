@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import tracemalloc
 from collections import Counter
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.data.engine.key_sampler import KeySampler
+from kvstore.data.table.key_table import UNSHARDED_KEYS_MAX, KeyTable
 from kvstore.state.store import KeyValueStore
 from kvstore.version import PROGRAM
 from tests.support.prompt_node import agree_on
@@ -26,7 +27,8 @@ def contents(sampler: KeySampler, random: Random) -> list[bytes]:
     while (key := sampler.draw(random.random)) is not None:
         found.append(key)
         sampler.remove(key)
-    sampler.add_all(found)
+    for key in found:
+        sampler.add(key)
     return sorted(found)
 
 
@@ -45,24 +47,27 @@ def test_sampler_follows_every_change(only_expiring: bool) -> None:
             assert contents(keys.sampler(only_expiring=only_expiring), random) == sorted(expected)
 
 
-def test_key_that_came_and_went_often_is_drawn_no_more_often() -> None:
-    sampler, random = KeySampler(b"%d" % number for number in range(20)), Random(1)
-    for _ in range(100):
-        sampler.remove(b"0")
-        sampler.add(b"0")
-
-    assert 150 < Counter(sampler.draw(random.random) for _ in range(4000))[b"0"] < 250
+def sampler_of(count: int, *, only_expiring: bool) -> KeySampler:
+    table = KeyTable()
+    for number in range(count):
+        table.put(b"%d" % number, 1, NOW + number, b"")
+    return KeySampler(table, only_expiring=only_expiring)
 
 
-def test_deleted_keys_when_nobody_draws_then_are_freed() -> None:
-    tracemalloc.start()
-    try:
-        sampler = KeySampler(b"%100d" % number for number in range(1000))
-        full_bytes = tracemalloc.get_traced_memory()[0]
-        for number in range(10_000):
-            sampler.add(b"%100d" % (number + 1000))
-            sampler.remove(b"%100d" % number)
+@pytest.mark.parametrize("only_expiring", [False, True])
+def test_draws_from_a_sharded_table_then_reach_its_keys_evenly(only_expiring: bool) -> None:
+    sampler, random = sampler_of(UNSHARDED_KEYS_MAX + 1, only_expiring=only_expiring), Random(1)
 
-        assert tracemalloc.get_traced_memory()[1] < 1.5 * full_bytes
-    finally:
-        tracemalloc.stop()
+    counts = Counter(sampler.draw(random.random) for _ in range(4 * sampler.count))
+
+    assert len(counts) > 0.97 * sampler.count
+    assert max(counts.values()) < 20
+
+
+@pytest.mark.parametrize("only_expiring", [False, True])
+def test_draws_when_a_batch_takes_all_keys_then_each_needs_few_tries(only_expiring: bool) -> None:
+    sampler = sampler_of(2000, only_expiring=only_expiring)
+    random = Mock(random=Mock(wraps=Random(1).random))
+
+    assert len(contents(sampler, random)) == 2000
+    assert random.random.call_count < 3 * 2000

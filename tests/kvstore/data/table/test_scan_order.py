@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import random
 from collections import Counter
+from unittest.mock import patch
+from zlib import crc32
 
 import pytest
 
-from kvstore.data.engine.scan_order import ScanOrder
+from kvstore.data.table import scan_order
+from kvstore.data.table.scan_order import ScanOrder
 from kvstore.protocol.replies import Reply
 from kvstore.state.entry_payload import split_envelope
 from kvstore.state.store import KeyValueStore
@@ -99,20 +102,19 @@ def test_scan_within_a_transaction_then_deletes_no_expired_key() -> None:
 
 
 def test_order_when_many_keys_have_come_and_gone_then_is_given_up() -> None:
-    """It keeps the names of deleted keys, and writes pay for it. A scan makes a new one."""
+    """Writes pay for it. A scan makes a new one."""
     store = KeyValueStore()
-    fill(store, names("key", 4000))
     order = store.keys.scan_order()
 
-    fill(store, names("new", 1000))
+    fill(store, names("new", 6000))
     assert store.keys.scan_order() is order
-    write(store, b"DEL", *names("key", 1000))
+    write(store, b"DEL", *names("new", 6000))
     assert store.keys.scan_order() is not order
 
 
 def test_page_when_keys_are_long_then_has_fewer() -> None:
     """All of them are compared with a pattern while the store is held."""
-    order = ScanOrder([name.ljust(60_000) for name in names("key", 200)])
+    order = ScanOrder([[name.ljust(60_000) for name in names("key", 200)]])
     page, position = order.page(0, 1000)
 
     assert 10 < len(page) < 100
@@ -122,11 +124,14 @@ def test_page_when_keys_are_long_then_has_fewer() -> None:
     assert len(page) == 200
 
 
-def test_order_when_sorted_incrementally_then_says_when_it_is_done() -> None:
-    """So that nobody holds the store for a second."""
-    order = ScanOrder(names("key", 25))
+def test_first_scan_of_a_large_table_then_sorts_only_one_shard() -> None:
+    store = KeyValueStore()
+    store.keys.load((key, 1, 0, b"") for key in names("key", 20_000))
 
-    assert [order.sort_pending(10) for _ in range(4)] == [False, False, True, True]
+    with patch.object(scan_order, "crc32", wraps=crc32) as positions:
+        assert scan(store, b"0", b"COUNT", b"1")[1]
+
+    assert 0 < positions.call_count < 200
 
 
 def test_randomkey_when_called_often_then_gives_many_keys() -> None:

@@ -1,0 +1,160 @@
+"""``ExpiryIndex``: names in the order of their expiries, in chunks.
+
+The index is exact: a new expiry replaces the old one, so there is nothing stale to clean up. An
+entry takes about 21 bytes. It shares its name with the key table.
+
+A chunk is a tuple of names and an array of their expiries. The garbage collector skips tuples of
+bytes; it would walk lists, which takes 0.1 s for a million names.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
+from operator import itemgetter
+from typing import Any, Final
+
+# Each change copies the tuple of a chunk, so they are short.
+CHUNK_MAX: Final = 64
+_CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter one joins its neighbour
+_LOADED_CHUNK: Final = 3 * CHUNK_MAX // 4
+
+Entry = tuple[int, bytes]  # expiry and name
+
+
+class ExpiryIndex:
+    """A set of entries, sorted by expiry and then by name."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        # The chunks, at least one. Within a chunk, equal expiries are in any order.
+        self._names: list[tuple[bytes, ...]] = [()]
+        self._expiries: list[array[int]] = [array("q")]
+        # The lowest entry that belongs in each chunk but the first.
+        self._bound_names: list[bytes] = []
+        self._bound_expiries = array("q")
+
+    def _chunk_of(self, expiry: int, name: bytes) -> int:
+        bounds = self._bound_expiries
+        at = bisect_right(bounds, expiry)
+        if at and bounds[at - 1] == expiry:
+            return bisect_right(self._bound_names, name, bisect_left(bounds, expiry, 0, at), at)
+        return at
+
+    # ---- Changes ----
+
+    def add(self, expiry: int, name: bytes) -> None:
+        """Add an entry that is not there."""
+        chunk = self._chunk_of(expiry, name)
+        names, expiries = [*self._names[chunk]], self._expiries[chunk]
+        at = bisect_right(expiries, expiry)
+        expiries.insert(at, expiry)
+        names.insert(at, name)
+        self._names[chunk] = tuple(names)
+        self.count += 1
+        if len(names) > CHUNK_MAX:
+            self._split(chunk)
+
+    def remove(self, expiry: int, name: bytes) -> bytes:
+        """Remove an entry that is there. Returns the object that it had as its name."""
+        chunk = self._chunk_of(expiry, name)
+        names, expiries = [*self._names[chunk]], self._expiries[chunk]
+        at = names.index(name, bisect_left(expiries, expiry))
+        assert expiries[at] == expiry
+        del expiries[at]
+        name = names.pop(at)
+        self._names[chunk] = tuple(names)
+        self.count -= 1
+        if len(names) < _CHUNK_MIN and self._bound_names:
+            self._merge(max(chunk - 1, 0))
+        return name
+
+    def _split(self, chunk: int) -> None:
+        expiries, names = zip(*self._entries(chunk, 0, None), strict=True)
+        half = len(names) // 2
+        self._names[chunk : chunk + 1] = names[:half], names[half:]
+        self._expiries[chunk : chunk + 1] = array("q", expiries[:half]), array("q", expiries[half:])
+        self._bound_names.insert(chunk, names[half])
+        self._bound_expiries.insert(chunk, expiries[half])
+
+    def _merge(self, chunk: int) -> None:
+        """Join a chunk and the next one."""
+        self._names[chunk] += self._names.pop(chunk + 1)
+        self._expiries[chunk] += self._expiries.pop(chunk + 1)
+        del self._bound_names[chunk], self._bound_expiries[chunk]
+        if len(self._names[chunk]) > CHUNK_MAX:
+            self._split(chunk)
+
+    def load(self, expiries: array[int], names: Sequence[bytes]) -> None:
+        """Fill an empty index with these entries, in any order."""
+        if len(names) <= CHUNK_MAX:
+            for entry in zip(expiries, names, strict=True):
+                self.add(*entry)
+            return
+        in_order = itemgetter(*sorted(range(len(names)), key=_sort_keys(expiries).__getitem__))
+        expiries, names = array("q", in_order(expiries)), [*in_order(names)]
+        starts = range(0, len(names), _LOADED_CHUNK)
+        # Only where a chunk begins does the order of equal expiries matter.
+        sorted_to = 0
+        for start in starts[1:]:
+            if start >= sorted_to:
+                first = bisect_left(expiries, expiries[start], sorted_to, start)
+                sorted_to = bisect_right(expiries, expiries[start], start)
+                names[first:sorted_to] = sorted(names[first:sorted_to])
+        self._names = [tuple(names[at : at + _LOADED_CHUNK]) for at in starts]
+        self._expiries = [expiries[at : at + _LOADED_CHUNK] for at in starts]
+        self._bound_names = names[_LOADED_CHUNK::_LOADED_CHUNK]
+        self._bound_expiries = expiries[_LOADED_CHUNK::_LOADED_CHUNK]
+        self.count = len(names)
+
+    # ---- Queries ----
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain.from_iterable(self._names)
+
+    def between(self, low: int, high: int, *, reverse: bool = False) -> Iterator[Entry]:
+        """Yield the entries with an expiry in [low, high], in order. Change none meanwhile."""
+        bounds = self._bound_expiries
+        chunks = range(bisect_left(bounds, low), bisect_right(bounds, high) + 1)
+        for chunk in reversed(chunks) if reverse else chunks:
+            expiries = self._expiries[chunk]
+            entries = self._entries(chunk, bisect_left(expiries, low), bisect_right(expiries, high))
+            yield from reversed(entries) if reverse else entries
+
+    def _entries(self, chunk: int, start: int, stop: int | None) -> list[Entry]:
+        expiries, names = self._expiries[chunk], self._names[chunk]
+        return sorted(zip(expiries[start:stop], names[start:stop], strict=True))
+
+    def draw(self, uniform: Callable[[], float]) -> bytes:
+        """A random name; there must be one. ``uniform`` gives random numbers in [0, 1)."""
+        # Each chunk gets the same number of slots, so that each name is as likely as any other.
+        slots = min(self.count, CHUNK_MAX)
+        while True:
+            chunk, at = divmod(int(uniform() * slots * len(self._names)), slots)
+            if at < len(self._names[chunk]):
+                return self._names[chunk][at]
+
+    def sample_expiries(self, count: int) -> list[int]:
+        """About ``count`` evenly spread expiries. Any thread may call it, without a lock."""
+        step = self.count // count + 1
+        chunk_step = step // _LOADED_CHUNK + 1
+        found: list[int] = []
+        at = step // 2
+        for expiries in self._expiries[chunk_step // 2 :: chunk_step]:
+            if chunk_step > 1:
+                at = len(expiries) // 2
+            found += expiries[at::step]
+            at = (at - len(expiries)) % step
+        return found
+
+    def parts(self) -> list[list[Any]]:
+        """The lists that hold the index's memory, for ``LazyFree``."""
+        return [self._bound_names, self._names, self._expiries]
+
+
+def _sort_keys(expiries: array[int]) -> Sequence[float]:
+    """The expiries as floats, which sort twice as fast as large ints, if that is exact."""
+    floats = array("d", expiries)
+    return floats if min(floats) > -(2.0**53) and max(floats) < 2.0**53 else expiries

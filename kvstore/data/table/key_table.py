@@ -1,0 +1,285 @@
+"""``KeyTable``: the records of one database's keys, and the indexes on them.
+
+A dict grows by copying all its entries in one step. So a large table has SHARDS dicts, and a key's
+shard is the top bits of its CRC-32. Unlike ``hash``, that is the same on all nodes, so it is SCAN's
+order too. A small table is one dict, which keeps its keys in the order of their creation.
+
+The table knows nothing of commands, time or blocks: ``kvstore/data/engine/keyspace.py`` does. The
+caller holds the store lock.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, Final
+from zlib import crc32
+
+from kvstore.data.table.expiry_index import ExpiryIndex
+from kvstore.data.table.record_hashes import RecordHash
+from kvstore.data.table.records import (
+    EMBEDDED_BYTES_MAX,
+    EXPIRES,
+    EXPIRING_HEADER_BYTES,
+    HEADER_BYTES,
+    SHARED,
+    STRING,
+    TEXT,
+    live_string_bounds,
+    pack_expiring_header,
+    pack_header,
+    unpack_expiring_header,
+    unpack_header,
+)
+from kvstore.data.table.scan_order import POSITION_BITS, ScanOrder
+
+_SHARD_BITS: Final = 9
+SHARDS: Final = 1 << _SHARD_BITS
+SHARD_SHIFT: Final = POSITION_BITS - _SHARD_BITS
+UNSHARDED_KEYS_MAX: Final = 8192  # to distribute them takes 2 ms
+
+Row = tuple[bytes, int, int, bytes | str]  # key, version, expiry (0: none), value
+
+
+class _NoLiveStringError(Exception):
+    """A key of a bulk lookup has expired, or has another type."""
+
+
+class KeyTable:
+    """A mapping of keys to their rows, in which no change takes time in proportion to its size."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.text_count = 0  # of the keys whose value is a ``str``
+        # The records by key: one dict, or SHARDS of them.
+        self.shards: list[dict[bytes, bytes]] = [{}]
+        # The dict for each value of ``crc32(key) >> SHARD_SHIFT``, so that lookups need no case.
+        self.shard_at = self.shards * SHARDS
+        # The values of SHARED records, by the same number.
+        self._shared: defaultdict[int, dict[bytes, bytes]] = defaultdict(dict)
+        self.expiries = ExpiryIndex()
+        self._scan_order: ScanOrder | None = None  # while somebody scans
+        # ---- Maintained by the keyspace, which knows what is in a value ----
+        self.field_expiries = ExpiryIndex()  # the next ones of each hash
+        self.expiring_hashes_count = 0
+        self.keys_with_blocks: dict[bytes, None] = {}  # no set: the garbage collector skips this
+
+    def __len__(self) -> int:
+        return self.count
+
+    def __iter__(self) -> Iterator[bytes]:
+        return chain.from_iterable(self.shards)
+
+    def __contains__(self, key: object) -> bool:
+        return isinstance(key, bytes) and key in self.shard_at[crc32(key) >> SHARD_SHIFT]
+
+    @property
+    def is_sharded(self) -> bool:
+        return len(self.shards) > 1
+
+    # ---- Reads ----
+
+    def row(self, key: bytes) -> Row | None:
+        """A key's row; None if there is no such key."""
+        record = self.shard_at[crc32(key) >> SHARD_SHIFT].get(key)
+        return None if record is None else self.decode(key, record)
+
+    def rows(self) -> Iterator[Row]:
+        return (self.decode(*item) for shard in self.shards for item in shard.items())
+
+    def decode(self, key: bytes, record: bytes) -> Row:
+        """The row of a key that has this record."""
+        if record[0] & EXPIRES:
+            kind, expiry, version = unpack_expiring_header(record)
+            value = record[EXPIRING_HEADER_BYTES:]
+        else:
+            kind, version = unpack_header(record)
+            expiry, value = 0, record[HEADER_BYTES:]
+        if kind < TEXT:
+            return key, version, expiry, value
+        if kind < SHARED:
+            return key, version, expiry, value.decode("latin-1")
+        return key, version, expiry, self._shared[crc32(key) >> SHARD_SHIFT][key]
+
+    def expiry(self, key: bytes) -> int:
+        """A key's expiry; 0 if it has none, or is missing."""
+        record = self.shard_at[crc32(key) >> SHARD_SHIFT].get(key)
+        return unpack_expiring_header(record)[1] if record and record[0] & EXPIRES else 0
+
+    def live_strings(
+        self, names: Sequence[bytes], now_ms: int, unix_ms: int
+    ) -> tuple[list[bytes | None], int] | None:
+        """The value of each key, and how many are missing. None if one has expired or is a ``str``."""
+        low, high = live_string_bounds(now_ms, unix_ms) if self.expiries.count else (b"", b"")
+        shard_at, missing = self.shard_at, list[bytes]()
+        miss: Callable[[bytes], Any] = missing.append
+        # Every pipelined GET passes here, so the common cases make no call in Python.
+        try:
+            found = [
+                miss(name)
+                if (record := shard_at[crc32(name) >> SHARD_SHIFT].get(name)) is None
+                else record[HEADER_BYTES:]
+                if not record[0]
+                else record[EXPIRING_HEADER_BYTES:]
+                if low <= record < high
+                else self._live_shared_string(name, record, now_ms, unix_ms)
+                for name in names
+            ]
+        except _NoLiveStringError:
+            return None
+        return found, len(missing)
+
+    def _live_shared_string(self, key: bytes, record: bytes, now_ms: int, unix_ms: int) -> bytes:
+        _, _, expiry, value = self.decode(key, record)
+        if isinstance(value, str) or (expiry and -unix_ms <= expiry <= now_ms):
+            raise _NoLiveStringError
+        return value
+
+    def scan_order(self) -> ScanOrder:
+        if self._scan_order is None:
+            self._scan_order = ScanOrder(self.shards)
+        return self._scan_order
+
+    def random_key(self, below: Callable[[int], int]) -> bytes | None:
+        """A random key of a random shard; None if that is empty. ``below(n)`` draws from [0, n)."""
+        shard = self.shard_at[below(SHARDS)]
+        return next(islice(shard, below(len(shard)), None)) if shard else None
+
+    def copy(self, without: Iterable[bytes]) -> KeyTable:
+        """A copy for lookups by key, less some keys. It has no indexes, so it can't be changed."""
+        copy = KeyTable()
+        copy.count, copy.shards = self.count, [shard.copy() for shard in self.shards]
+        copy.shard_at = copy.shards * (SHARDS // len(self.shards))
+        copy._shared.update((number, values.copy()) for number, values in self._shared.items())
+        for key in without:
+            del copy.shard_at[crc32(key) >> SHARD_SHIFT][key]
+            copy.count -= 1
+        return copy
+
+    def parts(self) -> list[list[Any]]:
+        """Lists of the containers that hold the table's memory, for ``LazyFree``."""
+        indexes = *self.expiries.parts(), *self.field_expiries.parts()
+        return [[*self._shared.values()], *indexes, self.shards]
+
+    # ---- Changes ----
+
+    def put(self, key: bytes, version: int, expiry: int, value: bytes | str) -> Row | None:
+        """Set a key. Returns its former row."""
+        number = crc32(key) >> SHARD_SHIFT
+        shard = self.shard_at[number]
+        old, old_expiry = None, 0
+        if (record := shard.get(key)) is not None:
+            old = self.decode(key, record)
+            old_expiry = old[2]
+            if record[0] >= TEXT:
+                self._forget_value(key, record)
+        if old_expiry != expiry:
+            if old_expiry:
+                key = self.expiries.remove(old_expiry, key)
+            elif old is not None and self.is_sharded:
+                del shard[key]  # or the dict and the index would each have a copy of the name
+            if expiry:
+                self.expiries.add(expiry, key)
+        if isinstance(value, str):
+            kind, value = TEXT, value.encode("latin-1")
+            self.text_count += 1
+        elif len(value) > EMBEDDED_BYTES_MAX:
+            self._shared[number][key] = value
+            kind, value = SHARED, b""
+        else:
+            kind = STRING
+        if expiry:
+            shard[key] = pack_expiring_header(kind | EXPIRES, expiry, version) + value
+        else:
+            shard[key] = pack_header(kind, version) + value
+        if old is None:
+            self.count_new_key(key)
+        return old
+
+    def count_new_key(self, key: bytes) -> None:
+        """Account for a key that has just been added to its shard."""
+        self.count += 1
+        if self._scan_order is not None and not self._scan_order.touch(key, is_new=True):
+            self._scan_order = None
+        if self.count > UNSHARDED_KEYS_MAX and len(self.shards) == 1:
+            self._split()
+
+    def set_version(self, key: bytes, version: int) -> int:
+        """Change only the version of a key that is there. Returns the former one."""
+        shard = self.shard_at[crc32(key) >> SHARD_SHIFT]
+        record = shard[key]
+        if record[0] & EXPIRES:
+            kind, expiry, old = unpack_expiring_header(record)
+            header = pack_expiring_header(kind, expiry, version)
+        else:
+            kind, old = unpack_header(record)
+            header = pack_header(kind, version)
+        shard[key] = header + record[len(header) :]
+        return int(old)
+
+    def pop(self, key: bytes) -> Row:
+        """Remove a key that is there. Returns its row."""
+        record = self.shard_at[crc32(key) >> SHARD_SHIFT].pop(key)
+        row = self.decode(key, record)
+        self._forget_value(key, record)
+        if row[2]:
+            self.expiries.remove(row[2], key)
+        self.count -= 1
+        if self._scan_order is not None and not self._scan_order.touch(key, is_new=False):
+            self._scan_order = None
+        return row
+
+    def _forget_value(self, key: bytes, record: bytes) -> None:
+        if record[0] & TEXT:
+            self.text_count -= 1
+        elif record[0] & SHARED:
+            del self._shared[crc32(key) >> SHARD_SHIFT][key]
+
+    def _split(self) -> None:
+        """Distribute the keys of the only dict. ``shard_at`` stays the same list."""
+        shards: list[dict[bytes, bytes]] = [{} for _ in range(SHARDS)]
+        for key, record in self.shards[0].items():
+            shards[crc32(key) >> SHARD_SHIFT][key] = record
+        self.shard_at[:] = self.shards = shards
+        self._scan_order = None
+
+    def load(
+        self, rows: Iterable[Row], hash_of: RecordHash, on_text: Callable[[bytes, str], None]
+    ) -> tuple[int, int]:
+        """Fill an empty table. Returns the sum of the rows' hashes, and the length of all keys and
+        values.
+
+        ``on_text`` gets the keys whose value is a ``str``. Raises TypeError, ValueError or
+        struct.error for rows that ``row`` can't have returned.
+        """
+        total = size_bytes = count = 0
+        names, expiries, shard_at = list[bytes](), array("q"), self.shard_at
+        # Like ``put``, without the calls and checks that would double the time of a start.
+        for count, (key, version, expiry, value) in enumerate(rows, 1):
+            total += hash_of(key, value, version, expiry)
+            size_bytes += len(key) + len(value)
+            if isinstance(value, str):
+                on_text(key, value)
+                self.text_count += 1
+                kind, data = TEXT, value.encode("latin-1")
+            elif len(value) > EMBEDDED_BYTES_MAX:
+                self._shared[crc32(key) >> SHARD_SHIFT][key] = value
+                kind, data = SHARED, b""
+            else:
+                kind, data = STRING, value
+            if expiry:
+                header = pack_expiring_header(kind | EXPIRES, expiry, version)
+                names.append(key)
+                expiries.append(expiry)
+            else:
+                header = pack_header(kind, version)
+            shard_at[crc32(key) >> SHARD_SHIFT][key] = header + data
+            if count == UNSHARDED_KEYS_MAX + 1:
+                self._split()
+        self.count = sum(map(len, self.shards))
+        if self.count != count:
+            raise ValueError("a key has two rows")
+        self.expiries.load(expiries, names)
+        return total, size_bytes

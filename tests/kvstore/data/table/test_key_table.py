@@ -1,0 +1,186 @@
+"""The key table and its expiry index behave like a plain dict, and no step handles all keys."""
+
+from __future__ import annotations
+
+import gc
+from contextlib import nullcontext
+from random import Random
+
+import pytest
+
+from kvstore.data.table import key_table, lazy_free
+from kvstore.data.table.expiry_index import CHUNK_MAX
+from kvstore.data.table.key_table import SHARDS, KeyTable, Row
+from kvstore.data.table.record_hashes import record_hash
+from kvstore.data.table.records import EMBEDDED_BYTES_MAX
+from kvstore.state.store import KeyValueStore
+from kvstore.version import COMPACT_KEYS_LEVEL
+from tests.support.prompt_node import agree_on
+from tests.support.states import NOW, write, write_lines
+
+VALUES = (b"", b"v", "h\xff\x00", b"x" * EMBEDDED_BYTES_MAX, b"y" * (EMBEDDED_BYTES_MAX + 1))
+
+
+@pytest.fixture(autouse=True)
+def _shard_early(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_table, "UNSHARDED_KEYS_MAX", 300)
+
+
+def random_row(rng: Random, version: int) -> Row:
+    """Many share an expiry. A negative one is in Unix time."""
+    expiry = rng.choice((0, NOW, NOW + rng.randint(-99, 99), -NOW + rng.randint(-9, 9), 2**63 - 1))
+    return b"%d" % rng.randrange(1000), version, expiry, rng.choice(VALUES)
+
+
+def assert_equal(table: KeyTable, model: dict[bytes, Row]) -> None:
+    assert len(table) == len(model)
+    assert {row[0]: row for row in table.rows()} == model
+    assert table.text_count == sum(isinstance(row[3], str) for row in model.values())
+    assert sorted(table.scan_order().page(0, 10**6)[0]) == sorted(model)
+    entries = sorted((expiry, key) for key, _, expiry, _ in model.values() if expiry)
+    assert table.expiries.count == len(entries)
+    for low, high in ((-(2**63), 2**63 - 1), (1, NOW), (NOW, NOW + 5), (-NOW, -1)):
+        expected = [entry for entry in entries if low <= entry[0] <= high]
+        assert [*table.expiries.between(low, high)] == expected
+        assert [*table.expiries.between(low, high, reverse=True)] == expected[::-1]
+    assert max(map(len, table.expiries._names)) <= CHUNK_MAX
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_table_when_it_grows_shrinks_and_is_reloaded_then_equals_a_dict(seed: int) -> None:
+    rng, table, model = Random(seed), KeyTable(), dict[bytes, Row]()
+    for step in range(1, 9001):
+        key, _, _, value = row = random_row(rng, step)
+        if key in model and rng.random() < (0.95 if 3000 < step < 7000 else 0.1):
+            assert table.pop(key) == model.pop(key)
+        elif key in model and rng.random() < 0.2:
+            assert table.set_version(key, step) == model[key][1]
+            model[key] = key, step, *model[key][2:]
+        elif key in model or not 3000 < step < 7000:
+            assert table.put(*row) == model.get(key)
+            model[key] = row
+        assert table.row(key) == model.get(key)
+        _, _, expiry, value = model.get(key, (key, 0, 0, None))
+        is_slow = isinstance(value, str) or (expiry and -NOW - 3 <= expiry <= NOW)
+        assert table.live_strings([key], NOW, NOW + 3) == (
+            None if is_slow else ([value], value is None)
+        )
+        if step % 250 == 0:
+            assert_equal(table, model)
+        if step % 2000 == 0:
+            table = KeyTable()
+            table.load(model.values(), record_hash, lambda *_: None)
+
+
+def large_store(count: int, expiry: int = NOW + 5) -> KeyValueStore:
+    store = KeyValueStore()
+    store.keys.load((b"%d" % number, 1, expiry, b"v") for number in range(count))
+    return store
+
+
+def test_full_garbage_collection_then_visits_few_objects_for_each_key() -> None:
+    table = large_store(10_000).keys._table
+    gc.collect(0)
+
+    chunks = [chunk for part in table.expiries.parts()[1:] for chunk in part]
+    assert not any(map(gc.is_tracked, gc.get_referents(*table.shards)))
+    assert len(gc.get_referents(*filter(gc.is_tracked, chunks))) < 10_000 / 20
+
+
+def test_expired_keys_when_many_are_due_then_include_the_latest() -> None:
+    """Its ``expired`` event must not wait for all others."""
+    store = large_store(1000)
+    write_lines(store, "SET late v PX 50", "SET alive v PX 51")
+
+    found = store.expired_keys(NOW + 50, 10)
+
+    assert len(found) == 10
+    assert (found[0], found[-1]) == ((b"0", NOW + 5), (b"late", NOW + 50))
+
+
+@pytest.mark.parametrize("command", [b"FLUSHALL", b"FLUSHDB"])
+def test_flush_then_cron_frees_the_keys_in_bounded_steps(
+    command: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lazy_free, "STEP_ITEMS", 500)
+    store = large_store(5000, expiry=0)
+    store.local.lazy_free.step()
+    shards = store.keys._table.shards
+
+    write(store, command)
+
+    left = [sum(map(len, shards))]
+    for _ in range(12):
+        store.local.lazy_free.step()
+        left.append(sum(map(len, shards)))
+        assert left[-2] - left[-1] < 550
+    assert (len(store), left[0], left[-1]) == (0, 5000, 0)
+
+
+def test_flush_when_a_save_is_in_flight_then_its_keys_are_not_freed() -> None:
+    store = large_store(1000)
+    store.local.lazy_free.step()
+    write_lines(store, "SET 1 new")
+    flush = store.begin_flush()
+
+    write(store, b"FLUSHALL")
+    store.local.lazy_free.step()
+
+    assert [row[-1] for batch in flush.slices(nullcontext()) for row in batch.rows] == [b"new"]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_saves_when_large_databases_are_swapped_meanwhile_then_have_the_state_of_their_start(
+    seed: int,
+) -> None:
+    rng, store, disk = Random(seed), KeyValueStore(), dict[tuple[int, bytes], object]()
+    lines = ["SET {} {}", "DEL {}", "IN 1 SET {} {}", "IN 1 DEL {}", "MOVE {} 1"] * 40
+    lines += ["SWAPDB 0 1", "SWAPDB 1 2"]
+    for _ in range(10):
+        write(store, b"MSET", *(b"%d" % rng.randrange(600) for _ in range(1200)))
+        write_lines(store, rng.choice(("SWAPDB 0 1", "SWAPDB 0 2", "IN 1 FLUSHDB", "DEL 1")))
+        expected = {
+            (keys.dirty.table_number, key): keys.row(key)
+            for keys in store.databases
+            for key in keys
+        }
+        saved = dict(disk)
+        for batch in store.begin_flush().slices(nullcontext(), 20):
+            if batch.clear:
+                saved = {at: row for at, row in saved.items() if at[0] != batch.database}
+            saved.update(((batch.database, row[0]), row) for row in batch.rows)
+            for key in batch.deleted:
+                saved.pop((batch.database, key), None)
+            if rng.random() < 0.3:
+                write_lines(store, rng.choice(lines).format(rng.randrange(600), rng.random()))
+        assert saved == expected
+        store.end_flush(saved=(is_saved := rng.random() < 0.7))
+        disk = saved if is_saved else disk
+
+
+def test_swap_of_a_large_database_then_its_keys_are_dirty_but_listed_by_the_shard() -> None:
+    store = large_store(5000)
+
+    write_lines(store, "SWAPDB 0 1")
+
+    assert store.dirty_count == 5000
+    assert not store.databases[1].dirty._keys
+    flush = store.begin_flush()
+    for _ in flush.slices(nullcontext()):
+        assert sum(len(each.keys) for each in flush.keys) < 3 * 5000 / SHARDS
+
+
+def test_memory_when_the_level_rises_then_is_counted_as_after_a_load() -> None:
+    """Members of 0.7.0 count the former overheads, and all must refuse the same writes."""
+    store = KeyValueStore()
+    agree_on(store, COMPACT_KEYS_LEVEL - 1)
+    write_lines(store, "SET a 1", "SET b 2 EX 9", "HSET h f v", "HEXPIRE h 9 FIELDS 1 f")
+    rows = [*store.keys._table.rows()]
+    data_bytes = sum(len(key) + len(value) for key, _, _, value in rows)
+    assert store.keys.memory_bytes == data_bytes + 3 * 240 + 40 + 2 * 165
+
+    agree_on(store, COMPACT_KEYS_LEVEL)
+
+    loaded = KeyValueStore.load(9, NOW, {0: rows}, cluster_level=store.cluster_level)
+    assert store.keys.memory_bytes == loaded.keys.memory_bytes < data_bytes + 3 * 240
+    assert store.keys.memory_bytes == sum(map(store.keys.memory_usage, store.keys))
