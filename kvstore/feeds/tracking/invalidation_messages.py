@@ -58,7 +58,14 @@ def encode_invalidations(
         header = [b"message", CHANNEL]
     else:
         return b""
+    protocol = listener.protocol
+    # Most messages have one key, and a format encodes these several times as fast.
+    one_key = encode_push([*header, []], protocol).removesuffix(b"*0\r\n") + b"*1\r\n$%d\r\n%b\r\n"
     return b"".join(
-        encode_push([*header, None if keys is None else [*keys]], listener.protocol)
-        for keys in invalidations
+        [
+            one_key % (len(keys[0]), keys[0])
+            if keys and len(keys) == 1
+            else encode_push([*header, None if keys is None else [*keys]], protocol)
+            for keys in invalidations
+        ]
     )

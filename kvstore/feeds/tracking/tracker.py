@@ -15,7 +15,6 @@ So it does not matter whether a read runs in the store, the log or a script.
 from __future__ import annotations
 
 import threading
-from collections import Counter
 from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Final, Protocol
@@ -29,6 +28,7 @@ from kvstore.feeds.tracking.invalidation_messages import (
 from kvstore.feeds.tracking.redirects import Redirects, RedirectTarget
 from kvstore.feeds.tracking.tracking_table import (
     NO_CLIENT,
+    CacheSet,
     ClientCache,
     TrackingMode,
     TrackingTable,
@@ -76,9 +76,9 @@ class Tracker(ApplyObserver):
         self.lock = threading.Lock()
         self.table = TrackingTable()
         self._clients: dict[ClientCache, TrackingClient] = {}
-        self._targets: Counter[int] = Counter()  # by target id: how many clients redirect to it
+        self._targets: dict[int, CacheSet] = {}  # by target id: the clients that redirect to it
         # Clients to notify of the entries being applied.
-        self._changed: dict[ClientCache, None] = {}
+        self._changed: CacheSet = {}
         self._is_all_invalidated = False  # nothing can have been read since ``invalidate_all``
         # Redirections to and from other nodes.
         self.redirects = Redirects(node, find, self._on_target_lost, lock=self.lock)
@@ -120,9 +120,12 @@ class Tracker(ApplyObserver):
                 self.table.untrack(cache, keys[start : start + KEYS_PER_LOCK_MAX])
 
     def _set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
-        self._targets[cache.mode.redirect] -= 1
-        self._targets[mode.redirect] += 1
-        self._targets = +self._targets  # drop zero counts
+        if mode.redirect:  # first: ``is_target`` takes no lock, and the target may stay the same
+            self._targets.setdefault(mode.redirect, {})[cache] = None
+        if (old := cache.mode.redirect) and old != mode.redirect:
+            del self._targets[old][cache]
+            if not self._targets[old]:
+                del self._targets[old]
         self.table.set_mode(cache, mode)
         cache.has_lost_target = False
 
@@ -188,7 +191,7 @@ class Tracker(ApplyObserver):
         """Send any waiting invalidations to a target that can now receive pushes."""
         if self.is_target(target):
             with self.lock:
-                self._send_invalidations(c for c in self._clients if c.mode.redirect == target.id)
+                self._send_invalidations(self._targets.get(target.id, ()))
                 self.redirects.send_missed_flush(target)
 
     def on_target_closed(self, target: RedirectTarget) -> None:
@@ -200,7 +203,7 @@ class Tracker(ApplyObserver):
         """Invalidate the caches of all clients that redirect to a lost target."""
         if target_id in self._targets:
             with self.lock:
-                caches = [c for c in self._clients if c.mode.redirect == target_id]
+                caches = [*self._targets.get(target_id, ())]
             for cache in caches:
                 self._untrack_all(cache)  # notify once, not again at the next change
             with self.lock:
@@ -223,7 +226,7 @@ class Tracker(ApplyObserver):
 
     def on_sets(self, index: int, sets: FastPathSets, revision: int) -> None:
         with self.lock:
-            self._changed.update(dict.fromkeys(self.table.invalidate_keys(sets.keys, index)))
+            self._changed.update(self.table.invalidate_keys(sets.keys, index))
 
     def on_command(
         self, index: int, database: int, argv: Argv, reply: Reply, touched: ModifiedKeys
@@ -235,7 +238,7 @@ class Tracker(ApplyObserver):
                 return
             entry = NO_CLIENT if argv[0] in _SYSTEM_DELETIONS else index
             changed = self.table.invalidate_keys((key for _, key in touched.keys), entry)
-            self._changed.update(dict.fromkeys(changed))
+            self._changed.update(changed)
 
     def on_state_replaced(self) -> None:
         with self.lock:

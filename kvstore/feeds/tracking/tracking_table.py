@@ -9,7 +9,8 @@ No I/O. ``kvstore/feeds/tracking/tracker.py`` sends the invalidations.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -49,13 +50,6 @@ class ClientCache:
     def has_invalidations(self) -> bool:
         return self.needs_flush or bool(self.invalidated)
 
-    def invalidate(self, key: bytes, index: int) -> None:
-        """Queue an invalidation for a key that entry ``index`` changed."""
-        first, last = self.invalidated.get(key, (index, index))
-        self.invalidated[key] = min(first, index), max(last, index)
-        if len(self.invalidated) > PENDING_MAX:
-            self.invalidate_all()
-
     def invalidate_all(self) -> None:
         self.needs_flush = True
         self.invalidated.clear()
@@ -68,6 +62,7 @@ class ClientCache:
 
 
 Caches = tuple[ClientCache, ...]
+CacheSet = dict[ClientCache, None]  # ordered
 
 
 class TrackingTable:
@@ -78,6 +73,7 @@ class TrackingTable:
         self.tracked: dict[bytes, Caches] = {}  # by key, oldest first
         self.items_count = 0  # (key, client) pairs
         self.prefixes: dict[bytes, Caches] = {}  # for broadcast mode
+        self._prefix_lengths = Counter[int]()  # a key is looked up once for each length
         self._bytes = 0  # of the keys
 
     def set_mode(self, cache: ClientCache, mode: TrackingMode) -> None:
@@ -86,11 +82,13 @@ class TrackingTable:
             caches = _without(cache, self.prefixes.pop(prefix))
             if caches:
                 self.prefixes[prefix] = caches
+        self._prefix_lengths -= Counter(map(len, cache.mode.prefixes))
+        self._prefix_lengths += Counter(map(len, mode.prefixes))
         cache.mode = mode
         for prefix in mode.prefixes:
             self.prefixes[prefix] = (*self.prefixes.get(prefix, ()), cache)
 
-    def track(self, cache: ClientCache, keys: Iterable[bytes]) -> Sequence[ClientCache]:
+    def track(self, cache: ClientCache, keys: Iterable[bytes]) -> Collection[ClientCache]:
         """Track keys that a client is about to read. Returns the caches invalidated by eviction."""
         for key in keys:
             if key not in cache.keys:
@@ -101,15 +99,15 @@ class TrackingTable:
                 cache.keys.add(key)
         return self.evict_excess()
 
-    def evict_excess(self) -> Sequence[ClientCache]:
+    def evict_excess(self) -> Collection[ClientCache]:
         """Evict the oldest keys while over the limit. Returns the caches invalidated by that."""
-        invalidated: list[ClientCache] = []
+        invalidated: CacheSet = {}
         while len(self.tracked) > self.keys_max > 0 or self._bytes > KEYS_BYTES_MAX:
             # Evict in batches: finding a dict's first key is slow after many deletions at the
             # front.
             excess = len(self.tracked) - (self.keys_max or len(self.tracked))
             for old in [*islice(self.tracked, max(excess, 1 + self.keys_max // 1000))]:
-                invalidated += self._invalidate_key(old, NO_CLIENT)
+                self._invalidate_key(old, NO_CLIENT, invalidated)
         return invalidated
 
     def untrack(self, cache: ClientCache, keys: Iterable[bytes]) -> None:
@@ -118,17 +116,15 @@ class TrackingTable:
                 cache.keys.discard(key)
                 self._set_trackers(key, _without(cache, self.tracked[key]))
 
-    def invalidate_keys(self, keys: Iterable[bytes], index: int) -> Sequence[ClientCache]:
-        """Invalidate the keys that entry ``index`` changed. Returns the affected caches, with duplicates."""
-        invalidated: list[ClientCache] = []
+    def invalidate_keys(self, keys: Iterable[bytes], index: int) -> CacheSet:
+        """Invalidate the keys that entry ``index`` changed. Returns the affected caches."""
+        invalidated: CacheSet = {}
         for key in keys:
             if key in self.tracked:
-                invalidated += self._invalidate_key(key, index)
-            for prefix, caches in self.prefixes.items():
-                if key.startswith(prefix):
-                    for cache in caches:
-                        cache.invalidate(key, index)
-                    invalidated += caches
+                self._invalidate_key(key, index, invalidated)
+            for length in self._prefix_lengths:
+                if length <= len(key) and (caches := self.prefixes.get(key[:length])):
+                    _queue_invalidation(caches, key, index, invalidated)
         return invalidated
 
     def clear(self) -> None:
@@ -148,18 +144,17 @@ class TrackingTable:
             self.untrack(cache, invalidated)
         return invalidated
 
-    def _invalidate_key(self, key: bytes, index: int) -> Caches:
-        """Invalidate a key in all caches that track it, and return them."""
-        caches = self.tracked[key]
-        # A NOLOOP client may have written the key itself and cached the value, so it stays tracked.
-        self._set_trackers(
-            key, tuple(c for c in caches if c.mode.no_loop) if index != NO_CLIENT else ()
-        )
+    def _invalidate_key(self, key: bytes, index: int, invalidated: CacheSet) -> None:
+        """Invalidate a key in all caches that track it, and add them to ``invalidated``."""
+        caches, remaining = self.tracked[key], []
+        _queue_invalidation(caches, key, index, invalidated)
         for cache in caches:
-            cache.invalidate(key, index)
-            if index == NO_CLIENT or not cache.mode.no_loop:
+            # A NOLOOP client may have written the key itself and cached the value, so it stays tracked.
+            if cache.mode.no_loop and index != NO_CLIENT:
+                remaining.append(cache)
+            else:
                 cache.keys.discard(key)
-        return caches
+        self._set_trackers(key, tuple(remaining))
 
     def _set_trackers(self, key: bytes, caches: Caches) -> None:
         """Reduce the caches that track a key to these."""
@@ -171,5 +166,18 @@ class TrackingTable:
             self._bytes -= len(key)
 
 
+def _queue_invalidation(caches: Caches, key: bytes, index: int, invalidated: CacheSet) -> None:
+    """Queue an invalidation for a key that entry ``index`` changed. Adds the caches to ``invalidated``."""
+    span = index, index
+    for cache in caches:  # a method call for each would take most of the time
+        pending = cache.invalidated
+        if (earlier := pending.setdefault(key, span)) is not span:
+            pending[key] = min(earlier[0], index), max(earlier[1], index)
+        elif len(pending) > PENDING_MAX:
+            cache.invalidate_all()
+        invalidated[cache] = None
+
+
 def _without(cache: ClientCache, caches: Caches) -> Caches:
-    return tuple(each for each in caches if each is not cache)
+    at = caches.index(cache)
+    return caches[:at] + caches[at + 1 :]

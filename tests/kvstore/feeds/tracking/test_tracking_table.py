@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from unittest.mock import Mock
 
 import pytest
 
@@ -56,6 +57,27 @@ def test_prefix_when_a_key_begins_with_it_then_each_change_is_reported(
     assert not table.prefixes
 
 
+def test_key_when_there_are_many_prefixes_then_it_takes_one_lookup_for_each_length(
+    table: TrackingTable,
+) -> None:
+    prefixes = [b"", b"user:7:", b"user:7:long", *(b"user:%d:" % n for n in range(100, 300))]
+    caches = [cache_in(table, broadcasts=True, prefixes=(prefix,)) for prefix in prefixes]
+    table.prefixes = spy = Mock(wraps=table.prefixes)
+
+    assert [*table.invalidate_keys([b"user:7:name"], 1)] == caches[:2]
+    assert len(spy.mock_calls) == len({*map(len, prefixes)})
+
+
+def test_many_keys_when_they_change_then_each_client_is_reported_once_and_keeps_their_order(
+    table: TrackingTable,
+) -> None:
+    keys = [b"%d" % number for number in range(100)]
+    every, some = cache_in(table, *keys), cache_in(table, *keys[::3])
+
+    assert [*table.invalidate_keys(keys, 1)] == [every, some]
+    assert ([*every.invalidated], [*some.invalidated]) == (keys, keys[::3])
+
+
 def test_own_writes_when_they_are_spared_then_the_next_change_by_others_is_reported(
     table: TrackingTable,
 ) -> None:
@@ -69,7 +91,7 @@ def test_own_writes_when_they_are_spared_then_the_next_change_by_others_is_repor
     cache.skip_own_writes(range(7, 8))
 
     assert {*(table.take_invalidations(cache) or ())} == {b"b", b"c"}
-    assert table.invalidate_keys([b"a", b"b"], 9) == [cache]
+    assert [*table.invalidate_keys([b"a", b"b"], 9)] == [cache]
     assert {*(table.take_invalidations(cache) or ())} == {b"a"}
 
 
@@ -80,7 +102,7 @@ def test_table_when_it_is_full_then_the_oldest_key_is_evicted(
     table.keys_max = 2
     old, new = cache_in(table, b"a", b"b"), cache_in(table)
 
-    assert table.track(new, [b"c"]) == [old]
+    assert [*table.track(new, [b"c"])] == [old]
     assert {*(table.take_invalidations(old) or ())} == {b"a"}
 
     monkeypatch.setattr(tracking_table, "KEYS_BYTES_MAX", 100)
