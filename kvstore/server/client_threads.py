@@ -71,6 +71,10 @@ class ClientThreadPool:
         idle.thread.name = f"client-{number}"
         return idle
 
+    def add_idle_thread(self) -> None:
+        """Start a thread for a later connection. Raises RuntimeError if the system has none left."""
+        self.release(ClientThread(name="client-idle"))
+
     def release(self, released: ClientThread) -> None:
         """Take back the thread of a closed connection."""
         released.thread.name = "client-idle"

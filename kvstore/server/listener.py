@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Final
 
 from kvstore.aliases import SERVER_KEYWORDS, SERVER_MEMBERS
+from kvstore.client_sockets import wait_readable
 from kvstore.commands import text_protocol
 from kvstore.errors import AccessError
 from kvstore.handlers.script_commands import ScriptCaller
@@ -26,7 +27,7 @@ from kvstore.server.client_threads import ClientThread, ClientThreadPool
 from kvstore.server.connection import Connection, lingering_close
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer, accept_client
 from kvstore.server.cron import ServerCron
-from kvstore.server.loop_acceptor import LoopAcceptor
+from kvstore.server.loop_acceptor import ACCEPTS_MAX, LoopAcceptor
 from kvstore.server.reader import ClientReader
 from kvstore.server.unix_socket import UnixSocketListener
 from kvstore.service.service import Service
@@ -113,7 +114,7 @@ class TCPServer(LimitedTCPServer):
             target=run, args=(POLL_INTERVAL_S,), name="accept-clients", daemon=True
         ).start()
         if self._unix_listener is not None:
-            self._unix_listener.between_accepts = self._acceptors[1].lend
+            self._unix_listener.between_accepts = partial(self._lend, 1)
             run = FatalErrorGuard(on_fatal)(self._unix_listener.serve_forever)
             threading.Thread(
                 target=run, args=(POLL_INTERVAL_S,), name="accept-local", daemon=True
@@ -166,7 +167,19 @@ class TCPServer(LimitedTCPServer):
 
     def service_actions(self) -> None:
         """Let the event loop accept while it can. Runs between two accepts."""
-        self._acceptors[0].lend()
+        self._lend(0)
+
+    def _lend(self, index: int) -> None:
+        """Lend one of ``sockets`` to the event loop. In a burst, first start threads for it to use."""
+        if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
+            free_count = self.slots_max - SPARE_SLOTS - len(self._slots)
+            # At most double the threads: the burst may be over after one more connection.
+            for _ in range(min(len(self._slots), free_count, ACCEPTS_MAX)):
+                if not super().has_thread_left():
+                    break
+                with suppress(RuntimeError):  # the next connection is then refused
+                    self._client_threads.add_idle_thread()
+        self._acceptors[index].lend()
 
     def _can_accept_on_loop(self) -> bool:
         has_slot = len(self._slots) + SPARE_SLOTS < self.slots_max

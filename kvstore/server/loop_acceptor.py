@@ -3,7 +3,7 @@
 ``socketserver``'s thread accepts one connection at a time, and hands the interpreter lock back and
 forth with the event loop for each. The loop accepts a whole burst, whose first requests then share
 a batch. So the accepting thread lends it the listening socket for as long as idle client threads
-and free slots are at hand. It takes the socket back for the rest: to start a thread, to evict a
+and free slots are at hand. It takes the socket back for the rest: to start threads, to evict a
 client, or to wait for file descriptors.
 """
 

@@ -433,6 +433,27 @@ def test_connections_when_threads_are_idle_then_the_event_loop_accepts_them(
     assert ("raft-loop", False) not in accepted
 
 
+def test_burst_of_connections_then_the_event_loop_accepts_most_of_them(
+    server: TCPServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    acceptors: list[str] = []
+    start_serving, has_connected = server.start_serving, threading.Event()
+
+    def record(*args: Any) -> None:
+        assert has_connected.wait(WAIT_TIMEOUT_S)
+        acceptors.append(threading.current_thread().name)
+        start_serving(*args)
+
+    monkeypatch.setattr(server, "start_serving", record)
+    with ExitStack() as stack:
+        for _ in range(50):
+            stack.enter_context(socket.create_connection(server.socket.getsockname()))
+        has_connected.set()
+        eventually(lambda: len(acceptors) == 50, "all are accepted")
+
+    assert acceptors.count("accept-clients") <= 5  # each one doubles the threads
+
+
 def test_short_connections_then_they_share_a_thread(server: TCPServer) -> None:
     def client_threads() -> set[threading.Thread]:
         return {each for each in threading.enumerate() if each.name.startswith("client-")}
