@@ -67,6 +67,7 @@ from raft.requests.pending import PendingRequest
 
 STORE_WAIT_S: Final = 0.05  # the longest that the event loop waits for the store lock
 CHECK_BATCH_MAX: Final = 500  # clients checked per hold of the store lock
+ANSWERS_MAX: Final = 200  # clients answered in one step
 RETRY_S: Final = 0.05  # the delay before retrying after a failure
 CONFIRM_DELAY_S: Final = 0.05  # the longest that a primary puts off the read barrier of rule 3
 POLL_TIMEOUT_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
@@ -209,6 +210,8 @@ class BlockedClients(ApplyObserver):
         # Clients whose keys have yet to be checked.
         self._unchecked: list[BlockedClient] = []
         self._retry_at_s = 0.0
+        # The ``on_done`` calls of clients that have left the queues. They are still in ``count``.
+        self._answers: deque[Callable[[], None]] = deque()
         # Queued clients whose read barrier is put off, and when it is due: see rule 3.
         self._unconfirmed: dict[BlockedClient, None] = {}
         self._confirm_at_s = math.inf
@@ -287,6 +290,7 @@ class BlockedClients(ApplyObserver):
         while self._inbox:
             self._inbox.popleft()()
         next_s = self._process_clients()
+        self._answer_finished()
         self._release_deferred_reads()
         return next_s
 
@@ -306,6 +310,15 @@ class BlockedClients(ApplyObserver):
             client.is_pop_early = True
         if found:
             self._serve(found, {})
+            self._answer_finished()
+
+    def _answer_finished(self) -> None:
+        """Answer some of the finished clients: one push, or one failure, may finish thousands."""
+        for _ in range(min(len(self._answers), ANSWERS_MAX)):
+            self.count -= 1
+            self._answers.popleft()()
+        if self._answers:
+            self._node.loop.schedule_iteration()
 
     def _process_clients(self) -> float | None:
         now_s = self._clock.now_s()
@@ -375,11 +388,10 @@ class BlockedClients(ApplyObserver):
         if client.has_ended:
             return
         client.has_ended = True
-        self.count -= 1
         self._unconfirmed.pop(client, None)
         self._queues[client.database].remove(client, client.wait_entries)
         self._mark_keys_ready(client)  # an element meant for this client goes to the next
-        client.on_done(result, index)
+        self._answers.append(partial(client.on_done, result, index))
 
     def _mark_keys_ready(self, client: BlockedClient) -> None:
         """Recheck the keys that the client waits, or waited, on."""

@@ -14,6 +14,7 @@ import pytest
 
 from kvstore.client import KVStoreClient
 from kvstore.data.engine.dirty_rows import DirtyTracker, Table
+from kvstore.feeds.blocking import blocked_clients
 from kvstore.feeds.blocking.blocked_clients import CONFIRM_DELAY_S, BlockedClient
 from kvstore.feeds.blocking.pop_acks import Delivery
 from kvstore.server.listener import TCPServer
@@ -589,6 +590,28 @@ def test_push_that_is_in_flight_then_the_pop_follows_it_at_once(
     server.service.scripts.gate.open()
     first.expect(reply)
     assert blocked(server) == 1
+
+
+def test_push_that_serves_many_clients_then_a_step_answers_only_some(
+    server: TCPServer, wait: Wait, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting = [wait("BLPOP q 0") for _ in range(7)]
+    clients, answered = server.service.blocked_clients, list[int]()
+    answer_finished = clients._answer_finished
+
+    def counted() -> None:
+        before = clients.count
+        answer_finished()
+        answered.append(before - clients.count)
+
+    monkeypatch.setattr(blocked_clients, "ANSWERS_MAX", 2)
+    monkeypatch.setattr(clients, "_answer_finished", counted)
+
+    client_of(server).rpush("q", *range(7))
+
+    for number, client in enumerate(waiting):
+        client.expect(f"*2 $1 q $1 {number}")
+    assert max(answered) == 2
 
 
 def test_push_that_fails_then_the_client_keeps_its_position(server: TCPServer, wait: Wait) -> None:
