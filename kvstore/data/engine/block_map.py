@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import chain, pairwise
-from operator import itemgetter
+from itertools import chain, compress, pairwise
+from operator import itemgetter, not_
 from typing import Final
 
 from kvstore.data.engine.block_constants import (
@@ -154,6 +154,17 @@ class BlockMap(BlockCollection):
             return {name: value for name in names if (value := self.pop(name)) is not None}
         encoded = escape_all(names)
         return _unescape_found(self._pop_encoded(encoded), names, encoded)
+
+    def remove_existing(self, names: Sequence[bytes]) -> None:
+        """Like ``remove_all``, for distinct names that all exist. A block that they fill is not parsed."""
+        if len(names) <= UNBATCHED_NAMES_MAX:
+            self.remove_all(names)
+            return
+        written = {}
+        for at, block_names in self._group_by_block(sorted(escape_all(names))):
+            count = self._count(at) - len(block_names)
+            written[at] = _remove_from_block(self._block(at), block_names) if count else b"", count
+        self._write_all(written)
 
     def _pop_encoded(self, names: Iterable[bytes]) -> dict[bytes, bytes]:
         found: dict[bytes, bytes] = {}
@@ -478,6 +489,15 @@ def _pop_from_block(block: bytes, names: Sequence[bytes], found: dict[bytes, byt
     return block
 
 
+def _remove_from_block(block: bytes, names: Sequence[bytes]) -> bytes:
+    """The block without these names, which it has. No value may have parts."""
+    if len(names) <= _LINEAR_SEARCH_MAX:
+        return _pop_from_block(block, names, {})
+    is_removed = map({*names}.__contains__, _names(block))
+    first, *elements = block.split(ELEMENT_MARK)
+    return encode_block(first, [*compress(elements, map(not_, is_removed))])
+
+
 def _upsert_in_block(
     block: bytes, names: Sequence[bytes], new: Mapping[bytes, bytes], found: dict[bytes, bytes]
 ) -> bytes:
@@ -521,7 +541,11 @@ def _element_name(element: bytes) -> bytes:
 
 def _sorted_names(block: bytes) -> list[bytes]:
     """The encoded names of a block, sorted. Encoding preserves their order."""
-    return sorted(block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)[1::2])
+    return sorted(_names(block))
+
+
+def _names(block: bytes) -> list[bytes]:
+    return block.replace(VALUE_MARK, ELEMENT_MARK).split(ELEMENT_MARK)[1::2]
 
 
 def _flat_items(block: bytes) -> list[bytes]:

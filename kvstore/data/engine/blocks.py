@@ -449,11 +449,10 @@ class Blocks:
     def remove(self, directory: BlockDirectory, start: int, stop: int) -> None:
         """Delete the blocks with indexes in [start, stop)."""
         keys = directory.keys[start:stop]
-        for key in keys:
-            self.dirty.touch(key)
+        self.dirty.touch_all(keys)
         blocks = [*map(directory.blocks.pop, keys)]
         size_bytes = sum(map(len, blocks)) + len(blocks) * BLOCK_OVERHEAD_BYTES
-        change = sum(map(_hash, keys, blocks))
+        change = sum(map(crc32, blocks, map(crc32, keys)))  # ``_hash``, without its call
         directory.memory_bytes -= size_bytes
         self.memory_bytes -= size_bytes
         directory.hash -= change

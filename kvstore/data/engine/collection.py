@@ -131,14 +131,12 @@ class BlockCollection:
         """Remove whole blocks with at most ``count`` elements; returns how many they had."""
         directory = self._directory
         assert directory is not None
-        stop, removed = start, 0
-        while stop < len(directory.keys) and removed + directory.counts[stop] <= count:
-            removed += directory.counts[stop]
-            stop += 1
-        self._blocks.remove(directory, start, stop)
+        ends = [*accumulate(directory.counts[start : start + count])]  # no block is empty
+        blocks_count = bisect_right(ends, count)
+        self._blocks.remove(directory, start, start + blocks_count)
         if not directory.keys:
             self.clear()
-        return removed
+        return ends[blocks_count - 1]
 
     # ---- Blocks ----
 

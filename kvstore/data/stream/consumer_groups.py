@@ -146,9 +146,11 @@ class ConsumerGroup:
             )
             names = self.rows.names_between(start, stop)
             self.rows.delete(start, stop)
-            found = self.rows.pop_all([prefix + name[len(owned) :] for name in names])
-            if self.sequence is not None:
-                self._unindex(found.values())
+            names = [name.replace(owned, prefix, 1) for name in names]
+            if self.sequence is None:
+                self.rows.remove_existing(names)
+            else:
+                self._unindex(self.rows.pop_all(names).values())
         self.rows.remove(_NUMBER_ROW + pack_int(consumer.number))
         self.rows.remove(self._consumer_row_key(consumer.name))
         return count

@@ -136,7 +136,11 @@ class SortedSet:
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        self._remove_range(start, stop)
+        if start <= 0 and stop >= len(self):
+            self._scores.clear()
+            self._order.clear()
+        else:
+            self._remove_range(start, stop)
 
     def pop_range(self, start: int, stop: int) -> list[ScoredMember]:
         """Remove and return the members with ranks in [start, stop)."""
@@ -148,7 +152,7 @@ class SortedSet:
             self._scores.remove(names[0][_SCORE_BYTES:])
             self._order.remove(names[0])
         else:
-            self._scores.remove_all([name[_SCORE_BYTES:] for name in names])
+            self._scores.remove_existing([name[_SCORE_BYTES:] for name in names])
             self._order.delete(start, stop)
         return names
 

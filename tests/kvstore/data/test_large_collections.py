@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import random
+from unittest.mock import patch
 
 import pytest
 
+from kvstore.data.engine import block_map
 from kvstore.data.engine.block_constants import BLOCK_BYTES_MAX
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap
@@ -61,6 +63,40 @@ def test_map_when_many_change_then_it_holds_what_a_dict_does(seed: int) -> None:
     BlockMap(blocks, part).pop_all(expected)
 
     assert {*blocks} <= {b""}, "only the count of ids is left"
+
+
+@pytest.mark.parametrize("count", [3, 20, 500, 1990, 2000])
+@pytest.mark.parametrize("is_shuffled", [False, True])
+def test_remove_existing_then_it_leaves_the_blocks_that_remove_all_does(
+    count: int, is_shuffled: bool
+) -> None:
+    """Nodes of earlier versions use ``remove_all``, and compare the hashes of their blocks."""
+    rng = random.Random(count)
+    names = sorted(b"%b%d" % (rng.randbytes(2), number) for number in range(2000))
+    removed = rng.sample(names, count) if is_shuffled else names[-count:]
+    results = []
+    for remove in (BlockMap.remove_all, BlockMap.remove_existing):
+        blocks = Blocks(0)
+        pairs = BlockMap(blocks)
+        pairs.fill((name, name[::-1]) for name in names)
+        remove(pairs, removed)
+        results.append((pairs.part, len(pairs), blocks.hash, [*map(blocks.get, blocks)]))
+
+    assert results[0] == results[1]
+
+
+@pytest.mark.parametrize(("start", "stop", "edited_count"), [(100, 2900, 2), (0, 3000, 0)])
+def test_sorted_set_when_a_range_goes_then_only_the_blocks_at_its_ends_are_edited(
+    start: int, stop: int, edited_count: int
+) -> None:
+    members = SortedSet(Blocks(0))
+    members.fill((b"%05d" % number, number) for number in range(3000))
+
+    with patch.object(block_map, "_remove_from_block", wraps=block_map._remove_from_block) as edit:
+        members.delete(start, stop)
+
+    assert edit.call_count == edited_count
+    assert [score for _, score in members.pairs()] == [*range(start), *range(stop, 3000)]
 
 
 def test_names_that_come_into_one_block_make_it_several() -> None:
