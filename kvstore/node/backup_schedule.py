@@ -37,6 +37,7 @@ from raft.core.errors import StateError
 from raft.core.membership import Member
 from raft.status import NodeStatus
 from raft.storage.disk import sync_directory, write_new_file
+from raft.storage.large_files import freed_in_steps
 from raft.storage.log_archive import first_contiguous_index
 
 log = logging.getLogger(__name__)
@@ -210,7 +211,9 @@ class BackupSchedule:
         others = sorted((each for each in self._list_backups() if each != path), key=_last_index)
         for old in others[: max(0, len(others) + 1 - self._settings.backup_keep)]:
             if old != self._command.in_use:  # which goes with the next backup
-                old.unlink(missing_ok=True)
+                with freed_in_steps(old):
+                    old.unlink(missing_ok=True)
+                    sync_directory(directory)
         return path
 
 

@@ -23,6 +23,7 @@ from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.state_machine import StoreMachine
 from raft.core.errors import StateError
 from raft.storage.disk import sync, sync_directory
+from raft.storage.large_files import freed_in_steps
 
 log = logging.getLogger(__name__)
 
@@ -133,8 +134,9 @@ class RdbSaver:
             with temporary_rdb(reader, self._directory, Dialect.REDIS_7_0) as path:
                 with path.open("rb") as file:
                     sync(file.fileno())
-                path.replace(self._directory / FILE_NAME)
-                sync_directory(self._directory)
+                with freed_in_steps(self._directory / FILE_NAME):
+                    path.replace(self._directory / FILE_NAME)
+                    sync_directory(self._directory)
             self._warn_of_field_expiry()
             return reader.header.revision
         finally:

@@ -46,6 +46,8 @@ from kvstore.state.background_process import in_background, start_module
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
 from kvstore.state.snapshots import SnapshotReader
 from kvstore.state.store import LIBRARIES
+from raft.storage.disk import create_owner_only_file
+from raft.storage.large_files import await_freed, freed_in_steps
 
 _NO_CHECKSUM: Final = bytes(8)
 _BUFFER_BYTES: Final = 1 << 20
@@ -157,7 +159,7 @@ class _RecordEncoder:
 
 def _copy(source: int, path: Path) -> None:
     """Give the saved state a name again, which sqlite needs."""
-    with path.open("wb") as file:
+    with create_owner_only_file(path) as file:
         at = 0
         while data := os.pread(source, _BUFFER_BYTES, at):
             at += file.write(data)
@@ -172,14 +174,16 @@ def main() -> None:
     try:
         with in_background(int(sys.argv[2])):
             _copy(sys.stdin.fileno(), state)
-            with partial.open("wb", _BUFFER_BYTES) as file:
+            with create_owner_only_file(partial) as file:
                 write_rdb(state, file, dialect)
         partial.replace(path)
     except (OSError, state_schema.StateDbError) as error:
         sys.exit(f"the state was not written for replicas: {error}")
     finally:
-        state.unlink(missing_ok=True)
         partial.unlink(missing_ok=True)
+        with freed_in_steps(state):
+            state.unlink(missing_ok=True)
+        await_freed()
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from typing import BinaryIO, Final
 from kvstore.state import state_schema
 from kvstore.state.state_schema import StateDbError, StateHeader, UnknownStateVersionError
 from kvstore.state.store import KeyValueStore
+from raft.storage.large_files import close_in_steps, freed_in_steps
 
 _COPY_BYTES: Final = 1 << 20
 # A snapshot is synced in chunks of this size. Clients wait for the log, whose syncs come in
@@ -153,7 +154,7 @@ class SnapshotReader:
         with self._lock:
             fd, self._fd = self._fd, -1
         if fd >= 0:
-            os.close(fd)
+            close_in_steps(fd)
 
 
 class SnapshotWriter:
@@ -200,4 +201,5 @@ class SnapshotWriter:
         """Remove what is left. Does nothing to a state that was installed."""
         with suppress(OSError):  # what a full disk has not taken is tried once more
             self._file.close()
-        self._path.unlink(missing_ok=True)
+        with freed_in_steps(self._path):
+            self._path.unlink(missing_ok=True)

@@ -40,6 +40,7 @@ from kvstore.state.snapshots import SnapshotReader, SnapshotWriter
 from kvstore.state.state_schema import LoadProgress, StateDbError, StateHeader
 from kvstore.state.store import KeyValueStore
 from raft.storage.disk import DirectorySyncHandle, file_size_rlimit, is_gone, sync
+from raft.storage.large_files import WRITE_STEP_BYTES, freed_in_steps
 from raft.util.libc import write_back
 
 # A state file is compacted when changes have made it this many times larger, and larger than this.
@@ -184,6 +185,8 @@ class StateDb:
             fd = self._open_copy(path)
             snapshots.failpoint("snapshot-copied")
         try:
+            if self._fsync:  # otherwise the kernel writes it all at once, some seconds later
+                write_back(fd, WRITE_STEP_BYTES)
             return SnapshotReader(header, fd)
         except BaseException:
             os.close(fd)
@@ -220,9 +223,10 @@ class StateDb:
         try:
             _wal_of(self._path).unlink(missing_ok=True)
             snapshots.failpoint("install-closed")
-            os.replace(path, self._path)
-            snapshots.failpoint("install-renamed")
-            self._sync_directory()
+            with freed_in_steps(self._path):
+                os.replace(path, self._path)
+                snapshots.failpoint("install-renamed")
+                self._sync_directory()
             snapshots.failpoint("install-synced")
         finally:
             self._opened = self._path.stat()

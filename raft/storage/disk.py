@@ -19,6 +19,7 @@ from functools import cache
 from pathlib import Path
 from typing import BinaryIO, Final
 
+from raft.storage.large_files import create_with_write_back
 from raft.util.libc import IS_LINUX, file_system_type, load_durable_pwrite
 
 log = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ def create_owner_only_file(path: Path) -> BinaryIO:
     and not followed. Raises OSError.
     """
     path.unlink(missing_ok=True)
-    return open(path, "xb", opener=lambda name, flags: os.open(name, flags, 0o600))
+    return create_with_write_back(path)
 
 
 def write_new_file(path: Path, chunks: Iterable[bytes]) -> None:

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import BinaryIO, Final
+from typing import Final
+from weakref import finalize
 
 from kvstore.data.dump import VERSION
 from kvstore.data.rdb.file_format import END, MAGIC
@@ -29,6 +30,7 @@ from kvstore.state.replica_stream import ReplicaStream
 from kvstore.state.snapshots import SnapshotReader
 from raft.core.errors import StateError
 from raft.storage.disk_health import DISK_RESERVE_BYTES
+from raft.storage.large_files import close_in_steps
 from raft.util.clock import Clock
 
 log = logging.getLogger(__name__)
@@ -87,7 +89,7 @@ class RdbSnapshot:
         self.size_bytes = 0
         self.made_s = 0.0
         self.error = ""
-        self._file: BinaryIO | None = None
+        self._fd: int | None = None
 
     def create(self, open_snapshot: Callable[[], SnapshotReader], directory: Path) -> None:
         """Write the file. Raises OSError, StateError or FullSyncError."""
@@ -97,11 +99,13 @@ class RdbSnapshot:
             if stream is None:
                 raise FullSyncError("the stream for replicas has just ended")
             with temporary_rdb(reader, directory, self.dialect) as path:
-                self._file = path.open("rb")  # stays open while any replica needs it
+                self._fd = os.open(path, os.O_RDONLY)
+                # It stays open while any replica needs it. The event loop may be the last to let go.
+                finalize(self, close_in_steps, self._fd).atexit = False
         finally:
             reader.close()
         self.stream_id, self.offset = stream.stream_id, stream.end.offset
-        self.size_bytes = os.fstat(self._file.fileno()).st_size
+        self.size_bytes = os.fstat(self._fd).st_size
         self.made_s = self._clock.now_s()
 
     def release(self) -> None:
@@ -123,9 +127,9 @@ class RdbSnapshot:
 
     def chunks(self) -> Iterator[bytes]:
         """Yield the file's bytes. Any number of threads may read it concurrently."""
-        assert self._file is not None
+        assert self._fd is not None
         offset = 0
-        while data := os.pread(self._file.fileno(), CHUNK_BYTES, offset):
+        while data := os.pread(self._fd, CHUNK_BYTES, offset):
             yield data
             offset += len(data)
 

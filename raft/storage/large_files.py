@@ -1,0 +1,105 @@
+"""Writes and frees large files in steps, so that the log's syncs get in between.
+
+Syncing or deleting some hundred MB in one call holds up every other sync on that file system for
+hundreds of milliseconds, and clients wait for those of the log.
+
+Rule: a file is truncated only if it has no name left, and no process has it open. Only Linux can
+tell the latter, and write back without a sync. Elsewhere this module makes the ordinary calls.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import io
+import os
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO, Final
+
+from raft.util.libc import IS_LINUX, write_back
+
+WRITE_STEP_BYTES: Final = 256 << 10
+FREE_STEP_BYTES: Final = 8 << 20
+FREE_PAUSE_S: Final = 0.01
+
+# Commands of Linux' fcntl(2).
+_F_SETSIG: Final = 10
+_F_SETLEASE: Final = 1024
+
+
+class _WriteBackFile(io.FileIO):
+    """A file that never has much more than WRITE_STEP_BYTES of dirty pages."""
+
+    _dirty_bytes = 0
+
+    def write(self, data: Any, /) -> int:
+        count = super().write(memoryview(data)[:WRITE_STEP_BYTES])
+        self._dirty_bytes += count
+        if self._dirty_bytes >= WRITE_STEP_BYTES:
+            self._dirty_bytes = 0
+            write_back(self.fileno(), self.tell())
+        return count
+
+
+def create_with_write_back(path: Path) -> BinaryIO:
+    """Create an owner-only file whose content goes to the disk as it is written. Raises OSError."""
+    raw = _WriteBackFile(path, "x", opener=lambda name, flags: os.open(name, flags, 0o600))
+    return io.BufferedWriter(raw)
+
+
+@contextmanager
+def freed_in_steps(path: Path) -> Iterator[None]:
+    """Free the file at ``path`` in steps, if the block deletes or replaces it.
+
+    If a truncated file must not come back after a power failure, the block syncs the directory.
+    """
+    fd = None
+    with suppress(OSError):
+        if path.stat().st_size > FREE_STEP_BYTES:
+            fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
+    try:
+        yield
+    except BaseException:
+        if fd is not None:
+            os.close(fd)
+        raise
+    if fd is not None:
+        close_in_steps(fd)
+
+
+def close_in_steps(fd: int) -> None:
+    """Close ``fd``. If that would free a large file, the thread ``file-free`` frees it in steps."""
+    own_fd = None
+    with suppress(OSError):
+        status = os.fstat(fd)
+        if IS_LINUX and not status.st_nlink and status.st_size > FREE_STEP_BYTES:
+            # Opened anew, because a lease would not notice a child that has inherited ``fd``.
+            own_fd = os.open(f"/proc/self/fd/{fd}", os.O_WRONLY)
+    os.close(fd)
+    if own_fd is not None:
+        try:
+            threading.Thread(target=_free, args=(own_fd,), name="file-free", daemon=True).start()
+        except RuntimeError:  # no thread is left
+            os.close(own_fd)
+
+
+def await_freed() -> None:
+    """Wait until all files are freed. The exit of the process would free the rest at once."""
+    for thread in threading.enumerate():
+        if thread.name == "file-free":
+            thread.join()
+
+
+def _free(fd: int) -> None:
+    with suppress(OSError), open(fd, "wb", buffering=0):
+        # The kernel refuses a write lease on a file that is open elsewhere. It reports a broken
+        # lease by a signal, and the default one would kill the process.
+        fcntl.fcntl(fd, _F_SETSIG, signal.SIGURG)
+        fcntl.fcntl(fd, _F_SETLEASE, fcntl.F_WRLCK)
+        for size_bytes in reversed(range(0, os.fstat(fd).st_size, FREE_STEP_BYTES)):
+            os.ftruncate(fd, size_bytes)
+            time.sleep(FREE_PAUSE_S)

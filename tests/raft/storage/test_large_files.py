@@ -1,0 +1,90 @@
+"""Large files are written and freed in steps, and never truncated under a reader."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raft.storage import large_files
+from raft.storage.large_files import close_in_steps, create_with_write_back, freed_in_steps
+
+CONTENT = bytes(range(35))
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    (tmp_path / "file").write_bytes(CONTENT)
+    return tmp_path / "file"
+
+
+@pytest.fixture
+def truncations(monkeypatch: pytest.MonkeyPatch) -> Callable[[], list[int]]:
+    """A function that waits until files are freed, and returns the sizes that they were cut to."""
+    sizes: list[int] = []
+    monkeypatch.setattr(large_files, "FREE_STEP_BYTES", 10)
+    monkeypatch.setattr(large_files, "FREE_PAUSE_S", 0)
+    monkeypatch.setattr(os, "ftruncate", lambda _, size: sizes.append(size))
+
+    def wait() -> list[int]:
+        large_files.await_freed()
+        return sizes
+
+    return wait
+
+
+def test_long_write_is_written_back_step_by_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    sizes = []
+    monkeypatch.setattr(large_files, "WRITE_STEP_BYTES", 10)
+    monkeypatch.setattr(large_files, "write_back", lambda fd, _: sizes.append(os.fstat(fd).st_size))
+
+    with create_with_write_back(tmp_path / "new") as file:
+        file.write(CONTENT)
+
+    assert sizes == [10, 20, 30]
+    assert (tmp_path / "new").read_bytes() == CONTENT
+
+
+def test_deleted_file_is_truncated_step_by_step(
+    path: Path, truncations: Callable[[], list[int]]
+) -> None:
+    with freed_in_steps(path):
+        path.unlink()
+
+    assert truncations() == ([30, 20, 10, 0] if large_files.IS_LINUX else [])
+
+
+def test_file_with_another_link_is_not_truncated(
+    path: Path, truncations: Callable[[], list[int]]
+) -> None:
+    os.link(path, path.with_name("link"))
+    with freed_in_steps(path):
+        path.unlink()
+
+    assert not truncations()
+
+
+def test_file_that_is_open_elsewhere_is_not_truncated(
+    path: Path, truncations: Callable[[], list[int]]
+) -> None:
+    with path.open("rb") as reader:
+        with freed_in_steps(path):
+            path.unlink()
+        assert not truncations()
+
+        close_in_steps(os.dup(reader.fileno()))  # as a child process shares it
+        assert not truncations()
+
+
+def test_file_whose_deletion_may_not_be_durable_is_not_truncated(
+    path: Path, truncations: Callable[[], list[int]]
+) -> None:
+    with pytest.raises(OSError, match="sync failed"), freed_in_steps(path):
+        path.unlink()
+        raise OSError("sync failed")
+
+    assert not truncations()
