@@ -12,6 +12,7 @@ import logging
 import re
 import sys
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property, partial
@@ -54,6 +55,12 @@ DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if 
 # would time out.
 THROTTLED_BYTES_PER_S: Final = 2 << 20
 THROTTLE_S_MAX: Final = 0.5  # for one batch of entries
+# A save yields to clients: after each step of processor time it pauses for this many times as long.
+SAVE_STEP_S: Final = 0.002
+SAVE_PAUSE_FACTOR: Final = 2
+SAVE_PAUSE_S_MAX: Final = 0.05
+# It does so only while it has saved this many rows for each that has changed since it began.
+SAVE_LEAD_FACTOR: Final = 4
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:
@@ -187,10 +194,23 @@ class StoreMachine(state_machine.StateMachine):
                 self._flush = None
 
     def _batches(self, flush: Flush) -> Iterator[RowBatch]:
+        """Yield the rows of a save, with pauses while entries are being applied."""
+        saved_count, index, cpu_s = 0, flush.applied_index, self.clock.thread_cpu_s()
         for batch in flush.slices(self.lock):
             yield batch
             with self._batch_saved:
                 self._batch_saved.notify()
+            saved_count += len(batch.rows) + len(batch.deleted)
+            if (used_s := self.clock.thread_cpu_s() - cpu_s) >= SAVE_STEP_S:
+                if self.store.applied_index > index and self._may_pause_save(saved_count):
+                    index = self.store.applied_index
+                    time.sleep(min(SAVE_PAUSE_FACTOR * used_s, SAVE_PAUSE_S_MAX))
+                cpu_s = self.clock.thread_cpu_s()
+
+    def _may_pause_save(self, saved_count: int) -> bool:
+        """Whether the save in progress is well ahead of the writes, and within its memory."""
+        is_ahead = SAVE_LEAD_FACTOR * self.store.dirty_count <= saved_count
+        return is_ahead and not (self._is_save_behind or self.wants_save)
 
     @property
     def _is_save_behind(self) -> bool:

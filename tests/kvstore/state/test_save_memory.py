@@ -15,12 +15,12 @@ from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.state_schema import coalesce_slices
-from kvstore.state.store import Flush, KeyValueStore
+from kvstore.state.store import FLUSH_ROWS_MAX, Flush, KeyValueStore
 from kvstore.version import PROGRAM
 from raft.core.entries import Entry, EntryKind
 from raft.core.membership import Membership, Snapshot
 from raft.driver.snapshots import Snapshotter
-from raft.util.clock import REAL_CLOCK
+from raft.util.clock import REAL_CLOCK, Clock
 
 LOCK = threading.Lock()
 
@@ -130,3 +130,25 @@ def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> No
     assert not snapshotter._is_save_due()
     set_all(machine.store, 11, b"")
     assert snapshotter._is_save_due()
+
+
+@pytest.mark.parametrize(
+    ("writes_count", "pauses_s"),
+    [(0, []), (1, [0.02] * 3), (FLUSH_ROWS_MAX // 2, [])],
+    ids=["idle", "few writes", "growing backlog"],
+)
+def test_save_pauses_for_twice_its_processor_time_while_it_is_ahead_of_the_writes(
+    machine: StoreMachine, writes_count: int, pauses_s: list[float]
+) -> None:
+    store, steps = machine.store, []
+    set_all(store, 3 * FLUSH_ROWS_MAX, b"v")
+    machine.clock = Clock(thread_cpu_s=lambda: 0.01 * len(steps))
+
+    with mock.patch.object(state_machine, "time") as time:
+        for batch in machine._batches(store.begin_flush()):
+            if len(batch.rows) == FLUSH_ROWS_MAX:
+                steps.append(batch)
+                for number in range(writes_count):
+                    apply(store, b"SET", b"%d:%d" % (len(steps), number), b"v")
+
+    assert [call.args[0] for call in time.sleep.call_args_list] == pytest.approx(pauses_s)
