@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, pairwise, starmap
 
 from kvstore.data.engine import value_types
 from kvstore.data.engine.block_list import BlockList
 from kvstore.data.engine.block_map import BlockMap, Pair
+from kvstore.data.engine.blocks import string_length
 from kvstore.data.engine.execution_context import ExecutionContext
 from kvstore.data.engine.expiring_fields import ExpiringFields
 from kvstore.data.engine.keyspace import Keyspace
@@ -20,6 +22,8 @@ from kvstore.data.rdb.serialization import (
     SetValue,
     SortedSetValue,
     StreamValue,
+    write_string,
+    write_value_header,
 )
 from kvstore.data.stream import consumer_groups
 from kvstore.data.stream.consumer_groups import NO_CONSUMER
@@ -48,12 +52,49 @@ def export_value(keys: Keyspace, value: Value) -> RdbValue:
             members = SortedSet(keys.blocks, parts)
             return SortedSetValue(members.slice(0, len(members)))
         case value_types.STREAM:
-            return _export_stream(Stream(keys, b"", parts))
+            stream = Stream(keys, b"", parts)
+            return _export_stream(stream, [*stream.entries.between(0, ID_MAX)])
         case value_types.EXPIRING_HASH:
             return _export_expiring_hash(
                 keys.context, ExpiringFields(keys.blocks, keys.context, *parts)
             )
     return keys.string_bytes(value)
+
+
+def write_value_pieces(keys: Keyspace, value: str) -> Iterator[bytes]:
+    """Yield the RDB encoding of a value in blocks, decoding about one block at a time.
+
+    The first piece begins with the type. Not for hashes with fields that expire.
+    """
+    parts = unpack(value)
+    match type_of(value):
+        case value_types.LIST:
+            elements = BlockList(keys.blocks, *parts)
+            yield write_value_header(ListValue, len(elements))
+            for start, stop in pairwise([0, *accumulate(keys.blocks.directory(*parts).counts)]):
+                yield b"".join(map(write_string, elements.slice(start, stop)))
+        case value_types.SET:
+            names = BlockMap(keys.blocks, *parts)
+            yield write_value_header(SetValue, len(names))
+            yield from map(write_string, names.iter_names())
+        case value_types.HASH:
+            fields = BlockMap(keys.blocks, *parts)
+            yield write_value_header(HashValue, len(fields))
+            for flat in fields.flat_items_by_block():
+                yield b"".join(map(write_string, flat))
+        case value_types.SORTED_SET:
+            members = SortedSet(keys.blocks, parts)
+            yield write_value_header(SortedSetValue, len(members))
+            yield from starmap(serialization.write_scored_member, members.pairs())
+        case value_types.STREAM:
+            stream = Stream(keys, b"", parts)
+            yield from serialization.write_stream_pieces(
+                _export_stream(stream, []), len(stream.entries), stream.entries.between(0, ID_MAX)
+            )
+        case _:
+            chunks = keys.string_chunks(value)
+            yield write_value_header(bytes, string_length(*parts))
+            yield from chunks
 
 
 def import_value(keys: Keyspace, content: RdbValue) -> Value:
@@ -113,9 +154,9 @@ def _import_expiring_hash(keys: Keyspace, content: ExpiringHashValue) -> Value:
 # ---- Streams -------------------------------------------------------------------------------------
 
 
-def _export_stream(stream: Stream) -> StreamValue:
+def _export_stream(stream: Stream, entries: list[serialization.StreamEntry]) -> StreamValue:
     return StreamValue(
-        [*stream.entries.between(0, ID_MAX)],
+        entries,
         stream.last_id,
         stream.last_deleted_id,
         stream.added_count,

@@ -1,7 +1,8 @@
 """Converts a saved state to an RDB file, for the full sync of Redis replicas.
 
 A separate low-priority process does it, while the node keeps serving. It streams the rows, and
-holds no more than one value at a time.
+the blocks of large values. Only a hash with fields that expire, and a stream's consumer groups, are
+in memory whole.
 
     header | function libraries | for each database its number, and for each key: expiry, type, key,
     value | end, no checksum
@@ -17,30 +18,37 @@ import os
 import sqlite3
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import closing
 from enum import StrEnum
+from itertools import chain, starmap
 from pathlib import Path
 from typing import BinaryIO, Final
 
 from kvstore.data.dump import VERSION
-from kvstore.data.engine.blocks import Blocks, block_key_range, is_pointer
+from kvstore.data.engine.blocks import (
+    BlockDirectory,
+    Blocks,
+    block_info,
+    block_key_range,
+    is_pointer,
+    value_id_of,
+)
 from kvstore.data.engine.databases import BLOCK_TABLE, SYSTEM_TABLE, Databases, database_of
 from kvstore.data.engine.dirty_rows import KeyRow
 from kvstore.data.engine.execution_context import ExecutionContext, ExpiryTime
 from kvstore.data.engine.keyspace import Keyspace
-from kvstore.data.engine.value_types import unpack
+from kvstore.data.engine.value_types import EXPIRING_HASH, type_of, unpack
 from kvstore.data.rdb.file_format import DATABASE, END, EXPIRES_MS, MAGIC, field_expiry_record
 from kvstore.data.rdb.serialization import (
     ExpiringHashValue,
-    RdbValue,
     strip_field_expiries,
     write_length,
     write_string,
     write_value,
     write_value_for_valkey,
 )
-from kvstore.data.rdb_value_conversion import export_value
+from kvstore.data.rdb_value_conversion import export_value, write_value_pieces
 from kvstore.state import state_schema
 from kvstore.state.background_process import in_background, start_module
 from kvstore.state.function_libraries import decode_libraries, libraries_to_rdb_records
@@ -112,7 +120,7 @@ class _RecordEncoder:
         self._dialect = dialect
         header = state_schema.read_header(connection, path, state_schema.DAMAGED_COPY_ADVICE)
         connection.text_factory = state_schema.VALUES_AS_TEXT
-        self._connection = connection
+        self._blocks = _SavedBlocks(connection)
         self._context = ExecutionContext()
         self._context.now_ms = header.last_stamp_ms
         self._context.set_cluster_settings(
@@ -121,10 +129,10 @@ class _RecordEncoder:
         self._keys = Databases(self._new_database)[0]
 
     def _new_database(self, number: int) -> Keyspace:
-        return Keyspace(self._context, number, Databases(self._new_database), Blocks(BLOCK_TABLE))
+        return Keyspace(self._context, number, Databases(self._new_database), self._blocks)
 
-    def record(self, row: KeyRow) -> Sequence[bytes | memoryview]:
-        """The RDB record of a key, as a list of buffers; empty if the key has expired."""
+    def record(self, row: KeyRow) -> Iterable[bytes | memoryview]:
+        """The RDB record of a key, in pieces; empty if the key has expired."""
         key, _, number, value = row
         expiry, key_expiry = b"", ExpiryTime(number)
         if key_expiry:
@@ -132,7 +140,13 @@ class _RecordEncoder:
                 return ()
             unix_ms = self._context.to_cluster_ms(key_expiry) + self._context.clock_offset_ms
             expiry = bytes((EXPIRES_MS,)) + unix_ms.to_bytes(8, "little")
-        content = value if isinstance(value, bytes) else self._content(value)
+        if not isinstance(value, bytes) and any(map(is_pointer, unpack(value))):
+            self._blocks.directories.clear()
+            if type_of(value) is not EXPIRING_HASH:
+                pieces = write_value_pieces(self._keys, value)
+                first = next(pieces)
+                return chain((expiry, first[:1], write_string(key), first[1:]), pieces)
+        content = export_value(self._keys, value)
         if isinstance(content, list) and not content:  # all fields of a hash have expired
             return ()
         if self._dialect is Dialect.REDIS_7_0 and isinstance(content, ExpiringHashValue):
@@ -143,18 +157,37 @@ class _RecordEncoder:
         data = write_value_for_valkey(content) if is_valkey else write_value(content)
         return expiry, data[:1], write_string(key), memoryview(data)[1:]
 
-    def _content(self, value: str) -> RdbValue:
-        """All elements of a value. Only its own blocks are in memory."""
-        if pointers := [*filter(is_pointer, unpack(value))]:
-            self._keys.blocks = Blocks(BLOCK_TABLE)
-            self._keys.blocks.load(
-                row
-                for pointer in pointers
-                for row in state_schema.rows_between(
-                    self._connection, BLOCK_TABLE, *block_key_range(pointer)
-                )
-            )
-        return export_value(self._keys, value)
+
+class _SavedBlocks(Blocks):
+    """The blocks of a saved state, read-only. Each is read from the database when it is needed."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        super().__init__(BLOCK_TABLE)
+        self._connection = connection
+        self.directories: dict[bytes, BlockDirectory] = {}  # a cache, by pointer
+
+    def _between(self, first: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        for key, _, _, block in state_schema.rows_between(
+            self._connection, BLOCK_TABLE, first, end
+        ):
+            assert isinstance(block, bytes)
+            yield key, block
+
+    def _block(self, key: bytes) -> bytes:
+        ((_, block),) = self._between(key, key + b"\0")
+        return block
+
+    def directory(self, pointer: bytes) -> BlockDirectory:
+        if pointer not in self.directories:
+            infos = sorted(starmap(block_info, self._between(*block_key_range(pointer))))
+            self.directories[pointer] = BlockDirectory(value_id_of(pointer[1:]), infos)
+        return self.directories[pointer]
+
+    def read(self, directory: BlockDirectory, at: int) -> bytes:
+        return self._block(directory.keys[at])
+
+    def string_chunks(self, pointer: bytes) -> Iterator[bytes]:
+        return map(self._block, self.chunk_keys(pointer))
 
 
 def _copy(source: int, path: Path) -> None:

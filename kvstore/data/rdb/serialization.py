@@ -703,7 +703,27 @@ def write_value(value: RdbValue) -> bytes:
             pairs = [write_string(member) + _pack_score(score) for member, score in value]
             return b"\x05" + write_length(len(value)) + b"".join(pairs)
         case StreamValue():
-            return b"\x13" + b"".join(_serialize_stream(value))
+            return b"".join(write_stream_pieces(value, len(value.entries), value.entries))
+
+
+# The types of the values whose elements simply follow their count.
+_PLAIN_TYPES: Final[dict[type, bytes]] = {
+    bytes: b"\x00",
+    ListValue: b"\x01",
+    SetValue: b"\x02",
+    HashValue: b"\x04",
+    SortedSetValue: b"\x05",
+}
+
+
+def write_value_header(kind: type, length: int) -> bytes:
+    """The type and the length of a string, list, set, hash or sorted set that is written in pieces."""
+    return _PLAIN_TYPES[kind] + write_length(length)
+
+
+def write_scored_member(member: bytes, score: float) -> bytes:
+    """An element of a sorted set."""
+    return write_string(member) + _pack_score(score)
 
 
 _JOIN_BATCH: Final = 10_000  # a join holds the GIL
@@ -742,16 +762,19 @@ def _serialize_expiring_hash(value: ExpiringHashValue) -> Iterator[bytes]:
 _NODE_ENTRIES: Final = 100  # as many as Redis puts into one listpack
 
 
-def _serialize_stream(stream: StreamValue) -> Iterator[bytes]:
-    entries = stream.entries
-    nodes = [entries[at : at + _NODE_ENTRIES] for at in range(0, len(entries), _NODE_ENTRIES)]
-    yield write_length(len(nodes))
-    for node in nodes:
+def write_stream_pieces(
+    stream: StreamValue, count: int, entries: Iterable[StreamEntry]
+) -> Iterator[bytes]:
+    """Yield ``write_value`` of a stream in pieces, with ``count`` ``entries`` in place of its own."""
+    yield b"\x13" + write_length(-(-count // _NODE_ENTRIES))
+    left, first_id = iter(entries), 0
+    while node := [*islice(left, _NODE_ENTRIES)]:
+        first_id = first_id or node[0][0]
         yield write_string(_write_raw_stream_id(node[0][0])) + write_string(
             write_listpack(_stream_node_elements(node))
         )
-    yield write_length(len(entries))
-    for entry_id in (stream.last_id, entries[0][0] if entries else 0, stream.deleted_id_max):
+    yield write_length(count)
+    for entry_id in (stream.last_id, first_id, stream.deleted_id_max):
         yield _write_stream_id(entry_id)
     yield write_length(stream.entries_added) + write_length(len(stream.groups))
     for group in stream.groups:

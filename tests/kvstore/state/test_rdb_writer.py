@@ -7,8 +7,10 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import pairwise
 from mmap import ACCESS_READ, mmap
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -21,6 +23,7 @@ from kvstore.data.rdb.serialization import (
     SetValue,
     canonical_form,
 )
+from kvstore.data.rdb_value_conversion import export_value
 from kvstore.state import rdb_writer
 from kvstore.state.function_libraries import Library, encode_libraries
 from kvstore.state.rdb_writer import Dialect
@@ -115,6 +118,45 @@ def test_values_in_blocks_come_whole(store: KeyValueStore, db: StateDb, tmp_path
     assert {name: value for name, value, _ in fields} == dict(
         zip(numbers[::2], numbers[1::2], strict=True)
     )
+
+
+def test_large_values_are_written_as_their_blocks_are_read(
+    db: StateDb, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    numbers = [b"%d" % number for number in range(1, 251)]
+    with small_blocks():
+        store = new_store()
+        write(store, b"SET", b"string", b"0123456789" * 100)
+        for command in (b"RPUSH", b"SADD", b"HSET", b"ZADD"):
+            write(store, command, command, *numbers)
+        for number in numbers:
+            write(store, b"XADD", b"stream", number, b"field", number)
+        write_lines(store, "XGROUP CREATE stream g 0", "XREADGROUP GROUP g c STREAMS stream >")
+        flush(store, db)
+        expected = {
+            key: canonical_form(export_value(store.keys, store.keys.peek(key)))
+            for key in store.keys
+        }
+        reads, read = [], rdb_writer._SavedBlocks._block
+        monkeypatch.setattr(
+            rdb_writer._SavedBlocks, "_block", lambda *args: reads.append(args) or read(*args)
+        )
+        shares, write_pieces = [], rdb_writer.write_value_pieces
+
+        def count_reads(*args: Any) -> Iterator[bytes]:
+            reads.clear()
+            counts = []
+            for piece in write_pieces(*args):
+                counts.append(len(reads))
+                yield piece
+            shares.append(max(b - a for a, b in pairwise([0, *counts])) / len(reads))
+
+        monkeypatch.setattr(rdb_writer, "write_value_pieces", count_reads)
+
+        found = {each.key: canonical_form(each.content) for each in _written(store, db, tmp_path)}
+
+    assert found == expected
+    assert len(shares) == len(expected) and max(shares) < 0.7, "the stream's groups come at once"
 
 
 def test_libraries_of_functions_come_first(
