@@ -283,7 +283,7 @@ class Server:
             boot_id=self._boot_id,
             on_step_down=self._clients.step_down,
             on_fatal=self._crash,
-            on_app_message=lambda message: self._service.on_app_message(message),
+            on_app_message=self._on_app_message,
             cron=lambda: self._service.proposer.cron_payloads(self._announcer.due_master),
         )
         self._service = Service(settings, self._node, machine)
@@ -463,6 +463,9 @@ class Server:
         self._exit_status = exit_status
         self._health_checks.stop()
         os.kill(os.getpid(), signal.SIGTERM)
+
+    def _on_app_message(self, message: bytes) -> None:
+        self._service.on_app_message(message)
 
     def _crash(self, error: BaseException) -> None:
         """Exit at once: a thread has died, so the node's replies can't be trusted."""
