@@ -30,6 +30,7 @@ SPACE_CHECK_INTERVAL_S: Final = 0.1
 IDLE_SPACE_CHECK_INTERVAL_S: Final = 1.0
 FAST_WRITE_S: Final = 0.001
 RETRY_S: Final = 0.2  # after the disk has refused a write
+DROP_PAUSE_S: Final = 0.002  # between two segments: a lock does not go to the thread that waits
 
 
 class LogWriter:
@@ -150,7 +151,18 @@ class LogWriter:
     # ---- Any thread ----------------------------------------------------------------------------
 
     def drop_before(self, index: int) -> None:
-        """Compact the log before ``index``, which a durable state covers."""
+        """Compact the log before ``index``, which a durable state covers.
+
+        Appends get in between the segments: after a full sync, hundreds of MB may go at once.
+        """
+        with self._disk_lock:
+            starts = [start for start in self._disk.segment_starts()[1:] if start <= index]
+        for start in starts[:-1]:
+            self._drop_segments_before(start)
+            time.sleep(DROP_PAUSE_S)
+        self._drop_segments_before(index)
+
+    def _drop_segments_before(self, index: int) -> None:
         with self._disk_lock:
             with self._lock:
                 # Entries that others hold may be applied, and saved, before this disk is known to

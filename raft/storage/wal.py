@@ -295,6 +295,10 @@ class ReplicationLog:
         hard_state = hard_state or self._index.hard_state
         self._index.add(hard_state, entries, self._last_sequence, offset, end - offset)
 
+    def segment_starts(self) -> list[int]:
+        """The index of the first entry that was written to each segment, the oldest first."""
+        return [segment.first_index for segment in self._segments.values()]
+
     def drop_before(self, index: int) -> int:
         """Remove the segments that hold only entries before ``index``; returns the first one left.
 
