@@ -117,4 +117,5 @@ class Feeds(ApplyObserver):
         if changes.events and self.pubsub.has_subscribers:
             for channel, message in event_messages(changes.events, self._event_classes):
                 if len(channel) <= CHANNEL_BYTES_MAX:
-                    self.pubsub.publish(channel, message)
+                    self.pubsub.publish(channel, message, defer=True)
+            self.pubsub.flush()  # one system call for a subscriber, however many keys have expired

@@ -50,7 +50,7 @@ from kvstore.feeds.blocking.wait_queues import PipelineSplitter, WaitQueues, cli
 from kvstore.feeds.tracking.tracker import Tracker
 from kvstore.feeds.tracking.tracking_table import ClientCache
 from kvstore.protocol.batch_tag import IS_BLOCKING, BatchTag
-from kvstore.protocol.replies import NULL_ARRAY, Argv
+from kvstore.protocol.replies import NULL_ARRAY, Argv, LazyReply
 from kvstore.state.entry_payload import IN_DATABASE, Write, with_batch_tag
 from kvstore.state.local.apply_observers import AppliedChanges, ApplyObserver
 from kvstore.state.state_machine import StoreMachine, needs_new_admission, write_results
@@ -74,6 +74,8 @@ POLL_TIMEOUT_S_MAX: Final = 3600.0  # as epoll can't wait for more than 24 days
 _HEAP_SLACK: Final = 1000
 # Errors after which a retry may succeed immediately.
 TRANSIENT_ERRORS: Final = (AskAgainError, OutcomeUnknownError, OutdatedError)
+
+_SharedReads = dict[tuple[int, tuple[bytes, ...]], Result]  # by database and arguments
 
 
 class PauseState(Protocol):
@@ -427,8 +429,9 @@ class BlockedClients(ApplyObserver):
                 )
                 for number, key in {*ready_keys, *newly_blocked}:
                     self._set_claim_timer(databases[number], key)
+            shared: _SharedReads = {}
             read = {
-                client: self._execute_read(client, request)
+                client: self._execute_read(client, request, shared)
                 for client, request in found
                 if client.is_reading and client.is_caught_up and isinstance(request, list)
             }
@@ -448,13 +451,20 @@ class BlockedClients(ApplyObserver):
             self._queues[client.database].enqueue(client, client.wait_entries)
         return None
 
-    def _execute_read(self, client: BlockedClient, request: Argv) -> Result:
-        """Run a reader's command. The caller holds the store lock, so the data can't vanish first."""
+    def _execute_read(self, client: BlockedClient, request: Argv, shared: _SharedReads) -> Result:
+        """Run a reader's command. The caller holds the store lock, so the data can't vanish first.
+
+        Thousands of clients may follow one stream, so equal commands share their result.
+        """
         client.on_read()
+        if result := shared.get(key := (client.database, tuple(request))):
+            return result
         results: list[Result] = []
         now_ms = self._node.cluster_clock.now_ms()
         database = client.database
         self._machine.store.read_commands([request], now_ms, results, database=database, stale=True)
+        if not isinstance(results[0][0], LazyReply):  # its client's thread builds it
+            shared[key] = results[0]
         return results[0]
 
     def _serve(

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.data.engine.execution_context import KeyspaceEvent
+from kvstore.feeds.output_buffers import OutputBuffer
 from kvstore.protocol.keyspace_events import (
     event_messages,
     format_event_classes,
@@ -146,3 +149,18 @@ def test_commands_send_the_events_of_redis(node: PromptNode, server: TCPServer) 
             client.expect(f">4 $8 pmessage $6 __key* $16 __keyspace@0__:a ${len(event)} {event}")
         while (line := client.file.readline()) != b".\r\n":
             assert line[:1] not in b"->", (request, line)
+
+
+def test_events_of_one_entry_then_a_subscriber_gets_them_in_one_push(
+    node: PromptNode, server: TCPServer
+) -> None:
+    agree_on(node.store, PROGRAM.level)
+    client = RawClient(server, 3)
+    client.send_lines("CONFIG SET notify-keyspace-events KA", "PSUBSCRIBE __key*", "ECHO .")
+    client.expect("+OK >3 $10 psubscribe $6 __key* :1 $1 .")
+
+    with patch.object(OutputBuffer, "push") as push:
+        client.send_lines("MSET a 1 b 2 c 3")
+        client.expect("+OK")
+
+    assert [call.args[0].count(b"pmessage") for call in push.mock_calls] == [3]

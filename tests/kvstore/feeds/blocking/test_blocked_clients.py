@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
 from typing import Any
+from unittest.mock import patch
 from weakref import ref
 
 import pytest
@@ -612,6 +613,26 @@ def test_push_that_serves_many_clients_then_a_step_answers_only_some(
     for number, client in enumerate(waiting):
         client.expect(f"*2 $1 q $1 {number}")
     assert max(answered) == 2
+
+
+def test_entry_that_many_readers_wait_for_then_equal_commands_are_executed_once(
+    server: TCPServer, node: PromptNode, wait: Wait
+) -> None:
+    readers = [wait("XREAD BLOCK 0 STREAMS s 0") for _ in range(3)]
+    later = wait("XREAD BLOCK 0 STREAMS s 1")
+    step_loop(node.loop)
+
+    with patch.object(node.store, "read_commands", wraps=node.store.read_commands) as read:
+        with node.machine.lock:
+            write(node.store, b"XADD", b"s", b"1-0", b"f", b"a")
+            write(node.store, b"XADD", b"s", b"2-0", b"f", b"b")
+        node.machine.apply([])
+        second = "*2 $3 2-0 *2 $1 f $1 b"
+        for reader in readers:
+            reader.expect(f"*1 *2 $1 s *2 *2 $3 1-0 *2 $1 f $1 a {second}")
+        later.expect(f"*1 *2 $1 s *1 {second}")
+
+    assert read.call_count == 2
 
 
 def test_push_that_fails_then_the_client_keeps_its_position(server: TCPServer, wait: Wait) -> None:
