@@ -499,7 +499,7 @@ def _reading_rows(connection: sqlite3.Connection, path: Path, advice: str) -> It
     connection.text_factory = VALUES_AS_TEXT
     try:
         yield
-    except (TypeError, ValueError, struct.error) as error:
+    except (TypeError, ValueError, LookupError, struct.error) as error:
         raise StateDbError(path, f"a row is damaged ({error})", advice) from error
     finally:
         connection.text_factory = bytes
@@ -550,18 +550,24 @@ def key_rows(connection: sqlite3.Connection) -> dict[int, Iterable[KeyRow]]:
 
 
 def _rows_of(connection: sqlite3.Connection, where: str) -> Iterator[KeyRow]:
-    """Yield the newest change of each key or, if there is none, its row in ``key``."""
+    """The newest change of each key or, if there is none, its row in ``key``."""
     changed = set()
     columns = "SELECT key, version, deadline_ms, value FROM"
-    for row in connection.execute(f"{columns} change WHERE {where} ORDER BY rowid DESC"):
-        if row[0] not in changed:
-            changed.add(row[0])
-            if row[1] != _TOMBSTONE:
-                yield row
-    # Through the index, each row would need a random read.
-    for row in connection.execute(f"{columns} key NOT INDEXED WHERE {where}"):
-        if row[0] not in changed:
-            yield row
+
+    def newest_changes() -> Iterator[KeyRow]:
+        for row in connection.execute(f"{columns} change WHERE {where} ORDER BY rowid DESC"):
+            if row[0] not in changed:
+                changed.add(row[0])
+                if row[1] != _TOMBSTONE:
+                    yield row
+
+    def sources() -> Iterator[Iterable[KeyRow]]:
+        yield newest_changes()
+        # Through the index, each row would need a random read.
+        rows = connection.execute(f"{columns} key NOT INDEXED WHERE {where}")
+        yield (row for row in rows if row[0] not in changed) if changed else rows
+
+    return chain.from_iterable(sources())
 
 
 def rows_between(

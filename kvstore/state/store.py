@@ -761,8 +761,8 @@ class KeyValueStore(ReleasedMembers):
     ) -> KeyValueStore:
         """Build the state that flushes up to ``applied_index`` saved; ``keys`` by table number.
 
-        Its ``state_hash`` is recomputed: compare it with the flush's. Raises TypeError, ValueError
-        or struct.error for rows that no flush produces.
+        Its ``state_hash`` is recomputed: compare it with the flush's. Raises TypeError, ValueError,
+        LookupError or struct.error for rows that no flush produces.
         """
         store = cls()
         store.applied_index = store._history_first = applied_index

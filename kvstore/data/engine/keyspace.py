@@ -35,6 +35,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import copy
 from heapq import merge
 from itertools import islice
+from string import ascii_letters
 from typing import Final, TypeVar
 from zlib import crc32
 
@@ -96,6 +97,10 @@ EXPIRED_KEYS_BYTES_MAX: Final = 1024 * 1024
 _TTL_SAMPLES: Final = 50
 _EXPIRING: Final = EXPIRING_HASH.letter
 _INLINE_MARK: Final = ELEMENT_MARK.decode("latin-1")
+# How the values begin that have neither blocks nor field expiries: see ``_has_blocks``.
+_UNINDEXED_TEXTS: Final = frozenset(
+    each + _INLINE_MARK for each in ascii_letters if each != _EXPIRING
+)
 _ALL_FIELDS: Final = 2**62  # as the most that are removed
 
 _OPEN_COLLECTIONS_MAX: Final = 100  # collections that are kept open
@@ -738,12 +743,12 @@ class Keyspace:
 
     def load(self, rows: Iterable[KeyRow]) -> None:
         """Fill an empty keyspace with what ``row`` gave."""
-        self.hash, size_bytes = self._table.load(rows, self._record_hash, self._index_loaded_text)
+        self.hash, size_bytes = self._table.load(
+            rows, _UNINDEXED_TEXTS, lambda key, value: self._index_value(key, None, value)
+        )
         self.memory_bytes = size_bytes + self._overhead_bytes()
-
-    def _index_loaded_text(self, key: bytes, value: str) -> None:
-        if value[0] == _EXPIRING or _has_blocks(value):
-            self._index_value(key, None, value)
+        if self._record_hash is not record_hash:
+            self.hash = self.recompute_hash()
 
     def enable_crc_hash(self) -> None:
         """Switch to the CRC record hash, at cluster level 4. Takes a second per million keys."""

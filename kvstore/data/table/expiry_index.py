@@ -13,13 +13,15 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from operator import itemgetter
 from typing import Any, Final
 
 # Each change copies the tuple of a chunk, so they are short.
 CHUNK_MAX: Final = 64
 _CHUNK_MIN: Final = CHUNK_MAX // 4  # a shorter one joins its neighbour
 _LOADED_CHUNK: Final = 3 * CHUNK_MAX // 4
+# A load sorts about the product of these at a time, which fits into the processor's cache.
+_SAMPLE_STEP: Final = 256
+_SAMPLES_PER_PART: Final = 16
 
 Entry = tuple[int, bytes]  # expiry and name
 
@@ -89,25 +91,29 @@ class ExpiryIndex:
 
     def load(self, expiries: array[int], names: Sequence[bytes]) -> None:
         """Fill an empty index with these entries, in any order."""
-        if len(names) <= CHUNK_MAX:
-            for entry in zip(expiries, names, strict=True):
-                self.add(*entry)
+        if not names:
             return
-        in_order = itemgetter(*sorted(range(len(names)), key=_sort_keys(expiries).__getitem__))
-        expiries, names = array("q", in_order(expiries)), [*in_order(names)]
-        starts = range(0, len(names), _LOADED_CHUNK)
-        # Only where a chunk begins does the order of equal expiries matter.
+        self._names, self._expiries, self.count = [], [], len(names)
+        for part in _partition(expiries, names):
+            self._append_chunks(*part)
+        del self._bound_names[0], self._bound_expiries[0]
+
+    def _append_chunks(self, expiries: Sequence[int], names: Sequence[bytes]) -> None:
+        """Add entries, in any order, that expire later than all others."""
+        order = sorted(range(len(names)), key=expiries.__getitem__)
+        expiries, names = array("q", [expiries[at] for at in order]), [names[at] for at in order]
         sorted_to = 0
-        for start in starts[1:]:
+        for start in range(0, len(names), _LOADED_CHUNK):
+            # Only where a chunk begins does the order of equal expiries matter.
             if start >= sorted_to:
                 first = bisect_left(expiries, expiries[start], sorted_to, start)
                 sorted_to = bisect_right(expiries, expiries[start], start)
                 names[first:sorted_to] = sorted(names[first:sorted_to])
-        self._names = [tuple(names[at : at + _LOADED_CHUNK]) for at in starts]
-        self._expiries = [expiries[at : at + _LOADED_CHUNK] for at in starts]
-        self._bound_names = names[_LOADED_CHUNK::_LOADED_CHUNK]
-        self._bound_expiries = expiries[_LOADED_CHUNK::_LOADED_CHUNK]
-        self.count = len(names)
+        for start in range(0, len(names), _LOADED_CHUNK):
+            self._names.append(tuple(names[start : start + _LOADED_CHUNK]))
+            self._expiries.append(expiries[start : start + _LOADED_CHUNK])
+        self._bound_names += names[::_LOADED_CHUNK]
+        self._bound_expiries += expiries[::_LOADED_CHUNK]
 
     # ---- Queries ----
 
@@ -154,7 +160,17 @@ class ExpiryIndex:
         return [self._bound_names, self._names, self._expiries]
 
 
-def _sort_keys(expiries: array[int]) -> Sequence[float]:
-    """The expiries as floats, which sort twice as fast as large ints, if that is exact."""
-    floats = array("d", expiries)
-    return floats if min(floats) > -(2.0**53) and max(floats) < 2.0**53 else expiries
+def _partition(
+    expiries: array[int], names: Sequence[bytes]
+) -> Iterator[tuple[list[int], list[bytes]]]:
+    """Divide entries into ascending ranges of expiries, by the quantiles of a sample.
+
+    One sort of them all would stop the other threads of a node that installs a snapshot.
+    """
+    bounds = sorted(expiries[::_SAMPLE_STEP])[_SAMPLES_PER_PART::_SAMPLES_PER_PART]
+    parts = [(array("q"), list[bytes]()) for _ in range(len(bounds) + 1)]
+    for expiry, name in zip(expiries, names, strict=True):
+        part = parts[bisect_right(bounds, expiry)]
+        part[0].append(expiry)
+        part[1].append(name)
+    return ((part[0].tolist(), part[1]) for part in parts)

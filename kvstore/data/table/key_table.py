@@ -12,13 +12,12 @@ from __future__ import annotations
 
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 from zlib import crc32
 
 from kvstore.data.table.expiry_index import ExpiryIndex
-from kvstore.data.table.record_hashes import RecordHash
 from kvstore.data.table.records import (
     EMBEDDED_BYTES_MAX,
     EXPIRES,
@@ -246,29 +245,36 @@ class KeyTable:
         self._scan_order = None
 
     def load(
-        self, rows: Iterable[Row], hash_of: RecordHash, on_text: Callable[[bytes, str], None]
+        self,
+        rows: Iterable[Row],
+        plain_texts: Container[str],
+        on_text: Callable[[bytes, str], None],
     ) -> tuple[int, int]:
-        """Fill an empty table. Returns the sum of the rows' hashes, and the length of all keys and
+        """Fill an empty table. Returns the sum of ``record_hash``, and the length of all keys and
         values.
 
-        ``on_text`` gets the keys whose value is a ``str``. Raises TypeError, ValueError or
-        struct.error for rows that ``row`` can't have returned.
+        ``on_text`` gets each value that is a ``str``, unless its first two characters are in
+        ``plain_texts``. Raises TypeError, ValueError or struct.error for rows that ``row`` can't
+        have returned.
         """
-        total = size_bytes = count = 0
+        total = size_bytes = count = text_count = 0
         names, expiries, shard_at = list[bytes](), array("q"), self.shard_at
-        # Like ``put``, without the calls and checks that would double the time of a start.
-        for count, (key, version, expiry, value) in enumerate(rows, 1):
-            total += hash_of(key, value, version, expiry)
-            size_bytes += len(key) + len(value)
+        # Like ``put`` and ``record_hash``, without the calls that would double the time of a start.
+        for key, version, expiry, value in rows:
+            key_bytes, value_bytes = len(key), len(value)
+            size_bytes += key_bytes + value_bytes
             if isinstance(value, str):
-                on_text(key, value)
-                self.text_count += 1
-                kind, data = TEXT, value.encode("latin-1")
-            elif len(value) > EMBEDDED_BYTES_MAX:
-                self._shared[crc32(key) >> SHARD_SHIFT][key] = value
-                kind, data = SHARED, b""
+                if value[:2] not in plain_texts:
+                    on_text(key, value)
+                text_count += 1
+                kind, data, weight = TEXT, value.encode("latin-1"), crc32(key, key_bytes) | 1
+                total += crc32(data, weight) + version * weight
             else:
                 kind, data = STRING, value
+                total += crc32(data, crc32(key, version + key_bytes & 0xFFFFFFFF)) + version
+                if value_bytes > EMBEDDED_BYTES_MAX:
+                    self._shared[crc32(key) >> SHARD_SHIFT][key] = value
+                    kind, data = SHARED, b""
             if expiry:
                 header = pack_expiring_header(kind | EXPIRES, expiry, version)
                 names.append(key)
@@ -276,10 +282,11 @@ class KeyTable:
             else:
                 header = pack_header(kind, version)
             shard_at[crc32(key) >> SHARD_SHIFT][key] = header + data
-            if count == UNSHARDED_KEYS_MAX + 1:
+            if count == UNSHARDED_KEYS_MAX:
                 self._split()
-        self.count = sum(map(len, self.shards))
+            count += 1
+        self.count, self.text_count = sum(map(len, self.shards)), text_count
         if self.count != count:
             raise ValueError("a key has two rows")
         self.expiries.load(expiries, names)
-        return total, size_bytes
+        return total + sum(expiries), size_bytes

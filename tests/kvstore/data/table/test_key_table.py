@@ -69,7 +69,8 @@ def test_table_when_it_grows_shrinks_and_is_reloaded_then_equals_a_dict(seed: in
             assert_equal(table, model)
         if step % 2000 == 0:
             table = KeyTable()
-            table.load(model.values(), record_hash, lambda *_: None)
+            total, _ = table.load(model.values(), (), lambda *_: None)
+            assert total == sum(record_hash(k, v, n, ms) for k, n, ms, v in model.values())
 
 
 def large_store(count: int, expiry: int = NOW + 5) -> KeyValueStore:
