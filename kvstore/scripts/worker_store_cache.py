@@ -139,6 +139,8 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
 class WorkerBlocks(Blocks):
     """The worker's cache of value blocks, filled on demand."""
 
+    is_partial = True
+
     def __init__(self, query_server: QueryServer) -> None:
         super().__init__(BLOCK_TABLE)
         self._query_server = query_server

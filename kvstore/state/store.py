@@ -221,6 +221,7 @@ class KeyValueStore(ReleasedMembers):
         self.databases = Databases(self._new_database)
         self._blocks = Blocks(BLOCK_TABLE)
         self._blocks.open_collections = {}
+        self._blocks.lazy_free = self.local.lazy_free
         # All tables, each with its weight in the state hash, so that the hash depends on a key's
         # table.
         self._tables: Sequence[tuple[int, Keyspace | Blocks]] = ()
@@ -420,6 +421,7 @@ class KeyValueStore(ReleasedMembers):
     def attach(self, local: LocalState) -> None:
         """Use this local state from now on."""
         self.local = self.context.local = local
+        self._blocks.lazy_free = local.lazy_free
         for keys in self.databases:
             keys.attach_local_state(local.modified_keys)
 

@@ -31,6 +31,7 @@ from kvstore.data.engine.block_constants import STRING_CHUNK_BYTES
 from kvstore.data.engine.dirty_rows import DirtyTracker, KeyRow, Table, TableFlush
 from kvstore.data.engine.memory_constants import BLOCK_OVERHEAD_BYTES
 from kvstore.data.engine.memory_guard import MemoryGuard
+from kvstore.data.table.lazy_free import LazyFree, release
 from kvstore.protocol.replies import ChunkedList, Reply
 
 _T = TypeVar("_T")
@@ -53,6 +54,7 @@ _GROUP: Final = 128  # blocks whose elements are counted together
 # From this many new blocks on, rebuilding the lists is faster than inserting into them.
 _MANY_BLOCKS: Final = 30
 _ONE_BY_ONE_MAX: Final = 200  # below this, deleting blocks one by one beats rebuilding the list
+_LAZY_BLOCKS_MIN: Final = 1000  # a collection with fewer is freed at once, in under a millisecond
 
 
 # A block's boundary, key and element count.
@@ -75,6 +77,10 @@ class ValueBlocks:
     def all_keys(self) -> Sequence[bytes]:
         """The block keys, in a sequence that outlives the value."""
         return list(self.blocks)
+
+    def containers(self) -> list[Any]:
+        """The containers that hold the value's memory."""
+        return [self.blocks]
 
     def copy(self) -> ValueBlocks:
         """A read-only snapshot."""
@@ -105,6 +111,9 @@ class BlockDirectory(ValueBlocks):
 
     def all_keys(self) -> Sequence[bytes]:
         return self.keys
+
+    def containers(self) -> list[Any]:
+        return [self.blocks, self.boundaries, self.keys, self.counts, self.by_age]
 
     def copy(self) -> BlockDirectory:
         copy = BlockDirectory(self.id)
@@ -236,6 +245,8 @@ class LongReadError(Exception):
 class Blocks:
     """The blocks of all values."""
 
+    is_partial = False  # a cache of some values
+
     def __init__(self, number: int) -> None:
         """``number`` is their table number, after those of the databases."""
         self.hash = 0  # the sum of all blocks' hashes
@@ -244,6 +255,7 @@ class Blocks:
         # How many elements a command may yet read. To read more raises LongReadError.
         self.read_budget = NO_LIMIT
         self.memory_guard = MemoryGuard()  # how much a command may create
+        self.lazy_free = LazyFree()  # a store sets that of its node
         # How many elements go into one chunk of a reply: see ``ChunkedList``.
         self.reply_chunk_max = _ALL
         # A cache of open collections, by value: see ``Keyspace.open``. Invariant: their directories
@@ -300,6 +312,19 @@ class Blocks:
         self.dirty.drop(rows.all_keys(), rows.id, rows.blocks, rows.memory_bytes)
         self.memory_bytes -= rows.memory_bytes
         self.hash -= rows.hash
+        if len(rows.blocks) >= _LAZY_BLOCKS_MIN and is_collection_pointer(part):
+            self.lazy_free.add(release(rows.containers()))
+
+    def drop_all(self) -> None:
+        """Delete the blocks of all values, without visiting them. Their ids stay used."""
+        if self.open_collections:
+            self.open_collections.clear()
+        self.lazy_free.add(_release_values([*self._rows.values()]))
+        counter = ValueBlocks(0, self._rows[0].blocks.copy())
+        self._rows = {0: counter}  # a new dict: a flush in flight continues with the old one
+        self.hash, self.memory_bytes = counter.hash, counter.memory_bytes
+        self.dirty.clear(())
+        self.dirty.mark_new_rows_dirty(counter.blocks)
 
     def copy(self, part: bytes) -> bytes:
         """Copy a value's part, with its blocks, for another key."""
@@ -464,14 +489,7 @@ class Blocks:
     def begin_flush(self) -> TableFlush[bytes]:
         """Start a flush of the dirty blocks: see ``kvstore/data/engine/dirty_rows.py``."""
         lost: dict[int, Mapping[bytes, bytes]] = {}
-        return self.dirty.begin_flush(partial(self._row, lost), lost)
-
-    def _row(self, lost: Mapping[int, Mapping[bytes, bytes]], key: bytes) -> KeyRow | None:
-        """A row for the disk, which may be among those that were dropped just now."""
-        block = self.get(key)
-        if block is None:
-            block = lost.get(value_id_of(key), {}).get(key)
-        return None if block is None else (key, _VERSION, 0, block)
+        return self.dirty.begin_flush(partial(_row, self._rows, lost), lost)
 
     def load(self, rows: Iterable[KeyRow]) -> None:
         """Fill an empty table with what a flush has handed out. Raises ValueError for other rows."""
@@ -494,6 +512,20 @@ class Blocks:
         return sum(
             sum(map(_hash, rows.blocks, rows.blocks.values())) for rows in self._rows.values()
         )
+
+
+def _row(
+    values: Mapping[int, ValueBlocks], lost: Mapping[int, Mapping[bytes, bytes]], key: bytes
+) -> KeyRow | None:
+    """A row for the disk, which may be among those that were dropped just now."""
+    number = value_id_of(key)
+    block = (values[number].blocks if number in values else lost.get(number, {})).get(key)
+    return None if block is None else (key, _VERSION, 0, block)
+
+
+def _release_values(values: list[ValueBlocks]) -> Iterator[int]:
+    while values:
+        yield from release(values.pop().containers())
 
 
 # ---- Pointers to strings -------------------------------------------------------------------------

@@ -103,6 +103,9 @@ _UNINDEXED_TEXTS: Final = frozenset(
 )
 _ALL_FIELDS: Final = 2**62  # as the most that are removed
 
+# A flush drops so many values in blocks one by one, in 5 ms. A save then keeps only those it needs.
+_DROPPED_VALUES_MAX: Final = 1000
+
 _OPEN_COLLECTIONS_MAX: Final = 100  # collections that are kept open
 _Collection = TypeVar("_Collection")
 
@@ -563,8 +566,13 @@ class Keyspace:
 
     def clear(self) -> None:
         """Delete all keys. This takes a revision, even if there were none."""
-        for key in self._table.keys_with_blocks:
-            self._drop_blocks(key, self.peek(key))
+        large = self._table.keys_with_blocks
+        has_all = len(large) == sum(len(keys._table.keys_with_blocks) for keys in self.databases)
+        if has_all and len(large) > _DROPPED_VALUES_MAX and not self.blocks.is_partial:
+            self.blocks.drop_all()
+        else:
+            for key in large:
+                self._drop_blocks(key, self.peek(key))
         self.free_lazily()
         self.dirty.clear(self._table)
         # A new table: a flush in flight continues with the old one.

@@ -23,7 +23,8 @@ from raft.core.membership import Membership, Snapshot
 from tests.support.states import NOW, apply_one, write, write_lines
 
 NOT_SAVED = {
-    "the node's own": "KeyValueStore.local ExecutionContext.local ExecutionContext.events",
+    "the node's own": """
+        KeyValueStore.local ExecutionContext.local ExecutionContext.events Blocks.lazy_free""",
     "set anew for each command": """
         ExecutionContext.now_ms ExecutionContext.next_revision ExecutionContext.log_timestamp_ms
         ExecutionContext.draws KeyValueStore._log_position KeyValueStore._script_calls""",

@@ -120,6 +120,17 @@ def go_on(directory: Path) -> State:
     return state(store)
 
 
+@pytest.mark.parametrize("text", ["", "h", "?unknown type"])
+def test_load_when_a_packed_value_is_damaged_then_refused(
+    tmp_path: Path, store: KeyValueStore, text: str
+) -> None:
+    save(tmp_path, store)
+    with closing(sqlite3.connect(tmp_path / "state.db")) as connection, connection:
+        connection.execute("UPDATE key SET value = ?", (text,))
+
+    assert found_in(tmp_path) is None
+
+
 def test_load_when_the_file_is_cut_then_refused(tmp_path: Path, store: KeyValueStore) -> None:
     """Unless it was free space that was cut off; an empty file is no new state either."""
     data, intact = save(tmp_path, store), state(store)

@@ -45,8 +45,7 @@ def _text(rng: random.Random) -> bytes:
 def _loaded(blocks: Blocks) -> Blocks:
     """What a restarted node makes of the rows."""
     loaded = Blocks(17)
-    with_rows = (blocks._row({}, key) for key in blocks)
-    loaded.load(row for row in with_rows if row is not None)
+    loaded.load((key, 1, 0, blocks.get(key)) for key in blocks)
     return loaded
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import gc
 from contextlib import nullcontext
+from pathlib import Path
 from random import Random
+from sys import getrefcount
+from unittest.mock import patch
 
 import pytest
 
+from kvstore.data.engine import blocks, keyspace
 from kvstore.data.table import key_table, lazy_free
 from kvstore.data.table.expiry_index import CHUNK_MAX
 from kvstore.data.table.key_table import SHARDS, KeyTable, Row
@@ -16,7 +20,7 @@ from kvstore.data.table.records import EMBEDDED_BYTES_MAX
 from kvstore.state.store import KeyValueStore
 from kvstore.version import COMPACT_KEYS_LEVEL
 from tests.support.prompt_node import agree_on
-from tests.support.states import NOW, write, write_lines
+from tests.support.states import NOW, flush, load, open_db, state, write, write_lines
 
 VALUES = (b"", b"v", "h\xff\x00", b"x" * EMBEDDED_BYTES_MAX, b"y" * (EMBEDDED_BYTES_MAX + 1))
 
@@ -122,12 +126,12 @@ def test_flush_when_a_save_is_in_flight_then_its_keys_are_not_freed() -> None:
     store = large_store(1000)
     store.local.lazy_free.step()
     write_lines(store, "SET 1 new")
-    flush = store.begin_flush()
+    save = store.begin_flush()
 
     write(store, b"FLUSHALL")
     store.local.lazy_free.step()
 
-    assert [row[-1] for batch in flush.slices(nullcontext()) for row in batch.rows] == [b"new"]
+    assert [row[-1] for batch in save.slices(nullcontext()) for row in batch.rows] == [b"new"]
 
 
 @pytest.mark.parametrize("seed", range(4))
@@ -166,9 +170,9 @@ def test_swap_of_a_large_database_then_its_keys_are_dirty_but_listed_by_the_shar
 
     assert store.dirty_count == 5000
     assert not store.databases[1].dirty._keys
-    flush = store.begin_flush()
-    for _ in flush.slices(nullcontext()):
-        assert sum(len(each.keys) for each in flush.keys) < 3 * 5000 / SHARDS
+    save = store.begin_flush()
+    for _ in save.slices(nullcontext()):
+        assert sum(len(each.keys) for each in save.keys) < 3 * 5000 / SHARDS
 
 
 def test_memory_when_the_level_rises_then_is_counted_as_after_a_load() -> None:
@@ -185,3 +189,50 @@ def test_memory_when_the_level_rises_then_is_counted_as_after_a_load() -> None:
     loaded = KeyValueStore.load(9, NOW, {0: rows}, cluster_level=store.cluster_level)
     assert store.keys.memory_bytes == loaded.keys.memory_bytes < data_bytes + 3 * 240
     assert store.keys.memory_bytes == sum(map(store.keys.memory_usage, store.keys))
+
+
+@pytest.mark.parametrize("line", ["UNLINK k", "DEL k", "SET k v", "PEXPIREAT k 1", "FLUSHALL"])
+def test_large_collection_when_it_goes_then_cron_frees_its_blocks(
+    line: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(blocks, "_LAZY_BLOCKS_MIN", 10)
+    store = KeyValueStore()
+    agree_on(store, COMPACT_KEYS_LEVEL)
+    store.local.lazy_free.step()
+    write(store, b"RPUSH", b"k", *[b"x" * 500] * 100)
+    block = store._blocks.get(max(store._blocks))
+    references = getrefcount(block)
+
+    write_lines(store, line)
+
+    assert getrefcount(block) == references
+    store.local.lazy_free.step()
+    assert getrefcount(block) == references - 1
+
+
+def test_flush_of_many_large_values_then_visits_none_and_leaves_the_same_state(
+    tmp_path: Path,
+) -> None:
+    """The same as on a member of 0.7.0, which drops them one by one."""
+    one_by_one, store = KeyValueStore(), KeyValueStore()
+    for each in (one_by_one, store):
+        agree_on(each, COMPACT_KEYS_LEVEL)
+        each.local.lazy_free.step()
+        for number in range(5):
+            write(each, b"RPUSH", b"%d" % number, b"x" * 3000, b"y" * 3000)
+    with open_db(tmp_path) as db:
+        flush(store, db)
+        for each in (one_by_one, store):
+            write_lines(each, "RPUSH 0 z")
+        save = store.begin_flush()
+
+        write(one_by_one, b"FLUSHALL")
+        with patch.object(keyspace, "_DROPPED_VALUES_MAX", 4), patch.object(blocks.Blocks, "drop"):
+            write(store, b"FLUSHALL")
+        store.local.lazy_free.step()
+
+        assert not any(batch.deleted for batch in save.slices(nullcontext()))
+        store.end_flush(saved=False)
+        flush(store, db)
+    assert state(load(tmp_path)) == state(store) == state(one_by_one)
+    assert store.memory_bytes == one_by_one.memory_bytes
