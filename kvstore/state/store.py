@@ -88,7 +88,6 @@ from kvstore.state.sessions import ClientSessions
 from kvstore.state.transactions import decode_exec
 from kvstore.state.unacked_pops import (
     batch_of_delivery,
-    batch_suffix,
     decode_pop_undo_record,
     encode_pop_undo_record,
 )
@@ -242,6 +241,7 @@ class KeyValueStore(ReleasedMembers):
         self.forwarded_scripts: dict[bytes, bytes] = {}
         self._script_calls: dict[bytes, bytes] = {}  # of requests whose ANSWER comes next
         self.deliveries: dict[bytes, None] = {}  # the names of the unacknowledged pops
+        self._batch_deliveries: dict[tuple[int, int], list[bytes]] = {}  # by session and batch
         self.migration: MigrationState | None = None  # None: this cluster serves its keys
         self.sessions = ClientSessions()
         self.parts = ChunkAssembler()  # chunks of incomplete long commands: Raft updates them
@@ -788,9 +788,9 @@ class KeyValueStore(ReleasedMembers):
             if name.startswith(SCRIPT_REQUEST) and (text := store.system_value(name))
         }
         store.migration = MigrationState.decode(store.system_value(MIGRATION_KEY))
-        store.deliveries = {
-            name.removeprefix(DELIVERY): None for name in store._system if name.startswith(DELIVERY)
-        }
+        for name in store._system:
+            if name.startswith(DELIVERY):
+                store._add_delivery(name.removeprefix(DELIVERY))
         store.context.revision = revision
         # At lower levels it is not saved, so any write may have changed a user.
         store.acl_revision = store.system_version(ACL_REVISION) or revision
@@ -935,13 +935,22 @@ class KeyValueStore(ReleasedMembers):
         self._set_system_keeping_revision(
             DELIVERY + name, encode_pop_undo_record(keys.number, undo)
         )
-        self.deliveries[name] = None
+        self._add_delivery(name)
         return OK
+
+    def _add_delivery(self, name: bytes) -> None:
+        if name not in self.deliveries and (batch := batch_of_delivery(name)):
+            self._batch_deliveries.setdefault(batch, []).append(name)
+        self.deliveries[name] = None
 
     def _apply_pop_ack(self, keys: Keyspace, argv: Argv) -> Reply:
         for name in argv[1:]:
             if name in self.deliveries:
                 del self.deliveries[name]
+                if batch := batch_of_delivery(name):
+                    self._batch_deliveries[batch].remove(name)
+                    if not self._batch_deliveries[batch]:
+                        del self._batch_deliveries[batch]
                 self._set_system_keeping_revision(DELIVERY + name, b"")
         return OK
 
@@ -955,8 +964,7 @@ class KeyValueStore(ReleasedMembers):
         raise BadRequestError("only ONCE ACK and ONCE NACK are writes")
 
     def _deliveries_of(self, session: int, batch: int) -> list[bytes]:
-        suffix = batch_suffix(session, batch)
-        return [name for name in self.deliveries if name.endswith(suffix)]
+        return [*self._batch_deliveries.get((session, batch), ())]
 
     def _settle_pop(self, keys: Keyspace, session: int, batch: int) -> int:
         """End the delivery of a batch's pop. Returns whether the pop stays in effect."""

@@ -17,7 +17,7 @@ from kvstore.state.local.local_state import LocalState
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
 from kvstore.state.store import KeyValueStore
-from kvstore.state.unacked_pops import DeliveryOwner, delivery_name
+from kvstore.state.unacked_pops import DeliveryOwner, batch_suffix, delivery_name
 from kvstore.version import PROGRAM
 from raft.core.membership import Membership, Snapshot
 from tests.support.states import NOW, apply_one, write, write_lines
@@ -72,7 +72,8 @@ def fill(store):
     write_lines(store, "ZADD z 1 m", "XADD x 1-1 f v", "XGROUP CREATE x g 0", "RPUSH q a b")
     write_lines(store, "XREADGROUP GROUP g c STREAMS x >", "SETRANGE long 200000 x")
     write(store, b"RPUSH", b"blocks", *[b"%d" % n for n in range(5000)])
-    write(store, b"DELIVER", delivery_name(DeliveryOwner("m", "b"), 1), b"BLPOP", b"q", b"0")
+    delivery = delivery_name(DeliveryOwner("m", "b"), 1) + batch_suffix(9, 1)
+    write(store, b"DELIVER", delivery, b"BLPOP", b"q", b"0")
     write_lines(store, "SESSION OPEN 7", "SESSION DO 7 1 1 INCR n", "JOB name text")
     tagged = Envelope(batch_tag=BatchTag(9, 1, 0, 0, 0)), [b"INCR", b"n"]
     apply_one(store, encode_batch(NOW, [tagged], PROGRAM.level))
