@@ -50,6 +50,8 @@ _COMPACT_BYTES_MIN: Final = 4 << 20
 _FREE_COPIES_MIN: Final = 2
 # sqlite's cache for work that needs few pages twice. A larger one would only cost page faults.
 _SMALL_CACHE_BYTES: Final = 2 << 20
+# A snapshot's cache is at most this fraction of the state, so that a backup adds little memory.
+_SNAPSHOT_CACHE_SHARE: Final = 16
 
 
 class StateDb:
@@ -233,16 +235,17 @@ class StateDb:
             with suppress(sqlite3.OperationalError):
                 self._open()
 
-    def _write_copy(self, path: Path) -> None:
-        """Write a compacted copy. The state is read in order, so the copy gets the large cache."""
+    def _write_copy(self, path: Path, cache_bytes: int) -> None:
+        """Write a compacted copy. The state is read in order, so the copy gets the cache."""
         self._limit_cache(self._connection, _SMALL_CACHE_BYTES)
         self._connection.execute("PRAGMA temp_store = DEFAULT")
-        state_schema.write_compacted_copy(self._connection, path, self.cache_bytes)
+        state_schema.write_compacted_copy(self._connection, path, cache_bytes)
 
     def _open_copy(self, path: Path) -> int:
         """A copy of the state as an open file, which has no name any more."""
+        share_bytes = max(self.used_bytes // _SNAPSHOT_CACHE_SHARE, _SMALL_CACHE_BYTES)
         try:
-            self._write_copy(path)
+            self._write_copy(path, min(self.cache_bytes, share_bytes))
             return os.open(path, os.O_RDWR)
         finally:
             _remove(path)
@@ -263,7 +266,7 @@ class StateDb:
         """Replace the state file by a compacted copy."""
         path = self._directory / "new.db"
         try:
-            self._write_copy(path)
+            self._write_copy(path, self.cache_bytes)
             with path.open("rb") as file:
                 if self._fsync:
                     write_back(file.fileno(), snapshots.SYNC_BYTES)

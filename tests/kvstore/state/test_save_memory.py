@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from kvstore.data.engine.dirty_rows import BATCH_BYTES_MAX
-from kvstore.state import state_machine
+from kvstore.state import state_machine, state_schema
 from kvstore.state.entry_payload import encode_payload
 from kvstore.state.state_db import StateDb
 from kvstore.state.state_machine import StoreMachine
@@ -152,3 +152,14 @@ def test_save_pauses_for_twice_its_processor_time_while_it_is_ahead_of_the_write
                     apply(store, b"SET", b"%d:%d" % (len(steps), number), b"v")
 
     assert [call.args[0] for call in time.sleep.call_args_list] == pytest.approx(pauses_s)
+
+
+def test_snapshot_is_copied_with_a_cache_in_proportion_to_the_state(machine: StoreMachine) -> None:
+    machine._file.used_bytes = 160 << 20
+
+    with mock.patch.object(
+        state_schema, "write_compacted_copy", wraps=state_schema.write_compacted_copy
+    ) as write_copy:
+        machine.open_snapshot().close()
+
+    assert write_copy.call_args.args[-1] == 10 << 20
