@@ -318,6 +318,18 @@ def test_keys_change_then_the_names_are_reported_once(client: Any) -> None:
     assert changed(0)[0] == begin, "what was before is not known"
 
 
+def test_flush_of_too_many_keys_to_list_then_earlier_changes_are_unknown(
+    client: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(migration_changes, "EMPTIED_NAMES_MAX", 1)
+    client.mset({"a": 1, "b": 1})
+    _, begin, _ = client.execute_command("HANDOVER", "CHANGED", 0)
+
+    client.flushall()
+
+    assert client.execute_command("HANDOVER", "CHANGED", begin) == [begin + 1, begin + 1, []]
+
+
 def test_more_keys_change_than_a_node_records_then_it_still_knows_the_newest(
     client: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
