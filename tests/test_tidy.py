@@ -579,7 +579,9 @@ def _thread_names(path: Path) -> set[str]:
                     names.add(str(value.value).replace("?", "<>"))
                 else:  # the values of a variable are in a table in the same statement
                     names |= _literals(statement if isinstance(value, ast.Name) else value)
-        if isinstance(statement, ast.Assign) and "current_thread().name" in ast.unparse(statement):
+        if isinstance(statement, ast.Assign) and re.search(
+            r"thread(\(\))?\.name = ", ast.unparse(statement)
+        ):
             names |= _literals(statement.value)
     return names
 

@@ -4,7 +4,7 @@ Each connection takes a thread. Clients may not take the last ones, which the no
 checks, peers, saves and scripts. The count is read for each new connection, because other processes
 can share the limit.
 
-Used by the threads that accept connections.
+Used by the threads that accept connections, and by the event loop in their place.
 """
 
 from __future__ import annotations
@@ -49,13 +49,16 @@ class TaskLimit:
         """The lowest limit; None if there is none."""
         return min((limit for limit, _ in self._current_limits()), default=None)
 
-    def allows_thread(self, reserve_share: float = 1.0) -> bool:
-        """Whether one more thread leaves this share of the reserve free."""
+    def allows_thread(self, reserve_share: float = 1.0, count: int = 1) -> bool:
+        """Whether ``count`` more threads leave this share of the reserve free."""
         for limit, counter in self._current_limits():
             used = (
                 threading.active_count() if counter is None else cgroups.read_cgroup_number(counter)
             )
-            if used is not None and limit - used <= reserved_tasks(limit) * reserve_share:
+            if (
+                used is not None
+                and limit - used - count + 1 <= reserved_tasks(limit) * reserve_share
+            ):
                 return False
         return True
 

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Final
 
+from kvstore.node.thread_starter import ThreadStarter
 from raft.transport.pacer import Pacer
 from raft.util.clock import Clock
 
@@ -25,15 +26,29 @@ IDLE_S_MAX: Final = 1.0  # a thread without a connection exits after this long
 class ClientThread:
     """A thread that sleeps until it is given a task."""
 
-    def __init__(self, name: str) -> None:
-        """Start the thread. Raises RuntimeError if the system has none left."""
+    def __init__(self, name: str, starter: ThreadStarter) -> None:
+        """Have the thread started. Raises RuntimeError if the system has none left."""
         self._tasks: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self.thread = threading.Thread(target=self._run, name=name, daemon=True)
-        self.thread.start()
+        self._starter = starter
+        starter.start(self._start)
+
+    def _start(self) -> None:
+        try:
+            self.thread.start()
+        except RuntimeError:  # since Python 3.13, that object can't be started again
+            self.thread = threading.Thread(target=self._run, name=self.thread.name, daemon=True)
+            raise
+
+    def cancel_start(self) -> bool:
+        """Give the thread up, if it has not started and has no task."""
+        return self.thread.ident is None and self._starter.cancel(self._start)
 
     def submit(self, task: Callable[[], None]) -> None:
         """Run ``task`` after the earlier ones. Any thread."""
         self._tasks.put(task)
+        if self.thread.ident is None:
+            self._starter.hurry(self._start)
 
     def stop(self) -> None:
         """Exit after the submitted tasks."""
@@ -53,6 +68,7 @@ class ClientThreadPool:
 
     def __init__(self, clock: Clock) -> None:
         self._clock = clock
+        self.starter = ThreadStarter()
         self._lock = threading.Lock()  # guards the next two
         self._idle: deque[tuple[float, ClientThread]] = deque()  # since when; the latest last
         self._is_closed = False
@@ -67,16 +83,14 @@ class ClientThreadPool:
         with self._lock:
             idle = self._idle.pop()[1] if self._idle else None
         if idle is None:
-            return ClientThread(name=f"client-{number}")
+            return ClientThread(name=f"client-{number}", starter=self.starter)
         idle.thread.name = f"client-{number}"
         return idle
 
-    def add_idle_thread(self) -> None:
-        """Start a thread for a later connection. Raises RuntimeError if the system has none left."""
-        self.release(ClientThread(name="client-idle"))
-
     def release(self, released: ClientThread) -> None:
         """Take back the thread of a closed connection."""
+        if released.cancel_start():
+            return
         released.thread.name = "client-idle"
         with self._lock:
             if self._is_closed:

@@ -27,7 +27,7 @@ from kvstore.server.client_threads import ClientThread, ClientThreadPool
 from kvstore.server.connection import Connection, lingering_close
 from kvstore.server.connection_limit import ConnectionSlot, LimitedTCPServer, accept_client
 from kvstore.server.cron import ServerCron
-from kvstore.server.loop_acceptor import ACCEPTS_MAX, LoopAcceptor
+from kvstore.server.loop_acceptor import LoopAcceptor
 from kvstore.server.reader import ClientReader
 from kvstore.server.unix_socket import UnixSocketListener
 from kvstore.service.service import Service
@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 TLS_HANDSHAKE_S: Final = 10.0
 SHUTDOWN_DRAIN_S: Final = 3.0  # how long a stopping node waits for the last replies
 POLL_INTERVAL_S: Final = 0.1  # how soon an accepting thread notices ``shutdown``
-# The event loop accepts only with this many slots free: an accepting thread may take some meanwhile.
+# The event loop accepts only with this many slots and threads free: an accepting thread may take some meanwhile.
 SPARE_SLOTS: Final = 16
 WARNING_INTERVAL_S: Final = 1.0  # so that unauthenticated clients can't fill the disk with warnings
 
@@ -170,20 +170,21 @@ class TCPServer(LimitedTCPServer):
         self._lend(0)
 
     def _lend(self, index: int) -> None:
-        """Lend one of ``sockets`` to the event loop. In a burst, first start threads for it to use."""
+        """Lend one of ``sockets`` to the event loop. In a burst, threads then start in the background."""
         if not self._client_threads.has_idle_thread and wait_readable(self.sockets[index], 0):
-            free_count = self.slots_max - SPARE_SLOTS - len(self._slots)
-            # At most double the threads: the burst may be over after one more connection.
-            for _ in range(min(len(self._slots), free_count, ACCEPTS_MAX)):
-                if not super().has_thread_left():
-                    break
-                with suppress(RuntimeError):  # the next connection is then refused
-                    self._client_threads.add_idle_thread()
+            self._client_threads.starter.activate()
         self._acceptors[index].lend()
 
     def _can_accept_on_loop(self) -> bool:
-        has_slot = len(self._slots) + SPARE_SLOTS < self.slots_max
-        return has_slot and self._client_threads.has_idle_thread
+        threads = self._client_threads
+        return len(self._slots) + SPARE_SLOTS < self.slots_max and (
+            threads.has_idle_thread or (threads.starter.is_active and self._allows(SPARE_SLOTS))
+        )
+
+    def _allows(self, threads_count: int) -> bool:
+        """Whether the task limit has room for so many threads, after those that have yet to start."""
+        pending_count = self._client_threads.starter.pending_count
+        return self._task_limit.allows_thread(count=pending_count + threads_count)
 
     def _accept_on_loop(self, listening: socket.socket) -> None:
         self.process_request(*accept_client(listening))
@@ -203,7 +204,7 @@ class TCPServer(LimitedTCPServer):
 
     def has_thread_left(self) -> bool:
         """Whether a new connection can have a thread, new or reused."""
-        return self._client_threads.has_idle_thread or super().has_thread_left()
+        return self._client_threads.has_idle_thread or self._allows(1)
 
     def start_serving(self, request: socket.socket, client_address: object) -> None:
         """Give a connection its thread, which stays asleep unless there may be a TLS handshake."""

@@ -2,9 +2,9 @@
 
 ``socketserver``'s thread accepts one connection at a time, and hands the interpreter lock back and
 forth with the event loop for each. The loop accepts a whole burst, whose first requests then share
-a batch. So the accepting thread lends it the listening socket for as long as idle client threads
-and free slots are at hand. It takes the socket back for the rest: to start threads, to evict a
-client, or to wait for file descriptors.
+a batch. So the accepting thread lends it the listening socket for as long as there are free slots,
+and client threads are idle or start in the background. It takes the socket back for the rest: to
+start a thread, to evict a client, or to wait for file descriptors.
 """
 
 from __future__ import annotations

@@ -442,28 +442,17 @@ def test_clients_when_the_files_run_out_then_they_wait_and_are_served_in_the_end
 ) -> None:
     """Without a free file, ``accept`` fails at once each time. So the server rests in between."""
     attempts: list[float] = []
-    accept = server.socket.accept
+    accept = socket.socket.accept
 
-    def fail_thrice() -> object:
+    def fail_at_first(listening: socket.socket) -> object:
         attempts.append(time.monotonic())
-        if len(attempts) <= 3:
+        if len(attempts) <= 6:  # the event loop may try once between two rests
             raise OSError(errno.EMFILE, "Too many open files")
-        return accept()
+        return accept(listening)
 
-    monkeypatch.setattr(server, "socket", Accepting(server.socket, fail_thrice))
+    monkeypatch.setattr(socket.socket, "accept", fail_at_first)
     with connect(server) as client:
         client.sendall(b"GET a\n")
         assert b"NOT_FOUND" in client.recv(1000)
 
-    assert attempts[3] - attempts[0] >= 3 * ACCEPT_PAUSE_S
-
-
-class Accepting:
-    """A listening socket with another ``accept``."""
-
-    def __init__(self, sock: socket.socket, accept: Callable[[], object]) -> None:
-        self._sock = sock
-        self.accept = accept
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._sock, name)
+    assert attempts[6] - attempts[0] >= 3 * ACCEPT_PAUSE_S

@@ -5,13 +5,13 @@ from __future__ import annotations
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
 from typing import Any
 from unittest.mock import Mock
 
 import pytest
 
 from kvstore.commands import registry
+from kvstore.node.thread_starter import ThreadStarter
 from kvstore.protocol.resp import ReplyParser, encode_request
 from kvstore.server import connection
 from kvstore.server.client_threads import IDLE_S_MAX, ClientThread, ClientThreadPool
@@ -410,7 +410,6 @@ def test_flush_when_it_took_long_then_the_next_one_waits_unless_it_had_one_messa
 def test_connections_when_threads_are_idle_then_the_event_loop_accepts_them(
     server: TCPServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Starting a thread waits for it, so that is left to the accepting thread."""
     accepted: list[tuple[str, bool]] = []
     start_serving = server.start_serving
 
@@ -425,33 +424,6 @@ def test_connections_when_threads_are_idle_then_the_event_loop_accepts_them(
 
     monkeypatch.setattr(server, "start_serving", record)
     eventually(connect_twice, "the event loop accepts")
-    with ExitStack() as stack:
-        for _ in range(10):
-            stack.enter_context(connect(server))
-
-    assert accepted[-1] == ("accept-clients", False)
-    assert ("raft-loop", False) not in accepted
-
-
-def test_burst_of_connections_then_the_event_loop_accepts_most_of_them(
-    server: TCPServer, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    acceptors: list[str] = []
-    start_serving, has_connected = server.start_serving, threading.Event()
-
-    def record(*args: Any) -> None:
-        assert has_connected.wait(WAIT_TIMEOUT_S)
-        acceptors.append(threading.current_thread().name)
-        start_serving(*args)
-
-    monkeypatch.setattr(server, "start_serving", record)
-    with ExitStack() as stack:
-        for _ in range(50):
-            stack.enter_context(socket.create_connection(server.socket.getsockname()))
-        has_connected.set()
-        eventually(lambda: len(acceptors) == 50, "all are accepted")
-
-    assert acceptors.count("accept-clients") <= 5  # each one doubles the threads
 
 
 def test_short_connections_then_they_share_a_thread(server: TCPServer) -> None:
@@ -488,7 +460,7 @@ def test_thread_pool_then_a_thread_exits_when_idle_for_long_or_released_after_th
 
 def test_client_thread_when_a_task_fails_then_it_runs_the_next_one() -> None:
     """A task that closes a connection has put the thread back into the pool by then."""
-    thread, has_run = ClientThread("client-1"), threading.Event()
+    thread, has_run = ClientThread("client-1", ThreadStarter()), threading.Event()
 
     thread.submit(Mock(side_effect=KeyError))
     thread.submit(has_run.set)

@@ -1,0 +1,97 @@
+"""``ThreadStarter``: starts threads in the background, during a burst of connections.
+
+``Thread.start`` waits until the new thread has run, which takes milliseconds on a busy node. If each
+accept waited for that, a client behind thousands of others would wait for seconds. Most requests
+need no thread, so a connection is served at once, and its thread follows.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+log = logging.getLogger(__name__)
+
+# Both are in real time: they wait for the operating system.
+LINGER_S: Final = 0.1  # a burst has ended when no thread was deferred for this long
+RETRY_S: Final = 0.1
+
+Start = Callable[[], None]  # starts one thread, or raises RuntimeError
+
+
+class ThreadStarter:
+    """Starts deferred threads one after the other, on the thread ``thread-starter``. Any thread."""
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()  # guards the fields below
+        self._deferred = OrderedDict[Start, None]()
+        self._urgent = OrderedDict[Start, None]()
+        self._is_running = self._is_failing = False
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a burst is going on, and the system has threads for it."""
+        return self._is_running and not self._is_failing
+
+    @property
+    def pending_count(self) -> int:
+        """The threads that have yet to start."""
+        return len(self._deferred) + len(self._urgent)
+
+    def activate(self) -> None:
+        """Begin a burst, unless the system has no thread left. This may block."""
+        with self._changed, suppress(RuntimeError):
+            if not self._is_running:
+                threading.Thread(target=self._run, name="thread-starter", daemon=True).start()
+                self._is_running = True
+
+    def start(self, start: Start) -> None:
+        """Start a thread: later in a burst, and otherwise now. Raises RuntimeError."""
+        with self._changed:
+            if self.is_active:
+                self._deferred[start] = None
+                self._changed.notify()
+                return
+        start()
+
+    def hurry(self, start: Start) -> None:
+        """Start this thread before those that have no work yet."""
+        with self._changed:
+            if start in self._deferred:
+                self._urgent[start] = self._deferred.pop(start)
+
+    def cancel(self, start: Start) -> bool:
+        """Give up a deferred thread that has no work. Returns False if it is too late for that."""
+        with self._changed:
+            if start not in self._deferred:
+                return False
+            del self._deferred[start]
+            return True
+
+    def _run(self) -> None:
+        while (start := self._take()) is not None:
+            while not self._try_start(start):
+                time.sleep(RETRY_S)
+
+    def _take(self) -> Start | None:
+        with self._changed:
+            if self._changed.wait_for(lambda: self.pending_count, LINGER_S):
+                return (self._urgent or self._deferred).popitem(last=False)[0]
+            self._is_running = False
+            return None
+
+    def _try_start(self, start: Start) -> bool:
+        try:
+            start()
+        except RuntimeError as error:
+            if not self._is_failing:
+                log.warning("clients wait for a thread: %s. Raise the task limit", error)
+            self._is_failing = True
+        else:
+            self._is_failing = False
+        return not self._is_failing
