@@ -44,6 +44,8 @@ SESSION_ID_MAX: Final = 2**53 - 1  # JavaScript, and other readers of JSON, hold
 CATCH_UP_TIMEOUT_S: Final = 0.1
 # A batch of cron work is committed like a client's write. If it takes longer than this, so do they.
 CRON_LATENCY_S_MAX: Final = 0.025
+# Of a backlog of expired keys, a batch takes at least so many. Each fast one adds as many.
+PURGE_STEP_KEYS: Final = PURGE_KEYS_MAX // 20
 # Enough to keep up with the fastest writers, in one batch for each run of the cron.
 PURGE_BATCH_KEYS_MAX: Final = 32 * PURGE_KEYS_MAX
 # Set while a client's thread runs a handler. It raises KVError if the command would no longer be
@@ -111,6 +113,7 @@ class Proposer:
         self._statistics = statistics
         # The term and the store's count of TTLs, when the last batch of cron work was built.
         self._ttls_seen = (-1, 0)
+        self._backlog_keys = PURGE_KEYS_MAX  # for the next batch
         self._forward_to_leader = forward_to_leader
 
     @staticmethod
@@ -299,8 +302,8 @@ class Proposer:
         """Yield the due cron entries in batches. Take the next batch once the previous one is applied.
 
         Work that becomes due meanwhile waits for the next call, which keeps entries few. So does
-        the rest of a backlog if clients are kept waiting. ``due_master`` returns the master to
-        advertise.
+        the rest of a backlog if clients are active, and its batches shrink while they are slow.
+        ``due_master`` returns the master to advertise.
         """
         began_ms, clock = self._node.cluster_clock.now_ms(), self._node.clock
         has_more = True
@@ -314,8 +317,12 @@ class Proposer:
             if not payloads:
                 return
             yield payloads
-            is_slow = clock.now_s() - began_s > CRON_LATENCY_S_MAX
-            if is_slow and activity != self._client_activity and not self._memory.overflow_bytes:
+            has_clients = activity != self._client_activity
+            if has_clients and clock.now_s() - began_s > CRON_LATENCY_S_MAX:
+                self._backlog_keys = max(self._backlog_keys // 2, PURGE_STEP_KEYS)
+            else:
+                self._backlog_keys = min(self._backlog_keys + PURGE_STEP_KEYS, PURGE_KEYS_MAX)
+            if has_clients and not self._memory.overflow_bytes:
                 return
             with self._machine.lock:
                 has_more = self._machine.store.has_expired_keys(began_ms) or self._memory.may_evict
@@ -335,7 +342,7 @@ class Proposer:
         if self._pause.pauses_writes:
             return 0  # as in Redis, nothing expires while CLIENT PAUSE holds writes
         new_count = count - last_count if term == last_term else 0
-        return min(PURGE_KEYS_MAX + 2 * new_count, PURGE_BATCH_KEYS_MAX)
+        return min(self._backlog_keys + 2 * new_count, PURGE_BATCH_KEYS_MAX)
 
 
 def with_session_id(argv: Argv) -> Argv:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from functools import partial
 
 import pytest
 import redis
@@ -58,7 +59,7 @@ def run_cron(
 @pytest.mark.parametrize("kind", ["expiry", "eviction"])
 @pytest.mark.parametrize("is_slow", [False, True])
 @pytest.mark.parametrize("clients", ["none", "here", "elsewhere"])
-def test_backlog_waits_for_the_next_run_only_if_clients_are_kept_waiting(
+def test_backlog_waits_for_the_next_run_only_if_clients_are_active(
     node: PromptNode,
     server: TCPServer,
     client: redis.Redis,
@@ -79,8 +80,21 @@ def test_backlog_waits_for_the_next_run_only_if_clients_are_kept_waiting(
 
     counts = run_cron(node, server, meanwhile)
 
-    yields = is_slow and clients != "none"
-    assert counts == [batch_keys] * (1 if yields else KEYS // batch_keys)
+    assert counts == [batch_keys] * (KEYS // batch_keys if clients == "none" else 1)
+
+
+def test_batches_of_expired_keys_shrink_while_clients_wait_and_then_grow_again(
+    node: PromptNode, server: TCPServer, client: redis.Redis, clock: SteppedClock
+) -> None:
+    make_backlog("expiry", client, clock)
+
+    def meanwhile(took_s: float) -> None:
+        clock.skip(took_s)
+        node.driver.tracker.forwarded_bytes += 1
+
+    runs = [run_cron(node, server, partial(meanwhile, each)) for each in [SLOW_S] * 6 + [0] * 3]
+
+    assert runs == [[500], [250], [125], [62], [31], [25], [25], [50], [75]]
 
 
 def test_write_when_the_limit_was_lowered_then_evicts_only_for_what_writes_have_added(
