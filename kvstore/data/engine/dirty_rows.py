@@ -185,7 +185,7 @@ class DirtyTracker(Generic[_K]):
             self.woken[self.database, key] = None
 
     def touch_all(self, keys: Collection[_K]) -> None:
-        """``touch`` keys that get a string on the fast path, which tells the observers itself."""
+        """``touch`` many keys, but tell no observer: the fast path does that, and blocks have none."""
         if self._flush is not None:
             for key in keys:
                 self._flush.preserve(key)

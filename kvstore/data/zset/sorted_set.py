@@ -14,6 +14,7 @@ from itertools import chain, repeat
 from operator import add
 from typing import Final
 
+from kvstore.data.engine.block_constants import UNBATCHED_NAMES_MAX
 from kvstore.data.engine.block_map import BlockMap
 from kvstore.data.engine.blocks import Blocks
 from kvstore.data.engine.keyspace import Keyspace
@@ -136,7 +137,8 @@ class SortedSet:
 
     def delete(self, start: int, stop: int) -> None:
         """Remove the members with ranks in [start, stop)."""
-        if start <= 0 and stop >= len(self):
+        # A few are removed one by one, which can take block ids. The state hash covers those.
+        if start <= 0 and stop >= len(self) > UNBATCHED_NAMES_MAX:
             self._scores.clear()
             self._order.clear()
         else:

@@ -99,6 +99,25 @@ def test_sorted_set_when_a_range_goes_then_only_the_blocks_at_its_ends_are_edite
     assert [score for _, score in members.pairs()] == [*range(start), *range(stop, 3000)]
 
 
+@pytest.mark.parametrize("count", [3, 4, 5, 9])
+def test_sorted_set_when_all_members_go_then_it_takes_the_block_ids_that_popping_them_does(
+    count: int,
+) -> None:
+    """Nodes of earlier versions pop them, which can split a block of long members."""
+    for seed in range(60):
+        results = []
+        for remove in (SortedSet.pop_range, SortedSet.delete):
+            rng, blocks = random.Random(seed), Blocks(0)
+            members = SortedSet(blocks)
+            for number in range(count):
+                prefix = rng.choice((b"a", b"b")) * rng.choice((1, 600, 1500, 3000))
+                members.put(b"%b%d" % (prefix, number), rng.randrange(3))
+            remove(members, 0, count)
+            results.append((blocks.hash, blocks.get(b"")))
+
+        assert results[0] == results[1], seed
+
+
 def test_names_that_come_into_one_block_make_it_several() -> None:
     """None of them is too long, or hardly has anything."""
     blocks = Blocks(17)
