@@ -759,7 +759,7 @@ class Keyspace:
             self.hash = self.recompute_hash()
 
     def enable_crc_hash(self) -> None:
-        """Switch to the CRC record hash, at cluster level 4. Takes a second per million keys."""
+        """Switch to the CRC record hash, on leaving level 1. Takes a second per million keys."""
         self._record_hash = record_hash
         self.hash = self.recompute_hash()
 

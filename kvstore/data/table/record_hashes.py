@@ -12,7 +12,7 @@ RecordHash = Callable[[bytes, bytes | str, int, int], int]  # of key, value, ver
 
 
 def record_hash(key: bytes, value: Any, version: int, expires_at: int) -> int:
-    """The record hash from level 4 on. It detects bugs and bad memory, not attacks.
+    """The record hash above level 1. It detects bugs and bad memory, not attacks.
 
     The length of the key is in it: without it, ``ab`` + ``c`` and ``a`` + ``bc`` would look the
     same.
@@ -33,7 +33,7 @@ _unpack_hash = struct.Struct(">Q").unpack
 
 
 def legacy_record_hash(key: bytes, value: bytes | str, version: int, expires_at: int) -> int:
-    """The hash before level 3, which takes five times as long."""
+    """The hash at level 1, which takes five times as long."""
     hashed = blake2b(_pack_hash_header(len(key), version, expires_at) + key, digest_size=8)
     if isinstance(value, str):
         raise TypeError("there are no blocks before level 6")
