@@ -44,6 +44,7 @@ SHUTDOWN_DRAIN_S: Final = 3.0  # how long a stopping node waits for the last rep
 POLL_INTERVAL_S: Final = 0.1  # how soon an accepting thread notices ``shutdown``
 # The event loop accepts only with this many slots and threads free: an accepting thread may take some meanwhile.
 SPARE_SLOTS: Final = 16
+BURST_ACCEPTS_MAX: Final = 8  # new threads in one iteration: a write takes several iterations
 WARNING_INTERVAL_S: Final = 1.0  # so that unauthenticated clients can't fill the disk with warnings
 
 
@@ -175,10 +176,11 @@ class TCPServer(LimitedTCPServer):
             self._client_threads.starter.activate()
         self._acceptors[index].lend()
 
-    def _can_accept_on_loop(self) -> bool:
+    def _can_accept_on_loop(self, accepted_count: int) -> bool:
         threads = self._client_threads
+        may_defer = threads.starter.is_active and accepted_count < BURST_ACCEPTS_MAX
         return len(self._slots) + SPARE_SLOTS < self.slots_max and (
-            threads.has_idle_thread or (threads.starter.is_active and self._allows(SPARE_SLOTS))
+            threads.has_idle_thread or (may_defer and self._allows(SPARE_SLOTS))
         )
 
     def _allows(self, threads_count: int) -> bool:

@@ -26,10 +26,13 @@ class LoopAcceptor:
         self,
         loop: EventLoop,
         listening: socket.socket,
-        can_accept: Callable[[], bool],
+        can_accept: Callable[[int], bool],
         accept: Callable[[], None],
     ) -> None:
-        """``accept`` serves one connection. It must not block if ``can_accept`` has returned True."""
+        """``accept`` serves one connection. It must not block if ``can_accept`` has returned True.
+
+        That gets the number of connections which this iteration has accepted.
+        """
         listening.setblocking(False)
         self._loop, self._fd = loop, listening.fileno()
         self._can_accept, self._accept = can_accept, accept
@@ -39,7 +42,7 @@ class LoopAcceptor:
     def lend(self) -> None:
         """Let the event loop accept, and sleep until it can't go on. For the accepting thread."""
         self._returned.clear()
-        if self._can_accept() and not self._is_stopped:
+        if self._can_accept(0) and not self._is_stopped:
             self._loop.register(self._fd, self._on_readable, is_peer=True)  # not a client yet
             self._returned.wait()
             self._loop.unregister(self._fd)
@@ -51,7 +54,7 @@ class LoopAcceptor:
 
     def _on_readable(self) -> None:
         for accepted_count in range(ACCEPTS_MAX):
-            if not self._can_accept():
+            if not self._can_accept(accepted_count):
                 if not accepted_count:  # otherwise no further connection may be waiting
                     self._give_back()
                 return
