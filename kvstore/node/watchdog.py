@@ -36,6 +36,7 @@ from kvstore.service.service import Service
 from kvstore.settings.address import Address
 from kvstore.settings.config import EXIT_CONFIG, EXIT_REMOVED
 from kvstore.settings.passwords import PasswordFileError
+from kvstore.state.eviction import has_candidates
 from kvstore.state.state_db import StateDb
 from kvstore.state.store import PEER_AUTH_REQUIRED
 from kvstore.version import DATABASES_LEVEL
@@ -118,9 +119,15 @@ class HealthChecks:
             self._check_membership(me)
 
     def _check_memory(self) -> None:
-        alarm = admin_commands.memory_warning_text(self._service.store, self._service.settings)
-        if bool(alarm) != bool(self._memory_alarm):
-            log.warning("%s", alarm or "the data takes less than 80 % of --max-memory again")
+        store, settings = self._service.store, self._service.settings
+        alarm = admin_commands.memory_warning_text(store, settings)
+        if alarm and not self._memory_alarm:
+            log.warning("%s", alarm)
+        elif self._memory_alarm and not alarm:
+            if has_candidates(settings.memory_policy, store.databases):
+                log.warning("--max-memory no longer refuses writes: keys can be evicted")
+            else:
+                log.warning("the data takes less than 80 % of --max-memory again")
         self._memory_alarm = alarm
 
     def _check_witness(self) -> None:

@@ -194,3 +194,17 @@ def test_memory_when_it_runs_out_then_there_is_a_warning_a_refusal_and_a_way_bac
             lambda: "takes less than 80 % of --max-memory again" in log_of(cluster, "node1"),
             "the log says so",
         )
+
+        while write_one() == "OK":
+            pass
+        cluster.eventually(
+            lambda: (
+                "WARNING watchdog" in log_of(cluster, "node1").partition("--max-memory again")[2]
+            ),
+            "it is logged again",
+        )
+        with cluster.resp("node1") as connection:
+            connection.ask("CONFIG", "SET", "maxmemory-policy", "allkeys-lru")
+        cluster.eventually(
+            lambda: "keys can be evicted" in log_of(cluster, "node1"), "the log says why it is over"
+        )
