@@ -772,13 +772,18 @@ MEMORY_PROGRAM = """
 import json, sys
 import psutil
 from kvstore.state.entry_payload import encode_payload
-from kvstore.state.store import KeyValueStore
+from kvstore.state.store import LEVEL_1, KeyValueStore
+from kvstore.version import PROGRAM
 
-store, process = KeyValueStore(), psutil.Process()
+store = KeyValueStore.load(0, 0, {}, cluster_level=LEVEL_1._replace(level=PROGRAM.level))
+process = psutil.Process()
 before = process.memory_info().rss
 for index in range(1, 1_000_001):
     argv = [b"SET", b"key:%012d" % index, b"v" * 64, *sys.argv[1].encode().split()]
     store.apply(index, encode_payload(1_700_000_000_000, argv))
+    if index % 100_000 == 0:  # as a node's saves do
+        store.begin_flush()
+        store.end_flush(saved=True)
 rss = process.memory_info().rss - before
 print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
 """
@@ -787,12 +792,12 @@ print(json.dumps({"rss": rss, "estimate": store.memory_bytes}))
 @pytest.mark.proof
 @pytest.mark.parametrize(
     ("options", "megabytes_max"),
-    [("", 450), pytest.param("EX 1000", 600, marks=pytest.mark.exhaustive)],
+    [("", 250), pytest.param("EX 1000", 300, marks=pytest.mark.exhaustive)],
 )
 def test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated(
     options: str, megabytes_max: int
 ) -> None:
-    """A node with a million small keys fits in 600 MB: 150 for log and threads, the rest here."""
+    """A node with a million small keys fits in 400 MB: 150 for log and threads, the rest here."""
     run = subprocess.run(
         [sys.executable, "-c", MEMORY_PROGRAM, options],
         cwd=ROOT,
@@ -803,4 +808,4 @@ def test_memory_when_a_million_keys_are_held_is_bounded_and_well_estimated(
 
     measured = json.loads(run.stdout)
     assert measured["rss"] < megabytes_max << 20
-    assert measured["estimate"] == pytest.approx(measured["rss"], rel=0.2)
+    assert measured["estimate"] == pytest.approx(measured["rss"], rel=0.15)
