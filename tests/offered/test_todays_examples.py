@@ -104,6 +104,7 @@ BEFORE: Final[dict[str, dict[str, list[str | Callable[[Terminal], None]]]]] = {
             "mkdir -p /srv/backups",
             "kv-store-server --host 10.0.0.1 --primary --data-dir /var/lib/kv-store "
             "--backup-every 6h --backup-to /srv/backups",
+            "kv-cluster status --wait --endpoints 10.0.0.1:6379",
             key_is_deleted("10.0.0.1"),
         ],
     },
