@@ -62,7 +62,7 @@ bench:  ## compare this cluster with etcd and Redis: SET and GET, then what appl
 	$(PYTHON) -m benchmarks.compare --record
 	$(PYTHON) -m benchmarks.traffic --record
 
-growth:  ## measure how the cost of a request grows with connections, values, nodes and keys
+growth:  ## measure how the cost of a request grows with connections, values and nodes
 	$(PYTHON) -m benchmarks.growth --record
 
 failover:  ## measure how long writes stop when the primary is killed, 20 times
@@ -74,7 +74,7 @@ clients:  ## count what Redis' client libraries notice of failovers, here and wi
 queues:  ## count the tasks that queues lose while the primary is killed, here and with Redis
 	$(PYTHON) -m benchmarks.queues --record
 
-operations:  ## measure load, restarts, lost disks, failovers and backups with a million keys
+operations:  ## measure how long clients wait during routine operations with two million keys, beside Redis
 	$(PYTHON) -m benchmarks.operations --record
 
 soak:  ## half an hour of mixed load: does anything grow?

@@ -1,9 +1,9 @@
-"""Measures how the cost of a request grows with connections, values, nodes and keys.
+"""Measures how the cost of a request grows with connections, values and nodes.
 
     python -m benchmarks.growth --quick
     python -m benchmarks.growth --record
 
-Each of four series changes one field of the usual case. Every point gets a new cluster, which is
+Each of three series changes one field of the usual case. Every point gets a new cluster, which is
 filled and left alone until it is idle. Then redis-benchmark sends SET and GET with random keys.
 Large values get fewer keys, so that all of them together have at most 64 MiB.
 
@@ -46,11 +46,9 @@ SERIES: Final = {
     "connections": (1, 10, 200, 1000),
     "value": (256, 2**12, 2**16, 2**20),  # bytes
     "nodes": (1, 5, 7),
-    "keys": (10_000, 10**6, 3 * 10**6),
 }
-QUICK_KEYS_MAX: Final = 100_000
 
-Point = Mapping[str, int]  # the conditions of one measurement: the fields of USUAL
+Point = Mapping[str, int]  # the conditions of one measurement: the fields of BASELINE
 
 
 def main() -> int:
@@ -60,8 +58,6 @@ def main() -> int:
         BASELINE,
         *(BASELINE | {name: n} for name, numbers in SERIES.items() for n in numbers),
     ]
-    if args.quick:
-        points = [point for point in points if point["keys"] <= QUICK_KEYS_MAX]
     found = []
     with scratch_directory() as directory:
         machine = machine_facts(directory)
@@ -104,7 +100,7 @@ def _parse_args() -> argparse.Namespace:
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    parser.add_argument("--quick", action="store_true", help="short runs, and no millions of keys")
+    parser.add_argument("--quick", action="store_true", help="short runs")
     add_record_option(parser)
     return parser.parse_args()
 

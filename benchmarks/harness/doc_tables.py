@@ -278,8 +278,66 @@ def failover_summary(figures: Figures) -> str:
     return f"**{half_ms:.0f} ms** in half of {len(times_ms)} kills, and {longest_ms:.0f} ms at the longest."
 
 
+OPERATION_TITLES: Final = {
+    "steady": "steady load with TTL refreshes",
+    "expiry": "a third of the keys expire at once",
+    "eviction": "eviction begins",
+    "flush": "`FLUSHALL ASYNC`",
+    "unlink": "`UNLINK` of a million members",
+    "backup": "a backup by hand",
+    "scheduled-backup": "a scheduled backup",
+    "full-sync": "a wiped node's full sync",
+    "replica": "a Redis replica attaches",
+    "restart": "a rolling restart",
+    "clients": "3,000 clients connect, close, or are killed",
+    "invalidations": "10,000 keys that 20 clients cache are rewritten",
+}
+
+
 def operations_table(figures: Figures) -> str:
-    return markdown_table(["", "measured"], [*figures["rows"].items()])
+    """Format all figures of each operation."""
+    first = "operation", "system", "keys", "p50_ms", "p99_ms", "longest_ms", "errors", "elections"
+    heads = [*dict.fromkeys((*first, *(name for row in figures["rows"] for name in row)))]
+    rows = [[str(row.get(name, "")) for name in heads] for row in figures["rows"]]
+    return markdown_table(heads, rows, text_columns=2)
+
+
+def operation_waits_table(figures: Figures) -> str:
+    """Format the longest waits at each size, and what else KV Store did at the largest."""
+    found = {(row["operation"], row["system"], row["keys"]): row for row in figures["rows"]}
+    sizes = sorted({keys for _, _, keys in found})
+
+    def cell(operation: str, keys: int, figure: str) -> str:
+        ours, theirs = (found.get((operation, system, keys)) for system in ("kv", "redis"))
+        return (
+            f"{ours[figure]:,.0f}" + (f" ({theirs[figure]:,.0f})" if theirs else "") if ours else ""
+        )
+
+    rows = []
+    for operation, title in OPERATION_TITLES.items():
+        waits = (cell(operation, keys, "longest_ms") for keys in sizes)
+        rows.append([title, *waits, _operation_remarks(found.get((operation, "kv", sizes[-1])))])
+    for title, figure in (("*processor time, s*", "cpu_s"), ("*memory, MiB*", "memory_mib")):
+        rows.append([f"*a node's start:* {title}", *(cell("start", n, figure) for n in sizes), ""])
+    heads = ["longest wait, ms (Redis)", *(f"{keys:,} keys" for keys in sizes)]
+    return markdown_table([*heads, f"KV Store with {sizes[-1]:,}"], rows)
+
+
+def _operation_remarks(row: Figures | None) -> str:
+    if row is None:
+        return ""
+    remarks = []
+    if row["operation"] not in ("flush", "unlink", "eviction", "clients", "invalidations"):
+        remarks.append(f"{row['took_s']:.0f} s")
+    if row["operation"] in ("steady", "backup", "scheduled-backup", "full-sync", "replica"):
+        remarks.append(f"{row['memory_growth_percent']:.0f} % more memory")
+    if "late_s" in row:
+        remarks.append(f"event {row['late_s']:.2f} s late")
+    if row["errors"]:
+        remarks.append(f"{row['errors']:,} errors")
+    if row["elections"] and row["operation"] != "restart":
+        remarks.append(f"{row['elections']} elections")
+    return ", ".join(remarks)
 
 
 def collection_costs_tables(figures: Figures) -> str:
@@ -647,7 +705,7 @@ PAGE_TABLES: Final[Mapping[str, tuple[str, Callable[[Figures], str]]]] = {
     "eviction": ("eviction", eviction_table),
     "failover": ("failover", failover_summary),
     "queues": ("queues", queue_totals_table),
-    "operations": ("operations", operations_table),
+    "operations": ("operations", operation_waits_table),
 }
 
 

@@ -59,7 +59,7 @@ IN_SESSION = Workload("SET in session", 50)
 # The case that growth.py changes in one field at a time.
 BASELINE = {"connections": 50, "value": VALUE_BYTES, "nodes": 3, "keys": 100_000}
 
-KEY_PREFIX = "load"  # "key:" is the prefix of background_writers.py
+KEY_PREFIX = "load"
 KEY_DIGITS = 12  # redis-benchmark replaces __rand_int__ by this many digits
 
 
