@@ -15,13 +15,13 @@ def test_time_is_the_median_and_its_ratio_that_of_the_rounds() -> None:
     """In the second round the machine was slow: that changes no ratio."""
     seconds: dict[str, list[float | None]] = {"redis": [1, 5, 1.2], "primary": [2, 10, 2.4]}
 
-    assert _cells(seconds) == ["add", "1.20 s", "2.40 s (2.0)"]
+    assert _cells(seconds) == ["add", "1.20 s", "2.40 s (2.00)"]
 
 
 def test_before_is_beside_the_same_node_now() -> None:
     seconds: dict[str, list[float | None]] = {"secondary": [2, 2], "before: secondary": [8, 8]}
 
-    assert _cells(seconds) == ["add", "2.00 s", "8.00 s (4.0)"]
+    assert _cells(seconds) == ["add", "2.00 s", "8.00 s (4.00)"]
 
 
 def test_job_that_failed_once_has_no_time() -> None:

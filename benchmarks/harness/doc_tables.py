@@ -587,7 +587,7 @@ def _time_cell(seconds: Mapping[str, Sequence[float | None]], system: str) -> st
         return ""
     ratio = _ratio(seconds, system)
     shown = f"{statistics.median(filter(None, times_s)):.2f} s"
-    return f"{shown} ({ratio:.1f})" if ratio else shown
+    return f"{shown} ({ratio:.2f})" if ratio else shown
 
 
 def application_ratios_table(figures: Figures) -> str:
@@ -610,6 +610,37 @@ def _application_slowdowns(figures: Figures) -> str:
         ends = dict.fromkeys(f"{ratio:.0f}" for ratio in (min(found), max(found)))
         parts.append(f"{' to '.join(ends)} times as long with {name}")
     return f"jobs take {', '.join(parts)}"
+
+
+# ---- Costs ---------------------------------------------------------------------------------------
+
+COST_COLUMNS: Final = {
+    "instructions": "instructions",
+    "bytecodes": "bytecodes",
+    "system_calls": "system calls",
+    "sleeps": "sleeps",
+    "commits": "commits",
+    "processor_us": "processor, µs",
+}
+
+
+def costs_table(figures: Figures, *, shows_before: bool = True) -> str:
+    """Format the counts of each operation, and in brackets their ratio to those before."""
+
+    def cell(sides: Figures, name: str) -> str:
+        if name not in sides["after"]:
+            return ""
+        before, after = sides["before"][name], sides["after"][name]
+        shown = " -> ".join(map(format_number, (before, after) if shows_before else (after,)))
+        # A rare event, such as the growth of the heap, has no ratio worth reading.
+        return f"{shown} ({after / before:.2f})" if before >= 0.5 else shown
+
+    rows = figures["rows"]
+    names = [name for name in COST_COLUMNS if any(name in row["after"] for row in rows.values())]
+    return markdown_table(
+        ["for each", *(COST_COLUMNS[name] for name in names)],
+        [[title, *(cell(sides, name) for name in names)] for title, sides in rows.items()],
+    )
 
 
 # ---- Charts --------------------------------------------------------------------------------------
@@ -684,6 +715,7 @@ TABLES: Final[Mapping[str, Callable[[Figures], str]]] = {
     "collection_costs": collection_costs_tables,
     "applications": applications_table,
     "eviction": eviction_table,
+    "costs": costs_table,
 }
 
 

@@ -50,6 +50,7 @@ from kvstore.manager.local_node_registry import LocalNode
 from kvstore.manager.manager import SERVER_SCRIPT
 from kvstore.manager.node_client import query_node
 from kvstore.manager.ports import find_free_ports
+from kvstore.manager.processes import Spawn
 
 ROOT = Path(__file__).resolve().parents[2]
 DATA = ROOT / "benchmarks" / "data"
@@ -128,10 +129,18 @@ def require_programs(*programs: str) -> None:
         sys.exit(f"{missing}: install what is missing first")
 
 
-def run_tool(argv: Sequence[str], standard_input: str = "") -> str:
+def run_tool(
+    argv: Sequence[str], standard_input: str = "", environment: Mapping[str, str] | None = None
+) -> str:
     """The standard output of a program. If it fails, raises LoadError with its output."""
     done = subprocess.run(
-        argv, cwd=ROOT, input=standard_input, capture_output=True, text=True, timeout=TOOL_S_MAX
+        argv,
+        cwd=ROOT,
+        env=environment,
+        input=standard_input,
+        capture_output=True,
+        text=True,
+        timeout=TOOL_S_MAX,
     )
     if done.returncode != 0:
         raise LoadError(f"{argv[0]} failed: {(done.stderr or done.stdout).strip()[-500:]}")
@@ -331,12 +340,35 @@ def source_tree(text: str) -> Path:
     return path
 
 
+def checkout(name: str, directory: Path) -> Path:
+    """Return the checkout in the folder ``name``, or else export that revision to ``directory``."""
+    if Path(name, SERVER_SCRIPT.name).is_file():
+        return Path(name).resolve()
+    directory.mkdir()
+    archive = str(directory / "revision.tar")
+    try:
+        run_tool(("git", "archive", "--output", archive, "--end-of-options", name))
+    except LoadError:
+        raise LoadError(
+            f"{name!r} is neither a folder with {SERVER_SCRIPT.name} nor a revision of this "
+            "repository. A shallow clone needs: git fetch --unshallow"
+        ) from None
+    run_tool(("tar", "-x", "-f", archive, "-C", str(directory)))
+    return directory
+
+
 def start_kv_cluster(
-    directory: Path, nodes: int = NODES, flags: Sequence[str] = (), tree: Path = ROOT
+    directory: Path,
+    nodes: int = NODES,
+    flags: Sequence[str] = (),
+    tree: Path = ROOT,
+    spawn: Spawn = psutil.Popen,
 ) -> ClusterManager:
     """Start nodes with the code of ``tree``, and wait until they vote."""
     server_script = tree / SERVER_SCRIPT.name
-    manager = ClusterManager(nodes, None, directory, flags, server_script=server_script)
+    manager = ClusterManager(
+        nodes, None, directory, flags, spawn=spawn, server_script=server_script
+    )
     manager.start(report=discard_report)
     return manager
 
@@ -368,9 +400,10 @@ class KVCluster:
     ops: tuple[str, ...] = ("SET", "GET")
     flags: tuple[str, ...] = ()
 
-    def __init__(self, nodes: int = NODES, tree: Path = ROOT) -> None:
+    def __init__(self, nodes: int = NODES, tree: Path = ROOT, spawn: Spawn = psutil.Popen) -> None:
         self._nodes = nodes
         self._tree = tree
+        self._spawn = spawn
         self._manager: ClusterManager | None = None
         self._load = RedisBenchmark()
 
@@ -393,7 +426,9 @@ class KVCluster:
         return missing_program("redis-benchmark")
 
     def start(self, directory: Path) -> None:
-        self._manager = start_kv_cluster(directory, self._nodes, self.flags, self._tree)
+        self._manager = start_kv_cluster(
+            directory, self._nodes, self.flags, self._tree, self._spawn
+        )
 
     def version(self) -> str:
         return str(query_node(self.manager.addresses[0], "STATUS")["version"])
