@@ -12,7 +12,7 @@
 local getinfo, only_line, shown, shown_metatable, pack_float, unpack_float, bit_of, struct_pack, struct_unpack, struct_size = ...
 local raise, next, select, tonumber, tostring, type = error, next, select, tonumber, tostring, type
 local byte, char, find, format, gsub, lower, sub = string.byte, string.char, string.find, string.format, string.gsub, string.lower, string.sub
-local concat, floor, huge, match, rawget, unpack = table.concat, math.floor, math.huge, string.match, rawget, unpack
+local concat, floor, ldexp, match, pairs, rawget, unpack = table.concat, math.floor, math.ldexp, string.match, pairs, rawget, unpack
 
 -- Raise an error that names the line from which the library was called, as C functions do.
 local function fail(message)
@@ -112,20 +112,22 @@ local function unicode_escape(text, at)
   return utf8(0x10000 + (code - 0xD800) * 1024 + second - 0xDC00), at + 12
 end
 
+-- The characters up to the next quote, escape or zero. An anchored pattern is faster than a search.
+local LITERAL = '^([^"\\%z]*)()'
+
 -- Decode a string. Returns it and the position after it; or nil, the error and its position.
 local function decode_string(text, at)
-  local start = at + 1
-  local stop = find(text, '["\\%z]', start)
-  if stop and byte(text, stop) == 34 then
-    return sub(text, start, stop - 1), stop + 1
+  local literal, stop = match(text, LITERAL, at + 1)
+  if byte(text, stop) == 34 then
+    return literal, stop + 1
   end
-  local parts = {}
+  local parts, start = {}, nil
   while true do
-    local mark = stop and byte(text, stop)
+    local mark = byte(text, stop)
     if mark ~= 34 and mark ~= 92 then
-      return nil, "unexpected end of string", stop or #text + 1
+      return nil, "unexpected end of string", stop
     end
-    parts[#parts + 1] = sub(text, start, stop - 1)
+    parts[#parts + 1] = literal
     if mark == 34 then
       return concat(parts), stop + 1
     end
@@ -141,12 +143,16 @@ local function decode_string(text, at)
         return nil, "invalid escape code", stop
       end
     end
-    stop = find(text, '["\\%z]', start)
+    literal, stop = match(text, LITERAL, start)
   end
 end
 
 -- Like C's strtod, this also accepts numbers that are not valid JSON.
 local function decode_number(text, at)
+  local digits, after = match(text, "^(%-?%d+)()[,}%]]", at)
+  if digits then -- as most are
+    return tonumber(digits), after
+  end
   local _, stop = find(text, "^[+-]?%d+%.?%d*", at)
   if not stop then
     _, stop = find(text, "^[+-]?%.%d+", at)
@@ -209,7 +215,7 @@ local function new_cjson()
   end
 
   local function encode_string(text)
-    if find(text, '[%c"\\/]') then
+    if match(text, '^[^%c"\\/]*()') <= #text then
       text = gsub(text, '[%c"\\/]', escapes)
     end
     return '"' .. text .. '"'
@@ -277,8 +283,14 @@ local function new_cjson()
 
   local text -- the input being decoded
 
+  -- Skip white space. Returns the position of the next token, and its first byte.
   local function token(at)
-    return find(text, "[^ \t\n\r]", at) or #text + 1
+    local first = byte(text, at)
+    if first and first <= 32 then
+      at = match(text, "^[ \t\n\r]*()", at)
+      first = byte(text, at)
+    end
+    return at, first
   end
 
   local function unexpected(wanted, at)
@@ -305,9 +317,9 @@ local function new_cjson()
     if depth > decode_depth then
       fail(format("Found too many nested data structures (%d) at character %d", depth, at))
     end
-    local items, count = {}, 0
-    at = token(at + 1)
-    if byte(text, at) == first + 2 then -- ] follows [ in ASCII, with one between them, and } follows {
+    local items, count, mark = {}, 0, nil
+    at, mark = token(at + 1)
+    if mark == first + 2 then -- ] follows [ in ASCII, with one between them, and } follows {
       return items, at + 1
     end
     while true do
@@ -316,7 +328,7 @@ local function new_cjson()
         count = count + 1
         key = count
       else
-        if byte(text, at) ~= 34 then
+        if mark ~= 34 then
           unexpected("object key string", at)
         end
         local place = at
@@ -324,26 +336,24 @@ local function new_cjson()
         if not key then
           unexpected("object key string", place)
         end
-        at = token(at)
-        if byte(text, at) ~= 58 then
+        at, mark = token(at)
+        if mark ~= 58 then
           unexpected("colon", at)
         end
-        at = token(at + 1)
+        at, mark = token(at + 1)
       end
-      items[key], at = decode_value(at, depth)
-      at = token(at)
-      local mark = byte(text, at)
+      items[key], at = decode_value(depth, at, mark)
+      at, mark = token(at)
       if mark == first + 2 then
         return items, at + 1
       elseif mark ~= 44 then
         unexpected(first == 91 and "comma or array end" or "comma or object end", at)
       end
-      at = token(at + 1)
+      at, mark = token(at + 1)
     end
   end
 
-  function decode_value(at, depth)
-    local first = byte(text, at)
+  function decode_value(depth, at, first)
     local value, stop
     if first == 34 then
       value, stop = decode_string(text, at)
@@ -385,7 +395,7 @@ local function new_cjson()
     if #text > 1 and find(text, "^.?%z") then
       fail("JSON parser does not support UTF-16 or UTF-32")
     end
-    local value, at = decode_value(token(1), 0)
+    local value, at = decode_value(0, token(1))
     at = token(at)
     if at <= #text and byte(text, at) ~= 0 then
       unexpected("the end", at)
@@ -582,6 +592,16 @@ local function signed(text, at, size)
   return signed(text, at, 4) * 4294967296 + unsigned(text, at + 4, 4)
 end
 
+local function double(text, at)
+  local a, b, c, d, e, f, g, h = byte(text, at, at + 7)
+  local exponent = a % 128 * 16 + (b - b % 16) / 16
+  if exponent == 0 or exponent == 2047 then -- zero, subnormal, infinite or NaN
+    return unpack_float(sub(text, at, at + 7))
+  end
+  local mantissa = ((((((16 + b % 16) * 256 + c) * 256 + d) * 256 + e) * 256 + f) * 256 + g) * 256 + h
+  return ldexp(a < 128 and mantissa or -mantissa, exponent - 1075)
+end
+
 local unpack_value
 
 local function unpack_items(text, at, count, is_map)
@@ -612,16 +632,18 @@ function unpack_value(text, at)
   local mark = byte(text, at)
   if not mark then
     fail("Missing bytes in input.")
+  elseif mark >= 160 and mark < 192 then -- a short string, as most values are
+    local stop = at + mark - 160
+    if stop > #text then
+      fail("Missing bytes in input.")
+    end
+    return sub(text, at + 1, stop), stop + 1
   elseif mark < 128 then
     return mark, at + 1
   elseif mark < 144 then
     return unpack_items(text, at + 1, mark - 128, true)
   elseif mark < 160 then
     return unpack_items(text, at + 1, mark - 144, false)
-  elseif mark < 192 then
-    local stop = at + mark - 160
-    need(text, stop)
-    return sub(text, at + 1, stop), stop + 1
   elseif mark > 223 then
     return mark - 256, at + 1
   elseif constants[mark] then
@@ -634,7 +656,7 @@ function unpack_value(text, at)
   local after = at + 1 + size
   if mark < 204 then
     need(text, after - 1)
-    return unpack_float(sub(text, at + 1, after - 1)), after
+    return size == 8 and double(text, at + 1) or unpack_float(sub(text, at + 1, after - 1)), after
   elseif mark == 207 or mark > 207 and mark < 212 then
     return signed(text, at + 1, size), after
   end
@@ -766,13 +788,20 @@ local functions = {
   setmetatable = passes_for_table("setmetatable", refuse_change),
 }
 
-functions.pairs = passes_for_table("pairs", function(values)
+local pairs_of_other = passes_for_table("pairs", function(values)
   local copy = {}
   for key, value in next, values do
     copy[key] = value
   end
   return next, copy, nil
 end)
+
+function functions.pairs(...)
+  if type((...)) == "table" then
+    return pairs(...)
+  end
+  return all(pairs_of_other(...))
+end
 
 functions.getmetatable = passes_for_table("getmetatable", function(values)
   return rawget(values, "_G") and shown_metatable -- only the globals have one
@@ -792,7 +821,7 @@ function functions.unpack(...) -- adds no arguments: each would cost one result'
   if type(list) ~= "table" then
     bad_type("table", 1, "unpack", ...)
   end
-  local i, j = tonumber(first) or 1, tonumber(last) or #list
+  local i, j = first and tonumber(first) or 1, last and tonumber(last) or #list
   if not (i > -2 ^ 31 and j < 2 ^ 31 - 1 and j - i < 8000) then
     fail("too many results to unpack")
   end

@@ -308,8 +308,16 @@ end
 
 local encode -- a function of a value, the client's protocol, and how deep the value lies
 
+-- Lua formats a number with sprintf, which costs more than all the rest of encoding a value.
+local digits = {}
+for number = 0, 255 do
+  digits[number] = tostring(number)
+end
+
 local function integer(number)
-  if not (number >= -2 ^ 63 and number < 2 ^ 63) then
+  if digits[number] then
+    return digits[number]
+  elseif not (number >= -2 ^ 63 and number < 2 ^ 63) then
     return "-9223372036854775808"
   end
   local text = format("%.0f", number < 0 and ceil(number) or floor(number))
@@ -321,19 +329,17 @@ local function line(text)
 end
 
 local function bulk(text)
-  return "$" .. #text .. "\r\n" .. text .. "\r\n"
+  return "$" .. (digits[#text] or #text) .. "\r\n" .. text .. "\r\n"
 end
 
 local function array(items, resp, depth)
-  local parts = {""}
-  while true do
-    local item = rawget(items, #parts)
-    if item == nil then
-      parts[1] = "*" .. #parts - 1 .. "\r\n"
-      return concat(parts)
-    end
-    parts[#parts + 1] = encode(item, resp, depth)
+  local parts, count = {""}, 0
+  for _, item in ipairs(items) do -- it ignores metatables
+    count = count + 1
+    parts[count + 1] = encode(item, resp, depth)
   end
+  parts[1] = "*" .. (digits[count] or count) .. "\r\n"
+  return concat(parts)
 end
 
 local function pairs_of(items, resp, depth, both)
