@@ -110,7 +110,7 @@ class ScriptScheduler:
         TIME.
         """
         self.gate = WriteGate(node.loop.wake)
-        node.hold_back_when(lambda: self.gate.is_closed)
+        node.hold_back_when(self.gate.holds_back_loop)
         self.cache = ScriptCache(machine)
         self.script_s_max = SCRIPT_S_MAX
         self._node = node

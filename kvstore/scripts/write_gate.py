@@ -9,8 +9,8 @@ from collections.abc import Callable
 class WriteGate:
     """Defers proposals while closed, and submits them when it opens."""
 
-    def __init__(self, on_open: Callable[[], None]) -> None:
-        self._on_open = on_open
+    def __init__(self, wake_loop: Callable[[], None]) -> None:
+        self._wake_loop = wake_loop
         # Read without the lock, so an open gate costs the fast path nothing. A proposal that slips
         # through while the gate closes may cause a conflict, and the batch then reruns.
         self.is_closed = False
@@ -22,6 +22,15 @@ class WriteGate:
         with self._lock:
             if self.is_closed:
                 self._deferred.append(propose)
+            return self.is_closed
+
+    def holds_back_loop(self) -> bool:
+        """Whether the event loop must keep its queued writes. If so, ``open`` wakes it."""
+        if not self.is_closed:
+            return False
+        with self._lock:
+            if self.is_closed and self._wake_loop not in self._deferred:
+                self._deferred.append(self._wake_loop)
             return self.is_closed
 
     def close(self) -> None:
@@ -37,4 +46,3 @@ class WriteGate:
             deferred, self._deferred = self._deferred, []
         for propose in deferred:
             propose()
-        self._on_open()
