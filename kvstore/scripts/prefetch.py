@@ -28,6 +28,7 @@ _INITIAL_WINDOW: Final = 4  # for a key template seen for the first time
 _SCAN_FACTOR: Final = 10  # elements to scan for each uncached key to prefetch
 
 _REPLIES_MAX: Final = 4  # recent replies searched for segments of a key name
+_PENDING_MAX: Final = 12  # replies that are only held, because most scripts miss no key
 _INDEX_STEP: Final = 500  # elements of a reply indexed per miss
 _PATTERNS_MAX: Final = 100
 _RECENT_TEMPLATES_MAX: Final = 10
@@ -138,6 +139,8 @@ class Prefetcher:
 
     def __init__(self) -> None:
         self._replies: list[_ReplyElements] = []  # of the running script, newest last
+        # Its replies that are not in ``_replies`` yet, with their sizes.
+        self._pending: list[tuple[Iterable[object], int]] = []
         self._numbers = _NumberSequence()
         # The latest pattern per template, across scripts.
         self._last_patterns: dict[KeyTemplate, AccessPattern] = {}
@@ -146,15 +149,25 @@ class Prefetcher:
     def observe_reply(self, reply: object) -> None:
         """Remember a multi-element reply as a source of key names."""
         if (
-            isinstance(reply, list | dict)
+            isinstance(reply, (list, dict))
             and len(reply) > 1
             and not isinstance(reply, ChunkedBytes)
         ):
-            self._add_reply(_ReplyElements(reply, len(reply)))
+            self._hold(reply, len(reply))
 
     def observe_pop(self, reply: object, others: Iterator[object]) -> None:
         """Remember a popped element and the queue's remaining ``others``, which are read only on a miss."""
-        self._add_reply(_ReplyElements(chain((reply,), others), 1))
+        self._hold(chain((reply,), others), 1)
+
+    def _hold(self, reply: Iterable[object], size: int) -> None:
+        self._pending.append((reply, size))
+        if len(self._pending) == _PENDING_MAX:
+            self._add_pending()
+
+    def _add_pending(self) -> None:
+        for reply, size in self._pending:
+            self._add_reply(_ReplyElements(reply, size))
+        self._pending = []
 
     def _add_reply(self, elements: _ReplyElements) -> None:
         read = self._replies
@@ -167,7 +180,7 @@ class Prefetcher:
 
     def end_script(self) -> None:
         """Forget the script's replies."""
-        self._replies = []
+        self._replies, self._pending = [], []
 
     def predict_keys(
         self, key: bytes, is_new: Callable[[bytes], bool]
@@ -179,6 +192,7 @@ class Prefetcher:
         """
         if len(key) > _NAME_BYTES_MAX:
             return {}
+        self._add_pending()
         for elements, template, index in self._find_variable_segments(key):
             pattern = self._advance_pattern(elements, template, index)
             if pattern.window:
@@ -249,5 +263,5 @@ def _flatten_strings(reply: Iterable[object]) -> Iterator[bytes]:
         if isinstance(item, bytes):
             if len(item) <= _NAME_BYTES_MAX:
                 yield item
-        elif isinstance(item, list | tuple | dict):
+        elif isinstance(item, (list, tuple, dict)):
             yield from _flatten_strings(item)

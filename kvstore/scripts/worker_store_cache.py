@@ -7,7 +7,7 @@ Commands run on the copy as they do on the store, and missing rows are fetched f
 from __future__ import annotations
 
 import struct
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import islice
@@ -42,6 +42,7 @@ _BLOCK_KEY_BYTES: Final = 16  # the block keys of a long string have a different
 
 _PREFETCH_MISSES_MAX: Final = 10  # a command that misses more keys makes a large query anyway
 _POPS: Final = frozenset(("LPOP", "RPOP", "RPOPLPUSH", "LMOVE", "ZPOPMIN", "ZPOPMAX"))
+_SCALARS: Final = frozenset((bytes, int, type(None)))  # the types of most replies
 _PEEK_MAX: Final = 64  # queue elements to peek at after a pop
 _PREFETCH_BLOCKS_MAX: Final = 64
 _PREFETCH_WINDOW: Final = 10  # blocks to scan for each missing block to prefetch
@@ -79,12 +80,13 @@ class WorkerState:
 
     def limit_growth(self, headroom_bytes: int | None) -> None:
         """Let the next scripts create this much; None: any amount. The copy counts only changes."""
+        if headroom_bytes is None:
+            self._blocks.memory_guard.bytes_max = 0
+            return
         for keys in self.databases:
             keys.memory_bytes = 0
         self._blocks.memory_bytes = 0
-        self._blocks.memory_guard.bytes_max = (
-            0 if headroom_bytes is None else max(headroom_bytes, 1)
-        )
+        self._blocks.memory_guard.bytes_max = max(headroom_bytes, 1)
 
     @contextmanager
     def unlimited_growth(self) -> Iterator[None]:
@@ -100,25 +102,29 @@ class WorkerState:
         """Show the prefetcher a reply that a script got. It may name the keys needed next."""
         if name in _POPS and reply is not None:
             self.prefetcher.observe_pop(reply, self.databases[number].peek_next_pops(name, argv))
-        elif type(reply) is not bytes:  # most replies are bytes
+        elif type(reply) not in _SCALARS:
             self.prefetcher.observe_reply(reply)
 
     def discard_changes(self, rows: Sequence[Argv]) -> None:
-        """Discard the scripts' changes. ``rows`` are about to be loaded."""
-        self.databases.discard_changes()
-        self._blocks.discard_changes({row[1] for row in rows if row[0] == b"BLOCK"})
+        """Discard the scripts' changes, except in ``rows``, which are about to be loaded."""
+        resent: defaultdict[bytes, set[bytes]] = defaultdict(set)
+        for row in rows:
+            resent[row[0]].add(row[1])
+        self.databases.discard_changes(resent)
+        self._blocks.discard_changes(resent[b"BLOCK"])
 
     def load_rows(self, rows: Sequence[Argv]) -> None:
         """Load rows received from the server."""
-        for table, *row in rows:
+        for row in rows:
+            table = row[0]
             if table.isdigit():
-                self.databases[int(table)].load_row(*row)
+                self.databases[int(table)].load_row(row[1], row[2:])
             elif table == b"LIBRARIES":
-                (self.libraries,) = row
+                self.libraries = row[1]
             elif table == b"DATABASES":
-                self.databases.count, *self.databases.numbers = map(int, row)
+                self.databases.count, *self.databases.numbers = map(int, row[1:])
             else:
-                self._blocks.load_row(table, *row)
+                self._blocks.load_row(*row)
         self._blocks.refetch_discarded()
 
 
@@ -130,10 +136,13 @@ class _WorkerDatabases(Databases["WorkerKeyspace"]):
     def __iter__(self) -> Iterator[WorkerKeyspace]:
         return (self[number] for number in sorted({*self.numbers, *self._made}))
 
-    def discard_changes(self) -> None:
-        """Discard the scripts' changes."""
-        kept = {number: keys for number, keys in self._made.items() if keys.discard_changes()}
-        self._made = kept
+    def discard_changes(self, resent: defaultdict[bytes, set[bytes]]) -> None:
+        """Discard the scripts' changes, except in the ``resent`` keys of each database."""
+        self._made = {
+            number: keys
+            for number, keys in self._made.items()
+            if keys.discard_changes(resent[b"%d" % number])
+        }
 
 
 class WorkerBlocks(Blocks):
@@ -368,23 +377,27 @@ class WorkerKeyspace(Keyspace):
 
     # ---- Between batches ----
 
-    def discard_changes(self) -> bool:
-        """Discard the scripts' changes. Returns False if the whole keyspace must be replaced."""
+    def discard_changes(self, resent: set[bytes]) -> bool:
+        """Discard the scripts' changes, except in the keys that the server is about to resend.
+
+        Returns False if the whole keyspace must be replaced.
+        """
         flush = self.begin_flush()
         self.dirty.end_flush(flush, saved=True)
-        for key in flush.keys:
-            self.load_row(key)
+        for key in flush.keys.keys() - resent:
+            self.load_row(key, ())
             self._known.discard(key)
         return not (flush.clear or self._has_names)
 
-    def load_row(self, key: bytes, *row: bytes) -> None:
+    def load_row(self, key: bytes, row: Argv) -> None:
         """Load a key's row from the server. An empty row means that the key does not exist."""
         self._known.add(key)
         self._prefetched.pop(key, None)
         if row:
-            version, expiry, value, *is_text = row
-            held = value.decode("latin-1") if is_text else value
-            self._store_row(key, int(version), int(expiry), held)
+            value = row[2].decode("latin-1") if len(row) > 3 else row[2]
+            loaded = key, int(row[0]), int(row[1]), value
+            if loaded != self._table.row(key):  # most often a script has made the same change here
+                self._store_row(*loaded)
         elif key in self._table:
             self._index_value(key, self._table.pop(key)[3], None)
 
@@ -406,7 +419,7 @@ class WorkerKeyspace(Keyspace):
             walk, row = ahead.pop(key)
             walk.used += 1
             if row:
-                self.load_row(key, *row)
+                self.load_row(key, row)
             else:
                 known.add(key)
         if missing:
@@ -443,7 +456,7 @@ class WorkerKeyspace(Keyspace):
             ahead[key].prefetched += 1
             self._prefetched[key] = ahead[key], row
         else:
-            self.load_row(key, *row)
+            self.load_row(key, row)
 
     def peek_next_pops(self, name: str, argv: Argv) -> Iterator[Reply]:
         """Yield what further pops would return, without affecting the hit and miss counters."""
@@ -485,7 +498,7 @@ class WorkerKeyspace(Keyspace):
     def get(self, key: bytes) -> Value | None:
         if key not in self._known:
             self._ensure_cached((key,))
-        return super().get(key)
+        return Keyspace.get(self, key)  # every command passes here, and ``super`` is slow
 
     def scan_order(self) -> ScanOrder:
         self._fetch_key_names()
@@ -518,8 +531,8 @@ class WorkerKeyspace(Keyspace):
                 self._ensure_cached((key,))
             self._known.add(key)
             self._prefetched.pop(key, None)
-        super().put(
-            *(key, value, expiry, event), keeps_blocks=keeps_blocks, keeps_version=keeps_version
+        Keyspace.put(
+            self, key, value, expiry, event, keeps_blocks=keeps_blocks, keeps_version=keeps_version
         )
 
     def clear(self) -> None:
