@@ -20,14 +20,14 @@ from kvstore.protocol.fast_path import SET_ARGC, SET_NAMES, FastPathGets, FastPa
 from kvstore.protocol.replies import Argv, Reply
 
 # These do not count as an access, so that browsing all keys does not save them from eviction.
-_NO_TOUCH_COMMANDS: Final = frozenset(
+NO_TOUCH_COMMANDS: Final = frozenset(
     ("EXISTS", "TYPE", "TTL", "PTTL", "EXPIRETIME", "PEXPIRETIME", "OBJECT", "MEMORY")
 )
 
 
 def accessed_keys(spec: CommandSpec, argv: Argv) -> Sequence[bytes]:
     """The keys that a validated request accesses, for LRU and LFU."""
-    return () if spec.name in _NO_TOUCH_COMMANDS else keys_of(spec, argv)
+    return () if spec.name in NO_TOUCH_COMMANDS else keys_of(spec, argv)
 
 
 # The names of commands that access only the key in their first argument, as most do.
@@ -35,7 +35,7 @@ _SINGLE_KEY_COMMANDS: Final = frozenset(
     name
     for name, row in SPECS_BY_NAME.items()
     if row.has_single_key
-    and row.name not in _NO_TOUCH_COMMANDS
+    and row.name not in NO_TOUCH_COMMANDS
     and "script" not in row.flags
     and row.group != "pubsub"
 )

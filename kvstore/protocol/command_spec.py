@@ -45,6 +45,8 @@ class CommandSpec:
     Until all members have reached ``level``, nobody may use the command (see
     ``kvstore/version.py``).
 
+    If ``function_validates``, the command's function begins with all that ``check`` does.
+
     Callbacks that take a request's argv:
     ``check``       raises BadRequestError or TooLargeError for each mistake that needs no state
     ``more_keys``   the keys at no fixed position. As in Redis, wrong counts do not hide them
@@ -110,6 +112,7 @@ class CommandSpec:
         line_help: tuple[str, str] | None = None,
         line_rest: int = 0,
         level: int = 1,
+        function_validates: bool = False,
     ) -> None:
         self.name = usage.split()[0]
         self.group = group
@@ -120,6 +123,7 @@ class CommandSpec:
         self.since = since
         self.summary = summary
         self.check = check
+        self.function_validates = function_validates
         self.more_keys = more_keys
         self.only_reads = only_reads
         self.wait_ms = wait_ms

@@ -20,10 +20,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.commands.key_stats import accessed_keys
 from kvstore.commands.registry import full_command_name, lookup
 from kvstore.errors import KVError
-from kvstore.protocol.command_spec import CommandSpec
 from kvstore.protocol.replies import Argv
 from kvstore.protocol.resp import error_text
 from kvstore.state.entry_payload import decode_argvs, encode_argvs
@@ -95,15 +93,16 @@ class CallRecorder:
         self._monitored_bytes_left = ARGV_BYTES_MAX if wants_argv else 0
 
     def record_error(self, name: str, error: KVError, *, was_refused: bool) -> None:
-        """Record a failed call. ``counts`` already includes it, unless it was refused."""
+        """Record a failed call. Unless it was refused, ``record_call`` counts it."""
         self.counts[name] += was_refused
         self._errors[name, error.resp_code, was_refused] += 1
         self._last_error = error
 
-    def record_call(self, database: int, spec: CommandSpec, argv: Argv) -> None:
-        """Record an executed call's keys and arguments, within the limits."""
-        if self._keys_bytes_left > 0 and (self.touches or spec.name == "TOUCH"):
-            for key in accessed_keys(spec, argv):
+    def record_call(self, name: str, database: int, accessed_keys: Argv, argv: Argv) -> None:
+        """Count an executed call, and record its keys and arguments within the limits."""
+        self.counts[name] += 1
+        if self.touches or name == "TOUCH":
+            for key in accessed_keys:
                 self._keys_bytes_left -= len(key) + _OVERHEAD_BYTES
                 if self._keys_bytes_left < 0:
                     break

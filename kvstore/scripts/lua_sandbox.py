@@ -15,12 +15,14 @@ Replies are encoded as RESP here, because Redis' conversions depend on Lua's typ
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.errors import BadRequestError, KVError
 from kvstore.protocol.replies import (
+    OK,
     ChunkedBytes,
     Double,
     MapReply,
@@ -180,6 +182,10 @@ class Sandbox:
                 return reply  # the common case
             if reply is None:  # common for lookups
                 return None if protocol == 3 else False
+            if reply is OK:
+                return b"OK", b"ok"
+            if protocol == 2 and (strings := _short_strings(reply)) is not None:
+                return self._lua.table_from(strings)
             if not self._fits_in_memory(reply):
                 return b"ERR not enough memory", b"err"
             return self._to_lua(reply, protocol)
@@ -251,6 +257,30 @@ class Sandbox:
         return self._lua.table_from({value[1]: value[0]}) if isinstance(value, tuple) else value
 
 
+def _short_strings(reply: Reply) -> list[bytes | bool] | None:
+    """Return the RESP2 items of a small, flat list or map, with False for null; else None."""
+    items: Iterable[Reply]
+    if type(reply) is list:
+        items = reply
+    elif type(reply) is dict:
+        items = chain.from_iterable(reply.items())
+    else:
+        return None
+    if len(reply) * _ITEM_BYTES >= _LARGE_BYTES:
+        return None
+    strings: list[bytes | bool] = []
+    size_bytes = len(reply) * _ITEM_BYTES
+    for item in items:
+        if type(item) is bytes:
+            size_bytes += len(item)
+            strings.append(item)
+        elif item is None:
+            strings.append(False)
+        else:
+            return None
+    return strings if size_bytes < _LARGE_BYTES else None
+
+
 def _deny_attribute_access(owner: object, name: object, is_setting: bool) -> object:
     raise AttributeError("scripts see nothing of Python")
 
@@ -265,11 +295,8 @@ def _sha1hex(text: bytes) -> bytes:
 
 def _to_argument(value: object) -> bytes:
     """Convert a non-string Lua value to a command argument. Raises BadRequestError."""
-    if isinstance(value, bool) or not isinstance(value, int | float):
-        raise BadRequestError("Lua redis lib command arguments must be strings or integers")
-    return format_number(value)
-
-
-def format_number(number: float) -> bytes:
-    """Format a Lua number as a command argument, with 17 digits as in Redis."""
-    return b"%d" % number if isinstance(number, int) and abs(number) < 10**17 else b"%.17g" % number
+    if type(value) is int and abs(value) < 10**17:
+        return b"%d" % value
+    if type(value) is int or type(value) is float:
+        return b"%.17g" % value  # as in Redis
+    raise BadRequestError("Lua redis lib command arguments must be strings or integers")

@@ -103,6 +103,7 @@ class CommandGroup:
                 since=since,
                 summary=summary,
                 key_flags=key_flags,
+                function_validates="check" not in spec_args,
             )
             if mistake := _declaration_error(spec):
                 raise TypeError(f"the declaration of '{usage}' {mistake}")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.commands.registry import COMMANDS
 from kvstore.data.engine.value_types import WrongTypeError
 from kvstore.errors import BadRequestError
 from kvstore.protocol.replies import Argv
@@ -57,7 +56,7 @@ def test_calls_when_they_are_long_then_are_left_out(monkeypatch: pytest.MonkeyPa
     notes.begin_batch(wants_argv=True)
 
     for key in (b"a", b"x" * 300, b"b"):
-        notes.record_call(5, COMMANDS["GET"], [b"GET", key])
+        notes.record_call("GET", 5, [key], [b"GET", key])
 
     found = through_the_pipe(notes)
     assert found.keys == [(5, [b"a"])]

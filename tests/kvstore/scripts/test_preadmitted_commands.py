@@ -1,0 +1,109 @@
+"""A call that skips checks has the outcome that it would have with all of them."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Sequence
+from dataclasses import dataclass
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.protocol.keyless_command_checks import KEY_BYTES_MAX
+from kvstore.protocol.replies import Argv
+from kvstore.scripts import runner
+from kvstore.scripts.preadmitted_commands import READS_AND_WRITES
+from kvstore.scripts.runner import ScriptRunner
+from kvstore.scripts.worker_cache_sync import SentRows
+from kvstore.state.store import KeyValueStore
+from kvstore.version import PROGRAM
+from tests.support.states import NOW, write
+
+pytest.importorskip("lupa")
+
+SCRIPT = b"return redis.pcall(unpack(ARGV))"
+# Their replies differ from run to run.
+RANDOM_READS = (b"HRANDFIELD", b"SRANDMEMBER", b"ZRANDMEMBER")
+KEYS = (b"string", b"hash", b"list", b"set", b"zset", b"stream", b"missing")
+ARGS = (*KEYS, b"0", b"1", b"1", b"2", b"-1", b"*", b"1.5", b"LEFT", b"NX", b"EX", b"FIELDS")
+SETUP = ("SET string 1", "HSET hash 1 1", "RPUSH list 1 2", "SADD set 1 2", "ZADD zset 1 1")
+
+
+@dataclass(frozen=True)
+class Conditions:
+    """What is constant for a script."""
+
+    command: bytes = b"EVALSHA"
+    shebang: bytes = b""
+    permissions: bytes = b"~* &* +@all"
+    rejection: bytes = b""
+    level: int = PROGRAM.level
+    touches: bytes = b"1"
+
+
+def run_calls(calls: Sequence[Argv], conditions: Conditions) -> list[Argv]:
+    """Run a script for each call. Returns the replies, the writes and the report of the calls."""
+    store = KeyValueStore()
+    write(store, b"LEVEL", b"%d" % conditions.level, b"test")
+    for command in (*SETUP, "XADD stream 1-1 1 1"):
+        write(store, *command.encode().split())
+    sent = SentRows(store)
+    rows = [*sent.changed_rows(), *sent.unsent_rows([(0, key) for key in ARGS])]
+    head = [b"TURN", b"%d" % store.revision, b"0", b"%d" % conditions.level, conditions.rejection]
+    head += [b"0", b"ALL", b"1", b"%d" % len(rows), b"0", b"0", b"1", b""]
+    request = [b"2", b"%d" % len(calls), conditions.permissions, conditions.touches, b"0"]
+    scripts = [[conditions.command, b"sha", b"0", *argv] for argv in calls]
+    worker = ScriptRunner(lambda query: sent.answer_query(query[0]), lambda _: None, "7.0.0")
+    code = [b"sha", conditions.shebang + SCRIPT]
+    return worker.run_batch(NOW, [head, code, *rows, request, *scripts])[1:]
+
+
+def some_calls(rng: random.Random) -> list[Argv]:
+    """Some calls of each preadmitted command, many with a mistake."""
+    calls: list[Argv] = []
+    for name, command in READS_AND_WRITES.items():
+        if name.upper() not in RANDOM_READS:
+            argv = [name, rng.choice(KEYS), *rng.choices(ARGS, k=command.argc_min + 2)]
+            if rng.random() < 0.02:
+                argv[rng.choice((1, 2))] = b"x" * (KEY_BYTES_MAX + 1)
+            calls.append(argv[: command.argc_min + rng.choice((-1, 0, 0, 0, 0, 1, 2))])
+    rng.shuffle(calls)
+    return calls
+
+
+@pytest.mark.parametrize(
+    "conditions",
+    [
+        Conditions(),
+        Conditions(touches=b"0"),
+        Conditions(command=b"EVALSHA_RO"),
+        Conditions(shebang=b"#!lua flags=no-writes\n"),
+        Conditions(rejection=b"OOM no memory"),
+        Conditions(rejection=b"OOM no memory", shebang=b"#!lua flags=allow-oom\n"),
+        Conditions(permissions=b"~s* %R~hash %W~list +@all -@sortedset"),
+        Conditions(level=6),
+    ],
+)
+def test_preadmitted_calls_have_the_replies_writes_and_statistics_of_checked_ones(
+    conditions: Conditions,
+) -> None:
+    calls = some_calls(random.Random(repr(conditions)))
+
+    found = run_calls(calls, conditions)
+    with patch.multiple(runner, READS={}, READS_AND_WRITES={}):
+        wanted = run_calls(calls, conditions)
+
+    assert len(found[0]) == len(calls)
+    assert found == wanted
+
+
+@pytest.mark.parametrize("permissions", [b"~* &* +@all", b"~s* ~list +@all -@dangerous"])
+def test_valid_calls_of_a_queue_are_not_validated_twice(permissions: bytes) -> None:
+    commands = ("XADD stream MAXLEN ~ 9 * a 1", "rpoplpush list s2", "SET s3 1 PX 9", "EXISTS s3")
+    calls = [command.encode().split() for command in commands]
+
+    with patch.object(runner, "validate_args") as validate_args:
+        replies, *_ = run_calls(calls, Conditions(permissions=permissions))
+
+    assert [reply[:1] for reply in replies] == [b"$", b"$", b"+", b":"]
+    validate_args.assert_not_called()
