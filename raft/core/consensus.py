@@ -400,8 +400,11 @@ class RaftCore:
     def _on_vote_request(self, message: VoteRequest) -> None:
         up_to_date = self.log.is_up_to_date(message.last_index, message.last_term)
         if message.pre_vote:
-            # The answer changes nothing here: not the term, the vote or the timer.
+            # The answer changes neither the term nor the vote, and does not restart the timer.
             granted = up_to_date and message.term > self.term and not self._has_live_leader
+            # Without this server and a dead leader, the others may be no majority.
+            if not up_to_date and len(self.membership.voters) - 2 < self.membership.quorum:
+                self._timer.on_candidate_lost()
         else:
             granted = up_to_date and self.voted_for in (None, message.sender)
             granted = granted and self.leader_id is None

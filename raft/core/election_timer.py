@@ -15,7 +15,8 @@ usual timeout applies.
 timeout. But all servers learn of it at once, and randomness would separate them by only a few
 milliseconds. So they campaign in the order of their ids, some ticks apart. A server that has not
 won waits for the replies, then campaigns again with twice the spacing. After a few attempts it
-falls back to the usual timeout.
+falls back to the usual timeout. The first one may lack the last entries. If it can't win for that
+reason, the server that refused it moves up.
 
 Time is a count of ticks, and the random generator is passed in. Only the core uses this module.
 """
@@ -102,6 +103,12 @@ class ElectionTimer:
         self._rank = rank
         self._attempts = DEAD_LEADER_ATTEMPTS_MAX
         self.restart()
+
+    def on_candidate_lost(self) -> None:
+        """Take the turn of a server that campaigned first after the leader's death, and can't win."""
+        if self._attempts == DEAD_LEADER_ATTEMPTS_MAX and self._rank > 0:
+            self._rank -= 1
+            self.timeout_ticks -= self._config.dead_leader_ticks
 
     def on_election_won(self) -> None:
         """Return to the usual timeout, for when this server stops leading."""

@@ -302,6 +302,24 @@ def test_followers_campaign_one_after_the_other_soon_after_the_leaders_death() -
     assert 2 <= pause <= 5
 
 
+@pytest.mark.parametrize(
+    ("voters", "candidates_last", "rank"),
+    [("abc", (1, 1), 0), ("abc", (2, 1), 1), ("abcde", (1, 1), 1)],
+)
+def test_follower_takes_the_turn_of_a_candidate_that_cannot_win_without_its_vote(
+    voters: str, candidates_last: tuple[int, int], rank: int
+) -> None:
+    """A spare lacks the last entries under load, and must not delay the failover."""
+    core = server("c", voters, log=log_of(1, 1), config=FAST)
+    core.step(heartbeat(sender="b", to="c", last=(2, 1)))
+    core.on_leader_died("b")
+
+    replies(core, VoteRequest("a", "c", 2, *candidates_last, pre_vote=True, transfer=False))
+
+    [pause] = ticks_between_campaigns(core, 1)
+    assert 10 * rank + 2 <= pause <= 10 * rank + 5
+
+
 def test_pause_after_evidence_leaves_time_for_votes_grows_and_ends_with_the_normal_timeout() -> (
     None
 ):
