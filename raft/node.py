@@ -330,6 +330,12 @@ class RaftNode:
             tracker = self.driver.tracker
             tracker.min_admitted_index = max(tracker.min_admitted_index, index)
 
+    def replicate_promptly(self) -> None:
+        """For a while, hold no entries back from any follower: a caller waits for more than a majority."""
+        driver = self.driver
+        with driver.core_lock:
+            driver.replicator.serve_promptly(driver.links, self.clock.now_s())
+
     def wait_until_applied(self) -> int:
         """Block until everything proposed before this call is applied. Returns the term.
 

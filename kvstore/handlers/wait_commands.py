@@ -76,6 +76,7 @@ def _wait_for_counts(
             )
             if is_enough or is_over or client.socket.is_read_closed():
                 return counts
+            client.service.node.replicate_promptly()
             time.sleep(pause_s)
             pause_s = min(1.2 * pause_s, 0.05)
     finally:

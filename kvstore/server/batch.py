@@ -189,6 +189,8 @@ class Batch:
             self._leader_changes = self._service.node.driver.leader_changes
             for ack_before_apply in [*self._writes]:
                 self._requeue_writes(self._writes.pop(ack_before_apply))
+        if not (self._reads or self._writes or self._scripts):
+            return None
         now_s = self._service.clock.now_s()
         for forward_to_leader in [*self._reads]:
             if now_s < self._reads_in_flight.get(forward_to_leader, -math.inf) + LATE_S:

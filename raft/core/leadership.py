@@ -84,6 +84,8 @@ class Progress:
         self.is_stranded = False
         # When this witness last asked it to take over.
         self.asked_ticks = -math.inf
+        # The last commit did not need this follower: see raft/driver/replicator.py.
+        self.is_spare = False
         # The highest commit index that the follower was sent.
         self.sent_commit = 0
         # The newest round when match_index last grew. A follower that rejects a later append which
@@ -246,7 +248,9 @@ class Leadership:
         self._uncommitted_bytes += size_bytes
 
     def record_committed(self, index: int) -> None:
-        """Stop counting the entries up to ``index`` as uncommitted."""
+        """Stop counting the entries up to ``index`` as uncommitted, and note who lacks them."""
+        for progress in self.progress.values():
+            progress.is_spare = progress.match_index < index
         while self._uncommitted and self._uncommitted[0][0] <= index:
             self._uncommitted_bytes -= self._uncommitted.popleft()[1]
 
@@ -352,30 +356,38 @@ class Leadership:
         self._round_at_tick = self.round
 
     def next_append_for_follower(
-        self, member_id: MemberId, *, send_commit: bool = True, is_late: bool = False
+        self,
+        member_id: MemberId,
+        *,
+        send_commit: bool = True,
+        is_late: bool = False,
+        is_batching: bool = False,
     ) -> AppendEntries | DiskReadNeeded | SnapshotDue | None:
         """The next append for this follower, with all entries accumulated for it.
 
         May instead return what the driver must do first, or None if there is nothing to send.
 
-        ``send_commit``: send a new commit index even without entries. Under load, the next entries
-        carry it anyway. ``is_late``: don't wait for the answer to the appends in flight.
+        ``send_commit``: send a new commit index even without entries. ``is_late``: don't wait for
+        the answer to the appends in flight. ``is_batching``: let work accumulate for this follower,
+        so a spare gets no entries, and another follower gets them without a new commit index.
         """
         progress = self.progress.get(member_id)
         if progress is None:
             return None
-        if progress.may_send_entries(self.log.last_index):
+        send_entries = not (is_batching and progress.is_spare)
+        commit_index = progress.sent_commit if is_batching else self.log.commit_index
+        if send_entries and progress.may_send_entries(self.log.last_index):
             entries = self.log.entries(progress.next_index, self.config.append_bytes_max)
             if entries is None:
                 return DiskReadNeeded(progress.next_index, self.log.stable_index)
-            return self._append(member_id, progress, entries)
-        if is_late and progress.may_pipeline_entries(self.log.last_index):
+            return self._append(member_id, progress, entries, commit_index)
+        if send_entries and is_late and progress.may_pipeline_entries(self.log.last_index):
             # Only from memory: a follower that catches up from the disk sets its own pace.
             newest = self.log.entries(progress.next_index, self.config.append_bytes_max)
             if newest is not None:
-                return self._append(member_id, progress, newest)
+                return self._append(member_id, progress, newest, commit_index)
         if progress.needs_empty_append(self.log.commit_index if send_commit else 0):
-            return self._append(member_id, progress, ())
+            return self._append(member_id, progress, (), self.log.commit_index)
         if progress.snapshot_due:
             return SnapshotDue(progress.next_index)
         return None
@@ -399,10 +411,10 @@ class Leadership:
         may_send = progress.may_send_entries(self.log.last_index)
         if not may_send or not self.log.matches(last.index, last.term):
             return None
-        return self._append(member_id, progress, tuple(entries))
+        return self._append(member_id, progress, tuple(entries), self.log.commit_index)
 
     def _append(
-        self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...]
+        self, member_id: MemberId, progress: Progress, entries: tuple[Entry, ...], commit_index: int
     ) -> AppendEntries:
         # Entries get an answer anyway, so the round goes along with them.
         is_due = progress.sent_round < (self.round if entries else progress.due_round)
@@ -412,7 +424,6 @@ class Leadership:
             # A sign of life, no more: we don't know where the logs agree.
             return AppendEntries(self._member_id, member_id, self.term, 0, 0, (), 0, heartbeat)
         prev_index = progress.next_index - 1
-        commit_index = self.log.commit_index
         progress.record_sent(prev_index, entries, commit_index)
         return AppendEntries(
             sender=self._member_id,

@@ -3,8 +3,8 @@
 The core (``raft/core/consensus.py``) only decides. Every change to it, by a proposal, a message or
 a tick, happens inside ``with driver.core_lock:``. That takes the lock, handles any change of role
 afterwards, and wakes the event loop. ``run_iteration`` applies committed entries, replies to
-clients, and sends to the peers. Another thread writes the log, and then sends the messages that had
-to wait for the disk.
+clients, and sends to the peers. Then it writes the log, or under load has another thread do that,
+and sends the messages that had to wait for the disk.
 
 Rule 1: hold the lock only for work in memory, and to wake others. Work that is slower, or takes
 another lock, goes into ``callbacks``, which the loop runs without it.
@@ -50,9 +50,9 @@ from raft.transport.links import PeerLink, PeerLinks
 
 log = logging.getLogger(__name__)
 
-# Under load, followers learn a new commit index from the next entries. If none have carried it for
-# this long, it gets its own message.
-COMMIT_NOTIFY_DELAY_S: Final = 0.003
+# A leader's event loop writes the log itself while it serves no more clients than this: a producer
+# and a consumer that take turns.
+INLINE_CLIENTS_MAX: Final = 2
 
 
 class CoreLock:
@@ -113,8 +113,7 @@ class Driver:
         self.leader_changes = 0  # that this node has seen
         # Notified when another node leads, and when this one may begin to serve.
         self.leader_changed = threading.Condition(self.lock)
-        # The leader's commit index, and when it was last seen to move.
-        self._commit_index, self._committed_s = 0, 0.0
+        self.has_follower_reads = False  # since the last entries went to the disk
         # The others go on while this machine sleeps, so the lease needs a clock that does, too.
         self.lease = Lease(
             config.lease_reads, config.election_timeout_min_s, lambda: clock.steady_ms() / 1000
@@ -171,8 +170,12 @@ class Driver:
             self._send_commit_to_waiting_followers()
         end_step = self.loop.end_step
         began_s = lent_s = self.loop.enter_blocking()
-        if self._may_write_log_inline:
-            self.writer.write_inline_if_fast()
+        # The leader waits for this follower's disk, and not for its applying.
+        if self.core.role is not Role.LEADER and self._may_write_log_inline:
+            with self.lock:
+                ready = self._take_ready_locked()
+            if ready is not None:
+                self.writer.write_inline(ready)
             began_s = end_step("write-log", began_s)
         self.applier.apply_committed()
         end_step("apply", began_s)
@@ -193,30 +196,43 @@ class Driver:
         with self.lock:
             self.tracker.flush_writes()
             next_s = self._replicate_locked()
-            ready = self.core.ready()
+            is_inline = self._may_write_log_inline
+            ready = self._take_ready_locked()
             links = self.links.take_links_with_messages()
         for link in links:
             link.send()
-        # The writer comes last, because it competes for the interpreter lock.
-        if ready is not None:
-            self.writer.submit(ready)
         end_step("replicate", began_s)
-        # Polling the sockets may have advanced the commit index.
-        if self.applier.has_work:
+        # The disk comes last: the followers' disks work meanwhile.
+        if ready is not None and is_inline:
+            lent_s = self.loop.enter_blocking()
+            self.writer.write_inline(ready)
+            end_step("write-log", lent_s)
+            if not self.loop.exit_blocking(lent_s):
+                return None
+        elif ready is not None:
+            self.writer.submit(ready)
+        # Polling the sockets, or writing, may have completed requests.
+        if self.callbacks or self.applier.has_work:
             return 0
         return earliest_timeout(next_s, application_s)
 
     @property
     def _may_write_log_inline(self) -> bool:
-        """Whether the loop may write the log itself, which saves waking another thread.
+        """Whether there is a Ready that the loop may write itself, which saves waking a thread.
 
-        A leader must keep reading from its followers. A follower may if it has no clients, or if
-        they wait for their own writes and none for a read.
+        It may if the disk is fast, and those who would have to wait for it are waiting anyway.
         """
-        if self.core.role is Role.LEADER:
+        core, tracker = self.core, self.tracker
+        if not (core.has_ready and self.writer.is_disk_fast):
             return False
-        only_write = self.tracker.writes.forwarded_count and not self.tracker.reads.waiting
-        return bool(only_write) or not self.loop.has_clients
+        if not core.log.has_unwritten:
+            return True  # mostly the answer to a heartbeat
+        if tracker.reads.waiting:
+            return False
+        clients_count = self.loop.active_clients_count
+        if core.role is Role.LEADER:
+            return clients_count <= INLINE_CLIENTS_MAX and not self.has_follower_reads
+        return not clients_count or bool(tracker.writes.forwarded_count)
 
     def _send_commit_to_waiting_followers(self) -> None:
         """Send the commit index to waiting followers first, so they apply in parallel with us."""
@@ -248,15 +264,16 @@ class Driver:
         """Queue the messages due for followers. Returns a timeout like ``run_iteration``."""
         if self.core.role is not Role.LEADER:
             return None
-        now_s, commit_index = self.clock.now_s(), self.core.log.commit_index
-        if commit_index != self._commit_index:
-            self._commit_index, self._committed_s = commit_index, now_s
-        is_under_load = now_s - self._committed_s < COMMIT_NOTIFY_DELAY_S
         awaiting_commit = self.tracker.take_commit_waiters()
-        late_s = self.replicator.queue_due_locked(
-            now_s, send_commit=not is_under_load, awaiting_commit=awaiting_commit
-        )
-        return COMMIT_NOTIFY_DELAY_S if is_under_load else late_s
+        return self.replicator.queue_due_locked(self.clock.now_s(), awaiting_commit)
+
+    def _take_ready_locked(self) -> Ready | None:
+        """Take the core's Ready on raft-loop, and count clients afresh if it has entries."""
+        ready = self.core.ready()
+        if ready is not None and ready.entries:
+            self.loop.reset_active_clients()
+            self.has_follower_reads = False
+        return ready
 
     def after_change_locked(self) -> None:
         """React to a change of the core, before unlocking: lease, members, role and ready reads."""

@@ -136,6 +136,7 @@ class Inbox:
     def _dispatch_non_core_locked(self, message: Message) -> None:
         match message:
             case Proposal():
+                self._driver.replicator.serve_promptly([message.sender], self._driver.clock.now_s())
                 self._driver.tracker.proposals.append(message)
             case Ping():
                 self._core.on_ping(message, int(self._driver.clock.now_s() * 1000))
@@ -192,6 +193,8 @@ class Inbox:
         """Start a read for a follower. Continues in ``_send_read_index_reply`` on raft-loop."""
         if request.term != self._core.term:
             return
+        self._driver.replicator.serve_promptly([request.sender], self._driver.clock.now_s())
+        self._driver.has_follower_reads = True
         deadline_s = self._driver.tracker.deadline_s()
         answer = partial(self._send_read_index_reply, request)
         reader = PendingRequest(

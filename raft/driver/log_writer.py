@@ -2,7 +2,7 @@
 
 The core hands out one Ready at a time (``RaftCore.ready``): entries, term and vote to write, and
 messages that may be sent only afterwards. Whatever accumulates meanwhile forms the next Ready, so
-one sync serves many clients. On a fast disk a follower mostly writes inline in the event loop
+one sync serves many clients. With a fast disk and few clients, the event loop writes inline instead
 (``Driver.run_iteration``).
 """
 
@@ -133,16 +133,16 @@ class LogWriter:
 
     # ---- Thread raft-loop ----------------------------------------------------------------------
 
-    def write_inline_if_fast(self) -> None:
-        """Write the pending Ready on this thread if the disk is fast and idle."""
-        if not self._was_last_write_fast or self._disk_lock.locked() or not self._core.has_ready:
-            return
-        with self._lock:
-            ready = self._core.ready()
-        if ready is not None and self._try_write(ready):
-            ready = self._finish_ready(ready)
-        if ready is not None:
-            self._queue.put(ready)
+    @property
+    def is_disk_fast(self) -> bool:
+        """Whether the disk is idle, and its last write was fast."""
+        return self._was_last_write_fast and not self._disk_lock.locked()
+
+    def write_inline(self, ready: Ready) -> None:
+        """Write ``ready`` on this thread. Retries, and any next Ready, go to raft-log-writer."""
+        left = self._finish_ready(ready) if self._try_write(ready) else ready
+        if left is not None:
+            self._queue.put(left)
 
     def submit(self, ready: Ready) -> None:
         """Queue ``ready`` for raft-log-writer. The core issues no other until it is written."""

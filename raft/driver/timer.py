@@ -20,6 +20,7 @@ from raft.core.ready import Role
 from raft.driver.driver import Driver
 from raft.driver.health_probe import HealthProbe
 from raft.driver.leader_eligibility import LeaderEligibility
+from raft.transport.event_loop import BLOCKED_S_MAX
 
 log = logging.getLogger(__name__)
 
@@ -68,12 +69,15 @@ class Ticker:
                     link.send()
 
     def _sleep_s_locked(self) -> float:
-        """One tick, unless there is a leader, no transfer, and no pending request."""
+        """One tick during an election or a transfer, or while a read may have to ask again."""
         driver, core = self._driver, self._core
         is_led = core.leader_id is not None and core.leadership.transferee is None
-        if not (is_led and driver.tracker.is_empty):
+        if not is_led or driver.tracker.reads.waiting:
             return TICK_S
-        return min(self._idle_sleep_s, PING_TICKS * TICK_S)
+        # A write needs the timer soon only if the event loop blocks on it.
+        return min(
+            self._idle_sleep_s, PING_TICKS * TICK_S if driver.tracker.is_empty else BLOCKED_S_MAX
+        )
 
     def _tick_locked(self, ticks: int, now_s: float) -> None:
         driver, core = self._driver, self._core

@@ -59,6 +59,7 @@ class EventLoop:
         self._dispatch_lock = threading.RLock()
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._peers: set[int] = set()
+        self._active_fds: set[int] = set()  # that were ready since ``reset_active_clients``
         # ``wake`` writes _is_due, then reads _is_sleeping; the loop writes _is_sleeping, then reads
         # _is_due. So at least one of the two sees what the other did, without a lock.
         self._is_due = True
@@ -135,11 +136,6 @@ class EventLoop:
         """The native id of the loop's thread; None before the start."""
         return self._thread.native_id
 
-    @property
-    def has_clients(self) -> bool:
-        """Whether any other sockets are registered than those of peers."""
-        return len(self._callbacks) > len(self._peers)
-
     def replace_thread_if_blocked(self) -> None:
         """Start a new loop thread if the current one has been blocked too long. Called periodically."""
         with self._blocking_lock:
@@ -196,6 +192,15 @@ class EventLoop:
         """Within an iteration: declare that its rest does all that was requested until now."""
         self._is_due = False
 
+    @property
+    def active_clients_count(self) -> int:
+        """How many sockets, besides the peers', were ready since ``reset_active_clients``."""
+        return len(self._active_fds - self._peers)
+
+    def reset_active_clients(self) -> None:
+        """Begin ``active_clients_count`` at 0 again."""
+        self._active_fds.clear()
+
     def enter_blocking(self) -> float:
         """Mark the start of work that may block the loop. Pass the result to ``exit_blocking``."""
         with self._blocking_lock:
@@ -233,6 +238,7 @@ class EventLoop:
                 if fd == self._wakeup_read_fd:
                     os.read(fd, len(_WAKEUP_BYTES))
                 elif (callback := self._callbacks.get(fd)) is not None:
+                    self._active_fds.add(fd)
                     callback()
                     began_s = self.end_step(callback, began_s)
 

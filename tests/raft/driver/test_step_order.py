@@ -27,6 +27,8 @@ from raft.core.messages import (
 )
 from raft.driver.bootstrap import reconcile_log
 from raft.driver.inbox import _NOT_FOR_THE_CORE
+from raft.driver.log_writer import LogWriter
+from raft.driver.replicator import BATCH_S
 from raft.transport.event_loop import EventLoop
 from raft.transport.links import PeerLink
 from tests.raft.support.keys import command
@@ -109,10 +111,10 @@ def test_appends_when_the_thread_with_the_later_one_sends_first_then_they_leave_
 
     with driver.lock:
         index = driver.core.propose([command("SET", "k", "2")])
-        driver.replicator.queue_due_locked(0.0, send_commit=True)
+        driver.replicator.queue_due_locked(driver.clock.now_s() + BATCH_S)
         with_entry = driver.links.take_links_with_messages()
         driver.core.leadership.start_round()
-        driver.replicator.queue_due_locked(0.0, send_commit=True)
+        driver.replicator.queue_due_locked(driver.clock.now_s() + BATCH_S)
         heartbeats = driver.links.take_links_with_messages()
     for link in (*heartbeats, *with_entry):
         link.send()
@@ -194,7 +196,7 @@ def test_write_of_a_follower_when_it_is_committed_then_it_hears_that_before_the_
 
 
 @pytest.mark.slow
-def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_own_writes(
+def test_log_of_a_follower_with_active_clients_is_written_by_the_loop_only_for_their_own_writes(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise their reads would wait for the disk whenever somebody writes at the leader."""
@@ -209,7 +211,7 @@ def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_ow
             threads.add(threading.current_thread().name)
         append(state, entries)
 
-    monkeypatch.setattr(EventLoop, "has_clients", True)
+    monkeypatch.setattr(EventLoop, "active_clients_count", 1)
     trio.await_applied(leader.set("k", "1"))
     monkeypatch.setattr(follower.disk, "append", recording)
 
@@ -221,6 +223,72 @@ def test_log_of_a_follower_with_clients_is_written_by_the_loop_only_for_their_ow
     for _ in range(20):
         follower.node.propose([command("SET", "k", "3")], forward_to_leader=True)
     assert "raft-loop" in threads
+
+
+@pytest.mark.parametrize(
+    ("clients_count", "has_follower_reads", "is_disk_fast", "thread"),
+    [
+        (2, False, True, "raft-loop"),
+        (3, False, True, "raft-log-writer"),
+        (0, True, True, "raft-log-writer"),
+        (0, False, False, "raft-log-writer"),
+    ],
+)
+def test_log_of_a_leader_is_written_by_the_loop_only_if_nobody_else_would_wait(
+    trio: Trio,
+    monkeypatch: pytest.MonkeyPatch,
+    clients_count: int,
+    has_follower_reads: bool,
+    is_disk_fast: bool,
+    thread: str,
+) -> None:
+    monkeypatch.setattr(LogWriter, "is_disk_fast", is_disk_fast)
+    monkeypatch.setattr(EventLoop, "active_clients_count", clients_count)
+    leader = trio.start().leader()
+    core = leader.driver.core
+    eventually(lambda: not (core.is_writing or core.has_ready), "the log writer is idle")
+    threads: SimpleQueue[str] = SimpleQueue()
+    append = leader.disk.append
+
+    def recording(state: HardState | None, entries: Sequence[Entry]) -> None:
+        if entries:
+            threads.put(threading.current_thread().name)
+        append(state, entries)
+
+    monkeypatch.setattr(leader.disk, "append", recording)
+    if has_follower_reads:
+        trio.others(leader)[0].node.read_barrier(forward_to_leader=True)
+
+    leader.set("k", "1")
+
+    assert threads.get() == thread
+
+
+def test_leader_when_its_disk_hangs_under_the_loop_then_commits_with_the_followers(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raft.driver.log_writer.FAST_WRITE_S", math.inf)
+    leader = trio.start().leader()
+    core = leader.driver.core
+    eventually(lambda: not (core.is_writing or core.has_ready), "the log writer is idle")
+    hung_threads: SimpleQueue[str] = SimpleQueue()
+    is_repaired = threading.Event()
+
+    def hanging(*args: object) -> None:
+        hung_threads.put(threading.current_thread().name)
+        is_repaired.wait()
+        write(*args)
+
+    write = leader.disk._write_durably
+    monkeypatch.setattr(leader.disk, "_write_durably", hanging)
+    try:
+        index = leader.node.propose([command("SET", "k", "1")], forward_to_leader=True).last_index
+
+        assert hung_threads.get() == "raft-loop"
+        assert core.log.stable_index < index
+    finally:
+        is_repaired.set()
+    eventually(lambda: core.log.stable_index >= index, "the leader has written it")
 
 
 # ---- States: what is old, repeated or not saved ------------------------------------------------
