@@ -55,12 +55,13 @@ DIRTY_ROW_BYTES: Final = 100  # its place among the dirty rows, and its name if 
 # would time out.
 THROTTLED_BYTES_PER_S: Final = 2 << 20
 THROTTLE_S_MAX: Final = 0.5  # for one batch of entries
-# A save yields to clients: after each step of processor time it pauses for this many times as long.
+# A save yields to clients: after each step it pauses for this many times as long as that took. Steps
+# are measured in processor time, so they take longer when clients need the processor too.
 SAVE_STEP_S: Final = 0.002
 SAVE_PAUSE_FACTOR: Final = 2
 SAVE_PAUSE_S_MAX: Final = 0.05
 # It does so only while it has saved this many rows for each that has changed since it began.
-SAVE_LEAD_FACTOR: Final = 4
+SAVE_LEAD_FACTOR: Final = 2
 
 
 def commands_in(data: bytes) -> Sequence[Argv]:
@@ -195,17 +196,19 @@ class StoreMachine(state_machine.StateMachine):
 
     def _batches(self, flush: Flush) -> Iterator[RowBatch]:
         """Yield the rows of a save, with pauses while entries are being applied."""
-        saved_count, index, cpu_s = 0, flush.applied_index, self.clock.thread_cpu_s()
+        saved_count, index = 0, flush.applied_index
+        began_s, cpu_s = self.clock.now_s(), self.clock.thread_cpu_s()
         for batch in flush.slices(self.lock):
             yield batch
             with self._batch_saved:
                 self._batch_saved.notify()
             saved_count += len(batch.rows) + len(batch.deleted)
-            if (used_s := self.clock.thread_cpu_s() - cpu_s) >= SAVE_STEP_S:
+            if self.clock.thread_cpu_s() - cpu_s >= SAVE_STEP_S:
                 if self.store.applied_index > index and self._may_pause_save(saved_count):
                     index = self.store.applied_index
-                    time.sleep(min(SAVE_PAUSE_FACTOR * used_s, SAVE_PAUSE_S_MAX))
-                cpu_s = self.clock.thread_cpu_s()
+                    took_s = self.clock.now_s() - began_s
+                    time.sleep(min(SAVE_PAUSE_FACTOR * took_s, SAVE_PAUSE_S_MAX))
+                began_s, cpu_s = self.clock.now_s(), self.clock.thread_cpu_s()
 
     def _may_pause_save(self, saved_count: int) -> bool:
         """Whether the save in progress is well ahead of the writes, and within its memory."""

@@ -133,16 +133,21 @@ def test_save_when_many_rows_are_dirty_is_due_early(machine: StoreMachine) -> No
 
 
 @pytest.mark.parametrize(
-    ("writes_count", "pauses_s"),
-    [(0, []), (1, [0.02] * 3), (FLUSH_ROWS_MAX // 2, [])],
-    ids=["idle", "few writes", "growing backlog"],
+    ("writes_count", "step_s", "pauses_s"),
+    [
+        (0, 0.01, []),
+        (1, 0.01, [0.02] * 3),
+        (FLUSH_ROWS_MAX // 3, 0.02, [0.04] * 3),
+        (2 * FLUSH_ROWS_MAX // 3, 0.01, []),
+    ],
+    ids=["idle", "few writes", "busy processor", "growing backlog"],
 )
-def test_save_pauses_for_twice_its_processor_time_while_it_is_ahead_of_the_writes(
-    machine: StoreMachine, writes_count: int, pauses_s: list[float]
+def test_save_pauses_for_twice_as_long_as_it_works_while_it_is_ahead_of_the_writes(
+    machine: StoreMachine, writes_count: int, step_s: float, pauses_s: list[float]
 ) -> None:
     store, steps = machine.store, []
     set_all(store, 3 * FLUSH_ROWS_MAX, b"v")
-    machine.clock = Clock(thread_cpu_s=lambda: 0.01 * len(steps))
+    machine.clock = Clock(lambda: step_s * len(steps), thread_cpu_s=lambda: 0.01 * len(steps))
 
     with mock.patch.object(state_machine, "time") as time:
         for batch in machine._batches(store.begin_flush()):
