@@ -1,13 +1,17 @@
 """How long jobs of BullMQ, Celery, Icinga and Sidekiq take with KV Store and with Redis, interleaved.
 
     python -m benchmarks.applications --record
-    python -m benchmarks.applications --before ../before --only bullmq
+    python -m benchmarks.applications --before ../before --only BullMQ
+    python -m benchmarks.applications --before 71388c47 --brief --rounds 5
 
 The applications are unmodified, from npm, PyPI and Debian. Each ``clients/application_*`` script
 runs the jobs of one application against an empty server, and prints how long each took.
 
 Redis has ``appendfsync always`` and two replicas. Applications send no ``WAIT``, so Redis promises
 less here than KV Store. The program measures what ``WAIT 1`` would add to each request.
+
+``--brief`` compares two checkouts in under a minute for each round. It leaves out Redis, the
+secondaries, Icinga and the longest jobs. The ratio beside the time before is the gain in jobs a second.
 """
 
 from __future__ import annotations
@@ -21,8 +25,8 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -35,6 +39,7 @@ from benchmarks.harness.systems import (
     ROOT,
     KVCluster,
     RedisReplicas,
+    checkout,
     missing_program,
     primary_of,
     require_programs,
@@ -93,10 +98,9 @@ def installed_commands(names: Sequence[str], directory: Path) -> dict[str, Seque
     return commands
 
 
-def run_jobs(command: Sequence[str], port: int, log: Path) -> Mapping[str, Any]:
-    """Run an application's jobs. Returns its version and the seconds that each job took."""
-    with redis.Redis(host=HOST, port=port) as client:
-        client.flushall()
+@contextmanager
+def running(command: Sequence[str], port: int, log: Path) -> Iterator[subprocess.Popen[bytes]]:
+    """Start an application for the server at ``port``, and kill it and its workers in the end."""
     with log.open("ab") as errors:
         process = subprocess.Popen(
             command,
@@ -108,13 +112,20 @@ def run_jobs(command: Sequence[str], port: int, log: Path) -> Mapping[str, Any]:
             start_new_session=True,  # so that the kill reaches workers too
         )
     try:
-        output, _ = process.communicate(timeout=JOBS_S_MAX)
-    except subprocess.TimeoutExpired:
-        output = b""
+        yield process
     finally:
         with suppress(ProcessLookupError):  # no process is left
             os.killpg(process.pid, signal.SIGKILL)
         process.wait()
+
+
+def run_jobs(command: Sequence[str], port: int, log: Path) -> Mapping[str, Any]:
+    """Run an application's jobs. Returns its version and the seconds that each job took."""
+    with redis.Redis(host=HOST, port=port) as client:
+        client.flushall()
+    output = b""
+    with running(command, port, log) as process, suppress(subprocess.TimeoutExpired):
+        output, _ = process.communicate(timeout=JOBS_S_MAX)
     if not output:
         raise LoadError(log.read_text(errors="replace")[-1000:])
     result: Mapping[str, Any] = json.loads(output)
@@ -179,40 +190,55 @@ def merge_with_recorded(runs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, 
     return sorted([*others, *runs], key=lambda run: str(run["application"]))
 
 
-def main() -> None:
+def _parse_args() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
-    parser.add_argument("--only", choices=APPLICATIONS, nargs="+", default=[*APPLICATIONS])
-    parser.add_argument("--before", type=Path, help="another tree of this project, for comparison")
+    parser.add_argument("--only", choices=APPLICATIONS, nargs="+")
+    parser.add_argument("--before", help="a folder or a revision of this project, for comparison")
+    parser.add_argument("--brief", action="store_true", help="only short jobs, at the primary")
     parser.add_argument("--rounds", type=int, default=3)
     add_record_option(parser)
     args = parser.parse_args()
-    if args.record and args.before:
-        parser.error("the manual shows only this version: leave out --record or --before")
-    require_programs("redis-server")
+    if args.record and (args.before or args.brief):
+        parser.error("the manual shows all jobs of this version: leave out --before and --brief")
+    args.only = args.only or [name for name in APPLICATIONS if name != "Icinga" or not args.brief]
+    return args
+
+
+def main() -> None:
+    args = _parse_args()
+    if not args.brief:
+        require_programs("redis-server")
     with scratch_directory() as directory, ExitStack() as stack:
         machine = machine_facts(directory)
         commands = installed_commands(args.only, directory)
-        real = RedisReplicas()
         clusters = {"": KVCluster()}
         if args.before:
-            clusters["before: "] = KVCluster(tree=args.before.resolve())
-        stack.callback(real.stop)
-        real.start(directory / "redis")
+            clusters["before: "] = KVCluster(tree=checkout(args.before, directory / "before"))
+        real = RedisReplicas()
+        if args.brief:
+            commands = {name: (*command, "--brief") for name, command in commands.items()}
+        else:
+            stack.callback(real.stop)
+            real.start(directory / "redis")
         for name, cluster in clusters.items():
             stack.callback(cluster.stop)
             cluster.start(directory / f"{name}nodes")
 
         def ports() -> Mapping[str, int]:
+            if args.brief:
+                return {f"{name}primary": cluster.port for name, cluster in clusters.items()}
             found = {"redis": real.port}
             for name, cluster in clusters.items():
                 found[f"{name}primary"], found[f"{name}secondary"] = _ports(cluster)
             return found
 
         runs = measure(commands, ports, args.rounds, directory / "log")
-        versions = [f"redis {real.version()}"]
-        versions += (f"{name}kv {cluster.version()}" for name, cluster in clusters.items())
+        versions = [f"{name}kv {cluster.version()}" for name, cluster in clusters.items()]
+        if not args.brief:
+            versions.insert(0, f"redis {real.version()}")
+            wait_ms = measure_wait_ms(real.port)
+            print_progress(f"WAIT 1 after a write takes another {wait_ms:.2f} ms")
         note = f"Versions: {', '.join(versions)}. Medians of {args.rounds} runs, interleaved."
-        print_progress(f"WAIT 1 after a write takes another {measure_wait_ms(real.port):.2f} ms")
     figures = {"runs": merge_with_recorded(runs) if args.record else runs}
     report("applications", machine, figures, is_recorded=args.record, note=note)
 

@@ -33,6 +33,8 @@ def measure() -> dict[str, float]:
         double.delay(number).get()
     ended_s = time.perf_counter()
     seconds = {"100 tasks, each after the result of the last": ended_s - began_s}
+    if "--brief" in sys.argv:
+        return seconds
     began_s = time.perf_counter()
     found = celery.chord(double.s(number) for number in range(200))(total.s()).get()
     seconds["a chord of 200 tasks"] = time.perf_counter() - began_s
@@ -41,6 +43,7 @@ def measure() -> dict[str, float]:
 
 
 if __name__ == "__main__":
-    command = (sys.executable, "-m", "celery", "--app", NAME, "worker")
+    # Mingling waits a second for other workers, at the start only.
+    command = (sys.executable, "-m", "celery", "--app", NAME, "worker", "--without-mingle")
     subprocess.Popen(command, stdout=sys.stderr)
     print(json.dumps({"version": celery.__version__, "seconds": measure()}))

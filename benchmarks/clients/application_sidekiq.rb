@@ -2,7 +2,6 @@
 
 require "json"
 require "sidekiq"
-require "tempfile"
 
 class Mail
   include Sidekiq::Job
@@ -18,22 +17,32 @@ def time(job)
   SECONDS[job] = Process.clock_gettime(Process::CLOCK_MONOTONIC) - began
 end
 
-def wait_for_jobs(count, worker)
-  until File.size(ENV["DONE"]) >= count
-    raise "the worker has ended" if Process.wait(worker, Process::WNOHANG)
-    sleep 0.001
-  end
+# Runs a worker, and yields a function that waits until it has done so many more jobs.
+def with_worker(concurrency)
+  reader, writer = IO.pipe
+  command = ["sidekiq", "--require", File.expand_path(__FILE__), "--concurrency", concurrency.to_s]
+  worker = spawn({ "DONE" => "/dev/fd/#{writer.fileno}" }, *command, out: :err, writer => writer)
+  writer.close
+  yield ->(count) { raise "the worker has ended" if reader.read(count)&.size != count }
+  Process.kill("KILL", worker)
+  Process.wait(worker)
 end
 
 if __FILE__ == $0
   SECONDS = {}
-  ENV["DONE"] = Tempfile.create.path
   mail = ["somebody@example.com", "x" * 100]
-  Mail.perform_async(*mail) # connects
-  time("100 perform_async, one after the other") { 100.times { Mail.perform_async(*mail) } }
-  time("perform_bulk of 1,000 jobs") { Mail.perform_bulk([mail] * 1000) }
-  worker = spawn("sidekiq", "--require", File.expand_path(__FILE__), out: :err)
-  wait_for_jobs(1, worker)
-  time("a worker does 1,100 jobs, 10 at once") { wait_for_jobs(1101, worker) }
+  with_worker(1) do |wait_for_jobs|
+    add_and_wait = proc { Mail.perform_async(*mail) && wait_for_jobs.(1) }
+    add_and_wait.() # connects
+    time("200 jobs, each after the last is done") { 200.times(&add_and_wait) }
+  end
+  unless ARGV.include?("--brief")
+    time("100 perform_async, one after the other") { 100.times { Mail.perform_async(*mail) } }
+    time("perform_bulk of 1,000 jobs") { Mail.perform_bulk([mail] * 1000) }
+    with_worker(10) do |wait_for_jobs|
+      wait_for_jobs.(1)
+      time("a worker does 1,100 jobs, 10 at once") { wait_for_jobs.(1099) }
+    end
+  end
   puts JSON.generate(version: Sidekiq::VERSION, seconds: SECONDS)
 end
